@@ -1,0 +1,399 @@
+"""The attention queue by calls: items appear, are ordered, marked and watched, and end with their causes."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from datetime import timedelta
+from typing import Any
+
+import grpc
+import pytest
+from google.protobuf.duration_pb2 import Duration
+
+from controller.fleet.facts import timestamp
+from controller.pki.signing import Ed25519Signer
+from controller.rpc.paging import encode_token, query_digest
+from controller.scheduling.steady_clock import utc_now
+from controller.sync.links import PeerView
+from federation.events.aspects import ATTENTION_MARK, PEER_LINK
+from federation.events.identifiers import Key
+from federation.sync.lag import SyncDebt
+from federation.sync.phases import Phase
+from federation.sync.settings import PeerRole
+from federation.writes.domains import DomainDeclaration, declare_domain
+from federation.writes.proposal import Proposal
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import attention_pb2, audit_pb2, authority_pb2, domain_pb2, node_pb2, policy_pb2
+from tests.federation_fixture import ROOT, MemoryController
+from tests.unit.controller.features.attention.attention_steps import (
+    DISCONNECTED,
+    LIVE,
+    acknowledging,
+    create,
+    items,
+    items_when,
+    link,
+    marking,
+    report,
+)
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import refusal
+from tools.lab.waiting import DEADLINE_S
+
+ALICE = (("souverix-principal", "user:alice"),)
+OPEN = attention_pb2.ATTENTION_STATE_OPEN
+SNOOZED = attention_pb2.ATTENTION_STATE_SNOOZED
+
+
+async def the_item(root: Controller) -> attention_pb2.AttentionItem:
+    (item,) = await items_when(root, lambda found: len(found) == 1)
+    return item
+
+
+def forged(place: str) -> str:
+    """A page token of the right form that names a place no page ends at."""
+    return encode_token(query_digest(attention_pb2.ListAttentionItemsRequest()), place)
+
+
+async def test_a_cut_off_node_is_an_item_until_it_is_back(root: Controller) -> None:
+    await create(root, "n1")
+    await link(root, "n1", DISCONNECTED)
+    item = await the_item(root)
+    assert (item.kind, item.resource) == (
+        attention_pb2.ATTENTION_KIND_NODE_DISCONNECTED,
+        "nodes/n1",
+    )
+    assert (item.domain, item.severity) == (ROOT, attention_pb2.ATTENTION_SEVERITY_HIGH)
+    assert item.state == attention_pb2.ATTENTION_STATE_OPEN
+    assert "agent_stopped" in item.cause
+    assert item.next_step == "souverixctl get history n1 --type connectivity"
+    parts = item.score_parts
+    assert item.score == pytest.approx(parts.kind * parts.severity * parts.age)
+    assert (
+        await root.stub.GetAttentionItem(attention_pb2.GetAttentionItemRequest(name=item.name))
+    ).item.id == item.id
+    await link(root, "n1", LIVE)
+    assert await items(root) == []
+    code, _, _ = await refusal(
+        root.stub.GetAttentionItem(attention_pb2.GetAttentionItemRequest(name=item.name))
+    )
+    assert code is grpc.StatusCode.NOT_FOUND
+
+
+async def test_drift_and_health_come_with_their_facts_and_go(root: Controller) -> None:
+    await create(root, "n1")
+    desired = node_pb2.DesiredState(target_version="2.0.0")
+    await root.stub.UpdateNode(
+        node_pb2.UpdateNodeRequest(node=node_pb2.Node(name="nodes/n1", desired_state=desired))
+    )
+    actual = node_pb2.ActualState(reported_version="1.0.0")
+    actual.runtime.health = node_pb2.RUNTIME_HEALTH_FAILED
+    actual.runtime.health_reason = "disk is full"
+    await report(root, "n1", "actual_state", actual)
+    unhealthy, drift = await items(root)
+    assert unhealthy.cause == "health FAILED: disk is full"
+    assert drift.kind == attention_pb2.ATTENTION_KIND_NODE_DRIFT
+    assert "target_version" in drift.cause
+    assert unhealthy.score > drift.score > 0
+    healed = node_pb2.ActualState(reported_version="2.0.0")
+    await report(root, "n1", "actual_state", healed)
+    assert await items(root) == []
+
+
+async def test_lists_are_narrowed_paged_and_ordered_by_score(root: Controller) -> None:
+    request = domain_pb2.CreateDomainRequest(domain_id="edge-a1")
+    request.spec.parent = ROOT
+    await root.stub.CreateDomain(request)
+    await create(root, "n1", "n2", "n3")
+    await create(root, "z1", domain="edge-a1")
+    for number, node in enumerate(("n1", "n2", "n3"), 1):
+        await link(root, node, DISCONNECTED, ago_s=number * 3600)
+    await link(root, "z1", DISCONNECTED, "edge-a1")
+    found = await items_when(root, lambda found: len(found) == 4)
+    assert [each.resource for each in found] == ["nodes/n3", "nodes/n2", "nodes/n1", "nodes/z1"]
+    first = await root.stub.ListAttentionItems(attention_pb2.ListAttentionItemsRequest(page_size=3))
+    assert [each.resource for each in first.items] == ["nodes/n3", "nodes/n2", "nodes/n1"]
+    second = attention_pb2.ListAttentionItemsRequest(page_size=3, page_token=first.next_page_token)
+    rest = await root.stub.ListAttentionItems(second)
+    assert [each.resource for each in rest.items] == ["nodes/z1"]
+    assert not rest.next_page_token
+    assert [e.resource for e in await items(root, domain="edge-a1")] == ["nodes/z1"]
+    assert len(await items(root, domain=ROOT)) == 3
+    assert len(await items(root, domain=ROOT, include_subtree=True)) == 4
+    assert await items(root, kinds=[attention_pb2.ATTENTION_KIND_NODE_DRIFT]) == []
+    assert await items(root, min_score=found[0].score * 2) == []
+    assert await items(root, states=[attention_pb2.ATTENTION_STATE_SNOOZED]) == []
+
+
+async def test_many_nodes_of_one_cause_are_one_item(root: Controller) -> None:
+    nodes = [f"n{number:02}" for number in range(25)]
+    await create(root, *nodes)
+    for number, node in enumerate(nodes):
+        await link(root, node, DISCONNECTED, ago_s=100 + number)
+    (group,) = await items_when(root, lambda found: [e.node_count for e in found] == [25])
+    assert group.resource == f"domains/{ROOT}"
+    assert "25 nodes of global are disconnected" in group.cause
+    assert list(group.examples) == [f"nodes/n{number:02}" for number in range(24, 19, -1)]
+    for node in nodes[:10]:
+        await link(root, node, LIVE)
+    found = await items_when(root, lambda found: len(found) == 15)
+    assert {each.node_count for each in found} == {1}
+    assert all(each.cause.startswith("disconnected") for each in found)
+
+
+async def test_an_item_is_acknowledged_reopened_and_snoozed(root: Controller) -> None:
+    await create(root, "n1")
+    await link(root, "n1", DISCONNECTED)
+    item = await the_item(root)
+    reply = await root.stub.MarkAttentionItem(acknowledging(item), metadata=ALICE)
+    assert reply.receipt.controller == "global-control"
+    assert reply.item.state == attention_pb2.ATTENTION_STATE_ACKNOWLEDGED
+    assert (reply.item.mark.reason, reply.item.mark_principal) == ("on it", "user:alice")
+    assert reply.item.HasField("mark_time")
+    assert await items(root) == []
+    (held,) = await items(root, states=[attention_pb2.ATTENTION_STATE_ACKNOWLEDGED])
+    assert held.etag == reply.item.etag != item.etag
+    reopened = await root.stub.MarkAttentionItem(marking(item.name, state=OPEN))
+    assert reopened.item.state == attention_pb2.ATTENTION_STATE_OPEN
+    assert not reopened.item.HasField("mark")
+    code, info, _ = await refusal(root.stub.MarkAttentionItem(marking(item.name, state=OPEN)))
+    assert (code, info.reason) == (grpc.StatusCode.FAILED_PRECONDITION, "FAILED_PRECONDITION")
+    request = marking(
+        item.name, state=SNOOZED, reason="parts come today", snooze=Duration(nanos=400_000_000)
+    )
+    snoozed = await root.stub.MarkAttentionItem(request)
+    assert snoozed.item.state == attention_pb2.ATTENTION_STATE_SNOOZED
+    assert snoozed.item.mark.HasField("snooze_until")
+    (again,) = await items_when(root, lambda found: len(found) == 1)
+    assert again.state == attention_pb2.ATTENTION_STATE_OPEN
+
+
+async def test_a_mark_does_not_speak_for_the_next_occurrence(root: Controller) -> None:
+    await create(root, "n1")
+    await link(root, "n1", DISCONNECTED)
+    item = await the_item(root)
+    await root.stub.MarkAttentionItem(acknowledging(item))
+    await link(root, "n1", LIVE, ago_s=30)
+    await link(root, "n1", DISCONNECTED, ago_s=10)
+    (new,) = await items(root)
+    assert new.id == item.id
+    assert not new.HasField("mark")
+
+
+async def test_a_mark_is_taken_back_when_its_cause_has_ended(root: Controller) -> None:
+    """What governs a node may be older than the first occurrence: its time alone does not tell them apart."""
+    await create(root, "n1")
+    desired = node_pb2.DesiredState(target_version="2.0.0")
+    await root.stub.UpdateNode(
+        node_pb2.UpdateNodeRequest(node=node_pb2.Node(name="nodes/n1", desired_state=desired))
+    )
+    await report(root, "n1", "actual_state", node_pb2.ActualState(reported_version="1.0.0"))
+    item = await the_item(root)
+    await root.stub.MarkAttentionItem(acknowledging(item))
+    await report(root, "n1", "actual_state", node_pb2.ActualState(reported_version="2.0.0"))
+    key = Key(ROOT, item.name, ATTENTION_MARK)
+
+    def taken_back() -> bool:
+        held = root.replica.state.winner(key)
+        return held is not None and held.body().state == attention_pb2.ATTENTION_STATE_OPEN
+
+    await items_when(root, lambda _: taken_back())
+    await report(root, "n1", "actual_state", node_pb2.ActualState(reported_version="1.0.0"))
+    assert (await the_item(root)).id == item.id
+
+
+async def test_marks_are_checked_like_other_writes(root: Controller) -> None:
+    await create(root, "n1")
+    await link(root, "n1", DISCONNECTED)
+    item = await the_item(root)
+    stale = acknowledging(item, etag="stale")
+    code, _, _ = await refusal(root.stub.MarkAttentionItem(stale))
+    assert code is grpc.StatusCode.ABORTED
+    tried = await root.stub.MarkAttentionItem(acknowledging(item, validate_only=True))
+    assert tried.item.state == attention_pb2.ATTENTION_STATE_ACKNOWLEDGED
+    assert not tried.HasField("receipt")
+    assert len(await items(root)) == 1
+    await root.stub.MarkAttentionItem(acknowledging(item, request_id="r1"))
+    again = await root.stub.MarkAttentionItem(acknowledging(item, request_id="r1"))
+    assert again.receipt.repeated_request
+    audited = [each.write.body() for each in root.replica.state.audits]
+    made = [r for r in audited if r.outcome == audit_pb2.AUDIT_OUTCOME_ALLOWED]
+    assert (made[-1].action, made[-1].resource) == (
+        "souverix.v1.AttentionService/MarkAttentionItem",
+        f"domains/{ROOT}/{item.name}",
+    )
+
+
+@pytest.mark.parametrize(
+    ("request_", "field"),
+    [
+        (
+            marking(),
+            "reason",
+        ),
+        (marking("nodes/n1", reason="r" * 2000), "name"),
+        (marking(state=0, reason="r"), "state"),
+        (marking(reason="r", snooze=Duration(seconds=1)), "snooze"),
+        (
+            marking(state=SNOOZED, reason="r"),
+            "snooze",
+        ),
+        (
+            marking(state=SNOOZED, reason="r", snooze=Duration(seconds=10**8)),
+            "snooze",
+        ),
+        (marking("", state=OPEN), "name"),
+        (attention_pb2.GetAttentionItemRequest(name="nodes/n1"), "name"),
+        (attention_pb2.ListAttentionItemsRequest(kinds=[99]), "kinds"),  # type: ignore[list-item]
+        (attention_pb2.ListAttentionItemsRequest(states=[0]), "states"),  # type: ignore[list-item]
+        (attention_pb2.ListAttentionItemsRequest(min_score=-1), "min_score"),
+        (attention_pb2.ListAttentionItemsRequest(domain="NO"), "domain"),
+        (attention_pb2.ListAttentionItemsRequest(page_token="x"), "page_token"),
+        (
+            attention_pb2.ListAttentionItemsRequest(page_token=forged("9" * 30 + " 1 x")),
+            "page_token",
+        ),
+        (attention_pb2.ListAttentionItemsRequest(page_token=forged("1")), "page_token"),
+    ],
+)
+async def test_bad_input_is_refused_by_field(root: Controller, request_: Any, field: str) -> None:
+    method = type(request_).__name__.removesuffix("Request")
+    code, info, _ = await refusal(getattr(root.stub, method)(request_))
+    assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
+
+
+async def test_quarantine_and_maintenance_make_and_hide_items(root: Controller) -> None:
+    await create(root, "n1")
+    for transition in ("ENROLL", "ACTIVATE"):
+        await root.stub.TransitionNode(
+            node_pb2.TransitionNodeRequest(
+                name="nodes/n1", transition=f"LIFECYCLE_TRANSITION_{transition}"
+            )
+        )
+    await link(root, "n1", DISCONNECTED)
+    assert len(await items(root)) == 1
+    request = node_pb2.TransitionNodeRequest(
+        name="nodes/n1", transition="LIFECYCLE_TRANSITION_ENTER_MAINTENANCE"
+    )
+    request.expire_time.FromMilliseconds(time.time_ns() // 1_000_000 + 3_600_000)
+    await root.stub.TransitionNode(request)
+    assert await items(root) == []
+    await root.stub.TransitionNode(
+        node_pb2.TransitionNodeRequest(
+            name="nodes/n1",
+            transition="LIFECYCLE_TRANSITION_QUARANTINE",
+            reason="firmware differs",
+            exit_condition="firmware 2.1.3",
+        )
+    )
+    kinds = {each.kind: each.cause for each in await items(root)}
+    assert "firmware differs" in kinds[attention_pb2.ATTENTION_KIND_NODE_QUARANTINED]
+    assert "firmware 2.1.3" in kinds[attention_pb2.ATTENTION_KIND_NODE_QUARANTINED]
+
+
+async def test_a_controller_that_cannot_be_reached_is_an_item_of_who_misses_it(
+    root: Controller,
+) -> None:
+    zone = MemoryController("edge-a1-control", "edge-a1", Ed25519Signer.generate())
+    declaration = DomainDeclaration(
+        "edge-a1", domain_pb2.DomainSpec(parent=ROOT), "global-control",
+        authority_pb2.AUTHORITY_LEVEL_LOCAL, zone.name, zone.signer.public_key,
+    )  # fmt: skip
+
+    def declare(proposal: Proposal) -> None:
+        declare_domain(
+            lambda d, s, a, body: proposal.write(d, s, a, body, principal="user:test"),
+            declaration,
+            (1,),
+            proposal.wall_ms,
+        )
+
+    await root.replica.journal().submit(declare)
+    await create(root, "z1", domain="edge-a1")
+    now = timestamp(time.time_ns() // 1_000_000)
+    down = facts_pb2.PeerLink(
+        state=facts_pb2.PEER_LINK_STATE_DOWN,
+        reason="connection_lost",
+        last_heard_time=now,
+        time=now,
+    )
+    key = Key("edge-a1", "controllers/edge-a1-control", PEER_LINK)
+    await root.replica.journal().submit(lambda p: p.write(*key, down, principal="controller:x"))
+    (item,) = await items(root)
+    assert item.kind == attention_pb2.ATTENTION_KIND_CONTROLLER_CUT_OFF
+    assert (item.domain, item.resource, item.node_count) == (ROOT, key.subject, 1)
+    up = facts_pb2.PeerLink(state=facts_pb2.PEER_LINK_STATE_UP, time=now)
+    await root.replica.journal().submit(lambda p: p.write(*key, up, principal="controller:x"))
+    assert await items(root) == []
+
+
+async def test_a_linked_controller_far_behind_is_an_item(root: Controller) -> None:
+    debt = SyncDebt(60_000, 50_000, {"message": 50_000}, 0.0, None)
+    view = PeerView(
+        "edge-a1-control", "edge-a1", PeerRole.CHILD, Phase.SYNCING, "", None, debt, 30_000,
+        "", None, None,
+    )  # fmt: skip
+    root.scripted.views.append(view)
+    debt_item, clock = await items_when(root, lambda found: len(found) == 2)
+    assert {debt_item.kind, clock.kind} == {
+        attention_pb2.ATTENTION_KIND_CONTROLLER_SYNC_DEBT,
+        attention_pb2.ATTENTION_KIND_CONTROLLER_CLOCK_OFF,
+    }
+    root.scripted.views.clear()
+    await items_when(root, lambda found: not found)
+
+
+async def test_a_watch_shows_what_is_there_then_changes_and_can_go_on(root: Controller) -> None:
+    await create(root, "n1", "n2")
+    await link(root, "n1", DISCONNECTED)
+    await the_item(root)
+    stream = root.stub.WatchAttentionItems(attention_pb2.WatchAttentionItemsRequest())
+
+    async def next_of(stream: Any) -> Any:
+        return await asyncio.wait_for(stream.read(), DEADLINE_S)
+
+    assert (await next_of(stream)).changed.resource == "nodes/n1"
+    bookmark = await next_of(stream)
+    assert bookmark.bookmark
+    await link(root, "n2", DISCONNECTED)
+    changed = await next_of(stream)
+    assert changed.changed.resource == "nodes/n2"
+    await link(root, "n2", LIVE)
+    removed = await next_of(stream)
+    assert removed.deleted == changed.changed.name
+    await root.stub.MarkAttentionItem(acknowledging((await items(root))[0]))
+    marked = await next_of(stream)
+    assert marked.deleted
+    stream.cancel()
+    resumed = root.stub.WatchAttentionItems(
+        attention_pb2.WatchAttentionItemsRequest(resume_token=bookmark.resume_token)
+    )
+    assert (await next_of(resumed)).deleted == changed.changed.name
+    assert (await next_of(resumed)).bookmark
+    resumed.cancel()
+    other = root.stub.WatchAttentionItems(
+        attention_pb2.WatchAttentionItemsRequest(min_score=1, resume_token=bookmark.resume_token)
+    )
+    code, info, _ = await refusal(next_of(other))
+    assert (code, info.reason) == (grpc.StatusCode.OUT_OF_RANGE, "RESUME_TOKEN_EXPIRED")
+
+
+async def test_a_measured_date_that_leaves_its_limit_appears_without_a_new_report(
+    root: Controller,
+) -> None:
+    await create(root, "n1")
+    limit = policy_pb2.ValueLimit(value="gateway.certificate_end")
+    limit.min_time_left.seconds = 3600
+    spec = policy_pb2.PolicySpec(value_limits=[limit])
+    await root.stub.CreatePolicy(
+        policy_pb2.CreatePolicyRequest(domain=ROOT, policy_id="gateways", spec=spec)
+    )
+    outside_from = utc_now() + timedelta(seconds=1)
+    end = outside_from + timedelta(hours=1)
+    component = node_pb2.ComponentState(name="gateway", values={"certificate_end": end.isoformat()})
+    await report(root, "n1", "actual_state", node_pb2.ActualState(components=[component]))
+    item = await the_item(root)
+    assert utc_now() >= outside_from
+    assert item.kind == attention_pb2.ATTENTION_KIND_NODE_DRIFT
+    assert "limit of policy global/gateways: at least 1h ahead" in item.cause

@@ -1,0 +1,262 @@
+from __future__ import annotations
+
+import time
+from collections.abc import AsyncIterator
+from contextlib import aclosing
+from pathlib import Path
+from typing import Any
+
+import pytest
+from google.protobuf import json_format
+
+from controller.errors.exceptions import ServiceError
+from controller.fleet.facts import timestamp
+from federation.errors import AuthorityError, EtagMismatch, InvalidWrite, NotFound, WrongState
+from federation.events import aspects
+from federation.events.aspects import DESIRED_STATE, PLACEMENT
+from federation.events.identifiers import Key
+from federation.events.merge import etag_of
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import authority_pb2, conflict_pb2, domain_pb2, node_pb2, policy_pb2
+from tests.unit.controller.features.conflicts.conflicting_pair import POLICY, Pair, pair_in
+from tests.unit.controller.harness import as_caller
+from tests.unit.controller.unlinked_federation import federation_in
+
+OPEN = conflict_pb2.CONFLICT_STATE_OPEN
+
+
+@pytest.fixture
+async def pair(tmp_path: Path) -> AsyncIterator[Pair]:
+    async with federation_in(tmp_path) as federation:
+        yield await pair_in(federation)
+
+
+def restore(conflict: conflict_pb2.Conflict, controller: str, **fields: Any) -> Any:
+    return conflict_pb2.RestoreConflictValueRequest(
+        name=conflict.name, controller=controller, **fields
+    )
+
+
+async def test_the_master_of_record_alone_records_a_conflict_with_all_values_and_audits_it(
+    pair: Pair,
+) -> None:
+    conflict = await pair.disagree()
+    assert conflict.state == OPEN
+    assert [s.winner for s in conflict.values] == [True, False]
+    assert {s.controller for s in conflict.values} == {pair.top.name, pair.zone.name}
+    values = [json_format.MessageToDict(each.value) for each in conflict.values]
+    assert values == [{"version": "from-zone"}, {"version": "from-above"}]
+    assert conflict.resource == f"domains/edge-zone-a1/{POLICY.subject}"
+    assert conflict.HasField("record_time")
+    [audit] = pair.zone.audited("conflict.recorded")
+    assert audit.details["conflict"] == conflict.name.removeprefix("conflicts/")
+    assert audit.resource == "domains/edge-zone-a1/policies/base"
+    assert pair.top.audited("conflict.recorded") == [audit]
+    assert (await pair.get(pair.top, conflict.name)) == conflict
+
+
+async def test_a_loser_is_restored_by_a_write_that_saw_all_and_the_conflict_is_over(
+    pair: Pair,
+) -> None:
+    conflict = await pair.disagree()
+    reply = await pair.zone.api.restore_conflict_value(
+        restore(conflict, pair.top.name, request_id="r1"), as_caller()
+    )
+    assert reply.conflict.state == conflict_pb2.CONFLICT_STATE_RESOLVED
+    assert reply.receipt.domain == "edge-zone-a1"
+    winner = pair.zone.state.winner(POLICY)
+    assert winner is not None
+    assert winner.body().version == "from-above"
+    assert winner.principal == "user:alice"
+    assert len(winner.resolves) == 2
+    await pair.top.receive_from(pair.zone)
+    assert pair.top.state.siblings(POLICY) == (winner,)
+    again = await pair.zone.api.restore_conflict_value(
+        restore(conflict, pair.top.name, request_id="r1"), as_caller()
+    )
+    assert again.receipt.repeated_request
+    with pytest.raises(WrongState, match="is resolved"):
+        await pair.zone.api.restore_conflict_value(restore(conflict, pair.top.name), as_caller())
+
+
+async def test_a_restoration_is_forwarded_to_the_master_of_record(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("controller.replica.arrivals.MAX_WAIT_S", 0.0)
+    conflict = await pair.disagree()
+    pair.top.scripted.up.add(pair.zone.name)
+    reply = await pair.top.api.restore_conflict_value(restore(conflict, pair.top.name), as_caller())
+    assert reply.receipt.controller == pair.zone.name
+    assert pair.zone.state.winner(POLICY).body().version == "from-above"  # type: ignore[union-attr]
+
+
+async def test_without_autonomy_no_value_is_restored_in_the_masters_place(pair: Pair) -> None:
+    conflict = await pair.disagree()
+    with pytest.raises(AuthorityError, match="cannot be reached"):
+        await pair.top.api.restore_conflict_value(restore(conflict, pair.top.name), as_caller())
+
+
+async def test_bad_restorations_are_refused_with_the_reason(pair: Pair) -> None:
+    conflict = await pair.disagree()
+    call = pair.zone.api.restore_conflict_value
+    with pytest.raises(InvalidWrite, match="has no value of stranger"):
+        await call(restore(conflict, "stranger"), as_caller())
+    with pytest.raises(InvalidWrite, match="has no value 99 of global-control"):
+        await call(restore(conflict, pair.top.name, sequence=99), as_caller())
+    with pytest.raises(InvalidWrite, match="controller is required"):
+        await call(restore(conflict, ""), as_caller())
+    with pytest.raises(NotFound):
+        await call(
+            conflict_pb2.RestoreConflictValueRequest(name="conflicts/0f", controller="x"),
+            as_caller(),
+        )
+    with pytest.raises(InvalidWrite, match="conflicts/"):
+        await call(conflict_pb2.RestoreConflictValueRequest(name="0f", controller="x"), as_caller())
+    with pytest.raises(EtagMismatch):
+        await call(restore(conflict, pair.top.name, etag="old"), as_caller())
+    held = pair.zone.state.siblings(POLICY)
+    winner = pair.zone.state.winner(POLICY)
+    assert winner is not None
+    checked = await call(
+        restore(conflict, pair.top.name, etag=etag_of(held, winner), validate_only=True),
+        as_caller(),
+    )
+    assert checked.conflict.state == OPEN
+    assert pair.zone.state.siblings(POLICY) == held
+
+
+async def test_a_restored_placement_takes_the_next_epoch(pair: Pair) -> None:
+    key = Key("edge-zone-a1", "nodes/n1", PLACEMENT)
+    conflict = await pair.disagree(
+        key,
+        facts_pb2.Placement(domain="edge-zone-a1", epoch=4),
+        facts_pb2.Placement(domain="edge-zone-a1", epoch=2),
+    )
+    await pair.zone.api.restore_conflict_value(restore(conflict, pair.zone.name), as_caller())
+    assert pair.zone.state.winner(key).body().epoch == 5  # type: ignore[union-attr]
+
+
+async def test_conflicts_are_listed_newest_first_in_pages_and_filtered(pair: Pair) -> None:
+    names = []
+    for number in range(5):
+        key = Key("edge-zone-a1", f"policies/p{number}", aspects.POLICY)
+        names.append((await pair.disagree(key)).name)
+    await pair.zone.api.restore_conflict_value(
+        restore(await pair.get(pair.zone, names[3]), pair.top.name), as_caller()
+    )
+
+    async def listed(**fields: Any) -> list[str]:
+        found, token = [], ""
+        while True:
+            request = conflict_pb2.ListConflictsRequest(page_size=2, page_token=token, **fields)
+            reply = await pair.zone.api.list_conflicts(request, as_caller())
+            assert len(reply.conflicts) <= 2
+            found += [c.name for c in reply.conflicts]
+            token = reply.next_page_token
+            if not token:
+                return found
+
+    assert await listed() == names[::-1]
+    assert await listed(states=[OPEN]) == [names[4], names[2], names[1], names[0]]
+    assert await listed(domain="edge-zone-a1") == names[::-1]
+    assert await listed(domain="global") == []
+
+
+async def test_a_page_of_blobs_ends_before_it_is_too_large_for_a_message(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for number in range(3):
+        await pair.disagree(Key("edge-zone-a1", f"policies/p{number}", aspects.POLICY))
+    monkeypatch.setattr("controller.rpc.paging.MAX_PAGE_BYTES", 1)
+    found, token, pages = set(), "", 0
+    while pages == 0 or token:
+        request = conflict_pb2.ListConflictsRequest(page_token=token)
+        reply = await pair.zone.api.list_conflicts(request, as_caller())
+        found |= {c.name for c in reply.conflicts}
+        token, pages = reply.next_page_token, pages + 1
+    assert (len(found), pages) == (3, 3)
+
+
+async def test_a_watch_shows_open_conflicts_then_new_and_resolved_ones(pair: Pair) -> None:
+    first = await pair.disagree()
+    request = conflict_pb2.WatchConflictsRequest(domain="edge-zone-a1")
+    async with aclosing(pair.zone.api.watch_conflicts(request, as_caller())) as watch:
+        assert (await anext(watch)).changed == first
+        token = (await anext(watch)).resume_token
+        second = await pair.disagree(Key("edge-zone-a1", "policies/other", aspects.POLICY))
+        assert (await anext(watch)).changed == second
+        await pair.zone.api.restore_conflict_value(restore(first, pair.top.name), as_caller())
+        resolved = (await anext(watch)).changed
+        assert (resolved.name, resolved.state) == (first.name, conflict_pb2.CONFLICT_STATE_RESOLVED)
+    request.resume_token = token
+    async with aclosing(pair.zone.api.watch_conflicts(request, as_caller())) as watch:
+        missed = [(await anext(watch)).changed for _ in range(2)]
+        assert {each.name: each.state == OPEN for each in missed} == {
+            first.name: False,
+            second.name: True,
+        }
+
+
+async def test_values_too_large_for_one_record_stay_readable_while_they_stand(pair: Pair) -> None:
+    large = "x" * (150 * 1024)
+    conflict = await pair.disagree(
+        POLICY,
+        policy_pb2.PolicySpec(version="from-above", display_name=large),
+        policy_pb2.PolicySpec(version="from-zone", display_name=large),
+    )
+    assert [each.value["version"] for each in conflict.values] == ["from-zone", "from-above"]
+    assert conflict.values[0].value["display_name"] == large
+    [audit] = pair.zone.audited("conflict.recorded")
+    assert audit.details["values_left_out"] == "1"
+
+
+async def test_desired_state_is_restored_under_autonomy_only_with_the_right_to_deploy_versions(
+    tmp_path: Path,
+) -> None:
+    async with federation_in(tmp_path) as federation:
+        pair = await pair_in(
+            federation,
+            authority_pb2.Autonomy(can_operate_isolated=True, can_modify_policies=True),
+        )
+        key = Key("edge-zone-a1", "nodes/n1", DESIRED_STATE)
+        conflict = await pair.disagree(
+            key,
+            node_pb2.DesiredState(target_version="2.0"),
+            node_pb2.DesiredState(config_name="quiet"),
+        )
+        taken = domain_pb2.TransferAuthorityRequest(
+            domain="edge-zone-a1", to_controller=pair.top.name, force=True, reason="drill"
+        )
+        await pair.top.api.transfer_authority(taken, as_caller())
+        await pair.zone.receive_from(pair.top)
+        with pytest.raises(AuthorityError, match="can_deploy_versions"):
+            await pair.zone.api.restore_conflict_value(
+                restore(conflict, pair.top.name), as_caller()
+            )
+        reply = await pair.zone.api.restore_conflict_value(
+            restore(conflict, pair.zone.name), as_caller()
+        )
+        assert reply.receipt.unconfirmed
+
+
+async def test_conflicts_of_the_past_are_those_that_were_listed_then(pair: Pair) -> None:
+    async def listed(**fields: Any) -> list[conflict_pb2.Conflict]:
+        request = conflict_pb2.ListConflictsRequest(**fields)
+        return list((await pair.zone.api.list_conflicts(request, as_caller())).conflicts)
+
+    times, before = [], []
+    for number in range(2):
+        await pair.disagree(Key("edge-zone-a1", f"policies/p{number}", aspects.POLICY))
+        await pair.top.clock.advance(seconds=0.01)
+        times.append(timestamp(time.time_ns() // 1_000_000))
+        before.append(await listed())
+        await pair.top.clock.advance(seconds=0.01)
+    first = before[0][0]
+    await pair.zone.api.restore_conflict_value(restore(first, pair.top.name), as_caller())
+
+    assert len(await listed(states=[OPEN])) == 1
+    for then, wanted in zip(times, before, strict=True):
+        assert await listed(as_of_time=then) == wanted
+        assert await listed(as_of_time=then, states=[OPEN]) == wanted
+    with pytest.raises(ServiceError, match="begins later"):
+        await listed(as_of_time=timestamp(1))

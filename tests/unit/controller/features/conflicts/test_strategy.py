@@ -1,0 +1,91 @@
+"""The conflict strategy of a domain, as clients set it and see its effect."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from federation.events.aspects import DOMAIN_SPEC
+from federation.events.clock import stamp_of
+from federation.events.identifiers import Key
+from souverix.v1 import conflict_pb2, domain_pb2, policy_pb2
+from tests.unit.controller.features.conflicts.conflicting_pair import POLICY, Pair, pair_in
+from tests.unit.controller.harness import Controller, as_caller
+from tests.unit.controller.unlinked_federation import federation_in
+from tools.lab.waiting import until
+
+LAST_WRITE_WINS = domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS
+MASTER_WINS = domain_pb2.CONFLICT_STRATEGY_MASTER_WINS
+ZONE = POLICY.domain
+
+
+@pytest.fixture
+async def pair(tmp_path: Path) -> AsyncIterator[Pair]:
+    async with federation_in(tmp_path) as federation:
+        yield await pair_in(federation)
+
+
+async def update(at: Controller, *mask: str, **spec: Any) -> domain_pb2.Domain:
+    request = domain_pb2.UpdateDomainRequest(domain={"name": f"domains/{ZONE}", "spec": spec})
+    request.update_mask.paths.extend(mask)
+    updated: domain_pb2.Domain = (await at.api.update_domain(request, as_caller())).domain
+    return updated
+
+
+async def disagree(pair: Pair) -> conflict_pb2.Conflict:
+    """The zone writes, then the root in its place. Returns the recorded conflict."""
+    top, zone, stamp = pair.top, pair.zone, stamp_of(time.time_ns() // 1_000_000)
+    await top.receive_from(zone)
+    await zone.write(POLICY, policy_pb2.PolicySpec(version="zone"), stamp=stamp)
+    await top.write(POLICY, policy_pb2.PolicySpec(version="top"), stamp=stamp + 1, unconfirmed=True)
+    await zone.receive_from(top)
+    [audit] = await until(lambda: zone.audited("conflict.recorded"), "the record")
+    conflict = await pair.get(zone, f"conflicts/{audit.details['conflict']}")
+    assert audit.details["why"] == conflict.win_explanation
+    return conflict
+
+
+@pytest.mark.parametrize(("asked", "given"), [(None, LAST_WRITE_WINS), (MASTER_WINS, MASTER_WINS)])
+async def test_a_new_domain_has_last_write_wins_unless_it_names_a_strategy(
+    pair: Pair, asked: domain_pb2.ConflictStrategy | None, given: domain_pb2.ConflictStrategy
+) -> None:
+    spec = domain_pb2.DomainSpec(parent=ZONE, conflict_strategy=asked)
+    request = domain_pb2.CreateDomainRequest(domain_id="lab", spec=spec)
+    made = (await pair.zone.api.create_domain(request, as_caller())).domain
+    assert made.spec.conflict_strategy == made.effective_conflict_strategy == given
+
+
+async def test_an_update_that_names_no_strategy_keeps_it(pair: Pair) -> None:
+    changed = await update(pair.zone, "spec", display_name="Zone")
+    assert changed.effective_conflict_strategy == LAST_WRITE_WINS
+
+
+async def test_a_domain_of_an_earlier_release_keeps_master_wins(pair: Pair) -> None:
+    spec = domain_pb2.DomainSpec(parent=pair.top.domain)
+    await pair.zone.write(Key(ZONE, f"domains/{ZONE}", DOMAIN_SPEC), spec)
+    changed = await update(pair.zone, display_name="Zone")
+    assert changed.effective_conflict_strategy == MASTER_WINS
+    assert (await disagree(pair)).values[0].controller == pair.zone.name
+
+
+@pytest.mark.parametrize(
+    ("strategy", "winner", "why"),
+    [
+        (LAST_WRITE_WINS, "top", conflict_pb2.WIN_REASON_LATER_WRITE),
+        (MASTER_WINS, "zone", conflict_pb2.WIN_REASON_MASTER_WINS),
+    ],
+)
+async def test_a_conflict_says_why_its_winner_won_also_when_it_is_over(
+    pair: Pair, strategy: domain_pb2.ConflictStrategy, winner: str, why: conflict_pb2.WinReason
+) -> None:
+    await update(pair.zone, conflict_strategy=strategy)
+    conflict = await disagree(pair)
+    await pair.zone.write(POLICY, policy_pb2.PolicySpec(version="agreed"))
+    over = await pair.get(pair.zone, conflict.name)
+    assert over.state == conflict_pb2.CONFLICT_STATE_RESOLVED
+    for each in (conflict, over):
+        assert (each.values[0].value["version"], each.win_reason) == (winner, why)

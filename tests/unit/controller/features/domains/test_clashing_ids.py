@@ -1,0 +1,196 @@
+"""Two zones have given the same id. At the root, the people of one neither see nor change what is the other's."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from controller.fleet.facts import exists
+from federation.events.aspects import (
+    ATTESTATION_DEMAND,
+    COMMAND,
+    LIFECYCLE,
+    PLACEMENT,
+    POLICY,
+    RELATIONSHIP,
+    ROLE_BINDING,
+)
+from federation.events.identifiers import Key
+from federation.state.names import lost_in
+from souverix.v1 import (
+    access_pb2,
+    attestation_pb2,
+    command_pb2,
+    domain_pb2,
+    graph_pb2,
+    lifecycle_pb2,
+    node_pb2,
+    options_pb2,
+    policy_pb2,
+)
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.linked_federation import Tree, tree_in
+from tests.unit.controller.rpc.neighbours import (
+    ADMIN,
+    ALICE,
+    OURS,
+    bind_alice,
+    create_node,
+    record,
+    start_enforcing,
+)
+from tests.unit.controller.single_controllers import refusal
+from tools.lab.waiting import until
+
+#: It sorts before `OURS`, so it is what a look-up without a domain finds first.
+OTHER = "other"
+GATEWAY = "nodes/gw-1"
+LEAVING = "taking a node out of the enforced"
+BOB: Any = {**ALICE, "metadata": (("souverix-principal", "user:bob"),)}
+
+
+async def arrived(place: Controller, key: Key) -> None:
+    await until(lambda: place.replica.state.winner(key), f"{key} at {place.domain}")
+
+
+@pytest.fixture
+async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
+    """Both zones have a node gw-1. That of `OURS` has the tag "pci", and has lost its id."""
+    async with tree_in(tmp_path) as tree:
+        top, other, ours = tree.add("global"), tree.add(OTHER, "global"), tree.add(OURS, "global")
+        await start_enforcing(tree)
+        await create_node(other, OTHER, "gw-1")
+        await arrived(top, Key(OTHER, GATEWAY, PLACEMENT))
+        await bind_alice(ours)
+        spec: Any = {"tags": ["pci"], "component_type": "gateway"}
+        await ours.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="gw-1", spec=spec), **ALICE)
+        await until(lambda: lost_in(ours.replica.state, GATEWAY), "the clash")
+        yield tree
+
+
+async def hand_to_root(tree: Tree) -> None:
+    """Makes the root the master-of-record of `OURS`, so that the zone forwards its writes."""
+    top, table = tree["global"], tree[OURS].replica.state.authority
+    transfer = domain_pb2.TransferAuthorityRequest(
+        domain=OURS, to_controller=top.name, force=True, reason="x"
+    )
+    await top.stub.TransferAuthority(transfer, **ADMIN)
+    await until(lambda: table.is_decided_by(top.name, OURS), "the transfer")
+
+
+async def bind(place: Controller, domain: str, role: Any, member: str) -> None:
+    spec = access_pb2.RoleBindingSpec(role=role, members=[member])
+    request = access_pb2.CreateRoleBindingRequest(domain=domain, binding_id="b", spec=spec)
+    await place.stub.CreateRoleBinding(request, **ADMIN)
+
+
+async def enforce(top: Controller, domain: str) -> None:
+    spec: Any = {"enforced": True, "tags": ["pci"], "target_version": "pinned"}
+    request = policy_pb2.CreatePolicyRequest(domain=domain, policy_id="pin", spec=spec)
+    await top.stub.CreatePolicy(request, **ADMIN)
+
+
+async def test_an_edge_at_the_loser_is_no_edge_of_the_owner(tree: Tree) -> None:
+    top, ours = tree["global"], tree[OURS]
+    isolated = lifecycle_pb2.LifecycleState(phase=lifecycle_pb2.LIFECYCLE_PHASE_QUARANTINED)
+    await record(top, Key(OTHER, GATEWAY, LIFECYCLE), isolated)
+    await create_node(ours, OURS, "own")
+    spec: Any = {"type": "EDGE_TYPE_MEDIA", "from_node": "own", "to_node": "gw-1"}
+    request = graph_pb2.CreateRelationshipRequest(domain=OURS, relationship_id="r", spec=spec)
+    name = (await ours.stub.CreateRelationship(request, **ALICE)).relationship.name
+    await arrived(top, Key(OURS, "relationships/r", RELATIONSHIP))
+
+    shown = await top.stub.GetRelationship(graph_pb2.GetRelationshipRequest(name=name), **ALICE)
+    assert shown.relationship.health.state == graph_pb2.EDGE_HEALTH_STATE_UNKNOWN
+    assert "QUARANTINED" not in str(shown)
+    impact = graph_pb2.GetImpactRequest(vertex=GATEWAY)
+    assert "nodes/own" not in str(await top.stub.GetImpact(impact, **ADMIN))
+    assert "nodes/own" in str(await ours.stub.GetImpact(impact, **ALICE))
+
+
+async def test_forwarded_writes_mean_the_node_of_the_zone(tree: Tree) -> None:
+    top, ours = tree["global"], tree[OURS]
+    await hand_to_root(tree)
+    await ours.stub.AttestNode(attestation_pb2.AttestNodeRequest(name=GATEWAY), **ALICE)
+    assert top.replica.state.winner(Key(OURS, GATEWAY, ATTESTATION_DEMAND))
+    assert not top.replica.state.winner(Key(OTHER, GATEWAY, ATTESTATION_DEMAND))
+
+
+async def test_a_forwarded_batch_means_the_nodes_of_the_zone(tree: Tree) -> None:
+    await hand_to_root(tree)
+    item = node_pb2.UpdateNodeRequest(
+        node={"name": GATEWAY, "spec": {"display_name": "x"}},
+        update_mask={"paths": ["spec.display_name"]},
+    )
+    batch = node_pb2.BatchUpdateNodesRequest(items=[item])
+    [result] = (await tree[OURS].stub.BatchUpdateNodes(batch, **ALICE)).results
+    assert (result.status.message, result.receipt.domain) == ("", OURS)
+
+
+async def test_the_loser_is_not_moved_out_of_an_enforced_policy(tree: Tree) -> None:
+    top, ours = tree["global"], tree[OURS]
+    await hand_to_root(tree)
+    for domain, parent in (("strict", OURS), ("inner", "strict"), ("free", OURS)):
+        creation = domain_pb2.CreateDomainRequest(domain_id=domain, spec={"parent": parent})
+        await ours.stub.CreateDomain(creation, **ALICE)
+    await ours.stub.MoveNode(node_pb2.MoveNodeRequest(name=GATEWAY, domain="inner"), **ALICE)
+    await enforce(ours, "strict")
+    for domain in ("inner", "free"):
+        await bind(ours, domain, options_pb2.ROLE_OPERATOR, "user:bob")
+        await arrived(top, Key(domain, "bindings/b", ROLE_BINDING))
+
+    move = node_pb2.MoveNodeRequest(name=GATEWAY, domain="free")
+    _, _, message = await refusal(ours.stub.MoveNode(move, **BOB))
+    assert LEAVING in message
+
+
+async def test_no_policy_of_the_zone_takes_the_loser_out_of_an_enforced_one(tree: Tree) -> None:
+    await hand_to_root(tree)
+    await enforce(tree["global"], "global")
+    await tree["global"].replica.nodes.caught_up()
+    spec: Any = {"components": {"gateway": {"target_version": "mine"}}}
+    request = policy_pb2.CreatePolicyRequest(domain=OURS, policy_id="mine", spec=spec)
+    _, _, message = await refusal(tree[OURS].stub.CreatePolicy(request, **ALICE))
+    assert LEAVING in message
+
+
+async def test_a_request_id_that_was_used_elsewhere_shows_nothing_of_that_request(
+    tree: Tree,
+) -> None:
+    top = tree["global"]
+    await bind(tree[OTHER], OTHER, options_pb2.ROLE_DOMAIN_ADMIN, "user:alice")
+    request = policy_pb2.CreatePolicyRequest(
+        domain=OTHER, policy_id="canary", spec={"version": "v"}, request_id="nightly"
+    )
+    await tree[OTHER].stub.CreatePolicy(request, **ALICE)
+    await arrived(top, Key(OTHER, "policies/canary", POLICY))
+    request.domain, request.policy_id = OURS, "own"
+    await hand_to_root(tree)
+    _, info, message = await refusal(tree[OURS].stub.CreatePolicy(request, **ALICE))
+    assert info.reason == "REQUEST_ID_REUSED"
+    assert "canary" not in f"{info} {message}"
+
+
+async def test_a_command_shows_nothing_of_a_foreign_one_with_its_id(tree: Tree) -> None:
+    """An id follows from principal and request id, and each zone can have somebody of that name."""
+    top, other, ours = tree.places.values()
+    await create_node(other, OTHER, "canary")
+    await create_node(ours, OURS, "own")
+    await bind(other, OTHER, options_pb2.ROLE_OPERATOR, "user:alice")
+    for place, node in ((other, "canary"), (ours, "own")):
+        request = command_pb2.IssueCommandRequest(
+            targets={"nodes": [node]}, action={"ping": {"payload": node}}, request_id="nightly"
+        )
+        name = (await place.stub.IssueCommand(request, **ALICE)).command.name
+        await arrived(top, Key(place.domain, name, COMMAND))
+    revocation = access_pb2.DeleteRoleBindingRequest(name=f"domains/{OTHER}/bindings/b")
+    await top.stub.DeleteRoleBinding(revocation, **ADMIN)
+    await until(lambda: not exists(top.replica.state, OTHER, "bindings/b"), "the revocation")
+
+    listing = command_pb2.ListCommandsRequest(domain=OURS)
+    [command] = (await top.stub.ListCommands(listing, **ALICE)).commands
+    assert command.action.ping.payload == "own"
+    assert (command.target_count, command.deliveries.ListFields()[0][1]) == (1, 1)

@@ -1,0 +1,15 @@
+"""Strategies of Hypothesis for small graphs."""
+
+from __future__ import annotations
+
+from hypothesis import strategies as st
+
+from tests.unit.controller.features.graph.graphs import edge
+
+VERTICES = "abcdefgh"
+EDGES = st.sets(
+    st.builds(edge, st.sampled_from(VERTICES), st.sampled_from(VERTICES)).filter(
+        lambda e: e.start != e.end
+    ),
+    max_size=24,
+)

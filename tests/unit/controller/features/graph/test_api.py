@@ -1,0 +1,283 @@
+"""Declared edges: written by the rules of all writes, held by the nearest domain that holds both ends."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+
+from souverix.v1 import authority_pb2, graph_pb2
+from tests.unit.controller.features.graph.graph_steps import (
+    MEDIA,
+    MEMBER,
+    SIGNALING,
+    between,
+    create,
+    fleet_of,
+)
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import refusal, zone_served
+from tools.lab.waiting import DEADLINE_S
+
+
+@pytest.mark.parametrize(
+    ("spec", "holder"),
+    [
+        (between("n1", "n2"), "zone-1"),
+        (between("n1", "n3"), "region-a"),
+        (graph_pb2.RelationshipSpec(from_node="n1", to_domain="region-a", type=MEDIA), "region-a"),
+        (
+            graph_pb2.RelationshipSpec(from_domain="global", to_domain="zone-1", type=MEDIA),
+            "global",
+        ),
+    ],
+)
+async def test_an_edge_is_held_by_the_nearest_domain_that_holds_both_ends(
+    root: Controller, spec: graph_pb2.RelationshipSpec, holder: str
+) -> None:
+    await fleet_of(root)
+    created = await create(root, spec)
+    assert created.domain == holder
+    assert created.name == f"domains/{holder}/relationships/{created.id}"
+    assert created.spec == spec
+    assert created.HasField("create_time")
+    assert created.health.state == graph_pb2.EDGE_HEALTH_STATE_UNKNOWN or spec.from_domain
+    got = await root.stub.GetRelationship(graph_pb2.GetRelationshipRequest(name=created.name))
+    assert got.relationship == created
+
+
+async def test_a_higher_domain_may_be_named_and_one_that_does_not_hold_both_is_refused(
+    root: Controller,
+) -> None:
+    await fleet_of(root)
+    assert (await create(root, between("n1", "n2"), domain="global")).domain == "global"
+    code, info, message = await refusal(create(root, between("n1", "n3"), domain="zone-1"))
+    assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "domain")
+    assert "zone-2" in message
+
+
+async def test_the_same_edge_is_declared_once_unless_it_is_given_another_id(
+    root: Controller,
+) -> None:
+    await fleet_of(root)
+    first = await create(root, between("n1", "n2"))
+    code, info, _ = await refusal(create(root, between("n1", "n2")))
+    assert (code, info.metadata["subject"]) == (grpc.StatusCode.ALREADY_EXISTS, first.name)
+    other = await create(root, between("n1", "n2"), relationship_id="backup")
+    assert other.name == "domains/zone-1/relationships/backup"
+    assert (await create(root, between("n1", "n2", MEDIA))).name != first.name
+
+
+@pytest.mark.parametrize(
+    ("spec", "field"),
+    [
+        (graph_pb2.RelationshipSpec(to_node="n2", type=SIGNALING), "spec.from_node"),
+        (graph_pb2.RelationshipSpec(from_node="n1", type=SIGNALING), "spec.to_node"),
+        (
+            graph_pb2.RelationshipSpec(
+                from_node="n1", to_node="n2", to_domain="zone-1", type=MEDIA
+            ),
+            "spec.to_node",
+        ),
+        (between("n1", "n2", 0), "spec.type"),
+        (between("n1", "n2", 99), "spec.type"),
+        (between("n1", "n2", graph_pb2.EDGE_TYPE_CONTAINS), "spec.type"),
+        (between("n1", "n1"), "spec"),
+        (between("n1", "N 2"), "spec.to_node"),
+        (between("n1", "n2", MEMBER), "spec.to_domain"),
+        (
+            graph_pb2.RelationshipSpec(from_node="n1", to_domain="zone-2", type=MEMBER),
+            "spec.to_domain",
+        ),
+        (between("n1", "n2", description="x" * 5_000), "spec.description"),
+        (between("n1", "n2", tags=[""]), "spec.tags[0]"),
+    ],
+)
+async def test_what_is_no_edge_is_refused_naming_the_field(
+    root: Controller, spec: graph_pb2.RelationshipSpec, field: str
+) -> None:
+    await fleet_of(root)
+    code, info, _ = await refusal(create(root, spec))
+    assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
+
+
+async def test_an_end_that_is_not_there_is_not_found(root: Controller) -> None:
+    await fleet_of(root)
+    code, info, message = await refusal(create(root, between("n1", "n9")))
+    assert (code, info.metadata["subject"]) == (grpc.StatusCode.NOT_FOUND, "nodes/n9")
+    assert "name the domain" in message
+
+
+async def test_membership_leads_to_a_cluster(root: Controller) -> None:
+    await fleet_of(root)
+    spec = graph_pb2.RelationshipSpec(from_node="n1", to_domain="cluster-x", type=MEMBER)
+    created = await create(root, spec)
+    assert created.domain == "region-a"
+    assert not created.HasField("health")
+
+
+async def test_an_update_keeps_the_ends_and_obeys_etag_and_mask(root: Controller) -> None:
+    await fleet_of(root)
+    old = await create(root, between("n1", "n2", description="old", tags=["core"]))
+    request = graph_pb2.UpdateRelationshipRequest(
+        relationship=graph_pb2.Relationship(
+            name=old.name, spec=graph_pb2.RelationshipSpec(description="new"), etag=old.etag
+        )
+    )
+    new = (await root.stub.UpdateRelationship(request)).relationship
+    assert (new.spec.description, list(new.spec.tags)) == ("new", ["core"])
+    assert new.etag != old.etag
+    code, info, _ = await refusal(root.stub.UpdateRelationship(request))
+    assert (code, info.metadata["etag"]) == (grpc.StatusCode.ABORTED, new.etag)
+    moved = graph_pb2.UpdateRelationshipRequest(
+        relationship=graph_pb2.Relationship(
+            name=old.name, spec=graph_pb2.RelationshipSpec(to_node="n3"), etag=new.etag
+        )
+    )
+    code, _, message = await refusal(root.stub.UpdateRelationship(moved))
+    assert code is grpc.StatusCode.INVALID_ARGUMENT
+    assert "never change" in message
+
+
+async def test_a_deleted_edge_is_gone_and_its_id_free_again(root: Controller) -> None:
+    await fleet_of(root)
+    made = await create(root, between("n1", "n2"))
+    stale = graph_pb2.DeleteRelationshipRequest(name=made.name, etag="other")
+    code, _, _ = await refusal(root.stub.DeleteRelationship(stale))
+    assert code is grpc.StatusCode.ABORTED
+    reply = await root.stub.DeleteRelationship(graph_pb2.DeleteRelationshipRequest(name=made.name))
+    assert reply.receipt.domain == "zone-1"
+    code, _, _ = await refusal(
+        root.stub.GetRelationship(graph_pb2.GetRelationshipRequest(name=made.name))
+    )
+    assert code is grpc.StatusCode.NOT_FOUND
+    assert (await create(root, between("n1", "n2"))).name == made.name
+
+
+async def test_a_repeated_request_is_made_once_and_a_check_domains_nothing(
+    root: Controller,
+) -> None:
+    await fleet_of(root)
+    before = root.replica.state.next_offset
+    shown = await create(root, between("n1", "n2"), validate_only=True)
+    assert shown.domain == "zone-1"
+    assert root.replica.state.next_offset == before
+    request = graph_pb2.CreateRelationshipRequest(spec=between("n1", "n2"), request_id="q-1")
+    first = await root.stub.CreateRelationship(request)
+    again = await root.stub.CreateRelationship(request)
+    assert again.receipt.repeated_request
+    assert first.relationship == again.relationship
+
+
+async def test_every_write_is_audited(root: Controller) -> None:
+    await fleet_of(root)
+    made = await create(root, between("n1", "n2"))
+    await root.stub.DeleteRelationship(graph_pb2.DeleteRelationshipRequest(name=made.name))
+    actions = [
+        item.write.body().action
+        for item in root.replica.state.audits
+        if item.write.body().resource == made.name
+    ]
+    assert actions == [
+        "souverix.v1.GraphService/CreateRelationship",
+        "souverix.v1.GraphService/DeleteRelationship",
+    ]
+
+
+async def names(served: Controller, **fields: Any) -> list[str]:
+    request = graph_pb2.ListRelationshipsRequest(**fields)
+    found = (await served.stub.ListRelationships(request)).relationships
+    return [each.id for each in found]
+
+
+async def test_lists_are_filtered_by_domain_vertex_type_and_tag_and_paged(root: Controller) -> None:
+    await fleet_of(root)
+    await create(root, between("n1", "n2", tags=["a", "b"]), relationship_id="one")
+    await create(root, between("n2", "n1", MEDIA), relationship_id="two")
+    await create(root, between("n3", "n1", MEDIA, tags=["b"]), relationship_id="three")
+    assert await names(root) == ["three", "one", "two"]
+    assert await names(root, domain="zone-1") == ["one", "two"]
+    assert await names(root, domain="region-a") == ["three"]
+    assert await names(root, domain="region-a", include_subtree=True) == ["three", "one", "two"]
+    assert await names(root, vertex="nodes/n3") == ["three"]
+    assert await names(root, vertex="nodes/n2", domain="zone-1", types=[MEDIA]) == ["two"]
+    assert await names(root, tags=["b"]) == ["three", "one"]
+    assert await names(root, tags=["a", "b"]) == ["one"]
+    paged, token = [], ""
+    while True:
+        request = graph_pb2.ListRelationshipsRequest(page_size=2, page_token=token)
+        reply = await root.stub.ListRelationships(request)
+        paged += [each.id for each in reply.relationships]
+        token = reply.next_page_token
+        if not token:
+            break
+    assert paged == ["three", "one", "two"]
+    code, info, _ = await refusal(
+        root.stub.ListRelationships(graph_pb2.ListRelationshipsRequest(vertex="controllers/x"))
+    )
+    assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "vertex")
+    await root.stub.DeleteRelationship(
+        graph_pb2.DeleteRelationshipRequest(name="domains/zone-1/relationships/two")
+    )
+    assert await names(root, vertex="nodes/n2") == ["one"]
+
+
+async def test_a_watch_sends_what_is_there_then_changes_and_what_is_gone(root: Controller) -> None:
+    await fleet_of(root)
+    await create(root, between("n1", "n2"), relationship_id="one")
+    async with asyncio.timeout(DEADLINE_S):
+        stream = root.stub.WatchRelationships(
+            graph_pb2.WatchRelationshipsRequest(domain="zone-1", types=[SIGNALING])
+        )
+        replies = aiter(stream)
+        assert (await anext(replies)).changed.id == "one"
+        assert (await anext(replies)).bookmark
+        await create(root, between("n2", "n1", MEDIA), relationship_id="two")
+        await create(root, between("n2", "n1"), relationship_id="three")
+        assert (await anext(replies)).changed.id == "three"
+        await root.stub.DeleteRelationship(
+            graph_pb2.DeleteRelationshipRequest(name="domains/zone-1/relationships/one")
+        )
+        gone = await anext(replies)
+        assert gone.deleted == "domains/zone-1/relationships/one"
+        stream.cancel()
+        resumed = aiter(
+            root.stub.WatchRelationships(
+                graph_pb2.WatchRelationshipsRequest(
+                    domain="zone-1", types=[SIGNALING], resume_token=gone.resume_token
+                )
+            )
+        )
+        assert (await anext(resumed)).deleted == gone.deleted
+        assert (await anext(resumed)).bookmark
+
+
+async def test_a_write_for_another_master_is_passed_on(tmp_path: Path) -> None:
+    autonomy = authority_pb2.Autonomy()
+    async with zone_served(tmp_path, autonomy, master="global-control") as (zone, _):
+        zone.scripted.up.add("global-control")
+        answer = graph_pb2.CreateRelationshipResponse(
+            relationship=graph_pb2.Relationship(name="domains/edge-a1/relationships/x")
+        )
+        zone.scripted.answer = answer.SerializeToString()
+        spec = graph_pb2.RelationshipSpec(from_node="a", to_node="b", type=SIGNALING)
+        request = graph_pb2.CreateRelationshipRequest(
+            domain="edge-a1", relationship_id="x", spec=spec, request_id="q-1"
+        )
+        reply = await zone.stub.CreateRelationship(request)
+        assert reply == answer
+        ((controller, method, sent),) = zone.scripted.asked
+        assert controller == "global-control"
+        assert method == "/souverix.v1.GraphService/CreateRelationship"
+        assert graph_pb2.CreateRelationshipRequest.FromString(sent) == request
+
+
+async def test_without_link_or_autonomy_a_write_is_refused(tmp_path: Path) -> None:
+    autonomy = authority_pb2.Autonomy()
+    async with zone_served(tmp_path, autonomy, master="global-control") as (zone, _):
+        spec = graph_pb2.RelationshipSpec(from_node="a", to_node="b", type=SIGNALING)
+        _, info, _ = await refusal(create(zone, spec, domain="edge-a1"))
+        assert info.reason == "NOT_MASTER_OF_RECORD"

@@ -1,0 +1,113 @@
+"""The checklist of a node: who does which step, and what a controller leaves to a person."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+
+import pytest
+
+from controller.features.lifecycle import decommissioning
+from controller.features.lifecycle.decommissioning import DecommissionReconciler
+from controller.fleet.lifecycle.stages import Stage, Trigger
+from controller.fleet.revocation import entries
+from federation.events import aspects
+from federation.events.aspects import COMMAND, DELIVERY
+from federation.events.identifiers import Key
+from federation.writes.proposal import Proposal
+from souverix.internal.v1 import facts_pb2
+from souverix.trust.files import ReloadedCredentials
+from souverix.v1 import command_pb2, lifecycle_pb2
+from tests.certificates import CertificateTree
+from tests.federation_fixture import ROOT
+from tests.unit.controller.features.lifecycle.node_steps import create, move, stage, submit
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import root_served
+from tools.lab.waiting import until
+
+LIFECYCLE = Key(ROOT, "nodes/n1", aspects.LIFECYCLE)
+MOVED = lifecycle_pb2.DECOMMISSION_STEP_WORKLOAD_MOVED
+EXPORTED = lifecycle_pb2.DECOMMISSION_STEP_DATA_EXPORTED
+
+
+@pytest.fixture
+async def controller(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Controller]:
+    """A controller with the node n1, which it decommissions."""
+    monkeypatch.setattr(decommissioning, "POLL_INTERVAL_S", 0.3)
+    async with root_served(tmp_path) as served:
+        await submit(served, lambda p: create(p, "n1"))
+        await submit(served, lambda p: move(p, "n1", Trigger.BEGIN_DECOMMISSION))
+        master_task = DecommissionReconciler(served.replica)
+        task = asyncio.create_task(master_task.run(served.replica.journal()))
+        yield served
+        assert not task.done()
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)
+
+
+def commands(controller: Controller) -> list[facts_pb2.CommandFact]:
+    state = controller.replica.state
+    keys = (Key(ROOT, subject, COMMAND) for subject in state.subjects_of(ROOT, "commands"))
+    found = [write for key in keys if (write := state.winner(key))]
+    return [write.body() for write in sorted(found, key=lambda write: write.stamp)]
+
+
+async def answer(controller: Controller, number: int, state: str, **output: str) -> None:
+    """Has the node answer its command of this number, once the controller has recorded that it is to be delivered."""
+    await until(lambda: len(commands(controller)) == number)
+    command_id = commands(controller)[-1].command_id
+    key = Key(ROOT, f"commands/{command_id}/n1", DELIVERY)
+    await until(lambda: controller.replica.state.winner(key) is not None)
+    delivery = command_pb2.Delivery(
+        command_id=command_id, node="n1", state=f"DELIVERY_STATE_{state}"
+    )
+    delivery.output.update(output)
+    journal = controller.replica.journal()
+    await journal.submit(lambda p: p.write(*key, delivery, principal="controller:test"))
+
+
+def confirm(step: lifecycle_pb2.DecommissionStep) -> Callable[[Proposal], None]:
+    return lambda p: move(p, "n1", Trigger.CONFIRM_DECOMMISSION_STEP, step=step)
+
+
+async def test_a_node_does_its_steps_in_order_and_is_retired(controller: Controller) -> None:
+    await answer(controller, 1, "SUCCEEDED")
+    await answer(controller, 2, "SUCCEEDED", digest="sha256:12")
+    assert [each.action.complete_step.step for each in commands(controller)] == [MOVED, EXPORTED]
+    await until(lambda: stage(controller) is Stage.RETIRED)
+    reasons = [
+        write.body().reason
+        for write in controller.replica.histories.of("nodes/n1", aspects.LIFECYCLE)
+    ]
+    assert any("digest sha256:12" in reason for reason in reasons)
+    audited = [item.write.body() for item in controller.replica.state.audits]
+    assert [each.reason for each in audited if each.action == "node.decommission_step"] == [
+        lifecycle_pb2.DecommissionStep.Name(step) for step in (1, 2, 3, 4)
+    ]
+
+
+async def test_what_a_node_cannot_do_is_left_to_a_person(controller: Controller) -> None:
+    await answer(controller, 1, "REJECTED")
+    await controller.clock.advance(seconds=10)
+    assert stage(controller) is Stage.DECOMMISSIONING_GRACEFUL
+    assert len(commands(controller)) == 1
+    await submit(controller, confirm(MOVED), confirm(EXPORTED))
+    await until(lambda: stage(controller) is Stage.RETIRED)
+
+
+async def test_certificates_are_revoked_if_the_domain_has_room(
+    controller: Controller, certificate_tree: CertificateTree, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    revocations = controller.replica.revocations
+    controller.replica.credentials = ReloadedCredentials(certificate_tree.controller(ROOT))
+    room = entries.MAX_IN_FORCE
+    monkeypatch.setattr(entries, "MAX_IN_FORCE", 0)
+    await submit(controller, confirm(MOVED), confirm(EXPORTED))
+    await controller.clock.advance(seconds=10)
+    assert stage(controller) is Stage.DECOMMISSIONING_GRACEFUL
+    monkeypatch.setattr(entries, "MAX_IN_FORCE", room)
+    await until(lambda: stage(controller) is Stage.RETIRED)
+    revoked = revocations.held(ROOT, "revocations/identity-node-n1")
+    assert revoked is not None
+    assert revoked.reason == "the node is decommissioned"

@@ -1,0 +1,113 @@
+"""Nodes that break the rules of their domain for too long are quarantined; all others are not."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from datetime import timedelta
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from controller.features.lifecycle.quarantine import QuarantineReconciler
+from controller.fleet.lifecycle.stages import Stage, Trigger
+from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, DOMAIN_SPEC, LIFECYCLE
+from federation.writes.proposal import Proposal
+from souverix.v1 import domain_pb2, lifecycle_pb2, node_pb2
+from tests.federation_fixture import ROOT
+from tests.unit.controller.features.lifecycle.node_steps import appear, move, report, stage, submit
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import root_served
+from tools.lab.waiting import until
+
+FAILED = node_pb2.RUNTIME_HEALTH_FAILED
+SOON = timedelta(milliseconds=100)
+LATE = timedelta(hours=1)
+
+
+@pytest.fixture
+async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
+    """The root's controller, with the reconciler under test."""
+    async with root_served(tmp_path) as served:
+        master_task = QuarantineReconciler(served.replica)
+        task = asyncio.create_task(master_task.run(served.replica.journal()))
+        yield served
+        assert not task.done()
+        task.cancel()
+        with contextlib.suppress(asyncio.CancelledError):
+            await task
+
+
+async def rule(controller: Controller, **rules: Any) -> None:
+    spec = domain_pb2.DomainSpec(quarantine=domain_pb2.QuarantineRules(**rules))
+
+    def decide(proposal: Proposal) -> None:
+        proposal.write(ROOT, f"domains/{ROOT}", DOMAIN_SPEC, spec, principal="user:alice")
+
+    await submit(controller, decide)
+
+
+def serve(proposal: Proposal, node: str, health: Any = node_pb2.RUNTIME_HEALTH_OK) -> None:
+    """Puts a node in service that reports a health."""
+    appear(proposal, node)
+    for transition in (Trigger.ENROLL, Trigger.ACTIVATE):
+        move(proposal, node, transition)
+    report(proposal, node, health)
+
+
+def drift(proposal: Proposal, node: str) -> None:
+    """Makes a node run an older major release than desired: a score of 5."""
+    desired = node_pb2.DesiredState(target_version="2.0.0")
+    proposal.write(ROOT, f"nodes/{node}", DESIRED_STATE, desired, principal="user:alice")
+    actual = node_pb2.ActualState(reported_version="1.0.0")
+    proposal.write(ROOT, f"nodes/{node}", ACTUAL_STATE, actual, principal=f"node:{node}")
+
+
+async def test_a_node_that_stays_failed_is_quarantined(controller: Controller) -> None:
+    await submit(controller, partial(serve, node="n1", health=FAILED), partial(serve, node="n2"))
+    await rule(controller, failed_after=SOON)
+    await until(lambda: stage(controller, "n1") is Stage.QUARANTINED)
+    assert stage(controller, "n2") is Stage.ACTIVE
+    entered: lifecycle_pb2.LifecycleState = LIFECYCLE.require(
+        controller.replica.state, ROOT, "nodes/n1"
+    )
+    assert entered.reason == "health FAILED for 0.1 s"
+    assert entered.exit_condition == "its health is OK"
+    assert entered.decided_by == "controller:global-control"
+    audited = [item.write.body() for item in controller.replica.state.audits]
+    told = [(r.resource, r.reason) for r in audited if r.action == "node.quarantined"]
+    assert told == [(f"domains/{ROOT}/nodes/n1", "HEALTH_FAILED")]
+
+
+async def test_a_node_whose_drift_stays_high_is_quarantined(controller: Controller) -> None:
+    await submit(controller, partial(serve, node="n1"), partial(drift, node="n1"))
+    await rule(controller, drift_score=6, drift_after=SOON)
+    await controller.clock.advance(seconds=10)
+    assert stage(controller, "n1") is Stage.ACTIVE
+    await rule(controller, drift_score=5, drift_after=SOON)
+    await until(lambda: stage(controller, "n1") is Stage.QUARANTINED)
+
+
+async def test_without_a_rule_or_before_its_time_nodes_stay_in_service(
+    controller: Controller,
+) -> None:
+    await submit(controller, partial(serve, node="n1", health=FAILED))
+    await controller.clock.advance(seconds=10)
+    await rule(controller, drift_score=1, failed_after=LATE)
+    await controller.clock.advance(seconds=10)
+    assert stage(controller, "n1") is Stage.ACTIVE
+
+
+async def test_a_released_node_is_judged_by_new_reports(controller: Controller) -> None:
+    await submit(controller, partial(serve, node="n1", health=FAILED))
+    await rule(controller, failed_after=SOON)
+    await until(lambda: stage(controller, "n1") is Stage.QUARANTINED)
+    release = Trigger.RELEASE_FROM_QUARANTINE
+    await submit(controller, lambda p: move(p, "n1", release))
+    await controller.clock.advance(seconds=10)
+    assert stage(controller, "n1") is Stage.ACTIVE
+    await submit(controller, lambda p: report(p, "n1", FAILED))
+    await until(lambda: stage(controller, "n1") is Stage.QUARANTINED)

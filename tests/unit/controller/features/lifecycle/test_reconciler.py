@@ -1,0 +1,212 @@
+"""Nodes are moved on by evidence: few commits for many, settling, restarts, operators who are quicker."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import time
+from collections.abc import AsyncIterator
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from controller.config.sections import DomainLifecycleSection, LifecycleSection
+from controller.errors.exceptions import JournalClosed
+from controller.features.lifecycle.reconciler import LifecycleReconciler
+from controller.fleet.lifecycle.stages import Stage, Trigger, stage_of
+from federation.events.aspects import LIFECYCLE
+from federation.writes.proposal import Proposal
+from souverix.v1 import connectivity_pb2, node_pb2
+from tests.federation_fixture import ROOT
+from tests.unit.controller.features.lifecycle.node_steps import (
+    appear,
+    create,
+    link,
+    move,
+    report,
+    stage,
+    submit,
+)
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import root_served
+from tools.lab.waiting import until
+
+AT_ONCE = LifecycleSection(degrade_after_s=0.05, recover_after_s=0.05)
+PATIENT = LifecycleSection(degrade_after_s=3600, recover_after_s=3600)
+AUTONOMOUS = connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS
+REPLAYING = connectivity_pb2.CONNECTIVITY_MODE_REPLAYING
+DEGRADED = node_pb2.RUNTIME_HEALTH_DEGRADED
+
+
+@pytest.fixture
+async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
+    async with root_served(tmp_path) as served:
+        yield served
+
+
+@contextlib.asynccontextmanager
+async def moving(controller: Controller, section: LifecycleSection) -> AsyncIterator[None]:
+    """The reconciler, run under the present mastership."""
+    controller.replica.config = dataclasses.replace(controller.replica.config, lifecycle=section)
+    master_task = LifecycleReconciler(controller.replica)
+    task = asyncio.create_task(master_task.run(controller.replica.journal()))
+    try:
+        yield
+        assert not task.done()
+    finally:
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)
+
+
+def went(controller: Controller, node: str = "n1") -> list[Stage]:
+    writes = controller.replica.histories.of(f"nodes/{node}", LIFECYCLE)
+    return [stage_of(write.body()) for write in writes]
+
+
+async def passed(controller: Controller) -> None:
+    """Waits until the reconciler has looked at all that was written before: a newcomer written now is active."""
+    node = f"witness-{controller.replica.state.next_offset}"
+    await submit(controller, lambda p: appear(p, node))
+    await until(lambda: stage(controller, node) is Stage.ACTIVE)
+
+
+async def test_a_newcomer_is_enrolled_when_admitted_and_active_when_it_reports(
+    controller: Controller,
+) -> None:
+    async with moving(controller, PATIENT):
+        await submit(controller, lambda p: create(p, "n1"))
+        await passed(controller)
+        assert stage(controller) is Stage.PROVISIONING
+        await submit(controller, lambda p: link(p, "n1"))
+        await until(lambda: stage(controller) is Stage.ENROLLED)
+        await submit(controller, lambda p: report(p, "n1", DEGRADED))
+        await passed(controller)
+        assert stage(controller) is Stage.ENROLLED
+        await submit(controller, lambda p: report(p, "n1"))
+        await until(lambda: stage(controller) is Stage.ACTIVE)
+    last = controller.replica.histories.of("nodes/n1", LIFECYCLE)[-1]
+    assert last.principal == last.body().decided_by == "controller:global-control"
+    assert last.body().reason == "its agent reports: health OK"
+
+
+async def test_a_thousand_nodes_are_moved_in_few_commits(controller: Controller) -> None:
+    nodes = [f"n{number}" for number in range(1000)]
+    async with moving(controller, PATIENT):
+        for first in range(0, 1000, 250):
+            some = nodes[first : first + 250]
+            await submit(controller, *(partial(appear, node=node) for node in some))
+        written = controller.replica.state.next_offset
+        await until(lambda: all(stage(controller, node) is Stage.ACTIVE for node in nodes))
+        assert controller.replica.state.next_offset - written <= 200
+    assert went(controller, "n7") == [Stage.PROVISIONING, Stage.ENROLLED, Stage.ACTIVE]
+
+
+async def test_health_degrades_a_node_and_brings_it_back(controller: Controller) -> None:
+    async with moving(controller, AT_ONCE):
+        await submit(controller, lambda p: appear(p, "n1"))
+        await until(lambda: stage(controller) is Stage.ACTIVE)
+        await submit(controller, lambda p: report(p, "n1", DEGRADED))
+        await until(lambda: stage(controller) is Stage.DEGRADED)
+        await submit(controller, lambda p: report(p, "n1"))
+        await until(lambda: stage(controller) is Stage.ACTIVE)
+
+
+async def test_the_last_report_of_a_linked_node_counts_again_after_a_while(
+    controller: Controller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Health that was bad already when an operator ended a maintenance is not reported a second time."""
+    monkeypatch.setattr("controller.fleet.lifecycle.evidence.REPORTED_WITHIN_MS", 500)
+    monkeypatch.setattr("controller.features.lifecycle.reconciler.REPORTED_WITHIN_MS", 500)
+    end_ms = time.time_ns() // 1_000_000 + 3_600_000
+    async with moving(controller, AT_ONCE):
+        await submit(controller, *(partial(appear, node=node) for node in ("n1", "away")))
+        await until(lambda: {stage(controller, n) for n in ("n1", "away")} == {Stage.ACTIVE})
+
+        def decide(proposal: Proposal) -> None:
+            for node in ("n1", "away"):
+                move(proposal, node, Trigger.ENTER_MAINTENANCE, expire_ms=end_ms)
+                report(proposal, node, DEGRADED)
+            link(proposal, "away", AUTONOMOUS)
+
+        await submit(controller, decide)
+        leave = Trigger.LEAVE_MAINTENANCE
+        await submit(controller, *(partial(move, node=n, transition=leave) for n in ("n1", "away")))
+        assert stage(controller) is Stage.ACTIVE
+        await until(lambda: stage(controller) is Stage.DEGRADED)
+        assert stage(controller, "away") is Stage.ACTIVE
+
+
+async def test_health_that_does_not_last_or_is_replayed_moves_nothing(
+    controller: Controller,
+) -> None:
+    async with moving(controller, PATIENT):
+        await submit(controller, lambda p: appear(p, "n1"))
+        await until(lambda: stage(controller) is Stage.ACTIVE)
+        await submit(controller, lambda p: report(p, "n1", DEGRADED))
+        await passed(controller)
+    async with moving(controller, AT_ONCE):
+        await submit(
+            controller, lambda p: link(p, "n1", REPLAYING), lambda p: report(p, "n1", DEGRADED)
+        )
+        await submit(controller, lambda p: report(p, "n1"), lambda p: link(p, "n1"))
+        await passed(controller)
+    assert went(controller) == [Stage.PROVISIONING, Stage.ENROLLED, Stage.ACTIVE]
+
+
+async def test_the_next_master_finds_what_this_one_left(controller: Controller) -> None:
+    await submit(controller, lambda p: appear(p, "n1"))
+    async with moving(controller, PATIENT):
+        await until(lambda: stage(controller) is Stage.ACTIVE)
+        await submit(controller, lambda p: report(p, "n1", DEGRADED))
+        await passed(controller)
+        assert stage(controller) is Stage.ACTIVE
+    async with moving(controller, AT_ONCE):
+        await until(lambda: stage(controller) is Stage.DEGRADED)
+
+
+async def test_a_superseded_master_moves_nothing(controller: Controller) -> None:
+    await submit(controller, lambda p: appear(p, "n1"))
+    journal = controller.replica.journal()
+    await journal.close()
+    before = controller.replica.state.next_offset
+    with pytest.raises(JournalClosed):
+        await journal.submit(lambda p: None)
+    task = asyncio.create_task(LifecycleReconciler(controller.replica).run(journal))
+    done, _ = await asyncio.wait([task], timeout=0.5)
+    task.cancel()
+    await asyncio.gather(task, return_exceptions=True)
+    assert not done
+    assert controller.replica.state.next_offset == before
+
+
+async def test_what_people_decide_stands(controller: Controller) -> None:
+    async with moving(controller, AT_ONCE):
+        await submit(controller, *(partial(appear, node=n) for n in ("n1", "n2", "n3")))
+        await until(lambda: all(stage(controller, n) is Stage.ACTIVE for n in ("n1", "n2", "n3")))
+        end_ms = time.time_ns() // 1_000_000 + 3_600_000
+
+        def decide(proposal: Proposal) -> None:
+            move(proposal, "n1", Trigger.ENTER_MAINTENANCE, expire_ms=end_ms)
+            move(proposal, "n2", Trigger.QUARANTINE, exit_condition="new seal")
+            move(proposal, "n3", Trigger.DEGRADE)
+            for node in ("n1", "n2"):
+                report(proposal, node, DEGRADED)
+            report(proposal, "n3")
+
+        await submit(controller, decide)
+        await passed(controller)
+        await passed(controller)
+    assert stage(controller, "n1") is Stage.MAINTENANCE_SCHEDULED
+    assert stage(controller, "n2") is Stage.QUARANTINED
+    assert stage(controller, "n3") is Stage.DEGRADED
+
+
+async def test_a_domain_may_leave_enrollment_to_people(controller: Controller) -> None:
+    own = DomainLifecycleSection(domain=ROOT, enrollment="by-operator")
+    async with moving(controller, LifecycleSection(domains=(own,))):
+        await submit(controller, lambda p: appear(p, "n1"))
+        await submit(controller, lambda p: appear(p, "n2"), lambda p: move(p, "n2", Trigger.ENROLL))
+        await until(lambda: stage(controller, "n2") is Stage.ACTIVE)
+    assert stage(controller) is Stage.PROVISIONING

@@ -1,0 +1,148 @@
+"""Exports and imports by calls, of controllers as they run: what is on record of them, also of one broken off."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from controller.config.sections import ChildSection
+from controller.replica.blobs import BlobStore
+from controller.sync.bundle.exporting import ExportOptions, exporting
+from controller.sync.bundle.importing import MAX_PROPOSALS_IN_FLIGHT, PROPOSED_BYTES
+from controller.sync.bundle.ledger import Ledger
+from controller.sync.bundle.peers import peer_of
+from federation.events.aspects import POLICY
+from federation.events.identifiers import Lane
+from souverix.internal.v1 import bundle_pb2
+from souverix.payloads.files import PayloadStore
+from souverix.payloads.transfers import Payloads
+from souverix.trust.channels import open_channel
+from souverix.v1 import audit_pb2, controller_pb2, policy_pb2
+from tests.federation_fixture import ROOT
+from tests.unit.controller.enrolling import DOMAIN, enrolling, laid_out
+from tests.unit.controller.features.peers.bundle_results import result_of
+from tests.unit.controller.gated_log import GatedLog
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.unlinked_federation import federation_in
+from tools.lab.stubs import Stub
+from tools.lab.waiting import DEADLINE_S, until
+
+IMPORT = "souverix.v1.ControllerService/ImportBundle"
+
+#: Commits of the exporter, each as large as a proposal of the importer.
+COMMITS, POLICIES_A_COMMIT = 3 * MAX_PROPOSALS_IN_FLIGHT, 100
+
+#: When the exporter's clock says that the bundle was made: later than any clock of this test.
+MADE_MS = 1_900_000_000_000
+
+#: A bundle of another exporter: it knows nothing better of the time.
+OTHERS = bundle_pb2.Manifest(exporter="other-control", counter=1)
+
+
+@pytest.mark.usefixtures("outside")
+async def test_an_export_is_on_record_before_any_of_it_is_sent(tmp_path: Path) -> None:
+    async with enrolling(laid_out(tmp_path / "federation")) as zone:
+        tls = zone.federation.client_tls(DOMAIN)
+        async with open_channel(zone.federation.address(DOMAIN), (), tls) as channel:
+            call = Stub(channel).ExportBundle(
+                controller_pb2.ExportBundleRequest(for_auditors=True), timeout=DEADLINE_S
+            )
+            while not (await call.read()).HasField("volume"):
+                pass
+            assert zone.audited("souverix.v1.ControllerService/ExportBundle")
+            while not (await call.read()).HasField("summary"):
+                pass
+            assert len(zone.audited("souverix.v1.ControllerService/ExportBundle")) == 1
+
+
+def payloads_of(controller: Controller) -> Payloads:
+    return Payloads(PayloadStore(controller.directory / "payloads", 2**40), None)
+
+
+async def written_for(root: Controller, zone: Controller) -> bytes:
+    """A bundle of more events than are proposed to the zone's log at once."""
+    spec = policy_pb2.PolicySpec(display_name="p" * (PROPOSED_BYTES // POLICIES_A_COMMIT))
+    for commit in range(COMMITS):
+        subjects = [f"policies/p{commit}-{number}" for number in range(POLICIES_A_COMMIT)]
+        await root.submit(
+            lambda p, names=subjects: [  # type: ignore[misc]
+                p.write(ROOT, name, POLICY, spec, principal="user:alice") for name in names
+            ]
+        )
+    child = ChildSection(zone.name, zone.domain, zone.signer.public_key.hex())
+    config, blobs = replace(root.config, children=(child,)), BlobStore(root.directory / "values")
+    peer = peer_of(config, root.state, zone.name)
+    order = ExportOptions(peer, MADE_MS, MADE_MS + 1_000_000, None, None, {})
+    payloads = payloads_of(root)
+    export = exporting(root.replica, blobs, payloads, root.signer, order, root.directory)
+    async with export as exporter:
+        [volume] = await exporter.run()
+        return await asyncio.to_thread(volume.read_bytes)
+
+
+def brought(stub: Any, data: bytes) -> Any:
+    """The call that brings a file."""
+    size = 1024 * 1024
+    requests = [
+        controller_pb2.ImportBundleRequest(data=data[at : at + size])
+        for at in range(0, len(data), size)
+    ]
+    return stub.ImportBundle(iter(requests), timeout=DEADLINE_S)
+
+
+def received(zone: Controller) -> int:
+    """Events of the root that the zone's log holds."""
+    return sum(
+        held.received
+        for stream, held in zone.state.streams.items()
+        if stream.domain == ROOT and stream.lane is not Lane.AUDIT
+    )
+
+
+async def test_an_import_that_its_bringer_leaves_is_on_record_and_goes_on_where_it_ended(
+    tmp_path: Path,
+) -> None:
+    log = GatedLog(tmp_path / "zone.sqlite")
+    async with federation_in(tmp_path) as federation:
+        root = await federation.start_root()
+        zone = await federation.start_below(
+            root, "edge-a1-control", "edge-a1", open_log=lambda: log
+        )
+        data, held_before = await written_for(root, zone), received(zone)
+        log.gate.clear()
+        call = brought(zone.stub, data)
+        async for reply in call:
+            if reply.progress.phase == controller_pb2.IMPORT_PHASE_APPLYING:
+                break
+        await log.waiting.wait()
+        [under_way] = [
+            task for task in asyncio.all_tasks() if "Importer.run" in repr(task.get_coro())
+        ]
+        call.cancel()
+        await until(under_way.cancelling, "word of it at the server")
+        log.gate.set()
+        [broken_off] = await until(lambda: zone.audited(IMPORT), "the record of the import")
+        assert broken_off.reason == "INTERRUPTED"
+        assert broken_off.outcome == audit_pb2.AUDIT_OUTCOME_ALLOWED
+        assert broken_off.principal == "user:anonymous"
+        assert broken_off.resource.startswith("bundles/")
+        taken = received(zone) - held_before
+        assert 0 < taken < COMMITS * POLICIES_A_COMMIT
+        assert f" {taken} events applied" in broken_off.message
+        # Until all of it is here, the peer's word of what it holds is not taken down either.
+        assert Ledger(zone.directory / "bundles").known_ms(OTHERS) == 0
+
+        held = zone.directory / "bundles"
+        await until(lambda: not list(held.glob("import-*")), "the end of the import")
+        rest = await result_of(brought(zone.stub, data))
+        assert rest.outcome == controller_pb2.IMPORT_OUTCOME_APPLIED
+        assert rest.events_applied == COMMITS * POLICIES_A_COMMIT - taken
+        assert rest.events_repeated >= taken
+        again = await result_of(brought(zone.stub, data))
+        assert again.outcome == controller_pb2.IMPORT_OUTCOME_ALREADY_APPLIED
+        assert [record.reason for record in zone.audited(IMPORT)] == ["INTERRUPTED", "", ""]
+        assert Ledger(zone.directory / "bundles").known_ms(OTHERS) == MADE_MS

@@ -1,0 +1,364 @@
+"""The people of a zone that is cut off neither leave the root's enforced policies nor read its other ones."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from controller.auth.caller import Caller
+from controller.auth.roles import Role
+from controller.errors.exceptions import AccessDenied
+from controller.features.commands.api import CommandService
+from controller.features.nodes.batches import NodeBatches
+from controller.features.nodes.writes import NodeWrites
+from controller.features.policies.api import PolicyMethods
+from controller.features.rollouts.api import RolloutMethods
+from controller.features.supply.artifacts import ArtifactMethods, SupplyPolicyMethods
+from controller.fleet.rollout.attempts import attempt_key
+from controller.fleet.supply.admission_policy import spec_digest
+from controller.fleet.supply.trust import effective_policy, trust_digest
+from controller.fleet.twin.effective import policies_of_node
+from controller.rpc.facts import policy_checks
+from controller.rpc.resources import ResourceMethods
+from federation.events.aspects import (
+    ARTIFACT,
+    ARTIFACT_VERDICT,
+    EXISTENCE,
+    NODE_SPEC,
+    POLICY,
+    ROLE_BINDING,
+    SUPPLY_POLICY,
+)
+from federation.events.identifiers import Aspect, Key
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import artifact_pb2, command_pb2, domain_pb2, node_pb2, policy_pb2, rollout_pb2
+from tests.federation_fixture import ROOT
+from tests.unit.controller.rpc.cut_off_zone import (
+    ADMIN,
+    EXISTS,
+    FLEET_ADMIN,
+    GONE,
+    OPERATOR,
+    READER,
+    ROOT_OPERATOR,
+    ZONE,
+    CutOffZone,
+    binding,
+    cut_off_zone,
+)
+
+NODE = "nodes/n1"
+PINNED: dict[str, Any] = {"tags": ["pci"], "component_type": "gateway"}
+MINE = {"target_version": "mine"}
+LEAVING = "taking a node out of the enforced domains/.*/policies/pin"
+READING = "needs the role viewer over domain global"
+
+Way = Callable[[CutOffZone, Caller], Awaitable[object]]
+
+
+@pytest.fixture
+async def zone(tmp_path: Path) -> AsyncIterator[CutOffZone]:
+    """The root enforces "pin" on n1, and has the policy "core" for other nodes."""
+    async with cut_off_zone(tmp_path) as zone:
+        pin = policy_pb2.PolicySpec(
+            enforced=True, tags=["pci"], target_version="pinned", configuration={"mode": "strict"}
+        )
+        await zone.declare(Key(ROOT, "policies/pin", POLICY), pin)
+        core = policy_pb2.PolicySpec(tags=["core"], configuration={"token": "of-the-root"})
+        await zone.declare(Key(ROOT, "policies/core", POLICY), core)
+        await create(zone, FLEET_ADMIN, "n1", spec=PINNED)
+        yield zone
+
+
+async def create(zone: CutOffZone, caller: Caller, node: str, **fields: Any) -> Any:
+    request = node_pb2.CreateNodeRequest(node_id=node, **fields)
+    return await NodeWrites(zone.here.replica).create_node(request, caller)
+
+
+def update_of(path: str, node: str = NODE, **fields: Any) -> node_pb2.UpdateNodeRequest:
+    return node_pb2.UpdateNodeRequest(node={"name": node, **fields}, update_mask={"paths": [path]})
+
+
+async def update(
+    zone: CutOffZone, caller: Caller, path: str, node: str = NODE, **fields: Any
+) -> Any:
+    return await NodeWrites(zone.here.replica).update_node(update_of(path, node, **fields), caller)
+
+
+async def delete(zone: CutOffZone, caller: Caller, node: str = NODE) -> Any:
+    request = node_pb2.DeleteNodeRequest(name=node)
+    return await NodeWrites(zone.here.replica).delete_node(request, caller)
+
+
+async def move(zone: CutOffZone, caller: Caller, domain: str) -> Any:
+    request = node_pb2.MoveNodeRequest(name=NODE, domain=domain)
+    return await NodeWrites(zone.here.replica).move_node(request, caller)
+
+
+async def subdomain(zone: CutOffZone, domain: str, parent: str = ZONE) -> None:
+    request = domain_pb2.CreateDomainRequest(domain_id=domain, spec={"parent": parent})
+    await zone.here.api.create_domain(request, ADMIN)
+
+
+async def command(zone: CutOffZone, caller: Caller, **apply: Any) -> Any:
+    request = command_pb2.IssueCommandRequest(
+        targets={"nodes": ["n1"]}, action={"apply_config": apply}
+    )
+    return await CommandService(zone.here.replica).issue_command(request, caller)
+
+
+async def policy(zone: CutOffZone, caller: Caller, policy_id: str, **spec: Any) -> Any:
+    request = policy_pb2.CreatePolicyRequest(domain=ZONE, policy_id=policy_id, spec=spec)
+    return await PolicyMethods(zone.here.replica).create(request, caller)
+
+
+async def rollout(zone: CutOffZone, caller: Caller, **spec: Any) -> Any:
+    request = rollout_pb2.CreateRolloutRequest(domain=ZONE, rollout_id="r", spec=spec)
+    return await RolloutMethods(zone.here.replica).create(request, caller)
+
+
+WAYS_OUT: dict[str, Way] = {
+    "tags": lambda z, c: update(z, c, "spec.tags", spec={}),
+    "component type": lambda z, c: update(
+        z, c, "spec.component_type", spec={"component_type": "x"}
+    ),
+    "own component by name": lambda z, c: update(
+        z, c, "desired_state", desired_state={"components": {"gateway": MINE}}
+    ),
+    "created with own component by name": lambda z, c: create(
+        z, c, "n2", spec=PINNED, desired_state={"components": {"gateway": MINE}}
+    ),
+    "deletion": delete,
+    "command with a configuration": lambda z, c: command(z, c, document={}),
+    "command with a version": lambda z, c: command(z, c, components={"gateway": MINE}),
+    "command with a content": lambda z, c: command(
+        z,
+        c,
+        components={
+            "gateway": {"target_version": "pinned", "payload_digest": "sha256:" + "6" * 64}
+        },
+    ),
+    "policy": lambda z, c: policy(z, c, "local", components={"gateway": MINE}),
+    "rollout": lambda z, c: rollout(z, c, target={"components": {"gateway": MINE}}),
+    "rollout of a command": lambda z, c: rollout(z, c, action={"apply_config": {"document": {}}}),
+}
+
+
+@pytest.mark.parametrize("way", WAYS_OUT)
+async def test_leaving_an_enforced_policy_needs_a_role_in_its_domain(
+    zone: CutOffZone, way: str
+) -> None:
+    with pytest.raises(AccessDenied, match=LEAVING):
+        await WAYS_OUT[way](zone, ADMIN)
+    await WAYS_OUT[way](
+        zone, FLEET_ADMIN if way.startswith(("policy", "rollout")) else ROOT_OPERATOR
+    )
+
+
+async def test_a_batch_refuses_only_the_item_that_leaves(zone: CutOffZone) -> None:
+    await create(zone, OPERATOR, "n2")
+    items = [update_of("spec.tags", node, spec={"tags": ["mine"]}) for node in (NODE, "nodes/n2")]
+    batch = node_pb2.BatchUpdateNodesRequest(items=items)
+    reply = await NodeBatches(zone.here.replica).batch_update_nodes(batch, READER)
+    assert [each.status.reason for each in reply.results] == ["ACCESS_DENIED", ""]
+    tags = [zone.value(Key(ZONE, node, NODE_SPEC)).tags for node in (NODE, "nodes/n2")]
+    assert tags == [["pci"], ["mine"]]
+
+
+@pytest.mark.parametrize(
+    ("aspect", "loser", "winner"),
+    [(NODE_SPEC, node_pb2.NodeSpec(), node_pb2.NodeSpec(**PINNED)), (EXISTENCE, GONE, EXISTS)],
+    ids=["tags", "deletion"],
+)
+async def test_a_restored_value_is_no_way_out(
+    zone: CutOffZone, aspect: Aspect, loser: Any, winner: Any
+) -> None:
+    request = await zone.lose(Key(ZONE, NODE, aspect), loser, winner)
+    with pytest.raises(AccessDenied, match=LEAVING):
+        await zone.here.api.restore_conflict_value(request, OPERATOR)
+
+
+async def test_a_node_that_names_an_enforced_policy_stays_under_it(zone: CutOffZone) -> None:
+    await create(zone, FLEET_ADMIN, "n2", desired_state={"policy": "pin"})
+    naming = facts_pb2.RolloutAttempt(rollout="domains/global/rollouts/naming")
+    await zone.here.write(attempt_key(ZONE, "nodes/n2"), naming)
+    for way in (
+        update(zone, ADMIN, "desired_state.policy", "nodes/n2", desired_state={}),
+        policy(zone, ADMIN, "pin", **MINE),
+        rollout(zone, ADMIN, target={"policy": "local"}),
+        rollout(zone, ADMIN, undoes=naming.rollout),
+    ):
+        with pytest.raises(AccessDenied, match=LEAVING):
+            await way
+
+
+async def test_an_enforced_policy_of_higher_priority_is_no_way_out(zone: CutOffZone) -> None:
+    lab = policy_pb2.PolicySpec(enforced=True, tags=["lab"], priority=1, target_version="lab")
+    await zone.declare(Key(ROOT, "policies/lab", POLICY), lab)
+    with pytest.raises(AccessDenied, match=LEAVING):
+        await update(zone, READER, "spec.tags", spec={"tags": ["pci", "lab"]})
+
+
+async def test_a_move_out_of_the_domain_of_an_enforced_policy_needs_a_role_there(
+    zone: CutOffZone,
+) -> None:
+    for domain, parent in (("hall", ZONE), ("rack", "hall"), ("yard", ZONE)):
+        await subdomain(zone, domain, parent)
+    await move(zone, OPERATOR, "rack")
+    mover = Caller("user:mover", "")
+    for key, body in (
+        (Key("rack", "bindings/b", ROLE_BINDING), binding(Role.OPERATOR, mover.principal)),
+        (Key("yard", "bindings/b", ROLE_BINDING), binding(Role.OPERATOR, mover.principal)),
+        (
+            Key("hall", "policies/pin", POLICY),
+            policy_pb2.PolicySpec(enforced=True, constraints={}),
+        ),
+    ):
+        await zone.here.write(Key(*key[:2], EXISTENCE), EXISTS)
+        await zone.here.write(key, body)
+    with pytest.raises(AccessDenied, match="enforced domains/hall/policies/pin"):
+        await move(zone, mover, "yard")
+    await move(zone, OPERATOR, "yard")
+
+
+async def test_a_subdomain_whose_gate_holds_the_enforced_version_back_is_no_way_out(
+    zone: CutOffZone,
+) -> None:
+    await subdomain(zone, "hall")
+    closed = artifact_pb2.SupplyPolicySpec(enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
+    await zone.here.write(Key("hall", "domains/hall", SUPPLY_POLICY), closed)
+    with pytest.raises(AccessDenied, match=LEAVING):
+        await move(zone, ADMIN, "hall")
+
+
+WAYS_IN: dict[str, Way] = {
+    "tags": lambda z, c: update(z, c, "spec.tags", spec={"tags": ["pci", "core"]}),
+    "creation": lambda z, c: create(z, c, "n2", spec={"tags": ["core"]}),
+    "name": lambda z, c: update(z, c, "desired_state.policy", desired_state={"policy": "core"}),
+}
+
+
+@pytest.mark.parametrize("way", WAYS_IN)
+async def test_a_node_is_no_way_to_read_a_policy(zone: CutOffZone, way: str) -> None:
+    with pytest.raises(AccessDenied, match=READING):
+        await WAYS_IN[way](zone, ADMIN)
+    await WAYS_IN[way](zone, READER)
+
+
+async def test_a_rollout_or_a_namesake_is_no_way_to_read_a_policy(zone: CutOffZone) -> None:
+    with pytest.raises(AccessDenied, match=READING):
+        await rollout(zone, ADMIN, target={"policy": "core"})
+    await policy(zone, ADMIN, "core", version="own")
+    await create(zone, ADMIN, "n2", desired_state={"policy": "core"})
+    deletion = policy_pb2.DeletePolicyRequest(name=f"domains/{ZONE}/policies/core")
+    with pytest.raises(AccessDenied, match=READING):
+        await PolicyMethods(zone.here.replica).delete(deletion, ADMIN)
+
+
+async def test_the_zone_goes_on_with_what_leaves_the_policies_as_they_are(zone: CutOffZone) -> None:
+    everywhere = policy_pb2.PolicySpec(enforced=True, constraints={"min_battery_pct": 10})
+    await zone.declare(Key(ROOT, "policies/all", POLICY), everywhere)
+    await update(zone, OPERATOR, "spec.tags", spec={"tags": ["pci", "mine"]})
+    await update(zone, OPERATOR, "desired_state", desired_state={"components": {"agent": MINE}})
+    await command(zone, OPERATOR, document={"mode": "strict"}, components={"agent": MINE})
+    await policy(zone, ADMIN, "local", components={"agent": MINE})
+    await create(zone, OPERATOR, "second-gateway", spec=PINNED)
+    await create(zone, OPERATOR, "plain")
+    await delete(zone, OPERATOR, "nodes/plain")
+
+
+class Artifacts(ResourceMethods[artifact_pb2.Artifact]):
+    """Writes artifacts, and does not verify them."""
+
+    kind = ArtifactMethods.kind
+    check = staticmethod(ArtifactMethods.check)
+
+
+def content(digit: str, component: str = "gateway") -> artifact_pb2.ArtifactSpec:
+    return artifact_pb2.ArtifactSpec(
+        kind="ARTIFACT_KIND_PACKAGE",
+        component=component,
+        version="pinned",
+        digest=f"sha256:{digit * 64}",
+    )
+
+
+async def offer(zone: CutOffZone, caller: Caller, name: str, spec: Any) -> None:
+    request = artifact_pb2.CreateArtifactRequest(domain=ZONE, artifact_id=name, spec=spec)
+    await Artifacts(zone.here.replica).create(request, caller)
+
+
+async def gate(zone: CutOffZone, caller: Caller, **spec: Any) -> None:
+    request = artifact_pb2.UpdateSupplyPolicyRequest(
+        policy={"name": f"domains/{ZONE}/supply-policy", "spec": spec}
+    )
+    await SupplyPolicyMethods(zone.here.replica).update(request, caller)
+
+
+async def test_a_zone_does_not_choose_the_content_of_an_enforced_version(zone: CutOffZone) -> None:
+    with pytest.raises(AccessDenied, match=LEAVING):
+        await offer(zone, ADMIN, "first", content("6"))
+    await zone.declare(Key(ROOT, "artifacts/pinned", ARTIFACT), content("1"))
+    with pytest.raises(AccessDenied, match=LEAVING):
+        await offer(zone, ADMIN, "second", content("6"))
+    await offer(zone, OPERATOR, "copy", content("1"))
+    await offer(zone, OPERATOR, "of-another-product", content("6", "camera"))
+    await offer(zone, ROOT_OPERATOR, "second", content("6"))
+
+
+async def test_a_zone_does_not_hold_an_enforced_version_back(zone: CutOffZone) -> None:
+    closed = artifact_pb2.ENFORCEMENT_MODE_ENFORCE
+    with pytest.raises(AccessDenied, match=LEAVING):
+        await gate(zone, ADMIN, enforcement=closed)
+    await offer(zone, ROOT_OPERATOR, "pinned", content("1"))
+    verdict = artifact_pb2.ArtifactVerdict(
+        state=artifact_pb2.VERIFICATION_STATE_VERIFIED,
+        fulfilled=[artifact_pb2.REQUIREMENT_SIGNATURE],
+        spec_digest=spec_digest(content("1")),
+        trust_digest=trust_digest(effective_policy(zone.here.state, ZONE)),
+    )
+    await zone.here.write(Key(ZONE, "artifacts/pinned", ARTIFACT_VERDICT), verdict)
+    await gate(zone, ADMIN, enforcement=closed)
+    deletion = artifact_pb2.DeleteArtifactRequest(name=f"domains/{ZONE}/artifacts/pinned")
+    with pytest.raises(AccessDenied, match=LEAVING):
+        await Artifacts(zone.here.replica).delete(deletion, ADMIN)
+    with pytest.raises(AccessDenied, match=LEAVING):
+        await gate(zone, ADMIN, min_slsa_build_level=3)
+    await gate(zone, FLEET_ADMIN, min_slsa_build_level=3)
+
+
+async def test_a_write_reads_one_of_the_nodes_that_are_alike(
+    zone: CutOffZone, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    items = [{"node_id": f"m{n}", "spec": {"tags": ["pci", f"rack-{n}"]}} for n in range(50)]
+    batch = node_pb2.BatchCreateNodesRequest(items=items)
+    await NodeBatches(zone.here.replica).batch_create_nodes(batch, FLEET_ADMIN)
+    await zone.here.replica.nodes.caught_up()
+    read: set[str] = set()
+
+    def noting(facts: Any, domain: str, subject: str, along: Any) -> Any:
+        read.add(subject)
+        return policies_of_node(facts, domain, subject, along)
+
+    monkeypatch.setattr(policy_checks, "policies_of_node", noting)
+    await policy(zone, ADMIN, "local", components={"agent": MINE})
+    with pytest.raises(AccessDenied, match=READING):
+        await create(zone, OPERATOR, "n2", spec={"tags": ["core"]})
+    with pytest.raises(AccessDenied, match=LEAVING):
+        await policy(zone, ADMIN, "own", components={"gateway": MINE})
+    assert len(read) < 5
+
+
+async def test_a_node_counts_before_the_read_model_has_its_change(
+    zone: CutOffZone, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await create(zone, FLEET_ADMIN, "n2", spec=PINNED)
+    await zone.here.replica.nodes.caught_up()
+    monkeypatch.setattr(zone.here.replica.nodes, "work", lambda most: False)
+    await update(zone, FLEET_ADMIN, "spec.component_type", spec={"component_type": "camera"})
+    for own in ("camera", "gateway"):
+        with pytest.raises(AccessDenied, match=LEAVING):
+            await policy(zone, ADMIN, "own", components={own: MINE})

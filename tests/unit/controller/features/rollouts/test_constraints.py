@@ -1,0 +1,115 @@
+"""A rollout waits until each node may be changed."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from controller.fleet.facts import timestamp
+from controller.fleet.rollout.attempts import State
+from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE
+from federation.writes.proposal import Proposal
+from souverix.v1 import (
+    domain_pb2,
+    node_pb2,
+    rollout_pb2,
+)
+from tests.federation_fixture import ROOT
+from tests.unit.controller.features.lifecycle.node_steps import submit
+from tests.unit.controller.features.rollouts.rollout_steps import (
+    NAME,
+    OK,
+    V2,
+    add_nodes,
+    attempt,
+    report,
+    rollout,
+    start,
+    until_shown,
+    updating,
+)
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import root_served
+from tools.lab.waiting import until
+
+
+async def restrict(controller: Controller, **spec: Any) -> None:
+    """Declares when nodes of the root may be changed."""
+    domain = domain_pb2.Domain(name=f"domains/{ROOT}", spec=domain_pb2.DomainSpec(**spec))
+    request = domain_pb2.UpdateDomainRequest(domain=domain)
+    request.update_mask.paths.extend(["spec.constraints", "spec.freezes"])
+    await controller.stub.UpdateDomain(request)
+
+
+@pytest.fixture
+async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
+    async with root_served(tmp_path) as served:
+        yield served
+
+
+async def test_a_node_waits_until_it_matches_the_condition(controller: Controller) -> None:
+    await add_nodes(controller, "n1")
+    await start(controller, target=V2, condition="version >= 1.5 AND battery >= 50")
+    await until_shown(controller, rollout_pb2.ROLLOUT_STATE_RUNNING)
+    await controller.clock.advance(seconds=10)
+    assert (await rollout(controller)).waves[0].deferred == 1
+    await submit(controller, partial(report, node="n1", version="1.5"))
+    await until(lambda: attempt(controller, "n1") is State.UPDATING)
+
+
+async def test_nodes_of_a_frozen_domain_wait_until_it_is_thawed(controller: Controller) -> None:
+    await add_nodes(controller, "n1")
+    freeze = domain_pb2.ChangeFreeze(end_time=timestamp(2**41), reason="elections")
+    await restrict(controller, freezes=[freeze])
+    await start(controller, target=V2)
+    await until_shown(controller, rollout_pb2.ROLLOUT_STATE_RUNNING)
+    await controller.clock.advance(seconds=10)
+    assert (await rollout(controller)).waves[0].deferred == 1
+    explained = await controller.stub.ExplainRollout(rollout_pb2.ExplainRolloutRequest(name=NAME))
+    assert explained.nodes[0].reason == f"domains/{ROOT} is frozen: elections"
+    node = await controller.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n1"))
+    obstacle = node.node.effective_desired_state.change_obstacle
+    assert list(obstacle.reasons) == [explained.nodes[0].reason]
+    await restrict(controller)
+    await until(lambda: attempt(controller, "n1") is State.UPDATING)
+
+
+async def test_an_update_waits_for_the_window_and_the_battery_of_each_node(
+    controller: Controller,
+) -> None:
+    await add_nodes(controller, "free", "closed", "low")
+    # A window of one minute is too short for any update.
+    short = node_pb2.Constraints(maintenance_window="00:00-00:01")
+    charged = node_pb2.Constraints(min_battery_pct=50)
+    weak = node_pb2.ActualState(runtime=node_pb2.RuntimeState(health=OK, battery_pct=20))
+
+    def declare(proposal: Proposal) -> None:
+        for node, constraints in (("closed", short), ("low", charged)):
+            own = node_pb2.DesiredState(constraints=constraints)
+            proposal.write(ROOT, f"nodes/{node}", DESIRED_STATE, own, principal="user:alice")
+        proposal.write(ROOT, "nodes/low", ACTUAL_STATE, weak, principal="node:low")
+
+    await submit(controller, declare)
+    await start(controller, target=V2)
+    await until(lambda: updating(controller) == ["free"])
+    await controller.clock.advance(seconds=10)
+    assert updating(controller) == ["free"]
+
+
+async def test_an_emergency_overrides_the_constraints_and_the_audit_log_says_why(
+    controller: Controller,
+) -> None:
+    await add_nodes(controller, "n1")
+    freeze = domain_pb2.ChangeFreeze(end_time=timestamp(2**41), reason="elections")
+    await restrict(controller, freezes=[freeze])
+    await start(controller, target=V2, override_constraints="CVE-2026-1")
+    await until(lambda: attempt(controller, "n1") is State.UPDATING)
+    records = [item.write.body() for item in controller.replica.state.audits]
+    noted = [
+        (each.resource, each.message) for each in records if each.action == "constraints.overridden"
+    ]
+    assert noted == [(NAME, "CVE-2026-1")]

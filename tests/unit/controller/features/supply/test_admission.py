@@ -1,0 +1,360 @@
+"""The gate of a supply policy: which versions nodes may be told to run, and who runs what is not verified."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import time
+from typing import Any
+
+import grpc
+import pytest
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec
+from securesystemslib.signer._crypto_signer import CryptoSigner
+
+from controller.fleet.supply.trust import effective_policy, trust_digest
+from federation.events.aspects import (
+    ACTUAL_STATE,
+    ARTIFACT,
+    ARTIFACT_VERDICT,
+    EXISTENCE,
+    INVENTORY,
+    SUPPLY_POLICY,
+)
+from federation.events.identifiers import Aspect
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import (
+    artifact_pb2,
+    attention_pb2,
+    authority_pb2,
+    command_pb2,
+    node_pb2,
+    observation_pb2,
+    policy_pb2,
+    rollout_pb2,
+    supply_chain_pb2,
+)
+from tests.unit.controller.features.supply.signers import (
+    DAY_MS,
+    PAYLOAD,
+    Authority,
+    der,
+    enveloped,
+    provenance,
+    spec,
+    trusted,
+)
+from tests.unit.controller.features.supply.supplied import NAME, VERIFIED, create, verify_controller
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import hand_over, refusal, zone_served
+from tools.lab.waiting import DEADLINE_S
+
+
+def wanting(version: str) -> node_pb2.DesiredState:
+    return node_pb2.DesiredState(target_version=version)
+
+
+async def create_node(root: Controller, node: str, version: str = "", component: str = "") -> Any:
+    request = node_pb2.CreateNodeRequest(
+        domain="global", node_id=node, spec=node_pb2.NodeSpec(component_type=component)
+    )
+    if version:
+        request.desired_state.CopyFrom(wanting(version))
+    return await root.stub.CreateNode(request)
+
+
+async def desire(root: Controller, node: str, version: str) -> Any:
+    request = node_pb2.UpdateNodeRequest(
+        node=node_pb2.Node(name=f"nodes/{node}", desired_state=wanting(version))
+    )
+    return await root.stub.UpdateNode(request)
+
+
+async def effective_of(root: Controller, node: str) -> node_pb2.EffectiveDesiredState:
+    reply = await root.stub.GetNode(node_pb2.GetNodeRequest(name=f"nodes/{node}"))
+    effective: node_pb2.EffectiveDesiredState = reply.node.effective_desired_state
+    return effective
+
+
+async def test_closed_gate_admits_verified_versions_only(
+    root: Controller, builder: CryptoSigner
+) -> None:
+    entry = trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE)
+    await verify_controller(root, entry, enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
+    await create(root, spec(enveloped(builder, provenance())))
+    unsigned = spec()
+    unsigned.version = "1.4.8"
+    await create(root, unsigned, "rempart-1-4-8")
+    await create_node(root, "n1", component="souverix-rempart")
+
+    for version in ("1.4.7", "souverix-rempart-1.4.7"):
+        await desire(root, "n1", version)
+        effective = await effective_of(root, "n1")
+        assert effective.desired_state.target_version == version
+        assert not effective.held_back
+    for call, words in (
+        (desire(root, "n1", "1.4.8"), "UNSIGNED"),
+        (desire(root, "n1", "9.9"), "no artifact stands for"),
+        (create_node(root, "n2", "9.9"), "no artifact stands for"),
+        (create_node(root, "n2", "1.4.7", "souverix-coeur"), "no artifact stands for"),
+    ):
+        code, info, message = await refusal(call)
+        assert (code, info.reason) == (
+            grpc.StatusCode.FAILED_PRECONDITION,
+            "VERSION_NOT_VERIFIED",
+        )
+        assert words in message
+    policy = policy_pb2.CreatePolicyRequest(
+        domain="global", policy_id="p1", spec=policy_pb2.PolicySpec(target_version="9.9")
+    )
+    _, info, _ = await refusal(root.stub.CreatePolicy(policy))
+    assert info.reason == "VERSION_NOT_VERIFIED"
+    policy.spec.target_version = "1.4.7"
+    policy.spec.components["agent"].target_version = "1.4.7"
+    _, info, _ = await refusal(root.stub.CreatePolicy(policy))
+    assert info.reason == "VERSION_NOT_VERIFIED"
+    batch = node_pb2.BatchUpdateNodesRequest(
+        items=[{"node": {"name": "nodes/n1", "desired_state": wanting("9.9")}}]
+    )
+    statuses = (await root.stub.BatchUpdateNodes(batch)).results
+    assert "no artifact stands for" in statuses[0].status.message
+
+
+UNSIGNED = "sha256:" + "6" * 64
+SIGNED = "sha256:" + hashlib.sha256(PAYLOAD).hexdigest()
+
+
+async def command(root: Controller, **apply: Any) -> Any:
+    request = command_pb2.IssueCommandRequest(
+        targets={"nodes": ["n1"]}, action={"apply_config": {"document": {}, **apply}}
+    )
+    return await root.stub.IssueCommand(request)
+
+
+async def roll_out(root: Controller, **fields: Any) -> Any:
+    request = rollout_pb2.CreateRolloutRequest(domain="global", rollout_id="r", spec=fields)
+    return await root.stub.CreateRollout(request)
+
+
+async def test_closed_gate_admits_verified_content_only_in_commands_and_rollouts(
+    root: Controller, builder: CryptoSigner
+) -> None:
+    entry = trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE)
+    await verify_controller(root, entry, enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
+    await create(root, spec(enveloped(builder, provenance())))
+    await create_node(root, "n1", component="souverix-rempart")
+
+    for part in (
+        {"target_version": "6.6", "payload_digest": UNSIGNED},
+        {"target_version": "6.6"},
+        {"target_version": "1.4.7", "payload_digest": UNSIGNED},
+        {"target_version": "1.4.7"},
+        {"payload_digest": UNSIGNED},
+    ):
+        for apply in (part, {"components": {"souverix-rempart": part}}):
+            action = {"apply_config": {"document": {}, **apply}}
+            for call in (command(root, **apply), roll_out(root, action=action)):
+                assert (await refusal(call))[1].reason == "VERSION_NOT_VERIFIED", apply
+    signed: dict[str, Any] = {"target_version": "1.4.7", "payload_digest": SIGNED}
+    for call in (
+        command(root, components={"agent": signed}),
+        roll_out(root, target={"components": {"agent": {"target_version": "6.6"}}}),
+    ):
+        assert (await refusal(call))[1].reason == "VERSION_NOT_VERIFIED"
+    await command(root, **signed)
+    await command(root)
+
+
+async def test_open_gate_lets_no_other_content_pass_for_a_verified_version(
+    root: Controller, builder: CryptoSigner
+) -> None:
+    await verify_controller(root, trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE))
+    await create(root, spec(enveloped(builder, provenance())))
+    await create_node(root, "n1", component="souverix-rempart")
+    _, _, message = await refusal(command(root, target_version="1.4.7", payload_digest=UNSIGNED))
+    assert "verified with another content" in message
+    await command(root, target_version="6.6", payload_digest=UNSIGNED)
+
+
+@pytest.mark.parametrize(
+    "mode", [artifact_pb2.ENFORCEMENT_MODE_OFF, artifact_pb2.ENFORCEMENT_MODE_WARN]
+)
+async def test_open_gate_admits_everything(
+    root: Controller, mode: artifact_pb2.EnforcementMode
+) -> None:
+    await verify_controller(root, enforcement=mode)
+    await create_node(root, "n1", "9.9")
+    assert (await effective_of(root, "n1")).desired_state.target_version == "9.9"
+
+
+async def test_version_that_came_by_another_way_is_held_back_where_it_would_govern(
+    root: Controller, builder: CryptoSigner
+) -> None:
+    await create_node(root, "n1", "9.9")
+    change = node_pb2.Node(name="nodes/n1")
+    change.desired_state.components["agent"].target_version = "8.8"
+    await root.stub.UpdateNode(node_pb2.UpdateNodeRequest(node=change))
+    entry = trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE)
+    await verify_controller(root, entry, enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
+
+    effective = await effective_of(root, "n1")
+
+    assert effective.desired_state.target_version == ""
+    assert not effective.desired_state.components["agent"].target_version
+    assert [(h.component, h.version, h.declared_by) for h in effective.held_back] == [
+        ("", "9.9", "nodes/n1"),
+        ("agent", "8.8", "nodes/n1"),
+    ]
+    listed = await root.stub.ListNodes(node_pb2.ListNodesRequest(domain="global"))
+    assert listed.nodes[0].drift.unknown_fields == []
+
+    declared = spec(enveloped(builder, provenance()))
+    declared.version = "9.9"
+    await create(root, declared)
+    assert (await effective_of(root, "n1")).desired_state.target_version == "9.9"
+
+    await verify_controller(root, enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
+    effective = await effective_of(root, "n1")
+    assert effective.desired_state.target_version == ""
+    assert "judged anew" in effective.held_back[0].reason or "UNVERIFIABLE" in (
+        effective.held_back[0].reason
+    )
+
+
+async def test_cut_off_zone_is_gated_by_the_verdicts_of_its_region(
+    tmp_path: Any, builder: CryptoSigner
+) -> None:
+    autonomy = authority_pb2.Autonomy(
+        can_operate_isolated=True, can_modify_policies=True, can_deploy_versions=True
+    )
+    async with zone_served(tmp_path / "zone", autonomy, "edge-a1-control") as (zone, parent):
+        believed = artifact_pb2.SupplyPolicySpec(
+            enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE,
+            signers=[trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE)],
+        )
+        declared = spec(enveloped(builder, provenance()))
+        digest = (
+            "sha256:" + hashlib.sha256(declared.SerializeToString(deterministic=True)).hexdigest()
+        )
+
+        def write(aspect: Aspect, subject: str, body: Any) -> None:
+            parent.submit(lambda p: p.write("global", subject, aspect, body, principal="user:t"))
+
+        write(SUPPLY_POLICY, "domains/global", believed)
+        write(EXISTENCE, "artifacts/r", facts_pb2.Existence(exists=True))
+        write(ARTIFACT, "artifacts/r", declared)
+        await hand_over(parent, zone)
+        request = node_pb2.CreateNodeRequest(
+            domain="edge-a1", node_id="n1", spec=node_pb2.NodeSpec()
+        )
+        request.desired_state.CopyFrom(wanting("1.4.7"))
+        _, info, message = await refusal(zone.stub.CreateNode(request))
+        assert (info.reason, "not judged" in message) == ("VERSION_NOT_VERIFIED", True)
+
+        verdict = artifact_pb2.ArtifactVerdict(
+            state=VERIFIED,
+            fulfilled=[artifact_pb2.REQUIREMENT_SIGNATURE],
+            spec_digest=digest,
+            trust_digest=trust_digest(effective_policy(parent.state, "global")),
+        )
+        write(ARTIFACT_VERDICT, "artifacts/r", verdict)
+        await hand_over(parent, zone)
+        await zone.stub.CreateNode(request)
+
+        stricter = artifact_pb2.SupplyPolicySpec(requirements=[artifact_pb2.REQUIREMENT_SBOM])
+        await zone.stub.UpdateSupplyPolicy(
+            artifact_pb2.UpdateSupplyPolicyRequest(
+                policy={"name": "domains/edge-a1/supply-policy", "spec": stricter}
+            )
+        )
+        node = (await zone.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n1"))).node
+        assert (
+            "is not VERIFIED by the policy of edge-a1"
+            in node.effective_desired_state.held_back[0].reason
+        )
+
+
+async def run_version(root: Controller, node: str, version: str) -> None:
+    body = node_pb2.ActualState(reported_version=version)
+    await root.replica.journal().submit(
+        lambda p: p.write("global", f"nodes/{node}", ACTUAL_STATE, body, principal="node:n")
+    )
+
+
+async def violations(root: Controller) -> list[Any]:
+    request = attention_pb2.ListAttentionItemsRequest(
+        kinds=[attention_pb2.ATTENTION_KIND_SUPPLY_CHAIN_VIOLATION]
+    )
+    return list((await root.stub.ListAttentionItems(request)).items)
+
+
+async def test_nodes_that_run_what_is_not_verified_are_listed_and_raised(
+    root: Controller, builder: CryptoSigner
+) -> None:
+    entry = trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE)
+    await verify_controller(root, entry)
+    await create(root, spec(enveloped(builder, provenance())))
+    for node, version in (("good", "1.4.7"), ("bad", "1.4.8"), ("mute", "")):
+        await create_node(root, node, component=spec().component)
+        if version:
+            await run_version(root, node, version)
+
+    reply = await root.stub.ListUnverifiedNodes(artifact_pb2.ListUnverifiedNodesRequest())
+
+    assert [(n.node, n.version, n.artifact) for n in reply.nodes] == [("bad", "1.4.8", "")]
+    assert (reply.node_count, reply.verified_count, reply.unknown_count) == (3, 1, 1)
+    assert await violations(root) == []
+    good = (await root.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/good"))).node
+    assert good.supply_chain.software.artifact == NAME
+    assert good.supply_chain.software.container.provenance == "signed-by-build-system"
+
+    await verify_controller(root, entry, enforcement=artifact_pb2.ENFORCEMENT_MODE_WARN)
+    async with asyncio.timeout(DEADLINE_S):
+        while not (items := await violations(root)):  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+    assert [item.resource for item in items] == ["nodes/bad"]
+
+    await verify_controller(root, entry)
+    async with asyncio.timeout(DEADLINE_S):
+        while await violations(root):  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+
+
+async def test_firmware_is_shown_with_the_chain_that_vouches_for_it(root: Controller) -> None:
+    now_ms = int(time.time() * 1000)
+    factory = Authority("factory-ca", now_ms=now_ms)
+    key = ec.generate_private_key(ec.SECP256R1())
+    leaf = factory.issue("line-1", key.public_key(), until_ms=now_ms + DAY_MS)
+    believed = artifact_pb2.TrustedSigner(
+        name="factory-ca",
+        root_certificate_pem=factory.pem,
+        uses=[artifact_pb2.SIGNER_USE_PAYLOAD],
+    )
+    await verify_controller(root, believed)
+    firmware = spec(
+        payload_signature=artifact_pb2.PayloadSignature(
+            signature=key.sign(PAYLOAD, ec.ECDSA(hashes.SHA256())), certificates=der(leaf)
+        )
+    )
+    firmware.kind = supply_chain_pb2.ARTIFACT_KIND_FIRMWARE
+    firmware.component, firmware.version = "gw-100", "2.1.3"
+    artifact = await create(root, firmware)
+    assert artifact.verdict.state == VERIFIED
+    hardware = supply_chain_pb2.HardwareIdentity(model="gw-100", firmware_baseline="2.1.0")
+    await root.stub.CreateNode(
+        node_pb2.CreateNodeRequest(
+            domain="global", node_id="n1", spec=node_pb2.NodeSpec(hardware=hardware)
+        )
+    )
+    seen = observation_pb2.Inventory(firmware_version="2.1.3")
+    await root.replica.journal().submit(
+        lambda p: p.write("global", "nodes/n1", INVENTORY, seen, principal="node:n1")
+    )
+
+    node = (await root.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n1"))).node
+
+    shown = node.supply_chain.firmware
+    assert (shown.version, shown.baseline_version) == ("2.1.3", "2.1.0")
+    assert (shown.provenance, shown.provenance_ref) == ("signed-by-factory-ca", NAME)
+    assert [each.subject for each in shown.signature_chain] == ["CN=line-1"]

@@ -1,0 +1,199 @@
+"""A blob belongs to the domains that have sent it. Naming its digest gives no right."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+
+from controller.replica.blobs import ChunkMissing
+from controller.replica.owners import Owned
+from federation.events.aspects import INVENTORY
+from federation.events.identifiers import Key
+from souverix.trust.documents import sha256_digest
+from souverix.v1 import artifact_pb2, node_pb2, observation_pb2
+from tests.unit.controller.features.supply.supplied import bom
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.linked_federation import PlayedChild, tree_in
+from tests.unit.controller.rpc.neighbours import (
+    ADMIN,
+    ALICE,
+    OURS,
+    THEIRS,
+    bind_alice,
+    create_node,
+    forget_owners,
+    neighbours,
+    record,
+    start_enforcing,
+)
+from tests.unit.controller.single_controllers import refusal
+from tests.unit.controller.sync.blob_steps import acknowledged, observe
+from tools.lab.waiting import DEADLINE_S, until
+
+DOCUMENT = bom()
+DIGEST = sha256_digest(DOCUMENT)
+
+
+@pytest.fixture
+async def top(tmp_path: Path) -> AsyncIterator[Controller]:
+    """The foreign node has reported the document."""
+    async with neighbours(tmp_path) as place:
+        await place.host.blobs.put(DIGEST, DOCUMENT, THEIRS)
+        await name_document(place, THEIRS, "foreign")
+        yield place
+
+
+async def name_document(place: Controller, domain: str, node: str) -> None:
+    blob = observation_pb2.BlobRef(name="sbom", digest=DIGEST, size_bytes=len(DOCUMENT))
+    inventory = observation_pb2.Inventory(blobs=[blob])
+    await record(place, Key(domain, f"nodes/{node}", INVENTORY), inventory)
+
+
+async def download(place: Controller, caller: Any, digest: str = DIGEST) -> bytes:
+    call = place.stub.DownloadBlob(node_pb2.DownloadBlobRequest(digest=digest), **caller)
+    return b"".join([piece.data async for piece in call])
+
+
+async def upload(place: Controller, caller: Any, domain: str, document: bytes = DOCUMENT) -> Any:
+    request = artifact_pb2.UploadSbomRequest(data=document, domain=domain)
+    return (await place.stub.UploadSbom(iter([request]), **caller)).sbom
+
+
+async def exposure_once_read(place: Controller, domain: str, field: str) -> None:
+    """Waits until the one node of a domain is counted in this field."""
+    request = artifact_pb2.FindAffectedNodesRequest(purl="pkg:deb/debian/c1", domain=domain)
+    async with asyncio.timeout(DEADLINE_S):
+        while True:
+            counts = (await place.stub.FindAffectedNodes(request, **ADMIN)).counts
+            if not counts.unknown_no_sbom and getattr(counts, field):
+                return
+            assert field == "affected" or not counts.affected
+            await asyncio.sleep(0.01)
+
+
+async def test_a_foreign_blob_is_like_one_that_does_not_exist(top: Controller) -> None:
+    assert await download(top, ADMIN) == DOCUMENT
+    other = sha256_digest(b"nobody has this")
+    code, _, text = await refusal(download(top, ALICE))
+    assert code is grpc.StatusCode.NOT_FOUND
+    assert text.replace(DIGEST, other) == (await refusal(download(top, ALICE, other)))[2]
+
+
+async def test_an_inventory_that_names_a_foreign_blob_gives_no_right(top: Controller) -> None:
+    await exposure_once_read(top, THEIRS, "affected")
+    await name_document(top, OURS, "own")
+    code, _, _ = await refusal(download(top, ALICE))
+    assert code is grpc.StatusCode.NOT_FOUND
+    await exposure_once_read(top, OURS, "unknown_not_read")
+
+    await top.host.blobs.put(DIGEST, DOCUMENT, OURS)
+    assert await download(top, ALICE) == DOCUMENT
+    await exposure_once_read(top, OURS, "affected")
+
+
+async def test_the_blobs_of_a_node_move_with_it(top: Controller) -> None:
+    await top.stub.MoveNode(node_pb2.MoveNodeRequest(name="nodes/foreign", domain=OURS), **ADMIN)
+    assert await download(top, ALICE) == DOCUMENT
+
+
+async def test_an_artifact_that_names_a_foreign_sbom_is_not_verified_with_it(
+    top: Controller,
+) -> None:
+    async def findings(artifact: str) -> set[str]:
+        spec = artifact_pb2.ArtifactSpec(
+            kind="ARTIFACT_KIND_FILES", component="c", version=artifact, digest=DIGEST, sbom=sbom
+        )
+        request = artifact_pb2.CreateArtifactRequest(domain=OURS, artifact_id=artifact, spec=spec)
+        verdict = (await top.stub.CreateArtifact(request, **ALICE)).artifact.verdict
+        return {finding.reason for finding in verdict.findings}
+
+    sbom = await upload(top, ADMIN, THEIRS)
+    assert "SBOM_NOT_HELD" in await findings("named")
+    code, _, _ = await refusal(download(top, ALICE))
+    assert code is grpc.StatusCode.NOT_FOUND
+
+    await upload(top, ALICE, OURS)
+    assert "SBOM_NOT_HELD" not in await findings("uploaded")
+    assert await download(top, ALICE) == DOCUMENT
+
+
+@pytest.mark.parametrize("domain", ["", "global", THEIRS, "missing"])
+async def test_an_operator_stores_nothing_for_other_domains(top: Controller, domain: str) -> None:
+    document = bom(4)
+    code, _, _ = await refusal(upload(top, ALICE, domain, document))
+    assert code is grpc.StatusCode.PERMISSION_DENIED
+    assert await top.host.blobs.missing([sha256_digest(document)])
+
+
+async def test_an_operator_stores_nothing_above_the_controller_of_her_domain(
+    tmp_path: Path,
+) -> None:
+    async with tree_in(tmp_path) as tree:
+        top, zone = tree.add("global"), tree.add(OURS, "global")
+        await start_enforcing(tree)
+        await until(zone.session_up, "the session")
+        await bind_alice(top)
+        code, _, _ = await refusal(upload(top, ALICE, OURS))
+        assert code is grpc.StatusCode.PERMISSION_DENIED
+        await upload(zone, ALICE, OURS)
+
+
+async def test_a_child_gets_only_the_chunks_of_domains_that_it_shares(tmp_path: Path) -> None:
+    async with tree_in(tmp_path) as tree:
+        top = tree.add("global")
+        tree.add(OURS, "global")
+        tree.add(THEIRS, "global")
+        await top.start()
+        known = top.replica.state.authority.records
+        await until(lambda: OURS in known and THEIRS in known, "the domains")
+        await top.host.blobs.put(DIGEST, DOCUMENT, THEIRS)
+        for domain, gets in ((OURS, False), (THEIRS, True)):
+            child = PlayedChild(top, f"{domain}-control", domain)
+            await child.begin()
+            for claimed in (THEIRS, OURS, "global", ""):
+                await child.send(want_chunks={"domain": claimed, "digests": [DIGEST]})
+                chunk = await child.receive("chunk")
+                assert bool(chunk.data) == (gets and claimed == THEIRS)
+            child.call.cancel()
+
+
+async def test_a_zone_that_names_a_foreign_chunk_owns_it_at_no_level(tmp_path: Path) -> None:
+    async with tree_in(tmp_path) as tree:
+        top, region = tree.add("global"), tree.add("region", "global")
+        ours, theirs = tree.add(OURS, "region"), tree.add(THEIRS, "region")
+        await tree.start()
+        for zone, is_stored in ((theirs, True), (ours, False)):
+            stream = await observe(zone, f"{zone.domain}-1", DOCUMENT, stored=is_stored)
+            await until(partial(acknowledged, region, stream), "the acknowledgement at the top")
+        for place in (region, top):
+            blobs = place.host.blobs
+            assert await blobs.get_owned(Owned(THEIRS, DIGEST)) == DOCUMENT
+            with pytest.raises(ChunkMissing):
+                await blobs.get_owned(Owned(OURS, DIGEST))
+
+
+async def test_blobs_in_use_get_their_owners_once_after_an_upgrade(tmp_path: Path) -> None:
+    async with tree_in(tmp_path) as tree:
+        top = tree.add("global")
+        for domain in (OURS, THEIRS):
+            tree.add(domain, "global", master=top.name)
+        await top.start()
+        await until(lambda: len(top.replica.state.authority.records) == 3, "the domains")
+        await create_node(top, THEIRS, "foreign")
+        await top.host.blobs.put(DIGEST, DOCUMENT, THEIRS)
+        await name_document(top, THEIRS, "foreign")
+        await top.stop()
+        forget_owners(top)
+
+        await top.start()
+        assert await top.host.blobs.get_owned(Owned(THEIRS, DIGEST)) == DOCUMENT
+        await name_document(top, OURS, "own")
+        await top.stop()
+        await top.start()
+        assert await top.host.blobs.owners.reported.of(DIGEST) == {THEIRS}

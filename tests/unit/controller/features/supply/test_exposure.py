@@ -1,0 +1,222 @@
+"""Which nodes run what an advisory names, by their SBOMs: true, or unknown with its reason; by calls over gRPC."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from typing import Any
+
+import grpc
+import pytest
+
+from souverix.node.host.packages import DebianPackage, Packages, PythonPackage
+from souverix.node.host.sbom import sbom_value
+from souverix.v1 import artifact_pb2, observation_pb2
+from tests.unit.controller.features.supply.supplied import report
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import refusal
+from tools.lab.waiting import DEADLINE_S
+
+NODE = "host-1"
+
+#: What the agent of a Debian host finds there.
+DEBIAN_HOST = Packages(
+    (
+        DebianPackage("gcc-12-base", "amd64", "12.2.0-14", "gcc-12"),
+        DebianPackage("libc6", "amd64", "2.36-9+deb12u4", "glibc"),
+        DebianPackage("libstdc++6", "amd64", "12.2.0-14+b1", "gcc-12", "12.2.0-14"),
+        DebianPackage("openssl", "amd64", "3.0.11-1"),
+    ),
+    (PythonPackage("zope.interface", "6.1"),),
+)
+
+
+def agents_document(packages: Packages) -> bytes:
+    value = sbom_value(packages, observation_pb2.OperatingSystem(id="debian", name="Debian"))
+    assert value is not None
+    return b"".join(value.chunks.values())
+
+
+def scanned(*purls: str, **more: Any) -> bytes:
+    """An SBOM of some scanner that says nothing of what it covers."""
+    components = [
+        {"type": "library", "bom-ref": str(number), "name": "x", "purl": purl}
+        for number, purl in enumerate(purls)
+    ]
+    document = {"bomFormat": "CycloneDX", "specVersion": "1.6", "components": components, **more}
+    return json.dumps(document).encode()
+
+
+async def read(root: Controller, document: bytes) -> None:
+    """Brings the SBOM of a node, and waits until it is read."""
+    await report(root, NODE, document)
+    async with asyncio.timeout(DEADLINE_S):
+        while True:
+            counts = (await ask(root, "pkg:deb/x/y")).counts
+            if counts.nodes and not counts.unknown_no_sbom and not counts.unknown_not_read:
+                return
+            await asyncio.sleep(0.02)
+
+
+async def ask(root: Controller, purl: str, range_: str = "") -> Any:
+    request = artifact_pb2.FindAffectedNodesRequest(
+        purl=purl, version_range=range_, include_unknown=True
+    )
+    return await root.stub.FindAffectedNodes(request)
+
+
+async def exposure(root: Controller, purl: str, range_: str = "") -> str:
+    """What is told of the node, by a word."""
+    reply = await ask(root, purl, range_)
+    if not reply.nodes:
+        assert reply.counts.not_affected == 1
+        return "NOT_AFFECTED"
+    return artifact_pb2.Exposure.Name(reply.nodes[0].exposure).removeprefix("EXPOSURE_")
+
+
+async def test_kinds_of_packages_that_nobody_looked_for_are_unknown(root: Controller) -> None:
+    await read(root, agents_document(DEBIAN_HOST))
+
+    reply = await ask(root, "pkg:maven/org.apache.logging.log4j/log4j-core", "<2.17.1")
+    assert [(n.node, n.exposure) for n in reply.nodes] == [
+        (NODE, artifact_pb2.EXPOSURE_UNKNOWN_NOT_COVERED)
+    ]
+    assert (reply.counts.not_affected, reply.counts.unknown_not_covered) == (0, 1)
+    assert await exposure(root, "pkg:deb/debian/bash") == "NOT_AFFECTED"
+    # Other interpreters of the host may have it, in another version.
+    assert await exposure(root, "pkg:pypi/django", "<4") == "UNKNOWN_NOT_COVERED"
+    assert await exposure(root, "pkg:pypi/zope-interface", "<6") == "UNKNOWN_NOT_COVERED"
+    assert await exposure(root, "pkg:pypi/zope-interface", "<7") == "AFFECTED"
+
+
+async def test_source_packages_find_what_was_built_from_them(root: Controller) -> None:
+    await read(root, agents_document(DEBIAN_HOST))
+
+    reply = await ask(root, "pkg:deb/debian/gcc-12?arch=source", "<=12.2.0-14")
+    assert [list(node.purls) for node in reply.nodes] == [
+        ["pkg:deb/debian/gcc-12-base@12.2.0-14", "pkg:deb/debian/libstdc%2B%2B6@12.2.0-14%2Bb1"]
+    ]
+    assert await exposure(root, "pkg:deb/debian/glibc", "<2.36-9+deb12u5") == "AFFECTED"
+    assert await exposure(root, "pkg:deb/debian/glibc?arch=source", "<2.36") == "NOT_AFFECTED"
+    # libc6 is no source package.
+    assert await exposure(root, "pkg:deb/debian/libc6?arch=source") == "NOT_AFFECTED"
+    assert await exposure(root, "pkg:deb/debian/libc6") == "AFFECTED"
+
+
+async def test_sources_that_no_scanner_told_are_unknown(root: Controller) -> None:
+    await read(root, scanned("pkg:deb/debian/libssl3@3.0.9-1", "pkg:deb/debian/bash@5.2-1"))
+    assert await exposure(root, "pkg:deb/debian/openssl?arch=source") == "UNKNOWN_NOT_COVERED"
+    assert await exposure(root, "pkg:deb/debian/bash?arch=source", "<6") == "UNKNOWN_VERSION"
+
+
+async def test_ranges_of_advisories_are_read_as_they_are_meant(root: Controller) -> None:
+    await read(
+        root,
+        scanned(
+            "pkg:npm/lodash@4.17.21",
+            "pkg:npm/semver@7.5.1",
+            "pkg:maven/org.apache.logging.log4j/log4j-core@2.14.1",
+            "pkg:apk/alpine/musl@1.2.4_git20230717-r4?arch=x86_64&distro=alpine-3.19.1",
+        ),
+    )
+    log4j = "pkg:maven/org.apache.logging.log4j/log4j-core"
+    assert {
+        (purl, range_): await exposure(root, purl, range_)
+        for purl, range_ in (
+            ("pkg:npm/lodash", ">=4.0.0 <4.17.20"),
+            ("pkg:npm/lodash", ">=4.0.0 <4.17.22"),
+            ("pkg:npm/semver", "7.x"),
+            ("pkg:npm/semver", "7.0.0 - 7.5.1"),
+            (log4j, "[2.0,2.17.1)"),
+            ("pkg:apk/alpine/musl", "<1.2.5-r0"),
+        )
+    } == {
+        ("pkg:npm/lodash", ">=4.0.0 <4.17.20"): "NOT_AFFECTED",
+        ("pkg:npm/lodash", ">=4.0.0 <4.17.22"): "AFFECTED",
+        ("pkg:npm/semver", "7.x"): "AFFECTED",
+        ("pkg:npm/semver", "7.0.0 - 7.5.1"): "AFFECTED",
+        (log4j, "[2.0,2.17.1)"): "AFFECTED",
+        ("pkg:apk/alpine/musl", "<1.2.5-r0"): "AFFECTED",
+    }
+
+
+@pytest.mark.parametrize(
+    ("purl", "range_", "place"),
+    [
+        ("pkg:npm/lodash", "vers:deb/<5", "vers:deb/<5"),
+        ("pkg:npm/lodash", ">=1.0.0|>=2.0.0", ">=1.0.0"),
+        ("pkg:npm/lodash", "<1.0.0|>=1.0.0", ">=1.0.0"),
+        ("pkg:npm/lodash", "before 4.17.20", "before"),
+        ("pkg:maven/log4j-core", "<2", "group"),
+    ],
+)
+async def test_questions_that_cannot_be_read_are_refused_with_their_place(
+    root: Controller, purl: str, range_: str, place: str
+) -> None:
+    code, _, message = await refusal(ask(root, purl, range_))
+    assert code is grpc.StatusCode.INVALID_ARGUMENT
+    assert place in message
+
+
+@pytest.mark.parametrize(
+    "purl",
+    [
+        "pkg:rpm/redhat/dbus@1.12.20-8.el9?arch=x86_64&epoch=1&distro=rhel-9.3",
+        "pkg:rpm/redhat/dbus@1:1.12.20-8.el9?arch=x86_64&epoch=1&distro=redhat-9.3",
+        "pkg:rpm/dbus@1.12.20-8.el9?epoch=1&distro=rhel-9.3",
+    ],
+    ids=["syft and trivy", "cdxgen", "no namespace"],
+)
+async def test_an_epoch_counts_wherever_it_is_written(root: Controller, purl: str) -> None:
+    await read(root, scanned(purl))
+    assert await exposure(root, "pkg:rpm/redhat/dbus", "<1:1.12.20-7.el9_1") == "NOT_AFFECTED"
+    assert await exposure(root, "pkg:rpm/redhat/dbus", "<2:0") == "AFFECTED"
+    within = ">=1:1.12.0|<1:1.12.20-9.el9"
+    assert await exposure(root, "pkg:rpm/rhel/dbus", within) == "AFFECTED"
+
+
+async def test_one_package_is_found_by_each_of_its_spellings(root: Controller) -> None:
+    await read(
+        root,
+        scanned(
+            "pkg:deb/debian/openssl@3.0.11-1",
+            "pkg:pypi/zope.interface@6.1",
+            "pkg:golang/github.com/Hashicorp/Vault@v1.9.0#api",
+        ),
+    )
+    for purl in (
+        "pkg:deb/Debian/OpenSSL",
+        "pkg:deb/openssl",
+        "pkg:deb/openssl?distro=debian-12",
+        "pkg:deb/debian/openssl@3.0.11-1",
+        "pkg:pypi/zope-interface",
+        "pkg:pypi/Zope_Interface",
+        "pkg:golang/github.com/hashicorp/vault/api",
+    ):
+        assert (purl, await exposure(root, purl)) == (purl, "AFFECTED")
+    assert await exposure(root, "pkg:deb/ubuntu/openssl") == "NOT_AFFECTED"
+    assert await exposure(root, "pkg:deb/debian/openssl@3.0.9-1") == "NOT_AFFECTED"
+
+
+async def test_what_may_be_the_package_is_unknown(root: Controller) -> None:
+    nameless = {"type": "library", "name": "log4j-core", "version": "2.14.1"}
+    document = json.loads(scanned("pkg:npm/lodash", "pkg:deb/curl@7.88", "pkg:maven/a/b@1"))
+    document["components"].append(nameless)
+    await read(root, json.dumps(document).encode())
+    log4j = "pkg:maven/org.apache.logging.log4j/log4j-core"
+    assert await exposure(root, log4j, "<2.17.1") == "UNKNOWN_VERSION"
+    assert await exposure(root, log4j, "<2") == "NOT_AFFECTED"
+    assert await exposure(root, "pkg:npm/lodash", "<4") == "UNKNOWN_VERSION"
+    assert await exposure(root, "pkg:deb/debian/curl", "<8") == "UNKNOWN_VERSION"
+
+
+@pytest.mark.parametrize(
+    ("aggregate", "told"), [("complete", "NOT_AFFECTED"), ("incomplete", "UNKNOWN_NOT_COVERED")]
+)
+async def test_an_sbom_may_say_itself_whether_it_is_complete(
+    root: Controller, aggregate: str, told: str
+) -> None:
+    await read(root, scanned("pkg:npm/lodash@4.17.21", compositions=[{"aggregate": aggregate}]))
+    assert await exposure(root, "pkg:npm/semver") == told
+    assert await exposure(root, "pkg:maven/a/b") == told
+    assert await exposure(root, "pkg:npm/lodash") == "AFFECTED"

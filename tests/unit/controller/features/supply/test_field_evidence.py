@@ -1,0 +1,268 @@
+"""Evidence as the tools of the field write it: what is true counts, what cannot be compared says nothing."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import json
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding, rsa
+from nacl import bindings as sodium
+from securesystemslib.signer._crypto_signer import CryptoSigner
+
+from controller.features.supply.verdict import verify_artifact
+from controller.fleet.supply.trust import LEAST_DEMAND, Trust, read_signer
+from controller.fleet.supply.verification import Verification
+from souverix.v1 import artifact_pb2, observation_pb2
+from tests.unit.controller.features.supply.signers import (
+    DIGEST,
+    NOW_MS,
+    PAYLOAD,
+    Authority,
+    bundled,
+    der,
+    enveloped,
+    pem_of,
+    provenance,
+    public_key,
+    public_pem,
+    spec,
+    statement,
+    trusted,
+)
+
+PROVENANCE = artifact_pb2.SIGNER_USE_PROVENANCE
+PAYLOAD_USE = artifact_pb2.SIGNER_USE_PAYLOAD
+SBOM_USE = artifact_pb2.SIGNER_USE_SBOM
+
+VERIFIED = artifact_pb2.VERIFICATION_STATE_VERIFIED
+UNVERIFIABLE = artifact_pb2.VERIFICATION_STATE_UNVERIFIABLE
+FAILED = artifact_pb2.VERIFICATION_STATE_FAILED
+
+MODEL = "https://model_signing/signature/v1.0"
+OTHER = hashlib.sha256(b"another payload").hexdigest()
+SHA512 = {"sha512": hashlib.sha512(PAYLOAD).hexdigest()}
+COMMIT = {"gitCommit": "5f" * 20}
+
+
+@pytest.fixture
+def builder() -> CryptoSigner:
+    return CryptoSigner.generate_ecdsa()
+
+
+def believing(*signers: artifact_pb2.TrustedSigner) -> Trust:
+    read = tuple(map(read_signer, signers))
+    return Trust("zone", read, LEAST_DEMAND, 0, "sha256:t")
+
+
+def reasons(judgement: Verification) -> list[str]:
+    return [finding.reason for finding in judgement.findings]
+
+
+def about(*digests: dict[str, str]) -> bytes:
+    """A builder's provenance about subjects that are named by these digests."""
+    told = json.loads(provenance())
+    told["subject"] = [{"name": "s", "digest": digest} for digest in digests]
+    return json.dumps(told).encode()
+
+
+# What it is about.
+
+
+@pytest.mark.parametrize(
+    "digests",
+    [[SHA512], [COMMIT], [SHA512, COMMIT], [{"sha256": OTHER}, SHA512], [{"sha256": "n/a"}]],
+    ids=str,
+)
+def test_statement_that_names_no_sha256_neither_proves_nor_contradicts(
+    builder: CryptoSigner, digests: list[dict[str, str]]
+) -> None:
+    believed = believing(trusted(builder, PROVENANCE))
+    vague = enveloped(builder, about(*digests))
+
+    alone = verify_artifact(spec(vague), believed, None, NOW_MS)
+    beside = verify_artifact(spec(enveloped(builder, provenance()), vague), believed, None, NOW_MS)
+
+    assert (alone.state, reasons(alone)[0]) == (UNVERIFIABLE, "SUBJECT_NOT_COMPARABLE")
+    assert (beside.state, reasons(beside)) == (VERIFIED, ["HOLDS", "SUBJECT_NOT_COMPARABLE"])
+
+
+def test_statement_about_another_sha256_still_contradicts(builder: CryptoSigner) -> None:
+    other = enveloped(builder, about({"sha256": OTHER, **SHA512}))
+    artifact = spec(enveloped(builder, provenance()), other)
+    found = verify_artifact(artifact, believing(trusted(builder, PROVENANCE)), None, NOW_MS)
+    assert (found.state, reasons(found)) == (FAILED, ["HOLDS", "SUBJECT_MISMATCH"])
+
+
+@pytest.mark.parametrize(
+    ("reference", "state", "reason"),
+    [
+        ({"digest": SHA512}, VERIFIED, "SBOM_NOT_COMPARABLE"),
+        ({"digest": {"sha256": OTHER}, "mediaType": "application/spdx+json"}, VERIFIED, "SBOM_NOT_COMPARABLE"),
+        ({"digest": {"sha256": OTHER}}, FAILED, "SBOM_MISMATCH"),
+    ],
+)  # fmt: skip
+def test_reference_contradicts_an_sbom_only_where_it_names_another(
+    builder: CryptoSigner, reference: dict[str, Any], state: int, reason: str
+) -> None:
+    bom = b'{"bomFormat": "CycloneDX", "specVersion": "1.6"}'
+    held = observation_pb2.BlobRef(digest=f"sha256:{hashlib.sha256(bom).hexdigest()}")
+    names = "https://in-toto.io/attestation/reference/v0.1"
+    refers = enveloped(builder, statement(names, {"references": [reference]}, DIGEST))
+    artifact = spec(enveloped(builder, provenance()), refers, sbom=held)
+    found = verify_artifact(
+        artifact, believing(trusted(builder, PROVENANCE, SBOM_USE)), bom, NOW_MS
+    )
+    assert (found.state, reasons(found)[-1]) == (state, reason)
+
+
+# How it is wrapped, and signed.
+
+
+def test_sigstore_bundle_is_read_by_its_envelope(builder: CryptoSigner) -> None:
+    believed = believing(trusted(builder, PROVENANCE))
+    found = verify_artifact(spec(bundled(enveloped(builder, provenance()))), believed, None, NOW_MS)
+    assert (found.state, reasons(found)) == (VERIFIED, ["HOLDS"])
+    stranger = bundled(enveloped(CryptoSigner.generate_ecdsa(), provenance()))
+    assert verify_artifact(spec(stranger), believed, None, NOW_MS).state == UNVERIFIABLE
+
+
+@pytest.mark.parametrize("form", ["certificate", "x509CertificateChain"])
+def test_sigstore_bundle_brings_its_certificates(builder: CryptoSigner, form: str) -> None:
+    root = Authority("factory-ca")
+    leaf = root.issue("builder", public_key(builder))
+    entry = {"rawBytes": base64.b64encode(der(leaf)[0]).decode()}
+    material = {form: entry if form == "certificate" else {"certificates": [entry]}}
+    signer = artifact_pb2.TrustedSigner(
+        name="factory-ca", root_certificate_pem=root.pem, uses=[PROVENANCE]
+    )
+    artifact = spec(bundled(enveloped(builder, provenance()), **material))
+    assert verify_artifact(artifact, believing(signer), None, NOW_MS).state == VERIFIED
+
+
+@pytest.mark.parametrize(
+    ("weights", "state", "reason"),
+    [(DIGEST, VERIFIED, "HOLDS"), ("ab" * 32, UNVERIFIABLE, "SUBJECT_NOT_COMPARABLE")],
+)
+def test_model_signature_is_about_each_of_the_models_files(
+    builder: CryptoSigner, weights: str, state: int, reason: str
+) -> None:
+    """The payload may be one of them, or all of them packed, of which it says nothing."""
+    files = [
+        {"name": "config.json", "algorithm": "sha256", "digest": OTHER},
+        {"name": "weights.bin", "algorithm": "sha256", "digest": weights},
+    ]
+    whole = hashlib.sha256(b"".join(bytes.fromhex(each["digest"]) for each in files)).hexdigest()
+    signed = enveloped(builder, statement(MODEL, {"resources": files}, whole))
+    believed = believing(trusted(builder, PAYLOAD_USE))
+    found = verify_artifact(spec(bundled(signed)), believed, None, NOW_MS)
+    assert (found.state, reasons(found)[0]) == (state, reason)
+    model = spec(bundled(signed))
+    model.digest = f"sha256:{whole}"
+    assert verify_artifact(model, believed, None, NOW_MS).state == VERIFIED
+
+
+def signed_message(payload: bytes) -> bytes:
+    """What DSSE has signed of a statement."""
+    kind = b"application/vnd.in-toto+json"
+    return b"DSSEv1 %d %b %d %b" % (len(kind), kind, len(payload), payload)
+
+
+def enveloped_as(payload: bytes, signature: bytes) -> artifact_pb2.SignedEnvelope:
+    envelope = {
+        "payload": base64.encodebytes(payload).decode(),
+        "payloadType": "application/vnd.in-toto+json",
+        "signatures": [{"sig": base64.b64encode(signature).decode()}],
+    }
+    return artifact_pb2.SignedEnvelope(document=json.dumps(envelope).encode())
+
+
+def prehashed(key: ed25519.Ed25519PrivateKey, message: bytes) -> bytes:
+    """An Ed25519ph signature (RFC 8032), as cosign 3 makes it."""
+    state = sodium.crypto_sign_ed25519ph_state()
+    sodium.crypto_sign_ed25519ph_update(state, message)
+    secret = key.private_bytes_raw() + key.public_key().public_bytes_raw()
+    signature: bytes = sodium.crypto_sign_ed25519ph_final_create(state, secret)
+    return signature
+
+
+def test_schemes_of_cosign_count_for_the_keys_they_are_made_with() -> None:
+    plain, curve = ed25519.Ed25519PrivateKey.generate(), ec.generate_private_key(ec.SECP384R1())
+    payload = provenance()
+    message = signed_message(payload)
+    makers: list[tuple[Any, Callable[[bytes], bytes]]] = [
+        (plain, lambda data: prehashed(plain, data)),
+        (curve, lambda data: curve.sign(data, ec.ECDSA(hashes.SHA256()))),
+    ]
+    for key, sign in makers:
+        entry = artifact_pb2.TrustedSigner(
+            name="b", public_key_pem=pem_of(key.public_key()), uses=[PROVENANCE]
+        )
+        good, changed = (enveloped_as(payload, sign(data)) for data in (message, message + b" "))
+        assert verify_artifact(spec(good), believing(entry), None, NOW_MS).state == VERIFIED
+        found = verify_artifact(spec(changed), believing(entry), None, NOW_MS)
+        assert (found.state, reasons(found)[0]) == (UNVERIFIABLE, "SIGNER_UNKNOWN")
+
+
+def test_payload_may_be_signed_by_either_padding_of_rsa() -> None:
+    key = rsa.generate_private_key(65537, 2048)
+    entry = artifact_pb2.TrustedSigner(
+        name="maker", public_key_pem=pem_of(key.public_key()), uses=[PAYLOAD_USE]
+    )
+    pss = padding.PSS(padding.MGF1(hashes.SHA256()), padding.PSS.MAX_LENGTH)
+    for scheme in (padding.PKCS1v15(), pss):
+        for data, state in ((PAYLOAD, VERIFIED), (b"another payload", UNVERIFIABLE)):
+            signature = key.sign(data, scheme, hashes.SHA256())
+            artifact = spec(payload_signature=artifact_pb2.PayloadSignature(signature=signature))
+            assert verify_artifact(artifact, believing(entry), None, NOW_MS).state == state
+
+
+# Who is believed.
+
+
+def test_certificates_that_lead_nowhere_take_nothing_from_a_believed_key(
+    builder: CryptoSigner,
+) -> None:
+    """They may be of another tree; a root that the policy names for others changes nothing."""
+    signed = enveloped(builder, provenance())
+    signed.certificates.extend(der(Authority("own-ca").issue("builder", public_key(builder))))
+    factory = artifact_pb2.TrustedSigner(
+        name="factory-ca", root_certificate_pem=Authority("factory-ca").pem, uses=[PAYLOAD_USE]
+    )
+    found = verify_artifact(
+        spec(signed), believing(trusted(builder, PROVENANCE), factory), None, NOW_MS
+    )
+    assert (found.state, found.findings[0].signer) == (VERIFIED, "build-system")
+
+
+def test_every_root_and_every_key_of_one_pem_is_believed() -> None:
+    roots = [Authority("ca-2025"), Authority("ca-2026")]
+    keys = [CryptoSigner.generate_ecdsa(), CryptoSigner.generate_ed25519()]
+    by_root = artifact_pb2.TrustedSigner(
+        name="factory",
+        root_certificate_pem="".join(f"# {root.key}\n{root.pem}" for root in roots),
+        uses=[PROVENANCE],
+    )
+    by_key = artifact_pb2.TrustedSigner(
+        name="factory", public_key_pem="\n".join(map(public_pem, keys)), uses=[PROVENANCE]
+    )
+    for root, key in zip(roots, keys, strict=True):
+        signed = enveloped(key, provenance())
+        assert verify_artifact(spec(signed), believing(by_key), None, NOW_MS).state == VERIFIED
+        signed.certificates.extend(der(root.issue("builder", public_key(key))))
+        assert verify_artifact(spec(signed), believing(by_root), None, NOW_MS).state == VERIFIED
+
+
+def test_a_weak_key_and_too_many_are_refused_with_the_policy(builder: CryptoSigner) -> None:
+    weak = pem_of(ec.generate_private_key(ec.SECP256K1()).public_key())
+    entry = trusted(builder, PROVENANCE)
+    entry.public_key_pem += weak
+    with pytest.raises(ValueError, match="P-256"):
+        read_signer(entry)
+    entry.public_key_pem = public_pem(builder) * 17
+    with pytest.raises(ValueError, match="more than 16 keys"):
+        read_signer(entry)

@@ -1,0 +1,176 @@
+"""Machines get a payload that was uploaded for their domain, or declared above by somebody who has it."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from controller.auth.caller import Caller
+from controller.features.supply.payloads import PayloadMethods
+from souverix.payloads.errors import PayloadAbsent, PayloadUnavailable
+from souverix.trust.documents import sha256_digest
+from souverix.v1 import artifact_pb2, controller_pb2, node_pb2, payload_pb2
+from tests.unit.controller.features.peers.bundle_results import result_of
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.linked_federation import tree_in
+from tests.unit.controller.rpc.neighbours import (
+    ADMIN,
+    ALICE,
+    OURS,
+    THEIRS,
+    bind_alice,
+    forget_owners,
+    neighbours,
+    start_enforcing,
+)
+from tools.lab.waiting import until
+
+CONTENT = b"the content of an artifact"
+DIGEST = sha256_digest(CONTENT)
+
+
+@pytest.fixture
+async def top(tmp_path: Path) -> AsyncIterator[Controller]:
+    async with neighbours(tmp_path) as place:
+        yield place
+
+
+async def upload(place: Controller, domain: str = "") -> None:
+    request = payload_pb2.UploadPayloadRequest(
+        digest=DIGEST, size_bytes=len(CONTENT), data=CONTENT, domain=domain
+    )
+    await place.stub.UploadPayload(iter([request]), **ADMIN)
+
+
+async def declare(place: Controller, caller: Any, domain: str) -> Any:
+    spec = artifact_pb2.ArtifactSpec(
+        kind="ARTIFACT_KIND_FILES", component="c", version="1", digest=DIGEST
+    )
+    request = artifact_pb2.CreateArtifactRequest(domain=domain, artifact_id="a", spec=spec)
+    return (await place.stub.CreateArtifact(request, **caller)).artifact
+
+
+async def gets(place: Controller, domain: str, kind: str = "node") -> bool:
+    """Tells whether a machine with a certificate of a domain gets the payload."""
+    host = place.host
+    methods = PayloadMethods(place.replica, host.payloads, host.payload_rights)
+    caller = Caller(f"{kind}:x", "", issued_by=domain)
+    request = payload_pb2.DownloadPayloadRequest(digest=DIGEST)
+    try:
+        pieces = [piece async for piece in methods.download_payload(request, caller)]
+    except PayloadAbsent:
+        return False
+    return CONTENT in b"".join(pieces)
+
+
+@pytest.mark.parametrize("kind", ["node", "relay", "controller"])
+async def test_machines_get_no_payload_of_a_sibling(top: Controller, kind: str) -> None:
+    await upload(top)
+    await declare(top, ADMIN, THEIRS)
+    assert await gets(top, THEIRS, kind)
+    assert not await gets(top, OURS, kind)
+
+
+async def test_an_artifact_of_ones_own_gives_no_right_but_an_upload_does(top: Controller) -> None:
+    await upload(top, THEIRS)
+    artifact = await declare(top, ALICE, OURS)
+    assert not await gets(top, OURS)
+    artifact.spec.labels["seen"] = "yes"
+    await top.stub.UpdateArtifact(artifact_pb2.UpdateArtifactRequest(artifact=artifact), **ADMIN)
+    assert not await gets(top, OURS)
+    await upload(top, OURS)
+    assert await gets(top, OURS)
+
+
+async def test_an_artifact_above_gives_a_right_while_it_exists(top: Controller) -> None:
+    await upload(top)
+    assert not await gets(top, OURS)
+    artifact = await declare(top, ADMIN, "global")
+    assert await gets(top, OURS)
+    await top.stub.DeleteArtifact(artifact_pb2.DeleteArtifactRequest(name=artifact.name), **ADMIN)
+    assert not await gets(top, OURS)
+
+
+async def test_a_region_passes_on_a_copy_only_to_its_owners(tmp_path: Path) -> None:
+    async with tree_in(tmp_path) as tree:
+        top, region = tree.add("global"), tree.add("region", "global")
+        for domain in (OURS, THEIRS):
+            tree.add(domain, "region")
+        await tree.start()
+        await until(lambda: len(top.replica.state.authority.records) == 4, "the domains")
+        await upload(top, THEIRS)
+        await declare(tree[OURS], ALICE, OURS)
+        await until(lambda: region.replica.state.subjects_of(OURS, "artifacts"), "the artifact")
+        assert await gets(region, THEIRS, "controller")
+        assert not await gets(region, OURS, "controller")
+
+        await top.stop()
+        assert await gets(region, THEIRS, "controller")
+        with pytest.raises(PayloadUnavailable):
+            await gets(region, OURS, "controller")
+
+
+async def export(place: Controller, domain: str) -> tuple[bytes, dict[str, int]]:
+    """Returns a bundle for a child, and the state of each payload that the child needs."""
+    request = controller_pb2.ExportBundleRequest(audience=f"{domain}-control", full=True)
+    replies = [reply async for reply in place.stub.ExportBundle(request, **ADMIN)]
+    states = {payload.digest: payload.state for payload in replies[-1].summary.payloads}
+    return b"".join(reply.data for reply in replies), states
+
+
+async def desire(place: Controller, caller: Any, domain: str) -> None:
+    request = node_pb2.CreateNodeRequest(
+        domain=domain, spec={"component_type": "c"}, desired_state={"target_version": "1"}
+    )
+    await place.stub.CreateNode(request, **caller)
+
+
+async def test_a_bundle_has_no_payload_that_its_recipient_has_only_named(tmp_path: Path) -> None:
+    async with tree_in(tmp_path) as tree:
+        top = tree.add("global")
+        for domain in (OURS, THEIRS):
+            tree.add(domain, "global", master=top.name)
+        await start_enforcing(tree)
+        await bind_alice(top)
+        await upload(top, THEIRS)
+        for domain, caller in ((OURS, ALICE), (THEIRS, ADMIN)):
+            await declare(top, caller, domain)
+            await desire(top, caller, domain)
+        assert (await export(top, OURS))[1] == {DIGEST: payload_pb2.PAYLOAD_STATE_ABSENT}
+        assert (await export(top, THEIRS))[1] == {DIGEST: payload_pb2.PAYLOAD_STATE_PRESENT}
+
+
+async def test_a_bundle_brings_the_owners_of_its_payloads(tmp_path: Path) -> None:
+    async with tree_in(tmp_path) as tree:
+        top, region = tree.add("global"), tree.add("region", "global")
+        for domain in (OURS, THEIRS):
+            tree.add(domain, "region", master=top.name)
+        await tree.start()
+        await until(lambda: len(top.replica.state.authority.records) == 4, "the domains")
+        await upload(top, THEIRS)
+        await declare(top, ADMIN, THEIRS)
+        await desire(top, ADMIN, THEIRS)
+        bundle, _ = await export(top, "region")
+        await top.stop()
+        brought = iter([controller_pb2.ImportBundleRequest(data=bundle)])
+        await result_of(region.stub.ImportBundle(brought, **ADMIN))
+        assert await gets(region, THEIRS, "controller")
+        with pytest.raises(PayloadUnavailable):
+            await gets(region, OURS, "controller")
+
+
+async def test_payloads_in_use_get_their_owners_once_after_an_upgrade(top: Controller) -> None:
+    await upload(top)
+    await declare(top, ADMIN, THEIRS)
+    await top.stop()
+    forget_owners(top)
+
+    await top.start()
+    assert await gets(top, THEIRS)
+    await declare(top, ALICE, OURS)
+    await top.stop()
+    await top.start()
+    assert not await gets(top, OURS)

@@ -1,0 +1,259 @@
+"""The rule of a kind of fact holds when a conflict's value is restored, as it does for the kind's own methods."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from controller.auth.caller import Caller
+from controller.auth.roles import Role
+from controller.errors.exceptions import AccessDenied
+from controller.features.nodes.writes import NodeWrites
+from controller.fleet.lifecycle.stages import Stage
+from controller.rpc.facts.rules import RULES, ruled_aspects
+from federation.errors import AuthorityError, InvalidWrite, NotVerified, WrongState
+from federation.events.aspects import (
+    DESIRED_STATE,
+    EXISTENCE,
+    LIFECYCLE,
+    PLACEMENT,
+    POLICY,
+    RELATIONSHIP,
+    ROLE_BINDING,
+    SUPPLY_POLICY,
+)
+from federation.events.codec import ASPECTS
+from federation.events.identifiers import Aspect, Key
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import (
+    artifact_pb2,
+    attestation_pb2,
+    authority_pb2,
+    domain_pb2,
+    graph_pb2,
+    lifecycle_pb2,
+    node_pb2,
+    policy_pb2,
+    rollout_pb2,
+)
+from tests.federation_fixture import ROOT
+from tests.unit.controller.rpc.cut_off_zone import (
+    ADMIN,
+    EXISTS,
+    FLEET_ADMIN,
+    GONE,
+    OPERATOR,
+    READER,
+    ZONE,
+    CutOffZone,
+    binding,
+    cut_off_zone,
+)
+
+NODE = "nodes/n1"
+DOMAIN = f"domains/{ZONE}"
+
+
+@pytest.fixture
+async def zone(tmp_path: Path) -> AsyncIterator[CutOffZone]:
+    autonomy = authority_pb2.Autonomy(can_operate_isolated=True)
+    async with cut_off_zone(tmp_path, autonomy) as zone:
+        creation = node_pb2.CreateNodeRequest(node_id="n1")
+        await NodeWrites(zone.here.replica).create_node(creation, OPERATOR)
+        yield zone
+
+
+async def restore(zone: CutOffZone, request: Any, caller: Caller) -> Any:
+    return await zone.here.api.restore_conflict_value(request, caller)
+
+
+def stage(entered: Stage, **fields: Any) -> lifecycle_pb2.LifecycleState:
+    return lifecycle_pb2.LifecycleState(phase=entered.phase, state=entered.state, **fields)
+
+
+def test_every_kind_of_fact_that_can_conflict_has_a_rule() -> None:
+    contested = {aspect for aspect, rule in ASPECTS.items() if rule.contested}
+    assert contested - set(RULES) == {"authority", "existence"}
+    assert ruled_aspects(Key(ZONE, NODE, EXISTENCE)) == ["node_spec", "desired_state"]
+
+
+OF_ADMINS: dict[str, tuple[str, Any, Any]] = {
+    "role_binding": (
+        "bindings/b",
+        binding(Role.DOMAIN_ADMIN, OPERATOR.principal),
+        binding(Role.VIEWER, OPERATOR.principal),
+    ),
+    "policy": ("policies/p", policy_pb2.PolicySpec(version="1"), policy_pb2.PolicySpec()),
+    "domain_spec": (
+        DOMAIN,
+        domain_pb2.DomainSpec(parent=ROOT, display_name="a"),
+        domain_pb2.DomainSpec(parent=ROOT),
+    ),
+    "supply_policy": (
+        DOMAIN,
+        artifact_pb2.SupplyPolicySpec(),
+        artifact_pb2.SupplyPolicySpec(enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE),
+    ),
+    "attestation_policy": (
+        DOMAIN,
+        attestation_pb2.AttestationPolicySpec(),
+        attestation_pb2.AttestationPolicySpec(pinned_registers=["files"]),
+    ),
+    "attestation_baseline": (
+        NODE,
+        attestation_pb2.AttestationBaseline(public_key=b"one"),
+        attestation_pb2.AttestationBaseline(public_key=b"other"),
+    ),
+    "rollout": (
+        "rollouts/r",
+        rollout_pb2.RolloutSpec(target={"target_version": "1"}),
+        rollout_pb2.RolloutSpec(target={"target_version": "2"}),
+    ),
+    "rollout_order": (
+        "rollouts/r",
+        facts_pb2.RolloutOrder(reason="one"),
+        facts_pb2.RolloutOrder(reason="other"),
+    ),
+    "artifact": (
+        "artifacts/a",
+        artifact_pb2.ArtifactSpec(version="1", measurements={}),
+        artifact_pb2.ArtifactSpec(version="1"),
+    ),
+    "lifecycle": (NODE, stage(Stage.ACTIVE), stage(Stage.QUARANTINED, requires_attestation=True)),
+}
+
+
+@pytest.mark.parametrize("aspect", [ASPECTS[name] for name in OF_ADMINS])
+async def test_an_operator_does_not_restore_what_only_admins_write(
+    zone: CutOffZone, aspect: Aspect
+) -> None:
+    subject, loser, winner = OF_ADMINS[aspect]
+    key = Key(ZONE, subject, aspect)
+    request = await zone.lose(key, loser, winner)
+    with pytest.raises(AccessDenied, match="domain-admin"):
+        await restore(zone, request, OPERATOR)
+    assert zone.value(key) == winner
+    await restore(zone, request, ADMIN)
+    assert len(zone.here.state.siblings(key)) == 1
+
+
+async def test_the_master_of_record_checks_a_restoration_that_is_forwarded(
+    zone: CutOffZone,
+) -> None:
+    subject, loser, winner = OF_ADMINS["role_binding"]
+    request = await zone.lose(Key(ZONE, subject, ROLE_BINDING), loser, winner)
+    await zone.top.receive_from(zone.here)
+    zone.top.scripted.up.add(zone.here.name)
+    with pytest.raises(Exception, match="needs the role domain-admin"):
+        await zone.top.api.restore_conflict_value(request, OPERATOR)
+
+
+async def test_a_deleted_binding_comes_back_only_by_somebody_who_may_give_it(
+    zone: CutOffZone,
+) -> None:
+    key = Key(ZONE, "bindings/b", ROLE_BINDING)
+    await zone.declare(key, binding(Role.DOMAIN_ADMIN, OPERATOR.principal))
+    request = await zone.lose(Key(*key[:2], EXISTENCE), EXISTS, GONE)
+    with pytest.raises(AccessDenied, match="domain-admin"):
+        await restore(zone, request, OPERATOR)
+    await restore(zone, request, ADMIN)
+    assert zone.value(Key(*key[:2], EXISTENCE)).exists
+
+
+async def test_nobody_restores_a_fleet_admin_below_the_root(zone: CutOffZone) -> None:
+    key = Key(ZONE, "bindings/b", ROLE_BINDING)
+    higher = binding(Role.FLEET_ADMIN, ADMIN.principal)
+    request = await zone.lose(key, higher, binding(Role.VIEWER, ADMIN.principal))
+    with pytest.raises(InvalidWrite, match="root domain only"):
+        await restore(zone, request, ADMIN)
+
+
+async def test_an_operator_does_not_take_a_decommissioning_back(zone: CutOffZone) -> None:
+    key = Key(ZONE, NODE, LIFECYCLE)
+    request = await zone.lose(key, stage(Stage.ACTIVE), stage(Stage.DECOMMISSIONING_EMERGENCY))
+    with pytest.raises(AccessDenied, match="taking a decommissioning back"):
+        await restore(zone, request, OPERATOR)
+    request.controller = zone.here.name
+    await restore(zone, request, OPERATOR)
+
+
+async def test_a_restored_deletion_of_a_domain_needs_its_parents_admin_and_no_nodes(
+    zone: CutOffZone,
+) -> None:
+    request = await zone.lose(Key(ZONE, DOMAIN, EXISTENCE), GONE, EXISTS)
+    with pytest.raises(AccessDenied, match="over domain global"):
+        await restore(zone, request, ADMIN)
+    with pytest.raises(WrongState, match="nodes still live"):
+        await restore(zone, request, FLEET_ADMIN)
+
+
+async def test_a_restored_edge_must_lie_in_its_domain(zone: CutOffZone) -> None:
+    key = Key(ZONE, "relationships/e", RELATIONSHIP)
+    outside = graph_pb2.RelationshipSpec(from_node="n1", to_domain=ROOT)
+    request = await zone.lose(
+        key, outside, graph_pb2.RelationshipSpec(from_node="n1", to_domain=ZONE)
+    )
+    with pytest.raises(InvalidWrite, match="does not hold both ends"):
+        await restore(zone, request, READER)
+
+
+@pytest.mark.parametrize(
+    ("subject", "aspect", "loser", "winner"),
+    [
+        (NODE, DESIRED_STATE, node_pb2.DesiredState(target_version="6"), node_pb2.DesiredState()),
+        (
+            "policies/p",
+            POLICY,
+            policy_pb2.PolicySpec(target_version="6"),
+            policy_pb2.PolicySpec(),
+        ),
+    ],
+    ids=["node", "policy"],
+)
+async def test_a_restored_version_passes_the_supply_gate(
+    zone: CutOffZone, subject: str, aspect: Aspect, loser: Any, winner: Any
+) -> None:
+    request = await zone.lose(Key(ZONE, subject, aspect), loser, winner)
+    closed = artifact_pb2.SupplyPolicySpec(enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
+    await zone.here.write(Key(ZONE, DOMAIN, SUPPLY_POLICY), closed)
+    with pytest.raises(NotVerified):
+        await restore(zone, request, ADMIN)
+
+
+async def test_a_restored_placement_needs_the_role_where_it_leads(zone: CutOffZone) -> None:
+    here, above = (facts_pb2.Placement(domain=each, epoch=1) for each in (ZONE, ROOT))
+    request = await zone.lose(Key(ZONE, NODE, PLACEMENT), above, here)
+    with pytest.raises(AccessDenied, match="role operator"):
+        await restore(zone, request, ADMIN)
+
+
+@pytest.mark.parametrize("target", [ROOT, "zone-b"])
+async def test_a_conflict_that_a_node_left_behind_is_no_way_to_change_it(
+    zone: CutOffZone, target: str
+) -> None:
+    key = Key(ZONE, NODE, DESIRED_STATE)
+    request = await zone.lose(
+        key, node_pb2.DesiredState(target_version="6"), node_pb2.DesiredState()
+    )
+    await zone.top.receive_from(zone.here)
+    await zone.top.write(Key(ZONE, NODE, PLACEMENT), facts_pb2.Placement(domain=target, epoch=2))
+    await zone.here.receive_from(zone.top)
+    with pytest.raises(AccessDenied, match="has left"):
+        await restore(zone, request, ADMIN)
+
+
+async def test_a_binding_is_restored_under_autonomy_only_with_the_permission_for_policies(
+    zone: CutOffZone,
+) -> None:
+    subject, loser, winner = OF_ADMINS["role_binding"]
+    request = await zone.lose(Key(ZONE, subject, ROLE_BINDING), loser, winner)
+    taken = domain_pb2.TransferAuthorityRequest(
+        domain=ZONE, to_controller=zone.top.name, force=True, reason="drill"
+    )
+    await zone.top.api.transfer_authority(taken, FLEET_ADMIN)
+    await zone.here.receive_from(zone.top)
+    with pytest.raises(AuthorityError, match="can_modify_policies"):
+        await restore(zone, request, ADMIN)

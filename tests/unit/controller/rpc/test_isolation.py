@@ -1,0 +1,299 @@
+"""Somebody with a role in one domain learns nothing of another: not by refusals, tokens, watches or the graph."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+from google.protobuf import descriptor_pool, message_factory
+from google.protobuf.descriptor import MethodDescriptor
+from google.protobuf.json_format import ParseDict, ParseError
+
+from controller.auth.methods import METHODS
+from controller.auth.roles import Role
+from controller.features.attention.feed import AttentionFeed
+from controller.features.nodes.history import LISTED_ASPECTS
+from controller.fleet.facts import timestamp
+from controller.rpc.paging import encode_token, query_digest
+from controller.scheduling.steady_clock import wall_clock_ms
+from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE
+from federation.events.identifiers import Key
+from souverix.v1 import (
+    artifact_pb2,
+    attention_pb2,
+    audit_pb2,
+    command_pb2,
+    conflict_pb2,
+    domain_pb2,
+    graph_pb2,
+    node_pb2,
+    policy_pb2,
+)
+from tests.unit.controller.features.conflicts.conflicting_pair import pair_in
+from tests.unit.controller.harness import Controller, as_caller
+from tests.unit.controller.linked_federation import tree_in
+from tests.unit.controller.rpc.neighbours import (
+    ADMIN,
+    ALICE,
+    OURS,
+    THEIRS,
+    bind_alice,
+    create_node,
+    neighbours,
+    record,
+    start_enforcing,
+)
+from tests.unit.controller.single_controllers import refusal
+from tests.unit.controller.unlinked_federation import federation_in
+from tools.lab.waiting import until
+
+
+@pytest.fixture
+async def top(tmp_path: Path) -> AsyncIterator[Controller]:
+    async with neighbours(tmp_path) as place:
+        yield place
+
+
+async def set_health(top: Controller, health: node_pb2.RuntimeHealth) -> None:
+    report = node_pb2.ActualState(runtime={"health": health})
+    await record(top, Key(THEIRS, "nodes/foreign", ACTUAL_STATE), report)
+
+
+async def foreign_item(top: Controller) -> str:
+    """Returns the name of an attention item of the foreign node."""
+    await set_health(top, node_pb2.RUNTIME_HEALTH_FAILED)
+    queue = top.host.get(AttentionFeed).queue
+    item = await until(
+        lambda: next((each for each in queue.items() if each.subject == "nodes/foreign"), None),
+        "the item",
+    )
+    assert item is not None
+    return f"attention/{item.id}"
+
+
+async def until_bookmark(call: Any) -> list[Any]:
+    steps = [await call.read()]
+    while not steps[-1].bookmark:
+        steps.append(await call.read())
+    return steps
+
+
+def requests_about(method: MethodDescriptor, name: str) -> Iterator[Any]:
+    """Yields requests that name a resource, one for each field of the method that can."""
+    plain = name.rpartition("/")[2]
+    media = {"type": "EDGE_TYPE_MEDIA", "from_node": "own"}
+    filled = {"reason": "a test", "state": "ATTENTION_STATE_ACKNOWLEDGED", "page_size": 1}
+    fields = method.input_type.fields_by_name
+    for given in (
+        {"name": name},
+        {"name": name, "domain": OURS},
+        {"name": "nodes/own", "domain": plain},
+        {"name": f"domains/{OURS}/artifacts/a", "for_domain": plain},
+        {"name": f"unapplied/{plain}/c/1/state/1/00"},
+        {"node": plain},
+        {"node": plain, "domain": OURS},
+        {"node": {"name": name, "spec": {"display_name": "x"}}},
+        {"items": [{"node": {"name": name, "spec": {"display_name": "x"}}}]},
+        {"domain": plain},
+        {"domain": {"name": name}},
+        {"spec": {"parent": plain}},
+        {"controller": plain},
+        {"domain": "below", "to_controller": plain},
+        {"domain": {"name": "domains/below", "spec": {"parent": plain}}},
+        {"domain": OURS, "spec": {"node": plain}},
+        {"targets": {"nodes": [plain]}},
+        {"targets": {"domain": plain}},
+        {"domain": OURS, "spec": {**media, "to_node": plain}},
+        {"domain": OURS, "spec": {**media, "to_domain": plain}},
+    ):
+        request = message_factory.GetMessageClass(method.input_type)()
+        try:
+            ParseDict(given, request)
+        except ParseError:  # The method has no such fields.
+            continue
+        for field, value in filled.items():
+            if field in fields and (field != "state" or method.name == "MarkAttentionItem"):
+                ParseDict({field: value}, request)
+        yield request
+
+
+async def refused(top: Controller, method: MethodDescriptor, request: Any) -> str:
+    """Returns all that Alice learns from the refusal of a call, or "allowed"."""
+    call = getattr(top.stub, method.name)(request, **ALICE)
+    try:
+        await (call.read() if method.server_streaming else call)
+    except grpc.aio.AioRpcError as error:
+
+        async def again(raised: Exception = error) -> None:
+            raise raised
+
+        code, info, text = await refusal(again())
+        return f"{code} {info.reason} {sorted(info.metadata.items())} {text}"
+    call.cancel()
+    return "allowed"
+
+
+async def test_a_refusal_is_the_same_for_what_is_foreign_and_what_does_not_exist(
+    top: Controller,
+) -> None:
+    command = command_pb2.IssueCommandRequest(
+        targets={"nodes": ["foreign"]}, action={"restart": {}}
+    )
+    below = domain_pb2.CreateDomainRequest(domain_id="below", spec={"parent": OURS})
+    await top.stub.CreateDomain(below, **ALICE)
+    spec = {
+        "kind": "ARTIFACT_KIND_FILES",
+        "component": "c",
+        "version": "1",
+        "digest": f"sha256:{0:064}",
+    }
+    artifact = artifact_pb2.CreateArtifactRequest(domain=OURS, artifact_id="a", spec=spec)
+    await top.stub.CreateArtifact(artifact, **ALICE)
+    pairs = {
+        "nodes/foreign": "nodes/missing",
+        f"domains/{THEIRS}": "domains/missing",
+        f"controllers/{THEIRS}-control": "controllers/missing-control",
+        await foreign_item(top): "attention/missing",
+        (await top.stub.IssueCommand(command, **ADMIN)).command.name: "commands/missing",
+    }
+    compared, differing = set(), []
+    for name, rule in METHODS.items():
+        method = descriptor_pool.Default().FindMethodByName(name[1:].replace("/", "."))
+        if rule.role is Role.ANYBODY or method.client_streaming:
+            continue
+        for foreign, missing in pairs.items():
+            both = (requests_about(method, foreign), requests_about(method, missing))
+            for one, other in zip(*both, strict=True):
+                told = await refused(top, method, one)
+                told = told.replace(foreign.partition("/")[2], missing.partition("/")[2])
+                compared.add(method.name)
+                if told != await refused(top, method, other):
+                    differing.append(f"{method.name} {foreign}: {told}")
+    assert not differing, "\n".join(differing)
+    assert len(compared) > 90
+
+
+async def test_a_refusal_that_hides_a_domain_is_audited_there(top: Controller) -> None:
+    _, info, text = await refusal(
+        top.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/foreign"), **ALICE)
+    )
+    assert THEIRS not in f"{info} {text}"
+    request = audit_pb2.ListAuditEntriesRequest(domain=THEIRS, principal="user:alice")
+    (entry,) = (await top.stub.ListAuditEntries(request, **ADMIN)).entries
+    assert entry.record.resource == "nodes/foreign"
+
+
+@pytest.mark.parametrize("domain", [THEIRS, OURS])
+async def test_a_page_token_leads_to_events_of_no_other_node(top: Controller, domain: str) -> None:
+    other = Key(domain, "nodes/other", DESIRED_STATE)
+    await record(top, other, node_pb2.DesiredState(target_version="secret"))
+    (write,) = top.replica.state.siblings(other)
+    place = [0, LISTED_ASPECTS.index(other.aspect), 1, write.origin.incarnation, write.sequence]
+    request = node_pb2.ListNodeEventsRequest(name="nodes/own")
+    places = json.dumps([[domain, top.name], [place]])
+    request.page_token = encode_token(query_digest(request), places)
+    assert not (await top.stub.ListNodeEvents(request, **ALICE)).events
+
+
+async def test_the_past_of_a_moved_node_stays_with_its_former_domain(top: Controller) -> None:
+    key = Key(THEIRS, "nodes/foreign", DESIRED_STATE)
+    await record(top, key, node_pb2.DesiredState(target_version="secret"))
+    then_ms = wall_clock_ms()
+    await until(lambda: wall_clock_ms() > then_ms, "the next millisecond")
+    await record(top, key, node_pb2.DesiredState(target_version="handed-over"))
+    await top.stub.MoveNode(node_pb2.MoveNodeRequest(name=key.subject, domain=OURS), **ADMIN)
+
+    events = node_pb2.ListNodeEventsRequest(name=key.subject)
+    assert "secret" in str(await top.stub.ListNodeEvents(events, **ADMIN))
+    shown = await top.stub.ListNodeEvents(events, **ALICE)
+    assert {event.domain for event in shown.events} == {OURS}
+    assert shown.earlier_events_missing
+    past = node_pb2.GetNodeRequest(name=key.subject, as_of_time=timestamp(then_ms))
+    assert "secret" in str(await top.stub.GetNode(past, **ADMIN))
+    code, _, _ = await refusal(top.stub.GetNode(past, **ALICE))
+    assert code is grpc.StatusCode.PERMISSION_DENIED
+
+
+async def test_a_resumed_watch_of_nodes_names_no_foreign_node_or_domain(top: Controller) -> None:
+    first = top.stub.WatchNodes(node_pb2.WatchNodesRequest(), **ALICE)
+    token = (await until_bookmark(first))[-1].resume_token
+    first.cancel()
+    watch = top.stub.WatchNodes(node_pb2.WatchNodesRequest(resume_token=token), **ALICE)
+    await until_bookmark(watch)
+    await create_node(top, THEIRS, "another")
+    await top.stub.MoveNode(node_pb2.MoveNodeRequest(name="nodes/own", domain=THEIRS), **ADMIN)
+    while not (step := await watch.read()).deleted:
+        pass
+    watch.cancel()
+    assert (step.deleted, step.moved_to_domain) == ("nodes/own", "")
+
+
+async def test_a_resumed_watch_of_attention_names_no_foreign_item(top: Controller) -> None:
+    await foreign_item(top)
+    request = attention_pb2.WatchAttentionItemsRequest()
+    first = top.stub.WatchAttentionItems(request, **ALICE)
+    request = type(request)(resume_token=(await until_bookmark(first))[-1].resume_token)
+    first.cancel()
+    await set_health(top, node_pb2.RUNTIME_HEALTH_UNSPECIFIED)
+    watch = top.stub.WatchAttentionItems(request, **ALICE)
+    assert not any(step.deleted for step in await until_bookmark(watch))
+    watch.cancel()
+
+
+async def test_a_resumed_watch_of_conflicts_names_no_foreign_conflict(tmp_path: Path) -> None:
+    async with federation_in(tmp_path) as federation:
+        pair = await pair_in(federation)
+        request = conflict_pb2.WatchConflictsRequest(domain="global")
+        first = pair.top.api.watch_conflicts(request, as_caller())
+        request.resume_token = (await anext(first)).resume_token
+        await first.aclose()
+        await pair.disagree()
+        watch = pair.top.api.watch_conflicts(request, as_caller())
+        assert (await anext(watch)).bookmark
+        await watch.aclose()
+
+
+async def test_a_list_of_commands_shows_no_delivery_to_a_foreign_node(top: Controller) -> None:
+    both = command_pb2.IssueCommandRequest(
+        targets={"nodes": ["own", "foreign"]}, action={"restart": {}}
+    )
+    await top.stub.IssueCommand(both, **ADMIN)
+    for node, count in (("own", 1), ("foreign", 0)):
+        request = command_pb2.ListCommandsRequest(domain=OURS, node=node)
+        assert len((await top.stub.ListCommands(request, **ALICE)).commands) == count
+
+
+async def test_a_zones_controller_shows_its_users_nothing_of_the_nodes_above(
+    tmp_path: Path,
+) -> None:
+    async with tree_in(tmp_path) as tree:
+        top, zone = tree.add("global"), tree.add(OURS, "global")
+        await start_enforcing(tree)
+        await until(zone.session_up, "the session")
+        await bind_alice(zone)
+        await create_node(zone, OURS, "own")
+        await create_node(top, "global", "foreign")
+        await until(lambda: "nodes/own" in top.replica.state.domains_of_subject, "the node above")
+        spec = {"type": "EDGE_TYPE_MEDIA", "from_node": "own", "to_node": "foreign"}
+        await top.stub.CreateRelationship(graph_pb2.CreateRelationshipRequest(spec=spec), **ADMIN)
+        last = policy_pb2.CreatePolicyRequest(domain="global", policy_id="p", spec={"version": "v"})
+        await top.stub.CreatePolicy(last, **ADMIN)
+        await until(lambda: zone.knows("global", "p"), "the facts of global")
+        await until(lambda: zone.replica.state.subjects_of("global", "relationships"), "the edge")
+
+        graph = graph_pb2.GetGraphRequest(depth=4)
+        assert "nodes/foreign" in str(await zone.stub.GetGraph(graph, **ADMIN))
+        shown = str(await zone.stub.GetGraph(graph, **ALICE))
+        assert "nodes/own" in shown
+        assert "foreign" not in shown
+        impact = graph_pb2.GetImpactRequest(vertex="nodes/foreign")
+        code, _, _ = await refusal(zone.stub.GetImpact(impact, **ALICE))
+        assert code is grpc.StatusCode.NOT_FOUND
+        count = node_pb2.CountNodesRequest(group_by="domain")
+        assert [each.value for each in (await zone.stub.CountNodes(count, **ALICE)).groups] == [
+            OURS
+        ]
