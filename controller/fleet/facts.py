@@ -32,14 +32,14 @@ ETAG_DIGITS = 20
 
 #: Size of the cache for decoded existences. Every call about a node needs one. The key is the event's
 #: bytes, which never change. There is room for as many nodes as the store keeps in memory; each takes about 700 bytes.
-REMEMBERED_FACTS = 20_000
+EXISTENCE_CACHE_SIZE = 20_000
 
 
 class Facts(Protocol):
     """Read access to the values of keys. Implemented by `State`, `Proposal` and `Scan`."""
 
     def siblings(self, key: Key[B]) -> Siblings[B]:
-        """Returns the concurrent values of a key: the writes of which none had seen another."""
+        """Returns the concurrent values of a key: the writes that no other write supersedes."""
 
     def winner(self, key: Key[B]) -> Write[B] | None:
         """Returns the winning write of a key, or None if the key was never written."""
@@ -109,7 +109,7 @@ def domains_of(facts: Facts, subject: str) -> list[str]:
 def home_of(facts: Facts, subject: str, within: str = "", *, lived_in: str = "") -> Home | None:
     """Returns the domain a node lives in, or None if that is not known here (see `federation.writes.node_chains`).
 
-    Of several nodes with one id, the owner is meant, unless another one lives in the subtree `within`, or has
+    Of several nodes with one id, this selects the id's owner, unless another one lives in the subtree `within`, or has
     `lived_in` a domain. The node may have no committed event in `within` yet.
     """
     state = state_of(facts)
@@ -123,7 +123,9 @@ def home_of(facts: Facts, subject: str, within: str = "", *, lived_in: str = "")
 
 
 def forwarded_from(state: State, via: Sequence[str]) -> str:
-    """Returns the subtree in which a forwarded request means its ids, or an empty string. `via` is its way."""
+    """Returns the subtree in which the ids of a forwarded request are resolved, or an empty string. `via` lists the
+    controllers that forwarded it.
+    """
     return (state.authority.domain_served_by(via[0]) or "") if via else ""
 
 
@@ -138,7 +140,7 @@ def exists(facts: Facts, domain: str, subject: str) -> bool:
     return winner is not None and _existence_in(winner.raw)
 
 
-@functools.lru_cache(maxsize=REMEMBERED_FACTS)
+@functools.lru_cache(maxsize=EXISTENCE_CACHE_SIZE)
 def _existence_in(raw: bytes) -> bool:
     """Returns the value of an existence event."""
     return event_pb2.Event.FromString(raw).existence.exists
@@ -150,13 +152,13 @@ def siblings_by_key(
     """Returns the concurrent values of each aspect; an empty tuple for an aspect that was never written."""
     keys = [as_key((domain, subject, aspect)) for aspect in aspects]
     # A shortcut past one look-up for each aspect: whole nodes are read all the time.
-    known = None
+    in_memory = None
     if isinstance(facts, Scan):
-        known = facts.aspects(domain, subject)
+        in_memory = facts.aspects(domain, subject)
     elif isinstance(facts, State):
-        known = facts.table.hot(domain, subject)
-    if known is not None:
-        return [(key, known.get(key.aspect, ())) for key in keys]
+        in_memory = facts.table.hot(domain, subject)
+    if in_memory is not None:
+        return [(key, in_memory.get(key.aspect, ())) for key in keys]
     siblings = facts.siblings
     return [(key, siblings(key)) for key in keys]
 
@@ -173,13 +175,13 @@ def digest_of(facts: Facts, values: Sequence[tuple[Key, Siblings]]) -> str:
             continue
         parts.append(aspect)
         if siblings:
-            parts.extend(sorted(map(_number, siblings)))
-            parts.append(_number(winner_of(key, siblings, state_of(facts).rank)))
+            parts.extend(sorted(map(_event_id, siblings)))
+            parts.append(_event_id(winner_of(key, siblings, state_of(facts).rank)))
     text = f"{domain}/{subject}:{';'.join(parts)}"
     return hashlib.sha256(text.encode()).hexdigest()[:ETAG_DIGITS]
 
 
-def _number(write: Write) -> str:
+def _event_id(write: Write) -> str:
     return f"{write.origin.controller}/{write.origin.incarnation}/{write.sequence}"
 
 
@@ -236,9 +238,9 @@ def updated_ms(facts: Facts, domain: str, subject: str, winners: Winners) -> int
     writes by aspect and must not be empty.
     """
     aspect, latest = max(winners.items(), key=lambda item: item[1].stamp)
-    shown_ms = effective_ms(facts, Key(domain, subject, aspect), latest)
-    if shown_ms == wall_ms_of(latest.stamp):
-        return shown_ms
+    latest_ms = effective_ms(facts, Key(domain, subject, aspect), latest)
+    if latest_ms == wall_ms_of(latest.stamp):
+        return latest_ms
     return max(effective_ms(facts, Key(domain, subject, a), w) for a, w in winners.items())
 
 
@@ -267,7 +269,7 @@ def set_span(field: Duration, milliseconds: int) -> None:
     field.seconds, field.nanos = milliseconds // 1000, milliseconds % 1000 * 1_000_000
 
 
-def some_of(names: Sequence[str], most: int) -> str:
-    """Names the first `most` words, and counts the others: "a, b and 3 more"."""
-    named, more = ", ".join(names[:most]), len(names) - most
-    return f"{named} and {more} more" if more > 0 else named
+def some_of(names: Sequence[str], limit: int) -> str:
+    """Joins the first `limit` names and counts the others: "a, b and 3 more"."""
+    listed, remaining = ", ".join(names[:limit]), len(names) - limit
+    return f"{listed} and {remaining} more" if remaining > 0 else listed

@@ -58,7 +58,7 @@ class PendingAudit:
         """
         for item in applied.audits:
             if item.stream.origin.controller == self._state.controller:
-                self._take_off(item.write.body())
+                self._subtract(item.write.body())
         for key, write in applied.superseded:
             record = self._state.authority.records.get(key.domain)
             if record is not None and record.master_of_record == self._state.controller:
@@ -69,8 +69,8 @@ class PendingAudit:
             fact = Fact(RUN_QUARANTINED, stream.domain, stream.origin.controller, reason)
             self._count(fact, f"{stream.lane.name.lower()} lane")
 
-    def records(self, most: int) -> list[audit_pb2.AuditRecord]:
-        """Returns at most `most` audit records for the counted facts. Each record covers all facts of its kind."""
+    def records(self, limit: int) -> list[audit_pb2.AuditRecord]:
+        """Returns at most `limit` audit records for the counted facts. Each record covers all facts of its kind."""
         return [
             audit_pb2.AuditRecord(
                 principal=f"controller:{self._state.controller}",
@@ -86,7 +86,7 @@ class PendingAudit:
                     "last": tally.example,
                 },
             )
-            for fact, tally in islice(self.unaudited.items(), most)
+            for fact, tally in islice(self.unaudited.items(), limit)
         ]
 
     def stored(self) -> bytes:
@@ -110,7 +110,7 @@ class PendingAudit:
         tally.count += 1
         tally.example = example
 
-    def _take_off(self, record: audit_pb2.AuditRecord) -> None:
+    def _subtract(self, record: audit_pb2.AuditRecord) -> None:
         if record.action not in (SUPERSEDED_WRITE, RUN_QUARANTINED):
             return
         details = record.details

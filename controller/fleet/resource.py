@@ -67,7 +67,7 @@ class ResourceKind(Generic[M]):
         return parts[1], self.subject(parts[3])
 
     def misnamed(self, name: str, form: str) -> InvalidWrite:
-        """Returns the refusal for a name that does not have the right form."""
+        """Returns the error for a name that does not have the right form."""
         return InvalidWrite(f'name {name[:160]!r} is not of the form "{form}"', field="name")
 
     @property
@@ -93,7 +93,7 @@ class ResourceKind(Generic[M]):
         if not self.exists(facts, domain, subject):
             return None
         values = siblings_by_key(facts, domain, subject, self.aspects)
-        found: dict[str, Any] = {
+        field_values: dict[str, Any] = {
             "name": self.name(domain, subject),
             "id": subject.partition("/")[2],
             "domain": domain,
@@ -102,33 +102,35 @@ class ResourceKind(Generic[M]):
         }
         existence = EXISTENCE.read(facts, domain, subject) if self.deletable else None
         if existence is not None and existence.HasField("time"):
-            found["create_time"] = existence.time
+            field_values["create_time"] = existence.time
         key = Key(domain, subject, self.aspect)
         winner = facts.winner(key)
         fields = self.message.DESCRIPTOR.fields_by_name
         if winner is not None:
             body = winner.body()
-            found |= {
+            field_values |= {
                 "update_principal": winner.principal,
                 "last_controller": winner.origin.controller,
                 "update_time": effective_time(facts, key, winner),
                 "unconfirmed": is_unconfirmed(facts, domain, winner),
             }
             if "spec" in fields and fields["spec"].message_type == body.DESCRIPTOR:
-                found["spec"] = body
+                field_values["spec"] = body
             else:
-                found |= {field.name: value for field, value in body.ListFields()}
-        return self.message(**{name: value for name, value in found.items() if name in fields})
+                field_values |= {field.name: value for field, value in body.ListFields()}
+        return self.message(
+            **{name: value for name, value in field_values.items() if name in fields}
+        )
 
     def required(self, facts: Facts, domain: str, subject: str) -> M:
         """Returns the resource. Raises `NotFound`."""
-        found = self.read(facts, domain, subject)
-        if found is None:
+        resource = self.read(facts, domain, subject)
+        if resource is None:
             raise self.missing(domain, subject)
-        return found
+        return resource
 
     def missing(self, domain: str, subject: str) -> NotFound:
-        """Returns the refusal for a resource that does not exist here."""
+        """Returns the error for a resource that does not exist here."""
         name = self.name(domain, subject)
         return NotFound(f"{name} is deleted, or not known here", subject=name, domain=domain)
 
@@ -146,7 +148,7 @@ POLICY = ResourceKind(policy_pb2.Policy, "policies", aspects.POLICY)
 
 @dataclass(frozen=True)
 class SingletonKind(ResourceKind[M]):
-    """One such kind of resource. Until it is written, its value is empty."""
+    """A kind of resource that each domain has exactly once. Its value is empty until it is written."""
 
     deletable: bool = False
 

@@ -16,7 +16,7 @@ from federation.state.state import State
 from souverix.internal.v1 import facts_pb2
 
 #: A record counts as a repeat if the previous one is at most this old.
-IN_A_ROW_MS = 3_600_000
+REPEAT_WINDOW_MS = 3_600_000
 
 #: Repeats that the repair after one restore can cause: one when the controller learns that events are lost, others when
 #: versions were given up.
@@ -39,9 +39,11 @@ def is_unrecorded(state: State, identity: Identity) -> bool:
     """Returns whether a controller writes under a later incarnation and its log does not say why."""
     sealed = state.validity.bounds.sealed_incarnation(identity.controller)
     record = state.winner(key_of(identity.domain, identity.controller))
-    known = max(1, sealed + 1, record.body().incarnation if record is not None else 0)
-    placed = state.authority.path_of(identity.domain) is not None
-    return placed and identity.incarnation > known
+    recorded_incarnation = max(
+        1, sealed + 1, record.body().incarnation if record is not None else 0
+    )
+    is_in_tree = state.authority.path_of(identity.domain) is not None
+    return is_in_tree and identity.incarnation > recorded_incarnation
 
 
 def record_of(
@@ -50,9 +52,9 @@ def record_of(
     """Returns the next record, for a controller that continues under another incarnation."""
     record = facts_pb2.LogSetBack(incarnation=incarnation)
     record.time.FromMilliseconds(now_ms)
-    before = state.winner(key)
-    if before is not None and now_ms - before.body().time.ToMilliseconds() < IN_A_ROW_MS:
-        record.repeats = before.body().repeats + 1
+    previous = state.winner(key)
+    if previous is not None and now_ms - previous.body().time.ToMilliseconds() < REPEAT_WINDOW_MS:
+        record.repeats = previous.body().repeats + 1
     return record
 
 
@@ -60,9 +62,9 @@ def pause_s(state: State, key: Key[facts_pb2.LogSetBack]) -> float:
     """Returns the time to wait before the next incarnation, in seconds. So two copies that set each other back do this
     at most once a minute.
     """
-    before = state.winner(key)
-    beyond = before.body().repeats - REPEATS_OF_A_REPAIR if before is not None else 0
-    return min(MAX_PAUSE_S, 2.0**beyond) if beyond > 0 else 0.0
+    previous = state.winner(key)
+    excess_repeats = previous.body().repeats - REPEATS_OF_A_REPAIR if previous is not None else 0
+    return min(MAX_PAUSE_S, 2.0**excess_repeats) if excess_repeats > 0 else 0.0
 
 
 def format_dropped_event(event: facts_pb2.DroppedEvent) -> str:

@@ -63,9 +63,9 @@ DOMAINS, CONTROLLERS, NODES, TRUST_DOMAINS = "domains", "controllers", "nodes", 
 COLLECTIONS = (DOMAINS, CONTROLLERS, NODES, TRUST_DOMAINS)
 
 
-def named(collection: str, plain: str) -> str:
+def named(collection: str, vertex_id: str) -> str:
     """Returns the name of a vertex."""
-    return f"{collection}/{plain}"
+    return f"{collection}/{vertex_id}"
 
 
 def id_of(vertex: str) -> str:

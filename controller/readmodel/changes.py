@@ -31,12 +31,12 @@ class Subscription:
     async def commits(self) -> AsyncGenerator[Applied, None]:
         """Yields commits in order, from the start of the subscription. Raises `SlowWatcher` once a commit was lost."""
         while True:
-            self._check_kept_up()
+            self._raise_if_dropped()
             yield await self._queue.get()
 
     async def next(self, timeout_s: float) -> Applied | None:
         """Returns the next commit, or None if none comes within `timeout_s`. Raises `SlowWatcher`."""
-        self._check_kept_up()
+        self._raise_if_dropped()
         try:
             # Not `wait_for`: before Python 3.12, it can return a commit and lose a cancellation that comes at the same
             # time. The commit that revokes a watcher's certificate causes exactly this case.
@@ -45,7 +45,7 @@ class Subscription:
         except TimeoutError:
             return None
 
-    def _check_kept_up(self) -> None:
+    def _raise_if_dropped(self) -> None:
         if self._dropped:
             raise SlowWatcher(
                 f"the watcher fell more than {MAX_LAG_COMMITS} commits behind; start over from the last token"
@@ -57,8 +57,8 @@ class Changes:
 
     def __init__(self) -> None:
         self._subscriptions: set[Subscription] = set()
-        self._of_views: set[Subscription] = set()
-        #: In the order in which they began: a later one may rely on what an earlier one notes.
+        self._view_subscriptions: set[Subscription] = set()
+        #: In order of registration: a listener may rely on the updates of earlier ones.
         self._listeners: dict[Callable[[Applied], None], None] = {}
         self._view_listeners: dict[Callable[[Applied], None], None] = {}
 
@@ -73,7 +73,7 @@ class Changes:
         """Reports keys whose computed value changed without a commit, to those who subscribed with `views`."""
         for listener in self._view_listeners:
             listener(applied)
-        for subscription in self._of_views:
+        for subscription in self._view_subscriptions:
             subscription.offer(applied)
 
     @contextmanager
@@ -98,9 +98,9 @@ class Changes:
         subscription = Subscription()
         self._subscriptions.add(subscription)
         if views:
-            self._of_views.add(subscription)
+            self._view_subscriptions.add(subscription)
         try:
             yield subscription
         finally:
             self._subscriptions.discard(subscription)
-            self._of_views.discard(subscription)
+            self._view_subscriptions.discard(subscription)

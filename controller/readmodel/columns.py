@@ -56,8 +56,8 @@ class CachedPredicate(Generic[V]):
 
     __slots__ = ("_holds", "_of", "_results")
 
-    def __init__(self, holds: Callable[[V], bool]) -> None:
-        self._holds = holds
+    def __init__(self, predicate: Callable[[V], bool]) -> None:
+        self._holds = predicate
         self._of: weakref.ref[Interner[V]] | None = None
         self._results = np.empty(0, np.bool_)
 
@@ -65,9 +65,9 @@ class CachedPredicate(Generic[V]):
         """Returns for each code whether its value fulfils the condition. Callers must not change the array."""
         if self._of is None or self._of() is not interner:
             self._of, self._results = weakref.ref(interner), np.empty(0, np.bool_)
-        fresh = interner.values[len(self._results) :]
-        if fresh:
-            results = np.fromiter(map(self._holds, fresh), np.bool_, len(fresh))
+        new_values = interner.values[len(self._results) :]
+        if new_values:
+            results = np.fromiter(map(self._holds, new_values), np.bool_, len(new_values))
             self._results = np.concatenate([self._results, results])
         return self._results
 
@@ -109,9 +109,9 @@ class NodeColumns:
         }
         self.domain_inputs: Interner[DomainInputs] = Interner(DomainInputs())
         #: Rows whose drift will change by time alone, and when (ms). Few nodes have waivers or limits for dates.
-        self._ends: dict[int, int] = {}
+        self._expiry_ms: dict[int, int] = {}
         #: The earliest of these times that has not been handled. So it is known at once if nothing is due.
-        self._next_end_ms = sys.maxsize
+        self._next_expiry_ms = sys.maxsize
 
     def __len__(self) -> int:
         """Number of rows, present or not."""
@@ -125,11 +125,11 @@ class NodeColumns:
     def reserve(self, rows: int) -> None:
         """Makes room for `rows` rows at once."""
         self.ids.reserve(rows)
-        more = rows - len(self._columns["present"])
-        if more <= 0:
+        missing_rows = rows - len(self._columns["present"])
+        if missing_rows <= 0:
             return
         for name, column in self._columns.items():
-            added = np.zeros(more, column.dtype)
+            added = np.zeros(missing_rows, column.dtype)
             if name in NUMBERS:
                 added.fill(NUMBERS[name][1])
             self._columns[name] = np.concatenate([column, added])
@@ -156,13 +156,13 @@ class NodeColumns:
         self._columns["inputs"][row] = basis.inputs
         self._columns["domain_inputs"][row] = self.domain_inputs.code(basis.domain_inputs)
         if summary is None:
-            self._ends.pop(row, None)
+            self._expiry_ms.pop(row, None)
         else:
             summary = _bounded(summary)
             if summary.valid_until_ms == sys.maxsize:
-                self._ends.pop(row, None)
+                self._expiry_ms.pop(row, None)
             else:
-                self._put_end(row, summary.valid_until_ms)
+                self._set_expiry(row, summary.valid_until_ms)
         if before == summary:
             return False
         if before is not None:
@@ -200,10 +200,10 @@ class NodeColumns:
         columns["present"][:] = True
         for row, end_ms in enumerate(fields["valid_until_ms"], first):
             if end_ms != sys.maxsize:
-                self._put_end(row, end_ms)
+                self._set_expiry(row, end_ms)
         self._count_many(columns["domain"], columns, 1, whole=True)
 
-    def take_comparisons(
+    def put_comparisons(
         self,
         rows: npt.NDArray[np.int64],
         which: npt.NDArray[np.int64],
@@ -211,7 +211,7 @@ class NodeColumns:
         domain_inputs: npt.NDArray[np.int32],
     ) -> npt.NDArray[np.int64]:
         """Stores new comparisons. `which` gives, for each of `rows`, the index of its comparison in `comparisons`.
-        `domain_inputs` gives the code of its grounds. Returns the rows that changed.
+        `domain_inputs` gives the code of its domain's inputs. Returns the rows that changed.
         """
         before, after = {}, {}
         changed = np.zeros(len(rows), np.bool_)
@@ -251,7 +251,7 @@ class NodeColumns:
         lists: dict[str, list[Any]] = {n: self._columns[n][rows].tolist() for n in NUMBERS}
         for name, interner in self.values.items():
             lists[name] = [interner.values[code] for code in self._columns[name][rows].tolist()]
-        lists["valid_until_ms"] = [self._ends.get(row, sys.maxsize) for row in rows.tolist()]
+        lists["valid_until_ms"] = [self._expiry_ms.get(row, sys.maxsize) for row in rows.tolist()]
         summaries = map(
             NodeSummary._make, zip(*(lists[n] for n in NodeSummary._fields), strict=True)
         )
@@ -275,34 +275,34 @@ class NodeColumns:
         fields: dict[str, Any] = {name: columns[name][row].item() for name in NUMBERS}
         for name, interner in self.values.items():
             fields[name] = interner.values[columns[name][row]]
-        if row in self._ends:
-            fields["valid_until_ms"] = self._ends[row]
+        if row in self._expiry_ms:
+            fields["valid_until_ms"] = self._expiry_ms[row]
         return NodeSummary(**fields)
 
-    def mark_stale(self, rows: npt.NDArray[np.bool_], how: int = READ) -> None:
+    def mark_stale(self, rows: npt.NDArray[np.bool_], staleness: int = READ) -> None:
         """Marks rows to be read or compared again. Nodes that cannot share a comparison are always read."""
         stale = self.column("stale")
         rows = rows & self.column("present")
-        alone = self.column("inputs", np.flatnonzero(rows)) == ALONE
-        stale[rows] = np.maximum(stale[rows], np.where(alone, READ, how))
+        is_unshared = self.column("inputs", np.flatnonzero(rows)) == ALONE
+        stale[rows] = np.maximum(stale[rows], np.where(is_unshared, READ, staleness))
 
     def mark_ended(self, now_ms: int) -> None:
         """Marks the rows whose drift has changed by time alone until `now_ms`."""
-        if self._next_end_ms > now_ms:
+        if self._next_expiry_ms > now_ms:
             return
-        for row in [row for row, end in self._ends.items() if end <= now_ms]:
+        for row in [row for row, end in self._expiry_ms.items() if end <= now_ms]:
             self._columns["stale"][row] = READ
-        self._next_end_ms = min(
-            (end for end in self._ends.values() if end > now_ms), default=sys.maxsize
+        self._next_expiry_ms = min(
+            (end for end in self._expiry_ms.values() if end > now_ms), default=sys.maxsize
         )
 
-    def stale_rows(self, how: int, most: int) -> npt.NDArray[np.int64]:
-        """Returns at most `most` rows that must be read, or compared, again."""
+    def stale_rows(self, staleness: int, limit: int) -> npt.NDArray[np.int64]:
+        """Returns at most `limit` rows that must be read, or compared, again."""
         stale = self.column("stale")
         # Usually there are none. This check finds that out in a fifth of the time.
         if not stale.view(np.bool_).any():
             return _NO_ROWS
-        return np.flatnonzero(stale == how)[:most]
+        return np.flatnonzero(stale == staleness)[:limit]
 
     def in_domains(self, domains: set[str], rows: Rows = slice(None)) -> npt.NDArray[np.bool_]:
         """Returns a mask of the rows whose node is present and belongs to one of the domains."""
@@ -310,13 +310,13 @@ class NodeColumns:
         domain_codes = self.column("domain", rows)
         present = self.column("present", rows)
         if len(codes) == 1:
-            found: npt.NDArray[np.bool_] = (domain_codes == codes[0]) & present
-            return found
-        wanted = np.zeros(len(self.values["domain"]), np.bool_)
-        wanted[codes] = True
-        if len(codes) == len(wanted) - 1:
+            mask: npt.NDArray[np.bool_] = (domain_codes == codes[0]) & present
+            return mask
+        is_selected = np.zeros(len(self.values["domain"]), np.bool_)
+        is_selected[codes] = True
+        if len(codes) == len(is_selected) - 1:
             return present.copy()
-        return wanted[domain_codes] & present
+        return is_selected[domain_codes] & present
 
     def rows(self) -> Iterator[int]:
         """Yields the rows in which a node is present."""
@@ -326,23 +326,23 @@ class NodeColumns:
         """Yields the nodes in some rows, as "nodes/{id}"."""
         return (f"nodes/{self.ids.id_of(row)}" for row in rows.tolist())
 
-    def _put_end(self, row: int, end_ms: int) -> None:
-        self._ends[row] = end_ms
-        self._next_end_ms = min(self._next_end_ms, end_ms)
+    def _set_expiry(self, row: int, end_ms: int) -> None:
+        self._expiry_ms[row] = end_ms
+        self._next_expiry_ms = min(self._next_expiry_ms, end_ms)
 
     def _count_many(
         self,
         domains: npt.NDArray[np.int32],
         values: Mapping[str, npt.NDArray[Any]],
-        by: int,
+        delta: int,
         *,
         whole: bool = False,
     ) -> None:
         interned = {name: interner.values for name, interner in self.values.items()}
-        self.totals.count_many(domains, values, interned, by, whole=whole)
+        self.totals.count_many(domains, values, interned, delta, whole=whole)
 
-    def _count(self, summary: NodeSummary, by: int) -> None:
-        self.totals.count(self.values["domain"].code(summary.domain), summary, by)
+    def _count(self, summary: NodeSummary, delta: int) -> None:
+        self.totals.count(self.values["domain"].code(summary.domain), summary, delta)
 
     def _new_row(self, node_id: str) -> int:
         row = self.ids.add(node_id)
@@ -371,8 +371,8 @@ def _bounded(summary: NodeSummary) -> NodeSummary:
     if all(map(le, _MINIMA, values)) and all(map(le, values, _MAXIMA)):
         return summary
     bounded: dict[str, Any] = {
-        name: 0 if is_enum else min(max(value, least), most)
-        for (name, (least, most, is_enum)), value in zip(_RANGES.items(), values, strict=True)
-        if not least <= value <= most
+        name: 0 if is_enum else min(max(value, minimum), maximum)
+        for (name, (minimum, maximum, is_enum)), value in zip(_RANGES.items(), values, strict=True)
+        if not minimum <= value <= maximum
     }
     return summary._replace(**bounded)

@@ -31,18 +31,18 @@ class DomainTree:
 
     def __init__(self, state: State) -> None:
         self._state = state
-        self._below: dict[str, list[str]] = {}
+        self._subtrees: dict[str, list[str]] = {}
 
     def forget(self) -> None:
         """Clears the cache, because the tree has changed."""
-        self._below.clear()
+        self._subtrees.clear()
 
     def subtree(self, domain: str) -> list[str]:
         """Returns the domain and the domains below it, parents first."""
-        found = self._below.get(domain)
-        if found is None:
-            found = self._below[domain] = live_subtree(self._state, domain)
-        return found
+        domains = self._subtrees.get(domain)
+        if domains is None:
+            domains = self._subtrees[domain] = live_subtree(self._state, domain)
+        return domains
 
 
 #: Rows above which the time of the oldest report may be cached. A pass over more rows takes over a millisecond.
@@ -75,8 +75,8 @@ class OldestReports:
         if changes != self._changes and (is_old or len(self._columns) < MANY_ROWS):
             self._recompute()
             self._at_ms, self._changes = now_ms, changes
-        known = [code for code in codes if code < len(self._oldest)]
-        oldest = int(self._oldest[known].min()) if known else _NONE
+        valid_codes = [code for code in codes if code < len(self._oldest)]
+        oldest = int(self._oldest[valid_codes].min()) if valid_codes else _NONE
         for domain, since_ms in unreachable_since_ms.items():
             code = self._columns.values["domain"].known(domain)
             if code is not None and code < len(self._has_linked) and self._has_linked[code]:
@@ -102,16 +102,16 @@ class ScopeSums:
 
     def __init__(self, columns: NodeColumns, domains: Sequence[str], freshness: Freshness) -> None:
         codes_of, totals = columns.values["domain"].all_known, columns.totals
-        cut_off = [d for d in domains if freshness.unreachable_since_ms(d) is not None]
+        unreachable = [d for d in domains if freshness.unreachable_since_ms(d) is not None]
         self.sums = totals.of(codes_of(domains))
-        self._cut_off = totals.numbers_of(codes_of(cut_off)) if cut_off else None
+        self._unreachable_sums = totals.numbers_of(codes_of(unreachable)) if unreachable else None
 
     @property
     def modes(self) -> list[int]:
         """Number of nodes by their currently known mode."""
         counts = self.sums.by("mode")
-        if self._cut_off is not None:
-            for mode, hidden in enumerate(self._cut_off.by("mode")):
+        if self._unreachable_sums is not None:
+            for mode, hidden in enumerate(self._unreachable_sums.by("mode")):
                 counts[mode] -= hidden
                 counts[0] += hidden
         return counts
@@ -119,16 +119,16 @@ class ScopeSums:
     @property
     def unknown_nodes(self) -> int:
         """Number of nodes that were heard once and whose current mode is unknown."""
-        if self._cut_off is None:
+        if self._unreachable_sums is None:
             return 0
-        return self._cut_off.nodes - self._cut_off.by("mode")[0]
+        return self._unreachable_sums.nodes - self._unreachable_sums.by("mode")[0]
 
     @property
     def releases(self) -> Counter[Release]:
         """Number of nodes by reported release, without nodes that report none."""
-        found: Counter[Release] = self.sums.distributions["release"].copy()
-        del found[NO_RELEASE]
-        return found
+        counts: Counter[Release] = self.sums.distributions["release"].copy()
+        del counts[NO_RELEASE]
+        return counts
 
     def drift(self) -> drift_pb2.DriftSums:
         """Returns the drift of all nodes together, without the age of the oldest report."""
@@ -170,19 +170,27 @@ class DomainSummaries:
 
     def of(self, domain: str) -> domain_pb2.DomainSummary:
         """Returns a summary without the time of the oldest report. It is the same object until a count changes."""
-        below = self.tree.subtree(domain)
+        subtree = self.tree.subtree(domain)
         conflicts, waiting = (
-            sum(counts.get(each, 0) for each in below) if counts else 0
+            sum(counts.get(each, 0) for each in subtree) if counts else 0
             for counts in (self.conflicts, self.waiting)
         )
-        counted = self.columns.totals.counted_in(self.columns.values["domain"].all_known(below))
+        change_count = self.columns.totals.change_count_in(
+            self.columns.values["domain"].all_known(subtree)
+        )
         # While these stay the same, the totals stay the same too.
-        cache_key = (counted, below, tuple(self.freshness.cut_off(below)), conflicts, waiting)
+        cache_key = (
+            change_count,
+            subtree,
+            tuple(self.freshness.cut_off(subtree)),
+            conflicts,
+            waiting,
+        )
         cached_key, summary = self.kept.get(domain, (None, None))
         if summary is None or cached_key != cache_key:
-            summary = _summary(self._scope(below))
+            summary = _summary(self._scope(subtree))
             summary.node_count = self._scope([domain]).sums.nodes
-            summary.subtree_domain_count = len(below) - 1
+            summary.subtree_domain_count = len(subtree) - 1
             summary.open_conflict_count, summary.backlog_message_count = conflicts, waiting
             self.kept[domain] = (cache_key, summary)
         return summary
@@ -190,8 +198,8 @@ class DomainSummaries:
     def fill(self, resource: domain_pb2.Domain) -> None:
         """Fills in the summary of a domain."""
         resource.summary.CopyFrom(self.of(resource.id))
-        below, now_ms = self.tree.subtree(resource.id), self.freshness.now_ms
-        oldest_ms = self.oldest.of(below, now_ms, self.freshness.cut_off(below))
+        subtree, now_ms = self.tree.subtree(resource.id), self.freshness.now_ms
+        oldest_ms = self.oldest.of(subtree, now_ms, self.freshness.cut_off(subtree))
         if oldest_ms is not None:
             set_time(resource.summary.oldest_report_time, oldest_ms)
             set_span(resource.summary.drift.stale_by, now_ms - oldest_ms)
@@ -200,11 +208,11 @@ class DomainSummaries:
         return ScopeSums(self.columns, domains, self.freshness)
 
 
-def cluster_state(scope: ScopeSums, along: Sequence[PolicyAt]) -> drift_pb2.ClusterState:
+def cluster_state(scope: ScopeSums, policies: Sequence[PolicyAt]) -> drift_pb2.ClusterState:
     """Returns the release that the policies on a domain's path require of all nodes, and what most of them report."""
     cluster = drift_pb2.ClusterState()
-    desired = effective_state_of_all(along).desired
-    labels = [at.spec.version for at in along if not at.spec.tags]
+    desired = effective_state_of_all(policies).desired
+    labels = [policy_at.spec.version for policy_at in policies if not policy_at.spec.tags]
     release = drift_pb2.ReleaseState(
         version=desired.target_version,
         config_hash=desired.config_hash,
@@ -255,9 +263,11 @@ def _summary(scope: ScopeSums) -> domain_pb2.DomainSummary:
 
 def _fill_distribution(distribution: domain_pb2.Distribution, counts: Mapping[Any, int]) -> None:
     """Fills in the most frequent values. Empty values are not counted."""
-    valued = {str(value): count for value, count in counts.items() if value and count > 0}
-    shown = nsmallest(MAX_VALUES, valued.items(), key=lambda each: (-each[1], each[0]))
-    for value, count in shown:
+    non_empty = {str(value): count for value, count in counts.items() if value and count > 0}
+    most_frequent = nsmallest(MAX_VALUES, non_empty.items(), key=lambda each: (-each[1], each[0]))
+    for value, count in most_frequent:
         distribution.values.add(value=value, node_count=count)
-    distribution.other_node_count = sum(valued.values()) - sum(count for _, count in shown)
-    distribution.value_count = len(valued)
+    distribution.other_node_count = sum(non_empty.values()) - sum(
+        count for _, count in most_frequent
+    )
+    distribution.value_count = len(non_empty)

@@ -32,7 +32,7 @@ UNKNOWN_FIELDS = (
 )  # fmt: skip
 
 #: Cached comparisons: enough for all combinations of releases, declarations and policies. Each takes about 400 bytes.
-REMEMBERED = 32_768
+MAX_CACHED_COMPARISONS = 32_768
 
 #: Length of a digest. NumPy removes zero bytes at the end of byte strings, so the last byte is never zero.
 DIGEST_BYTES = 16
@@ -135,27 +135,27 @@ class Comparisons:
     """Cached comparisons by key."""
 
     def __init__(self) -> None:
-        self._made: dict[DriftCacheKey, Comparison] = {}
+        self._by_key: dict[DriftCacheKey, Comparison] = {}
 
     def get(self, cache_key: DriftCacheKey) -> Comparison | None:
         """Returns the cached comparison, or None."""
-        return self._made.get(cache_key)
+        return self._by_key.get(cache_key)
 
     def put(self, cache_key: DriftCacheKey, comparison: Comparison) -> None:
         """Caches a comparison, unless it is valid for one node only."""
         if cache_key.inputs == ALONE:
             return
-        if len(self._made) >= REMEMBERED:
-            self._made.clear()
-        self._made[cache_key] = comparison
+        if len(self._by_key) >= MAX_CACHED_COMPARISONS:
+            self._by_key.clear()
+        self._by_key[cache_key] = comparison
 
 
 class DomainInputsCache:
-    """The grounds of each domain, cached until one of them changes."""
+    """The `DomainInputs` of each domain, cached until one of them changes."""
 
     def __init__(self, state: State) -> None:
         self._state = state
-        self._of: dict[str, DomainInputs] = {}
+        self._by_domain: dict[str, DomainInputs] = {}
         #: By domain: the digest of its own policies, and the tags they name.
         self._policies: dict[str, tuple[bytes, frozenset[str]]] = {}
         #: By digest of all policies down to a domain: the tags they name.
@@ -164,15 +164,15 @@ class DomainInputsCache:
 
     def forget(self) -> None:
         """Clears the cache, because a policy, a timestamp cap or the tree has changed."""
-        self._of.clear()
+        self._by_domain.clear()
         self._policies.clear()
         self._tags = {b"": frozenset()}
         self._timestamp_caps = None
 
     def of(self, domain: str) -> DomainInputs:
-        """Returns the grounds of a domain."""
-        found = self._of.get(domain)
-        if found is None:
+        """Returns the inputs that the nodes of a domain share."""
+        domain_inputs = self._by_domain.get(domain)
+        if domain_inputs is None:
             path = self._state.authority.path_of(domain) or (domain,)
             levels = [level for level in map(self._policies_in, path) if level[0]]
             policies = _digest(digest for digest, _ in levels) if levels else b""
@@ -184,28 +184,30 @@ class DomainInputsCache:
                 == artifact_pb2.ENFORCEMENT_MODE_ENFORCE
             )
             timestamp_caps = self._timestamp_caps.get(domain, b"")
-            found = self._of[domain] = DomainInputs(policies, timestamp_caps, has_supply_policy)
-        return found
+            domain_inputs = self._by_domain[domain] = DomainInputs(
+                policies, timestamp_caps, has_supply_policy
+            )
+        return domain_inputs
 
     def cache_key(
         self, domain_inputs: DomainInputs, inputs: bytes, tags: Sequence[str]
     ) -> DriftCacheKey:
-        """Returns the key for a node's comparison, by its domain's grounds and all its tags, sorted."""
-        named = self._tags[domain_inputs.policies]
-        counting = tuple(tag for tag in tags if tag in named) if named else ()
-        return DriftCacheKey(domain_inputs.policies, inputs, counting)
+        """Returns the key for a node's comparison, from its domain's inputs, its own, and its sorted tags."""
+        policy_tags = self._tags[domain_inputs.policies]
+        relevant_tags = tuple(tag for tag in tags if tag in policy_tags) if policy_tags else ()
+        return DriftCacheKey(domain_inputs.policies, inputs, relevant_tags)
 
     def _policies_in(self, domain: str) -> tuple[bytes, frozenset[str]]:
-        found = self._policies.get(domain)
-        if found is None:
+        entry = self._policies.get(domain)
+        if entry is None:
             parts, tags = [domain.encode()], set[str]()
             # In order of precedence. A timestamp cap can change this order without a change of any policy.
             for _, write, spec in policies_of(self._state, domain):
                 parts.append(write.raw)
                 tags.update(spec.tags)
             digest = _digest(parts) if len(parts) > 1 else b""
-            found = self._policies[domain] = (digest, frozenset(tags))
-        return found
+            entry = self._policies[domain] = (digest, frozenset(tags))
+        return entry
 
     def _read_timestamp_caps(self) -> dict[str, bytes]:
         by_domain: dict[str, list[bytes]] = {}

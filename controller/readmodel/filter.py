@@ -48,24 +48,24 @@ Filter = Callable[[Snapshot, Rows], Mask]
 def all_of(parts: Sequence[Filter]) -> Filter:
     """Matches rows that match all parts. Without parts, matches everything."""
 
-    def holds(snapshot: Snapshot, rows: Rows) -> Mask:
-        found = np.ones(len(snapshot.columns.column("present", rows)), np.bool_)
+    def evaluate(snapshot: Snapshot, rows: Rows) -> Mask:
+        mask = np.ones(len(snapshot.columns.column("present", rows)), np.bool_)
         for part in parts:
-            found &= part(snapshot, rows)
-            if not found.any():
+            mask &= part(snapshot, rows)
+            if not mask.any():
                 break
-        return found
+        return mask
 
-    return holds
+    return evaluate
 
 
 def any_of(parts: Sequence[Filter]) -> Filter:
     """Matches rows that match at least one part."""
 
-    def holds(snapshot: Snapshot, rows: Rows) -> Mask:
+    def evaluate(snapshot: Snapshot, rows: Rows) -> Mask:
         return functools.reduce(np.logical_or, (part(snapshot, rows) for part in parts))
 
-    return holds
+    return evaluate
 
 
 def none_of(part: Filter) -> Filter:
@@ -76,31 +76,31 @@ def none_of(part: Filter) -> Filter:
 def with_text(column: str, text: str) -> Filter:
     """Matches rows with exactly this text."""
 
-    def holds(snapshot: Snapshot, rows: Rows) -> Mask:
+    def evaluate(snapshot: Snapshot, rows: Rows) -> Mask:
         code = snapshot.columns.values[column].known(text)
         # Codes are never negative, so a text that no node has matches nothing.
-        found: Mask = snapshot.column(column, rows) == (-1 if code is None else code)
-        return found
+        mask: Mask = snapshot.column(column, rows) == (-1 if code is None else code)
+        return mask
 
-    return holds
+    return evaluate
 
 
 _EQUALITIES = ("=", "!=", ":")
 _ANY = "*"
 
 #: Sorts after every character that an id can contain.
-_BEYOND = "\x7f"
+_AFTER_ALL_IDS = "\x7f"
 
 
 def condition_of(comparison: Comparison) -> Filter:
     """Returns the condition for a comparison. Raises `InvalidWrite` with position, expectation and fields."""
-    found = field_of(comparison.path)
-    if found is None:
+    resolved = field_of(comparison.path)
+    if resolved is None:
         raise refused(
             comparison.position,
             f"{'.'.join(comparison.path)[:80]!r} is no field; the fields are {KNOWN}",
         )
-    field, key = found
+    field, key = resolved
     if comparison.operator == ":" and comparison.value == _ANY and not comparison.quoted:
         return _has_value(field, key)
     if not comparison.operator:
@@ -146,40 +146,40 @@ def _wrong_value(comparison: Comparison, expected: str) -> InvalidWrite:
 # Numeric columns.
 
 
-def _enum(field: Field, _: str, comparison: Comparison, sign: str) -> Filter:
+def _enum(field: Field, _: str, comparison: Comparison, comparator: str) -> Filter:
     names = {value.name: value.number for value in field.descriptor.enum_type.values}
     prefix = enum_prefix(field.descriptor.enum_type)
     word = comparison.value.upper()
     number = names.get(word, names.get(prefix + word))
     if number is None:
-        legal = ", ".join(name.removeprefix(prefix) for name in names)
-        raise _wrong_value(comparison, f"one of {legal}")
-    return _compared(field.column, sign, number)
+        valid_names = ", ".join(name.removeprefix(prefix) for name in names)
+        raise _wrong_value(comparison, f"one of {valid_names}")
+    return _compared(field.column, comparator, number)
 
 
-def _hashed(field: Field, _: str, comparison: Comparison, sign: str) -> Filter:
+def _hashed(field: Field, _: str, comparison: Comparison, comparator: str) -> Filter:
     _only_equality(comparison, field.type, *_EQUALITIES)
     if "*" in comparison.value:
         raise _wrong_value(comparison, "the whole text, without wildcards")
-    return _compared(field.column, sign, hash_of(comparison.value))
+    return _compared(field.column, comparator, hash_of(comparison.value))
 
 
-def _number(field: Field, _: str, comparison: Comparison, sign: str) -> Filter:
+def _number(field: Field, _: str, comparison: Comparison, comparator: str) -> Filter:
     try:
         number = float(comparison.value)
     except ValueError as error:
         raise _wrong_value(comparison, "a number") from error
-    matches = _compared(field.column, sign, number)
+    matches = _compared(field.column, comparator, number)
     if not (field.copied and field.descriptor.has_presence):
         return matches
     is_set = _has_value(field, "")
-    compare: Callable[[Any, Any], Any] = ORDERINGS.get(sign, operator.eq)
+    compare: Callable[[Any, Any], Any] = ORDERINGS.get(comparator, operator.eq)
     if field.unset_as is not None and compare(field.unset_as, number):
         return any_of([matches, none_of(is_set)])
     return all_of([matches, is_set])
 
 
-def _flag(field: Field, _: str, comparison: Comparison, sign: str) -> Filter:
+def _flag(field: Field, _: str, comparison: Comparison, comparator: str) -> Filter:
     _only_equality(comparison, field.type, *_EQUALITIES)
     word = comparison.value.lower()
     if word not in ("true", "false"):
@@ -189,20 +189,20 @@ def _flag(field: Field, _: str, comparison: Comparison, sign: str) -> Filter:
     return lambda snapshot, rows: ~snapshot.column(field.column, rows)
 
 
-def _compared(column: str, sign: str, number: float) -> Filter:
-    compare: Callable[[Any, Any], Mask] = ORDERINGS.get(sign, operator.eq)
+def _compared(column: str, comparator: str, number: float) -> Filter:
+    compare: Callable[[Any, Any], Mask] = ORDERINGS.get(comparator, operator.eq)
     return lambda snapshot, rows: compare(snapshot.column(column, rows), number)
 
 
-def _time(field: Field, _: str, comparison: Comparison, sign: str) -> Filter:
-    read = time_of(comparison.value)
-    if read is None:
+def _time(field: Field, _: str, comparison: Comparison, comparator: str) -> Filter:
+    parsed = time_of(comparison.value)
+    if parsed is None:
         raise _wrong_value(comparison, "a time such as 2026-02-27T03:45:00Z")
-    limit, between = read
-    return _of_milliseconds(field.column, sign, limit, between=between)
+    limit, between = parsed
+    return _of_milliseconds(field.column, comparator, limit, between=between)
 
 
-def _duration(field: Field, _: str, comparison: Comparison, sign: str) -> Filter:
+def _duration(field: Field, _: str, comparison: Comparison, comparator: str) -> Filter:
     milliseconds = duration_of(comparison.value)
     if milliseconds is None:
         raise _wrong_value(comparison, "a duration such as 90s or 1h30m (units ms, s, m, h, d)")
@@ -210,36 +210,36 @@ def _duration(field: Field, _: str, comparison: Comparison, sign: str) -> Filter
         raise _wrong_value(comparison, "a duration of less than a hundred million years")
     limit = int(milliseconds)
     if field.column == "stale_ms":
-        return _of_age(sign, limit, between=milliseconds > limit)
-    return _of_milliseconds(field.column, sign, limit, between=milliseconds > limit)
+        return _of_age(comparator, limit, between=milliseconds > limit)
+    return _of_milliseconds(field.column, comparator, limit, between=milliseconds > limit)
 
 
-def _of_milliseconds(column: str, sign: str, limit: int, *, between: bool) -> Filter:
+def _of_milliseconds(column: str, comparator: str, limit: int, *, between: bool) -> Filter:
     """Compares whole milliseconds. `between`: the limit is between this millisecond and the next."""
 
-    def holds(snapshot: Snapshot, rows: Rows) -> Mask:
+    def evaluate(snapshot: Snapshot, rows: Rows) -> Mask:
         values = snapshot.column(column, rows)
-        match sign:
+        match comparator:
             case ">":
-                found = values > limit
+                mask = values > limit
             case ">=":
-                found = values >= limit + between
+                mask = values >= limit + between
             case "<":
-                found = values < limit + between
+                mask = values < limit + between
             case "<=":
-                found = values <= limit
+                mask = values <= limit
             case _:
-                found = (values == limit) & (not between)
-        known: Mask = found & (values != NEVER)
-        return known
+                mask = (values == limit) & (not between)
+        result: Mask = mask & (values != NEVER)
+        return result
 
-    return holds
+    return evaluate
 
 
-def _of_age(sign: str, limit: int, *, between: bool) -> Filter:
+def _of_age(comparator: str, limit: int, *, between: bool) -> Filter:
     """Like `_of_milliseconds` for the age of reports. It compares the stored times, so no ages are computed."""
 
-    def holds(snapshot: Snapshot, rows: Rows) -> Mask:
+    def evaluate(snapshot: Snapshot, rows: Rows) -> Mask:
         report = snapshot.column("unchanged_until_ms", rows)
 
         def is_older(milliseconds: int) -> Mask:
@@ -249,34 +249,34 @@ def _of_age(sign: str, limit: int, *, between: bool) -> Filter:
             )
             return older
 
-        match sign:
+        match comparator:
             case ">":
-                found = is_older(limit)
+                mask = is_older(limit)
             case ">=":
-                found = is_older(limit + between - 1)
+                mask = is_older(limit + between - 1)
             case "<":
-                found = ~is_older(limit + between - 1)
+                mask = ~is_older(limit + between - 1)
             case "<=":
-                found = ~is_older(limit)
+                mask = ~is_older(limit)
             case _:
-                found = is_older(limit - 1) & ~is_older(limit) & (not between)
-        known: Mask = found & (report != NEVER)
-        return known
+                mask = is_older(limit - 1) & ~is_older(limit) & (not between)
+        result: Mask = mask & (report != NEVER)
+        return result
 
-    return holds
+    return evaluate
 
 
 # Interned columns. The condition is evaluated once for each distinct value, and looked up for each row.
 
 
-def _text(field: Field, _: str, comparison: Comparison, sign: str) -> Filter:
-    if field.part is None and sign not in ORDERINGS and "*" not in comparison.value:
+def _text(field: Field, _: str, comparison: Comparison, comparator: str) -> Filter:
+    if field.part is None and comparator not in ORDERINGS and "*" not in comparison.value:
         return with_text(field.column, comparison.value)
-    return _of_values(field, text_test(comparison.value, sign))
+    return _of_values(field, text_test(comparison.value, comparator))
 
 
-def _version(field: Field, _: str, comparison: Comparison, sign: str) -> Filter:
-    test = version_test(comparison.value, sign)
+def _version(field: Field, _: str, comparison: Comparison, comparator: str) -> Filter:
+    test = version_test(comparison.value, comparator)
     if test is None:
         raise _wrong_value(comparison, "a version such as 1.4.7 or souverix-rempart-1.4.7")
     return _of_values(field, test)
@@ -288,12 +288,12 @@ def _tags(field: Field, _: str, comparison: Comparison, __: str) -> Filter:
     return _of_values(field, lambda tags: any(map(test, tags)))
 
 
-def _labels(field: Field, key: str, comparison: Comparison, sign: str) -> Filter:
+def _labels(field: Field, key: str, comparison: Comparison, comparator: str) -> Filter:
     if not key:
         _only_equality(comparison, field.type, ":")
         names = text_test(comparison.value, "=")
         return _of_values(field, lambda labels: any(names(name) for name, _ in labels))
-    test = text_test(comparison.value, sign)
+    test = text_test(comparison.value, comparator)
     return _of_values(field, lambda labels: any(n == key and test(v) for n, v in labels))
 
 
@@ -301,31 +301,31 @@ def _of_values(field: Field, test: Test) -> Filter:
     part = field.part
     predicate = CachedPredicate(test if part is None else lambda value: test(value[part]))
 
-    def holds(snapshot: Snapshot, rows: Rows) -> Mask:
-        found: Mask = predicate.where(snapshot.columns.values[field.column])[
+    def evaluate(snapshot: Snapshot, rows: Rows) -> Mask:
+        mask: Mask = predicate.where(snapshot.columns.values[field.column])[
             snapshot.column(field.column, rows)
         ]
-        return found
+        return mask
 
-    return holds
+    return evaluate
 
 
 # Ids. All of them are distinct.
 
 
-def _id(_: Field, __: str, comparison: Comparison, sign: str) -> Filter:
-    def holds(snapshot: Snapshot, rows: Rows) -> Mask:
+def _id(_: Field, __: str, comparison: Comparison, comparator: str) -> Filter:
+    def evaluate(snapshot: Snapshot, rows: Rows) -> Mask:
         ids = snapshot.columns.ids
-        found = np.zeros(len(ids), np.bool_)
-        found[_rows_of_ids(ids, sign, comparison.value)] = True
-        return found if isinstance(rows, slice) and rows == ALL_ROWS else found[rows]
+        mask = np.zeros(len(ids), np.bool_)
+        mask[_rows_of_ids(ids, comparator, comparison.value)] = True
+        return mask if isinstance(rows, slice) and rows == ALL_ROWS else mask[rows]
 
-    return holds
+    return evaluate
 
 
-def _rows_of_ids(ids: IdIndex, sign: str, value: str) -> npt.NDArray[np.int32] | list[int]:
+def _rows_of_ids(ids: IdIndex, comparator: str, value: str) -> npt.NDArray[np.int32] | list[int]:
     """Returns the rows whose id compares with a value, or matches it as a pattern."""
-    match sign:
+    match comparator:
         case "<":
             return ids.order()[: ids.position_of(value)]
         case "<=":
@@ -345,17 +345,17 @@ def _like(ids: IdIndex, pattern: str) -> npt.NDArray[np.int32]:
     pattern. They are next to each other in the order.
     """
     first, *middle, last = pattern.encode().split(b"*")
-    begins = pattern.partition("*")[0]
-    rows = ids.order()[ids.position_of(begins) : ids.position_of(begins + _BEYOND)]
+    prefix = pattern.partition("*")[0]
+    rows = ids.order()[ids.position_of(prefix) : ids.position_of(prefix + _AFTER_ALL_IDS)]
     if middle or last:
         candidates = ids.column(rows.astype(np.int64))
-        fits = np.strings.endswith(candidates, last)
+        mask = np.strings.endswith(candidates, last)
         positions = np.full(len(candidates), len(first))
         for piece in middle:
-            place = np.strings.find(candidates, piece, positions)
-            fits &= place >= 0
-            positions = np.maximum(place, 0) + len(piece)
-        rows = rows[fits & (np.strings.str_len(candidates) - len(last) >= positions)]
+            index = np.strings.find(candidates, piece, positions)
+            mask &= index >= 0
+            positions = np.maximum(index, 0) + len(piece)
+        rows = rows[mask & (np.strings.str_len(candidates) - len(last) >= positions)]
     return rows
 
 
@@ -376,10 +376,10 @@ _BINDERS: dict[FieldType, Callable[[Field, str, Comparison, str], Filter]] = {
 
 #: Compiled filters that are cached, with their results for shared values. Clients often repeat the same filter. A
 #: result takes one byte for each distinct value.
-MAX_KEPT = 128
+FILTER_CACHE_SIZE = 128
 
 
-@functools.lru_cache(MAX_KEPT)
+@functools.lru_cache(FILTER_CACHE_SIZE)
 def compile_filter(text: str) -> Filter:
     """Compiles a filter. Raises `InvalidWrite` with the position, what was expected, and the known fields."""
     return _bind(parse_filter(text))

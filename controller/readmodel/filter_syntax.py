@@ -95,18 +95,18 @@ class _Parser:
 
     def __init__(self, text: str) -> None:
         self._text = text
-        self._at = 0
+        self._offset = 0
         self._comparisons = 0
         self._depth = 0
 
     def whole(self) -> Expression:
         self._skip_blanks()
-        if self._at == len(self._text):
+        if self._offset == len(self._text):
             return Conjunction(())
-        found = self._expression()
-        if self._at < len(self._text):
+        expression = self._expression()
+        if self._offset < len(self._text):
             raise self._expected("a field, AND, OR, or the end")
-        return found
+        return expression
 
     def _expression(self) -> Expression:
         """Parses factors joined by AND or by blanks."""
@@ -114,8 +114,8 @@ class _Parser:
         while True:
             if self._keyword("AND"):
                 parts.append(self._factor())
-            elif self._at < len(self._text) and self._text[self._at] != ")":
-                if self._sees_keyword("OR"):
+            elif self._offset < len(self._text) and self._text[self._offset] != ")":
+                if self._peek_keyword("OR"):
                     raise self._expected("a field before OR")
                 parts.append(self._factor())
             else:
@@ -128,93 +128,93 @@ class _Parser:
         return parts[0] if len(parts) == 1 else Disjunction(tuple(parts))
 
     def _term(self) -> Expression:
-        negated = self._keyword("NOT") or self._sign("-")
-        if negated or self._text.startswith("(", self._at):
+        negated = self._keyword("NOT") or self._accept("-")
+        if negated or self._text.startswith("(", self._offset):
             self._depth += 1
             if self._depth > MAX_DEPTH:
-                raise refused(self._at + 1, f"parentheses nest deeper than {MAX_DEPTH}")
-            found = self._term() if negated else self._group()
+                raise refused(self._offset + 1, f"parentheses nest deeper than {MAX_DEPTH}")
+            expression = self._term() if negated else self._group()
             self._depth -= 1
-            return Negation(found) if negated else found
+            return Negation(expression) if negated else expression
         return self._comparison()
 
     def _group(self) -> Expression:
-        opened = self._at + 1
-        self._at += 1
+        opened = self._offset + 1
+        self._offset += 1
         self._skip_blanks()
-        found = self._expression()
-        if not self._sign(")"):
+        expression = self._expression()
+        if not self._accept(")"):
             raise self._expected(f'")" for the "(" at position {opened}')
-        return found
+        return expression
 
     def _comparison(self) -> Expression:
-        position = self._at + 1
+        position = self._offset + 1
         self._comparisons += 1
         if self._comparisons > MAX_COMPARISONS:
             raise refused(position, f"there are more than {MAX_COMPARISONS} comparisons")
         for word in ("AND", "OR", "NOT"):
-            if self._sees_keyword(word):
+            if self._peek_keyword(word):
                 raise self._expected(f"a field, not {word}")
         path = [self._take(_FIELD, "a field")]
-        while self._text.startswith(".", self._at):
-            self._at += 1
+        while self._text.startswith(".", self._offset):
+            self._offset += 1
             quoted = self._quoted()
             path.append(self._take(_PART, 'a name after "."') if quoted is None else quoted)
         self._skip_blanks()
-        found = _COMPARATOR.match(self._text, self._at)
-        if found is None:
-            return Comparison(tuple(path), "", "", False, position, self._at + 1)
-        self._at = found.end()
+        match = _COMPARATOR.match(self._text, self._offset)
+        if match is None:
+            return Comparison(tuple(path), "", "", False, position, self._offset + 1)
+        self._offset = match.end()
         self._skip_blanks()
-        value_position = self._at + 1
+        value_position = self._offset + 1
         text = self._quoted()
-        value = self._take(_BARE, f'a value after "{found[0]}"') if text is None else text
+        value = self._take(_BARE, f'a value after "{match[0]}"') if text is None else text
         self._skip_blanks()
-        return Comparison(tuple(path), found[0], value, text is not None, position, value_position)
+        return Comparison(tuple(path), match[0], value, text is not None, position, value_position)
 
     def _quoted(self) -> str | None:
         """Returns the quoted text at the current position, or None if there is none."""
-        if self._at >= len(self._text) or self._text[self._at] not in "\"'":
+        if self._offset >= len(self._text) or self._text[self._offset] not in "\"'":
             return None
-        found = _QUOTED.match(self._text, self._at)
-        if found is None:
-            raise refused(self._at + 1, "the quotation that begins here does not end")
-        self._at = found.end()
-        return _ESCAPED.sub(r"\1", found[1] if found[1] is not None else found[2])
+        match = _QUOTED.match(self._text, self._offset)
+        if match is None:
+            raise refused(self._offset + 1, "the quotation that begins here does not end")
+        self._offset = match.end()
+        return _ESCAPED.sub(r"\1", match[1] if match[1] is not None else match[2])
 
-    def _take(self, pattern: re.Pattern[str], what: str) -> str:
-        found = pattern.match(self._text, self._at)
-        if found is None:
-            raise self._expected(what)
-        self._at = found.end()
-        return found[0]
+    def _take(self, pattern: re.Pattern[str], expectation: str) -> str:
+        match = pattern.match(self._text, self._offset)
+        if match is None:
+            raise self._expected(expectation)
+        self._offset = match.end()
+        return match[0]
 
     def _keyword(self, word: str) -> bool:
-        if not self._sees_keyword(word):
+        if not self._peek_keyword(word):
             return False
-        self._at += len(word)
+        self._offset += len(word)
         self._skip_blanks()
         return True
 
-    def _sees_keyword(self, word: str) -> bool:
-        found = _KEYWORD.match(self._text, self._at)
-        return found is not None and found[0] == word
+    def _peek_keyword(self, word: str) -> bool:
+        match = _KEYWORD.match(self._text, self._offset)
+        return match is not None and match[0] == word
 
-    def _sign(self, sign: str) -> bool:
-        if not self._text.startswith(sign, self._at):
+    def _accept(self, symbol: str) -> bool:
+        if not self._text.startswith(symbol, self._offset):
             return False
-        self._at += len(sign)
+        self._offset += len(symbol)
         self._skip_blanks()
         return True
 
     def _skip_blanks(self) -> None:
-        found = _BLANK.match(self._text, self._at)
-        self._at = found.end() if found is not None else self._at
+        match = _BLANK.match(self._text, self._offset)
+        self._offset = match.end() if match is not None else self._offset
 
-    def _expected(self, what: str) -> InvalidWrite:
-        rest = self._text[self._at : self._at + 20]
-        stands = f'"{rest}" stands there' if rest else "the filter ends there"
-        return refused(self._at + 1, f"expected {what}; {stands}")
+    def _expected(self, expectation: str) -> InvalidWrite:
+        rest = self._text[self._offset : self._offset + 20]
+        context = f'"{rest}" stands there' if rest else "the filter ends there"
+        return refused(self._offset + 1, f"expected {expectation}; {context}")
 
 
 Test = Callable[[Any], bool]
@@ -238,15 +238,15 @@ def time_of(text: str) -> tuple[int, bool] | None:
     """Parses an RFC 3339 time. Returns None if it is invalid. Returns the milliseconds since the epoch, rounded down,
     and whether the time has a smaller fraction.
     """
-    found = _TIME.fullmatch(text)
-    if found is None:
+    match = _TIME.fullmatch(text)
+    if match is None:
         return None
-    offset = "+00:00" if found[4] in "zZ" else found[4]
+    offset = "+00:00" if match[4] in "zZ" else match[4]
     try:
-        parsed = datetime.fromisoformat(f"{found[1]}T{found[2]}{offset}").astimezone(UTC)
+        parsed = datetime.fromisoformat(f"{match[1]}T{match[2]}{offset}").astimezone(UTC)
     except (ValueError, OverflowError):
         return None
-    nanoseconds = int((found[3] or "").ljust(9, "0"))
+    nanoseconds = int((match[3] or "").ljust(9, "0"))
     milliseconds = int(parsed.timestamp()) * 1000 + nanoseconds // 1_000_000
     return milliseconds, nanoseconds % 1_000_000 > 0
 
@@ -256,9 +256,9 @@ def duration_of(text: str) -> float | None:
     return duration_ms(text) if len(text) <= MAX_DURATION_LENGTH else None
 
 
-def text_test(value: str, sign: str) -> Test:
+def text_test(value: str, comparator: str) -> Test:
     """Returns a test for texts. `*` matches any text, except with the operators `<`, `<=`, `>` and `>=`."""
-    compare = ORDERINGS.get(sign)
+    compare = ORDERINGS.get(comparator)
     if compare is not None:
         return lambda actual: bool(compare(actual, value))
     if "*" in value:
@@ -277,44 +277,44 @@ def _pattern_test(pieces: list[str]) -> Test:
             return False
         position = len(first)
         for piece in middle:
-            place = actual.find(piece, position)
-            if place < 0:
+            index = actual.find(piece, position)
+            if index < 0:
                 return False
-            position = place + len(piece)
+            position = index + len(piece)
         return actual.endswith(last) and position + len(last) <= len(actual)
 
     return fits
 
 
-def version_test(text: str, sign: str) -> Test | None:
+def version_test(text: str, comparator: str) -> Test | None:
     """Returns a test for versions by SemVer precedence; None if the text is no version and needs an order."""
-    if "*" in text and sign not in ORDERINGS:
+    if "*" in text and comparator not in ORDERINGS:
         test = text_test(text, "=")
 
         def fits(actual: str) -> bool:
-            read = read_version(actual)
+            parsed = read_version(actual)
             return test(actual) or (
-                read is not None
-                and bool(read.component)
-                and test(actual.strip()[len(read.component) + 1 :])
+                parsed is not None
+                and bool(parsed.component)
+                and test(actual.strip()[len(parsed.component) + 1 :])
             )
 
         return fits
-    wanted = read_version(text)
-    if wanted is None:
-        if sign in ORDERINGS:
+    operand = read_version(text)
+    if operand is None:
+        if comparator in ORDERINGS:
             return None
         return lambda actual: bool(actual == text)
-    compare = ORDERINGS.get(sign)
+    compare = ORDERINGS.get(comparator)
 
     def holds(actual: str) -> bool:
-        found = read_version(actual)
-        if found is None or not _comparable(found, wanted):
+        actual_version = read_version(actual)
+        if actual_version is None or not _comparable(actual_version, operand):
             return False
         if compare is not None:
-            return bool(compare(_precedence(found), _precedence(wanted)))
-        same_build = not wanted.build or wanted.build == found.build
-        return same_build and _precedence(found) == _precedence(wanted)
+            return bool(compare(_precedence(actual_version), _precedence(operand)))
+        same_build = not operand.build or operand.build == actual_version.build
+        return same_build and _precedence(actual_version) == _precedence(operand)
 
     return holds
 

@@ -23,7 +23,7 @@ from souverix.v1 import drift_pb2
 
 #: Distinct values that are read before other tasks may run. This takes about a millisecond. A million nodes can have a
 #: million different sets of labels.
-VALUES_A_SLICE = 1_000
+VALUES_PER_SLICE = 1_000
 
 #: Kinds of fields with few distinct values. Others, such as times, would give a group for each node.
 _GROUPED = (
@@ -68,14 +68,14 @@ class Grouping:
     """The field by which nodes are counted, as in a filter. Raises `InvalidField` if it is not suitable."""
 
     def __init__(self, name: str) -> None:
-        found = None
+        resolved = None
         with contextlib.suppress(InvalidWrite):
             parsed = parse_filter(f"{name}:*")
-            found = field_of(parsed.path) if isinstance(parsed, Comparison) else None
+            resolved = field_of(parsed.path) if isinstance(parsed, Comparison) else None
         if (
-            found is None
-            or found[0].type not in _GROUPED
-            or (found[0].type is FieldType.LABELS and not found[1])
+            resolved is None
+            or resolved[0].type not in _GROUPED
+            or (resolved[0].type is FieldType.LABELS and not resolved[1])
         ):
             raise InvalidField(
                 "group_by",
@@ -83,11 +83,11 @@ class Grouping:
                 "or tags, or a label such as labels.site",
             )
         self._name = name.strip()
-        self._field, self._label = found
+        self._field, self._label = resolved
 
-    async def sums(self, snapshot: Snapshot, fits: Mask, most: int) -> Sums:
-        """Counts the fitting nodes. Returns at most `most` groups, the largest first."""
-        rows = np.flatnonzero(fits)
+    async def sums(self, snapshot: Snapshot, mask: Mask, limit: int) -> Sums:
+        """Counts the nodes that `mask` selects. Returns at most `limit` groups, the largest first."""
+        rows = np.flatnonzero(mask)
         codes = snapshot.column(self._field.column, rows).astype(np.int64)
         is_counted = (
             np.ones(len(rows), np.bool_),
@@ -96,29 +96,31 @@ class Grouping:
         )
         by_code = _summed(codes, is_counted)
         # Each value that occurs gets a number. The nodes of a code count for each of its values.
-        known: dict[str | None, int] = {}
-        counted: list[int] = []
-        places: list[int] = []
+        index_by_value: dict[str | None, int] = {}
+        value_codes: list[int] = []
+        value_indexes: list[int] = []
         for number, code in enumerate(np.flatnonzero(by_code[0]).tolist(), 1):
             for value in self._values(snapshot, code):
-                counted.append(code)
-                places.append(known.setdefault(value, len(known)))
-            if number % VALUES_A_SLICE == 0:
+                value_codes.append(code)
+                value_indexes.append(index_by_value.setdefault(value, len(index_by_value)))
+            if number % VALUES_PER_SLICE == 0:
                 await asyncio.sleep(0)
-        by_value = _summed(np.array(places, np.int64), by_code[:, np.array(counted, np.int64)])
+        by_value = _summed(
+            np.array(value_indexes, np.int64), by_code[:, np.array(value_codes, np.int64)]
+        )
         largest_first = np.argsort(-by_value[0], kind="stable")
-        values = list(known)
+        values = list(index_by_value)
         groups = [
             Group(
-                values[place] or "",
-                self._condition(values[place]),
-                Counts(*by_value[:, place].tolist()),
+                values[index] or "",
+                self._condition(values[index]),
+                Counts(*by_value[:, index].tolist()),
             )
-            for place in largest_first[:most].tolist()
+            for index in largest_first[:limit].tolist()
         ]
         return Sums(
             sorted(groups, key=lambda group: (-group.counts.nodes, group.value)),
-            other=Counts(*by_value[:, largest_first[most:]].sum(axis=1).tolist()),
+            other=Counts(*by_value[:, largest_first[limit:]].sum(axis=1).tolist()),
             total=Counts(*by_code.sum(axis=1).tolist()),
         )
 
@@ -142,12 +144,12 @@ class Grouping:
             return f"NOT {self._name}:*"
         if not _PLAIN.fullmatch(value):
             value = '"' + _SPECIAL.sub(r"\\\g<0>", value) + '"'
-        sign = ":" if self._field.type is FieldType.TAGS else " = "
-        return f"{self._name}{sign}{value}"
+        operator = ":" if self._field.type is FieldType.TAGS else " = "
+        return f"{self._name}{operator}{value}"
 
 
 def _summed(
-    places: npt.NDArray[np.int64], counts: Iterable[npt.NDArray[Any]]
+    indexes: npt.NDArray[np.int64], counts: Iterable[npt.NDArray[Any]]
 ) -> npt.NDArray[np.int64]:
-    """Adds up each kind of count by place."""
-    return np.array([np.bincount(places, each) for each in counts], np.int64)
+    """Adds up each kind of count by index."""
+    return np.array([np.bincount(indexes, each) for each in counts], np.int64)

@@ -16,7 +16,7 @@ import numpy.typing as npt
 
 #: New ids that are sorted in together. Each time, the order of all ids is copied, which takes some milliseconds for a
 #: million.
-LOT = 4096
+SORT_BATCH_SIZE = 4096
 
 FIRST_ROWS = 64
 
@@ -45,9 +45,9 @@ class IdIndex:
 
     def reserve(self, rows: int) -> None:
         """Makes room for `rows` rows at once."""
-        more = rows - len(self._ids)
-        if more > 0:
-            self._ids = np.concatenate([self._ids, np.zeros(more, self._ids.dtype)])
+        missing_rows = rows - len(self._ids)
+        if missing_rows > 0:
+            self._ids = np.concatenate([self._ids, np.zeros(missing_rows, self._ids.dtype)])
 
     def add(self, node_id: str) -> int:
         """Adds an id that has no row, and returns its new row."""
@@ -60,7 +60,7 @@ class IdIndex:
         self._ids[row] = key
         self._count += 1
         self._recent[key] = row
-        if len(self._recent) >= LOT:
+        if len(self._recent) >= SORT_BATCH_SIZE:
             self.order()
         return row
 
@@ -74,7 +74,7 @@ class IdIndex:
             self.reserve(max(end, len(self._ids) + int(len(self._ids) * GROWTH)))
         self.order()
         self._ids[self._count : end] = keys
-        self._sort_in(np.arange(self._count, end, dtype=np.int32))
+        self._insert_sorted(np.arange(self._count, end, dtype=np.int32))
         self._count = end
 
     def row_of(self, node_id: str) -> int | None:
@@ -96,10 +96,10 @@ class IdIndex:
         if not node_ids or not len(order):
             return np.empty(0, np.int32)
         keys = np.array([*node_ids], "S")
-        places = np.searchsorted(self._ids[: len(order)], keys, sorter=order)
-        rows = order[np.minimum(places, len(order) - 1)]
-        found: _Order = rows[self._ids[rows] == keys]
-        return found
+        positions = np.searchsorted(self._ids[: len(order)], keys, sorter=order)
+        rows = order[np.minimum(positions, len(order) - 1)]
+        matching_rows: _Order = rows[self._ids[rows] == keys]
+        return matching_rows
 
     def id_of(self, row: int) -> str:
         """Returns the id of a row."""
@@ -108,7 +108,7 @@ class IdIndex:
     def order(self) -> _Order:
         """Returns all rows, sorted by id."""
         if self._recent:
-            self._sort_in(np.fromiter(self._recent.values(), np.int32, len(self._recent)))
+            self._insert_sorted(np.fromiter(self._recent.values(), np.int32, len(self._recent)))
             self._recent.clear()
         return self._order
 
@@ -131,9 +131,9 @@ class IdIndex:
         search = bisect_left if side == "left" else bisect_right
         return search(self._order, key, key=self._ids.__getitem__)
 
-    def _sort_in(self, rows: _Order) -> None:
+    def _insert_sorted(self, rows: _Order) -> None:
         """Adds rows to the order. The rows that are already in it are always the first ones."""
         rows = rows[np.argsort(self._ids[rows], kind="stable")]
         sorted_ids = self._ids[: len(self._order)]
-        places = np.searchsorted(sorted_ids, self._ids[rows], sorter=self._order)
-        self._order = np.insert(self._order, places, rows)
+        positions = np.searchsorted(sorted_ids, self._ids[rows], sorter=self._order)
+        self._order = np.insert(self._order, positions, rows)

@@ -86,7 +86,7 @@ class LiveColumns:
         self._state = state
         self._changes = changes
         self._summariser = Summariser(state)
-        self._compared_at_once = SLICE
+        self._compare_batch_size = SLICE
         #: Nodes that must be read again, oldest first. In a plain dict, each slice would search past all entries that
         #: were removed before. With a million nodes, that takes longer than reading them.
         self._dirty: OrderedDict[str, None] = OrderedDict()
@@ -96,10 +96,10 @@ class LiveColumns:
         self._absent: OrderedDict[str, None] = OrderedDict()
         self._unread: Iterator[str] | None = None
         self._unread_count = 0
-        self._begun = False
+        self._started = False
         self._wake = asyncio.Event()
         self._listening = contextlib.ExitStack()
-        self._listening.enter_context(changes.listen(self._take_note))
+        self._listening.enter_context(changes.listen(self._on_commit))
 
     async def run(self) -> None:
         """Reads all nodes, then follows the log, until cancelled. Start it when the log has been replayed."""
@@ -127,8 +127,8 @@ class LiveColumns:
 
     def begin(self) -> None:
         """Schedules all nodes to be read, and starts to note what commits touch."""
-        if not self._begun:
-            self._begun = True
+        if not self._started:
+            self._started = True
             self._summariser.domain_inputs.forget()
             subjects = self._state.table.subjects
             self._unread_count = sum(len(s) for (_, k), s in subjects.items() if k == "nodes")
@@ -140,7 +140,7 @@ class LiveColumns:
         be read. Call this after the state is restored and before any further commit.
         """
         began_s = time.monotonic()
-        self._begun = True
+        self._started = True
         subjects = self._state.table.subjects
         self.columns.reserve(sum(len(s) for (_, k), s in subjects.items() if k == "nodes"))
         unread: dict[str, None] = {}
@@ -192,14 +192,14 @@ class LiveColumns:
             columns.column("domain") * np.int64(width) + columns.column("domain_inputs"),
             return_inverse=True,
         )
-        how = np.zeros(len(pairs), np.uint8)
+        staleness = np.zeros(len(pairs), np.uint8)
         for number, (domain, code) in enumerate(divmod(pair, width) for pair in pairs.tolist()):
-            then = columns.domain_inputs.values[code]
-            now = self._summariser.domain_inputs.of(columns.values["domain"].values[domain])
-            if then != now or now.has_supply_policy:
-                how[number] = COMPARE if now.differs_in_policies(then) else READ
+            stored = columns.domain_inputs.values[code]
+            current = self._summariser.domain_inputs.of(columns.values["domain"].values[domain])
+            if stored != current or current.has_supply_policy:
+                staleness[number] = COMPARE if current.differs_in_policies(stored) else READ
         for each in (COMPARE, READ):
-            columns.mark_stale(how[pair_of] == each, each)
+            columns.mark_stale(staleness[pair_of] == each, each)
 
     def _probe(self, unread: Container[str]) -> None:
         """Checks some rows against the facts, because another release may have computed them by other rules.
@@ -208,10 +208,10 @@ class LiveColumns:
         """
         fresh = np.flatnonzero(self.columns.column("stale") == 0)
         probes = fresh[:: max(1, len(fresh) // PROBES)]
-        other = self._read(s for s in self.columns.subjects(probes) if s not in unread)
-        if other:
+        mismatches = self._read(s for s in self.columns.subjects(probes) if s not in unread)
+        if mismatches:
             _log.warning(
-                "stored node rows are outdated; recomputing them", extra={"subject": other[0]}
+                "stored node rows are outdated; recomputing them", extra={"subject": mismatches[0]}
             )
             self.columns.mark_stale(self.columns.column("present"), READ)
 
@@ -223,12 +223,12 @@ class LiveColumns:
         """See `Summaries.unsaved`."""
         return len(self._absent) + int(np.count_nonzero(self.columns.column("unsaved")))
 
-    def leaving(self, most: int) -> Callable[[], Iterator[tuple[str, str, bytes]]]:
+    def leaving(self, limit: int) -> Callable[[], Iterator[tuple[str, str, bytes]]]:
         """See `Summaries.leaving`. Nodes known in more than one domain are not saved, but read at each start."""
-        rows = np.flatnonzero(self.columns.column("unsaved"))[:most]
+        rows = np.flatnonzero(self.columns.column("unsaved"))[:limit]
         pairs = zip(self.columns.subjects(rows), self.columns.summaries(rows), strict=True)
         self.columns.saved(rows)
-        absent = list(islice(self._absent, most - len(rows)))
+        absent = list(islice(self._absent, limit - len(rows)))
         for subject in absent:
             del self._absent[subject]
         domains_of, dirty = self._state.domains_of_subject, self._dirty
@@ -262,69 +262,69 @@ class LiveColumns:
         self._read([subject])
         return self.columns.ids.row_of(subject.partition("/")[2])
 
-    def work(self, most: int) -> bool:
-        """Reads at most `most` nodes again. Returns whether there is more to do."""
+    def work(self, limit: int) -> bool:
+        """Reads at most `limit` nodes again. Returns whether there is more to do."""
         self._mark_dirty_domains()
-        touched = list(islice(self._dirty, most))
+        touched = list(islice(self._dirty, limit))
         for subject in touched:
             del self._dirty[subject]
         if self._unread is not None:
-            unread = list(islice(self._unread, most - len(touched)))
+            unread = list(islice(self._unread, limit - len(touched)))
             touched += unread
             self._unread_count = max(0, self._unread_count - len(unread))
-            if len(touched) < most:
+            if len(touched) < limit:
                 self._unread, self._unread_count = None, 0
         self._read(touched)
         done = len(touched)
-        if done < most:
-            stale = self.columns.stale_rows(READ, most - done)
+        if done < limit:
+            stale = self.columns.stale_rows(READ, limit - done)
             self._notify(self._read(self.columns.subjects(stale)))
             done += len(stale)
-        return done == most or self._compare(most)
+        return done == limit or self._compare(limit)
 
-    def _compare(self, most: int) -> bool:
-        """Compares nodes again, with at most `most` new comparisons. Returns whether there is more to do."""
+    def _compare(self, limit: int) -> bool:
+        """Compares nodes again, with at most `limit` new comparisons. Returns whether there is more to do."""
         columns, comparisons = self.columns, self._summariser.comparisons
-        rows = columns.stale_rows(COMPARE, self._compared_at_once)
+        rows = columns.stale_rows(COMPARE, self._compare_batch_size)
         if not len(rows):
             return False
         to_notify: list[str] = []
-        found, members, domain_inputs = [], [], []
+        results, members, domain_inputs = [], [], []
         reads = 0
         for (cache_key, code), group in self._group_by_cache_key(rows).items():
             comparison = comparisons.get(cache_key)
-            if comparison is None and reads < most:
+            if comparison is None and reads < limit:
                 reads += 1
                 to_notify += self._read(self.columns.subjects(group[:1]))
                 comparison = comparisons.get(cache_key)
                 if comparison is None:
                     self.columns.read_again(group[1:])
             if comparison is not None:
-                found.append(comparison)
+                results.append(comparison)
                 members.append(group)
                 domain_inputs.append(code)
-        if found:
+        if results:
             sizes = [len(group) for group in members]
-            changed = columns.take_comparisons(
+            changed = columns.put_comparisons(
                 np.concatenate(members),
-                np.repeat(np.arange(len(found)), sizes),
-                found,
+                np.repeat(np.arange(len(results)), sizes),
+                results,
                 np.repeat(np.array(domain_inputs, np.int32), sizes),
             )
             to_notify += self.columns.subjects(changed)
         self._notify(to_notify)
-        at_once = self._compared_at_once * 2 if reads < most else self._compared_at_once // 2
-        self._compared_at_once = min(max(at_once, SLICE), MAX_COMPARED_AT_ONCE)
+        at_once = self._compare_batch_size * 2 if reads < limit else self._compare_batch_size // 2
+        self._compare_batch_size = min(max(at_once, SLICE), MAX_COMPARED_AT_ONCE)
         return True
 
     def _group_by_cache_key(
         self, rows: npt.NDArray[np.int64]
     ) -> dict[tuple[DriftCacheKey, int], npt.NDArray[np.int64]]:
-        """Groups rows by what their comparison depends on, and by the code of their grounds."""
-        columns, of_domains = self.columns, self._summariser.domain_inputs
+        """Groups rows by what their comparison depends on, and by the code of their domain's inputs."""
+        columns, inputs_cache = self.columns, self._summariser.domain_inputs
         domains, tags = columns.values["domain"].values, columns.values["tags"].values
         domain_inputs = {
-            code: of_domains.of(domains[code])
+            code: inputs_cache.of(domains[code])
             for code in np.unique(columns.column("domain", rows)).tolist()
         }
         groups: dict[tuple[DriftCacheKey, int], list[int]] = {}
@@ -335,21 +335,24 @@ class LiveColumns:
             columns.column("tags", rows).tolist(),
             strict=True,
         ):
-            now = domain_inputs[domain]
-            key = of_domains.cache_key(now, inputs, tags[code]), columns.domain_inputs.code(now)
+            current = domain_inputs[domain]
+            key = (
+                inputs_cache.cache_key(current, inputs, tags[code]),
+                columns.domain_inputs.code(current),
+            )
             groups.setdefault(key, []).append(row)
         return {key: np.array(group) for key, group in groups.items()}
 
     def pending(self) -> Iterator[str] | None:
         """Returns the nodes that must be read again, or None while some were never read."""
-        if self._unread is not None or not self._begun:
+        if self._unread is not None or not self._started:
             return None
         stale = np.flatnonzero(self.columns.column("stale"))
         return chain(list(self._dirty), self.columns.subjects(stale))
 
     def outdated(self) -> list[str] | None:
         """Like `pending`, but without the nodes of which only the comparison with their policies is outdated."""
-        if self._unread is not None or not self._begun:
+        if self._unread is not None or not self._started:
             return None
         self._mark_dirty_domains()
         stale = self.columns.stale_rows(READ, len(self.columns))
@@ -400,21 +403,23 @@ class LiveColumns:
 
     def _mark_dirty_domains(self) -> None:
         while self._dirty_domains:
-            top, how = self._dirty_domains.popitem()
-            domains = set(self._state.authority.subtree_of(top)) or {top}
-            self.columns.mark_stale(self.columns.in_domains(domains), how)
+            root, staleness = self._dirty_domains.popitem()
+            domains = set(self._state.authority.subtree_of(root)) or {root}
+            self.columns.mark_stale(self.columns.in_domains(domains), staleness)
 
     def _is_any_supply_policy_enforced(self) -> bool:
         """Returns whether a change of an artifact can change the policies that apply to a node."""
         supply_policy = AdmissionPolicy(self._state, self._now_ms())
-        closed = artifact_pb2.ENFORCEMENT_MODE_ENFORCE
-        return any(supply_policy.mode(domain) == closed for domain in self._state.authority.records)
+        enforce = artifact_pb2.ENFORCEMENT_MODE_ENFORCE
+        return any(
+            supply_policy.mode(domain) == enforce for domain in self._state.authority.records
+        )
 
-    def _take_note(self, applied: Applied) -> None:
+    def _on_commit(self, applied: Applied) -> None:
         if applied.authority_changed:
             self._forget_tree()
             self._summariser.domain_inputs.forget()
-        if not self._begun:
+        if not self._started:
             self.tree.forget()
             return
         dirty = self._dirty

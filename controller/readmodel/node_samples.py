@@ -19,7 +19,7 @@ from federation.state.scan import Scan
 from federation.state.state import State
 
 #: Sets of tags whose matches are cached. Each takes a byte for each distinct set of tags that nodes have.
-MAX_KEPT: Final = 128
+PREDICATE_CACHE_SIZE: Final = 128
 
 
 def samples_for(
@@ -40,12 +40,12 @@ def samples_for(
     is_current = columns.in_domains(set(domains))
     is_current[columns.ids.rows_of([each.partition("/")[2] for each in outdated])] = False
     rows = np.flatnonzero(is_current)
-    tagged = _having(frozenset(policy.spec.tags)).where(columns.values["tags"])
+    tagged = _has_all_tags(frozenset(policy.spec.tags)).where(columns.values["tags"])
     has_tags = tagged[columns.column("tags", rows)]
-    names_it = np.isin(
+    names_policy = np.isin(
         columns.column("policy", rows), columns.values["policy"].all_known([policy.policy])
     )
-    rows, kinds = rows[has_tags | names_it], has_tags[has_tags | names_it].astype(np.int64)
+    rows, kinds = rows[has_tags | names_policy], has_tags[has_tags | names_policy].astype(np.int64)
     for name in ("domain", "policy", "main_component"):
         kinds = kinds * len(columns.values[name]) + columns.column(name, rows)
     facts = Scan(state)
@@ -53,10 +53,10 @@ def samples_for(
         node_at = find_node(facts, subject)
         if node_at is not None and node_at.home.domain in domains:
             yield node_at.home.domain, subject
-    yield from (node for node in _losers(facts) if node[0] in domains)
+    yield from (node for node in _clash_losers(facts) if node[0] in domains)
 
 
-def _losers(facts: Scan) -> Iterator[tuple[str, str]]:
+def _clash_losers(facts: Scan) -> Iterator[tuple[str, str]]:
     """Yields domain and subject of the nodes that have lost their id. They have no rows."""
     for domain, clash in facts.state.subjects_everywhere(names.COLLECTION):
         subject = clash.partition("/")[2]
@@ -65,6 +65,6 @@ def _losers(facts: Scan) -> Iterator[tuple[str, str]]:
             yield home.domain, subject
 
 
-@lru_cache(MAX_KEPT)
-def _having(tags: frozenset[str]) -> CachedPredicate[tuple[str, ...]]:
+@lru_cache(PREDICATE_CACHE_SIZE)
+def _has_all_tags(tags: frozenset[str]) -> CachedPredicate[tuple[str, ...]]:
     return CachedPredicate(tags.issubset)

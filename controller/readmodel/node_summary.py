@@ -179,7 +179,7 @@ COLUMNS: Final = [column for column in columns_of(NodeSummary) if column.name !=
 
 
 def hash_of(text: str) -> int:
-    """Returns a hash that is practically certain to be another one for another text, or 0 for an empty text."""
+    """Returns a signed 64-bit hash of a text, or 0 for an empty text."""
     digest = hashlib.blake2b(text.encode(), digest_size=8).digest()
     return int.from_bytes(digest, signed=True) if text else 0
 
@@ -327,8 +327,10 @@ def _times(
     if report is not None:
         report_ms = effective_ms(facts, Key(domain, subject, ACTUAL_STATE), report)
         times["unchanged_until_ms"] = unchanged_until_ms(link, report_ms)
-        made_ms = optional_ms(bodies[ACTUAL_STATE], "report_time")
-        times["clock_ahead_s"] = _seconds_ahead(made_ms, report_ms) if made_ms is not None else 0
+        reported_ms = optional_ms(bodies[ACTUAL_STATE], "report_time")
+        times["clock_ahead_s"] = (
+            _seconds_ahead(reported_ms, report_ms) if reported_ms is not None else 0
+        )
     if link is not None:
         since_ms = optional_ms(link, "since")
         if since_ms is None:
@@ -342,9 +344,9 @@ def _times(
     return times
 
 
-def _seconds_ahead(made_ms: int, came_ms: int) -> int:
+def _seconds_ahead(reported_ms: int, effective_at_ms: int) -> int:
     """Returns the difference in seconds, rounded away from zero, and limited to what a column holds."""
-    ahead_ms = made_ms - came_ms
+    ahead_ms = reported_ms - effective_at_ms
     seconds = -(-abs(ahead_ms) // 1000)
     return min(seconds, MAX_AHEAD_S) * (1 if ahead_ms > 0 else -1)
 

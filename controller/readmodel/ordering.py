@@ -47,7 +47,7 @@ def parse_order(text: str) -> tuple[OrderField, ...]:
     """Parses an `order_by`. Rows that are equal in all fields are ordered by id. Raises `InvalidWrite`."""
     if len(text.encode()) > MAX_ORDER_BYTES:
         raise InvalidWrite(f"order_by is longer than {MAX_ORDER_BYTES} bytes", field="order_by")
-    found = []
+    order = []
     for part in text.split(",") if text.strip() else ():
         words = part.split()
         descending = len(words) == 2 and words[1].lower() == "desc"
@@ -67,30 +67,30 @@ def parse_order(text: str) -> tuple[OrderField, ...]:
             # Both grow between two pages while a node is linked.
             descending ^= field.column == "stale_ms"
             field = replace(field, column="unchanged_until_ms")
-        found.append(OrderField(field, descending))
+        order.append(OrderField(field, descending))
         if field.type is FieldType.ID:
             break
-    if len(found) > MAX_FIELDS:
+    if len(order) > MAX_FIELDS:
         raise InvalidWrite(f"order_by names more than {MAX_FIELDS} fields", field="order_by")
-    return tuple(found)
+    return tuple(order)
 
 
 def next_rows(
-    snapshot: Snapshot, fits: _Mask, order: tuple[OrderField, ...], after: Cursor | None, most: int
+    snapshot: Snapshot, mask: _Mask, order: tuple[OrderField, ...], after: Cursor | None, limit: int
 ) -> _Rows:
-    """Returns at most `most` matching rows after a place, in order."""
+    """Returns at most `limit` of the rows that `mask` selects, in order, starting behind the cursor `after`."""
     descending = bool(order) and order[-1].field.type is FieldType.ID and order[-1].descending
     keys = [each for each in order if each.field.type is not FieldType.ID]
     if not keys:
-        return _by_id(snapshot, fits, after[-1] if after else None, most, descending=descending)
+        return _by_id(snapshot, mask, after[-1] if after else None, limit, descending=descending)
     columns = [_sort_key(snapshot, each) for each in keys]
     if after is not None:
-        fits = fits & _beyond(snapshot, columns, keys, after, descending=descending)
-    return _select(snapshot, fits, columns, most, descending=descending)
+        mask = mask & _after_cursor(snapshot, columns, keys, after, descending=descending)
+    return _select(snapshot, mask, columns, limit, descending=descending)
 
 
 def cursor_of(snapshot: Snapshot, row: int, order: tuple[OrderField, ...]) -> Cursor:
-    """Returns the place of a row, for a page token."""
+    """Returns the cursor of a row, for a page token."""
     rows = np.array([row])
     cursor: Cursor = []
     for field, _ in order:
@@ -103,7 +103,7 @@ def cursor_of(snapshot: Snapshot, row: int, order: tuple[OrderField, ...]) -> Cu
 
 
 def read_cursor(encoded: str, order: tuple[OrderField, ...]) -> Cursor:
-    """Parses the place in a page token. Raises `InvalidWrite` if it does not belong to this order."""
+    """Parses the cursor in a page token. Raises `InvalidWrite` if it does not belong to this order."""
     try:
         cursor = json.loads(encoded)
     except ValueError:
@@ -134,34 +134,34 @@ def _value(snapshot: Snapshot, field: Field, code: int) -> Any:
 
 
 def _by_id(
-    snapshot: Snapshot, fits: _Mask, after: str | None, most: int, *, descending: bool
+    snapshot: Snapshot, mask: _Mask, after: str | None, limit: int, *, descending: bool
 ) -> _Rows:
     ids = snapshot.columns.ids
     order = ids.order()
     if descending:
-        left = order[: ids.position_of(after)] if after is not None else order
-        left = left[::-1]
+        remaining = order[: ids.position_of(after)] if after is not None else order
+        remaining = remaining[::-1]
     else:
-        left = order[ids.position_after(after) :] if after is not None else order
-    found: list[npt.NDArray[np.int32]] = []
+        remaining = order[ids.position_after(after) :] if after is not None else order
+    chunks: list[npt.NDArray[np.int32]] = []
     count = 0
-    for start in range(0, len(left), CHUNK):
-        chunk = left[start : start + CHUNK]
-        hits = chunk[fits[chunk]][: most - count]
-        found.append(hits)
+    for start in range(0, len(remaining), CHUNK):
+        chunk = remaining[start : start + CHUNK]
+        hits = chunk[mask[chunk]][: limit - count]
+        chunks.append(hits)
         count += len(hits)
-        if count >= most:
+        if count >= limit:
             break
-    return np.concatenate(found).astype(np.int64) if found else np.empty(0, np.int64)
+    return np.concatenate(chunks).astype(np.int64) if chunks else np.empty(0, np.int64)
 
 
-def _sort_key(snapshot: Snapshot, by: OrderField) -> npt.NDArray[Any]:
+def _sort_key(snapshot: Snapshot, order_field: OrderField) -> npt.NDArray[Any]:
     """Returns a number for each row. The smallest number comes first in the order."""
-    values = snapshot.column(by.field.column)
-    if by.field.column in snapshot.columns.values:
-        values = _ranks(snapshot, by.field)[0][values]
+    values = snapshot.column(order_field.field.column)
+    if order_field.field.column in snapshot.columns.values:
+        values = _ranks(snapshot, order_field.field)[0][values]
     key: npt.NDArray[Any] = values.astype(np.float64 if values.dtype.kind == "f" else np.int64)
-    return -np.maximum(key, NEVER + 1) if by.descending else key
+    return -np.maximum(key, NEVER + 1) if order_field.descending else key
 
 
 def _ranks(snapshot: Snapshot, field: Field) -> tuple[npt.NDArray[np.int64], list[Any]]:
@@ -185,7 +185,7 @@ def _value_key(field: Field, value: str) -> Any:
     return (1, version.release, (is_release, tuple(parts)), value)
 
 
-def _beyond(
+def _after_cursor(
     snapshot: Snapshot,
     columns: list[npt.NDArray[Any]],
     keys: list[OrderField],
@@ -193,53 +193,58 @@ def _beyond(
     *,
     descending: bool,
 ) -> _Mask:
-    """Returns a mask of the rows that come after a place."""
+    """Returns a mask of the rows that come after a cursor."""
     ids = snapshot.columns.ids
     order = ids.order()
-    found = np.zeros(len(order), np.bool_)
+    mask = np.zeros(len(order), np.bool_)
     rest = (
         order[: ids.position_of(after[-1])]
         if descending
         else order[ids.position_after(after[-1]) :]
     )
-    found[rest] = True
-    for column, by, value in zip(
+    mask[rest] = True
+    for column, order_field, value in zip(
         reversed(columns), reversed(keys), reversed(after[:-1]), strict=True
     ):
-        limit = _limit(snapshot, by, value)
-        found = (column > limit) | ((column == limit) & found)
-    return found
+        limit = _limit(snapshot, order_field, value)
+        mask = (column > limit) | ((column == limit) & mask)
+    return mask
 
 
-def _limit(snapshot: Snapshot, by: OrderField, value: Any) -> Any:
+def _limit(snapshot: Snapshot, order_field: OrderField, value: Any) -> Any:
     """Returns the sort key of a value."""
-    if by.field.column in snapshot.columns.values:
-        _, ordered = _ranks(snapshot, by.field)
-        key = _value_key(by.field, value)
+    if order_field.field.column in snapshot.columns.values:
+        _, ordered = _ranks(snapshot, order_field.field)
+        key = _value_key(order_field.field, value)
         rank = bisect_left(ordered, key)
         value = 2 * rank - (rank == len(ordered) or ordered[rank] != key)
-    return -max(value, NEVER + 1) if by.descending else value
+    return -max(value, NEVER + 1) if order_field.descending else value
 
 
 def _select(
-    snapshot: Snapshot, fits: _Mask, columns: list[npt.NDArray[Any]], most: int, *, descending: bool
+    snapshot: Snapshot,
+    mask: _Mask,
+    columns: list[npt.NDArray[Any]],
+    max_rows: int,
+    *,
+    descending: bool,
 ) -> _Rows:
     """Returns the first rows by several keys. Takes all rows below the key of the last wanted row. From those equal to
     it, takes the first by the remaining keys.
     """
     if not columns:
-        return _by_id(snapshot, fits, None, most, descending=descending)
-    rows = np.flatnonzero(fits)
+        return _by_id(snapshot, mask, None, max_rows, descending=descending)
+    rows = np.flatnonzero(mask)
     key = columns[0][rows]
-    if len(rows) > most:
-        limit = np.partition(key, most - 1)[most - 1]
+    if len(rows) > max_rows:
+        limit = np.partition(key, max_rows - 1)[max_rows - 1]
         below = rows[key < limit]
-        tied = np.zeros_like(fits)
+        tied = np.zeros_like(mask)
         tied[rows[key == limit]] = True
         return np.concatenate(
             [
                 _sorted(snapshot, below, columns, descending=descending),
-                _select(snapshot, tied, columns[1:], most - len(below), descending=descending),
+                _select(snapshot, tied, columns[1:], max_rows - len(below), descending=descending),
             ]
         )
     return _sorted(snapshot, rows, columns, descending=descending)

@@ -28,7 +28,9 @@ class Snapshot:
     ) -> None:
         self.columns = columns
         self.now_ms = now_ms
-        self._unknown = {d: since for d, since in unreachable_since_ms.items() if since is not None}
+        self._unreachable_domains = {
+            d: since for d, since in unreachable_since_ms.items() if since is not None
+        }
 
     def column(self, name: str, rows: Rows = ALL_ROWS) -> Column:
         """Returns a column of `NodeColumns`, or one that depends on the time or on unreachable controllers."""
@@ -48,24 +50,24 @@ class Snapshot:
             return self._unreachable_since_ms(rows)
         if name in ("mode", "last_known_mode"):
             return self._mode(rows, last_known=name == "last_known_mode")
-        if name == "mode_since_ms" and self._unknown:
+        if name == "mode_since_ms" and self._unreachable_domains:
             since = self.columns.column(name, rows)
-            known: Column = np.where(self._unreachable_since_ms(rows) == NEVER, since, NEVER)
-            return known
+            known_since: Column = np.where(self._unreachable_since_ms(rows) == NEVER, since, NEVER)
+            return known_since
         return self.columns.column(name, rows)
 
     def in_stages(self, stages: Collection[Stage], rows: Rows = ALL_ROWS) -> npt.NDArray[np.bool_]:
         """Returns which nodes are in one of some stages of the lifecycle."""
         phases = [stage.phase for stage in stages if not stage.state]
         states = self.columns.values["lifecycle_state"].all_known(stage.state for stage in stages)
-        found: npt.NDArray[np.bool_] = np.isin(self.column("phase", rows), phases)
-        return found | np.isin(self.column("lifecycle_state", rows), states)
+        mask: npt.NDArray[np.bool_] = np.isin(self.column("phase", rows), phases)
+        return mask | np.isin(self.column("lifecycle_state", rows), states)
 
     @cached_property
     def _since_by_code(self) -> npt.NDArray[np.int64]:
         domains = self.columns.values["domain"]
         since = np.full(len(domains), NEVER, np.int64)
-        for domain, at_ms in self._unknown.items():
+        for domain, at_ms in self._unreachable_domains.items():
             code = domains.known(domain)
             if code:
                 since[code] = at_ms
@@ -74,37 +76,37 @@ class Snapshot:
     def _unreachable_since_ms(self, rows: Rows) -> Column:
         """Returns since when the nodes' connectivity is unknown. `NEVER` for nodes that were never heard."""
         heard = self.columns.column("mode_since_ms", rows)
-        if not self._unknown:
+        if not self._unreachable_domains:
             return np.full(len(heard), NEVER, np.int64)
         since = self._since_by_code[self.columns.column("domain", rows)]
         return np.where(heard == NEVER, NEVER, since)
 
     def _mode(self, rows: Rows, *, last_known: bool) -> Column:
         mode = self.columns.column("mode", rows)
-        if not self._unknown:
+        if not self._unreachable_domains:
             return np.zeros_like(mode) if last_known else mode
         unknown = self._unreachable_since_ms(rows) != NEVER
-        shown: npt.NDArray[Any] = np.where(unknown == last_known, mode, 0)
-        return shown
+        modes: npt.NDArray[Any] = np.where(unknown == last_known, mode, 0)
+        return modes
 
     def _integrity(self, rows: Rows) -> Column:
         """Returns the recorded integrity, but EXPIRED where a verification has expired since."""
         recorded = self.columns.column("integrity", rows)
         until = self.columns.column("attested_until_ms", rows)
-        has_run_out = (recorded == Integrity.VERIFIED) & (until <= self.now_ms)
-        shown: npt.NDArray[Any] = np.where(
-            has_run_out, recorded.dtype.type(Integrity.EXPIRED), recorded
+        has_expired = (recorded == Integrity.VERIFIED) & (until <= self.now_ms)
+        integrity: npt.NDArray[Any] = np.where(
+            has_expired, recorded.dtype.type(Integrity.EXPIRED), recorded
         )
-        return shown
+        return integrity
 
     def _unchanged_until_ms(self, rows: Rows) -> Column:
         """Returns until when the last reports describe the nodes; a time in the future if they still do."""
         until = self.columns.column("unchanged_until_ms", rows)
-        if not self._unknown:
+        if not self._unreachable_domains:
             return until
         since = self._since_by_code[self.columns.column("domain", rows)]
-        shown: Column = np.where((until == PRESENT_MS) & (since != NEVER), since, until)
-        return shown
+        capped: Column = np.where((until == PRESENT_MS) & (since != NEVER), since, until)
+        return capped
 
     def _stale_ms(self, rows: Rows) -> Column:
         report = self._unchanged_until_ms(rows)

@@ -40,7 +40,7 @@ DISTRIBUTIONS = (
 )
 
 #: Least number of domains that form a group. Fewer are just as fast to add up.
-GROUPED_FROM = 4
+MIN_GROUP_SIZE = 4
 
 #: Groups kept; the least recently used one is dropped first. A group is the subtree of one domain, so there are as many
 #: as domains with children.
@@ -86,39 +86,39 @@ class Totals:
         self.changes = 0
         self._matrix = np.zeros((16, _WIDTH), np.float64)
         #: Number of changes in each domain.
-        self._counted = np.zeros(16, np.int64)
+        self._change_counts = np.zeros(16, np.int64)
         self._distributions: dict[int, Distributions] = {}
         self._groups: OrderedDict[tuple[int, ...], Distributions] = OrderedDict()
         #: For each domain, the counters of the groups that contain it.
         self._groups_of: dict[int, list[Distributions]] = {}
 
-    def count(self, domain: int, node: NodeSummary, by: int) -> None:
-        """Adds a node (`by` is 1) or removes it (-1)."""
+    def count(self, domain: int, node: NodeSummary, delta: int) -> None:
+        """Adds a node (`delta` is 1) or removes it (-1)."""
         self.changes += 1
-        self._make_room(domain)
-        self._counted[domain] += 1
+        self._grow(domain)
+        self._change_counts[domain] += 1
         row = self._matrix[domain]
-        row[0] += by
+        row[0] += delta
         for name, size in ENUMS.items():
             value = getattr(node, name)
-            row[_STARTS[name] + (value if value < size else 0)] += by
+            row[_STARTS[name] + (value if value < size else 0)] += delta
         for name in SUMMED:
             value = getattr(node, name)
             if value:
-                row[_STARTS[name]] += by * value
+                row[_STARTS[name]] += delta * value
         for name in DISTRIBUTIONS:
-            self._add(domain, name, getattr(node, name), by)
+            self._add(domain, name, getattr(node, name), delta)
 
     def count_many(
         self,
         domains: npt.NDArray[np.int32],
         values: Mapping[str, npt.NDArray[Any]],
         interned: Mapping[str, Sequence[Any]],
-        by: int,
+        delta: int,
         *,
         whole: bool,
     ) -> None:
-        """Adds (`by` is 1) or removes (-1) some fields of many nodes.
+        """Adds (`delta` is 1) or removes (-1) some fields of many nodes.
 
         `domains` holds the domain code of each node. `values` holds each node's value by field, or its code if the
         field is in `interned`. `whole` means that all fields are given, so that the number of nodes changes too.
@@ -126,19 +126,19 @@ class Totals:
         if not len(domains):
             return
         self.changes += 1
-        self._make_room(int(domains.max()))
-        self._counted[domains] += 1  # Once for each domain, however often it occurs.
+        self._grow(int(domains.max()))
+        self._change_counts[domains] += 1  # Once for each domain, however often it occurs.
         matrix, rows = self._matrix.reshape(-1), domains.astype(np.int64) * _WIDTH
         if whole:
-            np.add.at(matrix, rows, by)
+            np.add.at(matrix, rows, delta)
         for name, array in values.items():
             if name in ENUMS:
-                shown = np.where(array < ENUMS[name], array, 0).astype(np.int64)
-                np.add.at(matrix, rows + _STARTS[name] + shown, by)
+                offsets = np.where(array < ENUMS[name], array, 0).astype(np.int64)
+                np.add.at(matrix, rows + _STARTS[name] + offsets, delta)
             if name in SUMMED:
-                np.add.at(matrix, rows + _STARTS[name], by * array.astype(np.float64))
+                np.add.at(matrix, rows + _STARTS[name], delta * array.astype(np.float64))
             if name in DISTRIBUTIONS:
-                self._distribute(name, domains, array, interned.get(name), by)
+                self._distribute(name, domains, array, interned.get(name), delta)
 
     def _distribute(
         self,
@@ -146,7 +146,7 @@ class Totals:
         domains: npt.NDArray[np.int32],
         array: npt.NDArray[Any],
         interned: Sequence[Any] | None,
-        by: int,
+        delta: int,
     ) -> None:
         codes = array
         if interned is None:
@@ -155,41 +155,41 @@ class Totals:
         pairs, counts = np.unique(domains * np.int64(len(interned)) + codes, return_counts=True)
         for pair, count in zip(pairs.tolist(), counts.tolist(), strict=True):
             domain, code = divmod(pair, len(interned))
-            self._add(domain, name, interned[code], by * count)
+            self._add(domain, name, interned[code], delta * count)
 
-    def _make_room(self, domain: int) -> None:
+    def _grow(self, domain: int) -> None:
         if domain >= len(self._matrix):
-            more = max(domain + 1 - len(self._matrix), len(self._matrix))
-            self._matrix = np.pad(self._matrix, ((0, more), (0, 0)))
-            self._counted = np.pad(self._counted, (0, more))
+            added_rows = max(domain + 1 - len(self._matrix), len(self._matrix))
+            self._matrix = np.pad(self._matrix, ((0, added_rows), (0, 0)))
+            self._change_counts = np.pad(self._change_counts, (0, added_rows))
 
-    def _add(self, domain: int, name: str, value: Any, by: int) -> None:
+    def _add(self, domain: int, name: str, value: Any, delta: int) -> None:
         """Counts a value in its domain and in all groups that contain the domain."""
         distribution = self._distributions.get(domain)
         if distribution is None:
             distribution = self._distributions[domain] = _empty()
         for counters in (distribution, *self._groups_of.get(domain, ())):
             counter = counters[name]
-            left = counter[value] + by
-            if left:
-                counter[value] = left
+            remaining = counter[value] + delta
+            if remaining:
+                counter[value] = remaining
             else:
                 del counter[value]
 
     def of(self, domains: Sequence[int]) -> Sums:
         """Returns the totals over some domains, by code."""
         codes = tuple(code for code in domains if code < len(self._matrix))
-        if len(codes) < GROUPED_FROM:
-            return Sums(self._row_of(codes), self._added_up(codes))
+        if len(codes) < MIN_GROUP_SIZE:
+            return Sums(self._row_of(codes), self._sum_distributions(codes))
         cached = self._groups.get(codes)
         if cached is None:
             cached = self._make_group(codes)
         self._groups.move_to_end(codes)
         return Sums(self._row_of(codes), cached)
 
-    def counted_in(self, domains: Sequence[int]) -> int:
+    def change_count_in(self, domains: Sequence[int]) -> int:
         """Returns the number of changes in some domains. While it stays the same, their totals do too."""
-        return int(self._counted[[c for c in domains if c < len(self._counted)]].sum())
+        return int(self._change_counts[[c for c in domains if c < len(self._change_counts)]].sum())
 
     def numbers_of(self, domains: Sequence[int]) -> Sums:
         """Like `of`, but without distributions. For groups of domains that are rarely requested again."""
@@ -206,17 +206,17 @@ class Totals:
 
     def _make_group(self, codes: tuple[int, ...]) -> Distributions:
         if len(self._groups) == MAX_GROUPS:
-            left, evicted = self._groups.popitem(last=False)
-            for code in left:
+            evicted_codes, evicted = self._groups.popitem(last=False)
+            for code in evicted_codes:
                 self._groups_of[code] = [
                     each for each in self._groups_of[code] if each is not evicted
                 ]
-        sums = self._groups[codes] = self._added_up(codes)
+        sums = self._groups[codes] = self._sum_distributions(codes)
         for code in codes:
             self._groups_of.setdefault(code, []).append(sums)
         return sums
 
-    def _added_up(self, codes: Sequence[int]) -> Distributions:
+    def _sum_distributions(self, codes: Sequence[int]) -> Distributions:
         added = _empty()
         for code in codes:
             for name, counter in self._distributions.get(code, {}).items():

@@ -7,7 +7,7 @@ from functools import cache
 
 from controller.auth.authorizer import Sees
 from controller.auth.caller import Caller
-from controller.fleet.twin.node_flags import NAMES_VALUES, may_be
+from controller.fleet.twin.node_flags import HAS_BLOBS, may_be
 from controller.replica.blobs import DIGEST_PATTERN, BlobStore, ChunkMissing, chunks_in
 from controller.replica.owners import Owned
 from controller.replica.replica import Replica
@@ -110,7 +110,7 @@ def _references_to(
     scan = Scan(state)
     found: dict[str, observation_pb2.BlobRef] = {}
     for domain, subject in state.subjects_everywhere("nodes"):
-        if domain in found or not sees(domain) or not may_be(state, domain, subject, NAMES_VALUES):
+        if domain in found or not sees(domain) or not may_be(state, domain, subject, HAS_BLOBS):
             continue
         for write in scan.siblings(Key(domain, subject, INVENTORY)):
             # The digest appears literally in the event, so only events that contain it need decoding.

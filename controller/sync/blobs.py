@@ -23,7 +23,7 @@ from typing import Any
 from google.protobuf.message import DecodeError
 
 from controller.errors.exceptions import DataKept
-from controller.fleet.twin.node_flags import NAMES_VALUES, may_be
+from controller.fleet.twin.node_flags import HAS_BLOBS, may_be
 from controller.replica.blobs import BlobStore, BlobStoreError, chunks_in
 from controller.replica.owners import Owned
 from controller.replica.replica import Replica
@@ -141,7 +141,7 @@ class BlobExchange:
                 named = {}
                 scan = Scan(state)
                 for subject in subjects[at : at + NODES_COMPARED_AT_ONCE]:
-                    if not may_be(state, domain, subject, NAMES_VALUES):
+                    if not may_be(state, domain, subject, HAS_BLOBS):
                         continue
                     for write in scan.siblings(Key(domain, subject, INVENTORY)):
                         stream = StreamId(domain, write.origin, Lane.TELEMETRY)

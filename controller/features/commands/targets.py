@@ -18,8 +18,8 @@ from controller.fleet.twin.change_rules import (
     allowed_span,
     check_levels,
     freezes_above,
-    least_battery_pct,
     levels_above,
+    required_battery_pct,
 )
 from controller.readmodel.filter import compile_filter
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
@@ -74,7 +74,7 @@ def may_be_updated(
         span = allowed_span(levels, snapshot.now_ms)
         if span is not None and span.begin_ms <= snapshot.now_ms:
             left_s[number] = (span.end_ms - snapshot.now_ms) / 1000
-        least_pct[number] = least_battery_pct(levels)
+        least_pct[number] = required_battery_pct(levels)
         needs_live[number] = any(level.constraints.requires_online for level in levels)
     allowed: npt.NDArray[np.bool_] = snapshot.column("usual_update_s", rows) <= left_s[which]
     allowed &= snapshot.column("battery_pct", rows) >= least_pct[which]

@@ -25,7 +25,7 @@ from controller.fleet.twin.effective import (
     declared_in,
     effective_state,
     policy_to_follow,
-    why_over,
+    precedence_reason,
 )
 from controller.fleet.twin.fields import id_in_name
 from controller.fleet.twin.node import DECLARED_ASPECTS, NODE_ASPECTS, NodeAt
@@ -254,7 +254,7 @@ def _why(decides: PolicyAt | None, other: PolicyAt | None) -> str:
     """Returns why one level decides and the other does not. None stands for the node's own declaration."""
     if decides is None:
         return "it is nearer"
-    return why_over(decides, other) if other is not None else "it is enforced"
+    return precedence_reason(decides, other) if other is not None else "it is enforced"
 
 
 def _why_lost(winner: Precedence, loser: Precedence) -> str:

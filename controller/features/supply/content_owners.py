@@ -9,7 +9,7 @@ from collections.abc import Container, Iterator
 from concurrent.futures import Future
 
 from controller.fleet.facts import exists
-from controller.fleet.twin.node_flags import NAMES_VALUES, may_be
+from controller.fleet.twin.node_flags import HAS_BLOBS, may_be
 from controller.replica.blobs import BlobStore, chunks_in
 from controller.replica.owners import Owned, is_adopted, set_adopted
 from controller.replica.replica import Replica
@@ -105,7 +105,7 @@ class ContentOwners:
     def _reported(self, nodes: list[tuple[str, str]], chunks: Container[str]) -> Iterator[Owned]:
         scan = Scan(self._state)
         for domain, subject in nodes:
-            if not may_be(self._state, domain, subject, NAMES_VALUES):
+            if not may_be(self._state, domain, subject, HAS_BLOBS):
                 continue
             for write in scan.siblings(Key(domain, subject, INVENTORY)):
                 for blob in write.body().blobs:

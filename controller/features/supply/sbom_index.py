@@ -29,7 +29,7 @@ from controller.features.supply.sbom import (
 from controller.features.supply.sbom_lineage import Lineage
 from controller.features.supply.sbom_store import Document, SbomStore
 from controller.fleet.facts import domains_of, home_of
-from controller.fleet.twin.node_flags import NAMES_VALUES, may_be
+from controller.fleet.twin.node_flags import HAS_BLOBS, may_be
 from controller.replica.blobs import BlobStore, BlobStoreError
 from controller.replica.owners import Owned
 from controller.replica.replica import Replica
@@ -128,7 +128,7 @@ class LiveSboms:
         """Returns the domain of a node, and the SBOM that its inventory names."""
         state = self._replica.state
         if not any(
-            may_be(state, domain, subject, NAMES_VALUES) for domain in domains_of(state, subject)
+            may_be(state, domain, subject, HAS_BLOBS) for domain in domains_of(state, subject)
         ):
             return "", None
         facts = Scan(state)

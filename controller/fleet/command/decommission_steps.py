@@ -37,7 +37,7 @@ def command_for(
 
 
 def evidence_in(delivery: command_pb2.Delivery) -> dict[str, str]:
-    """Returns what a node told about a step that it did."""
+    """Returns the evidence that a node reported for a completed step."""
     reported = MessageToDict(delivery.output)
     return {
         "command": delivery.command_id,

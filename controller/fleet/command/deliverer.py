@@ -28,7 +28,7 @@ from federation.sync.backoff import Backoff
 
 #: Most commands that are sent to one node and not answered yet. This is below the agent's own queue limit, so that the
 #: agent does not refuse commands, and enough to use a satellite link fully.
-MAX_IN_FLIGHT_A_NODE = 32
+MAX_IN_FLIGHT_PER_NODE = 32
 
 #: Time between repeated sendings of an at-least-once command. It is longer than most actions take, and limits the log
 #: to some hundred records a day.
@@ -37,13 +37,13 @@ RESEND_BACKOFF = Backoff(initial_ms=5_000, maximum_ms=300_000)
 #: Shortest time between sendings over a link that reconnects often.
 RESEND_AFTER_RELINK_MS = 2_000
 
-#: Mean time between two looks whether a node may be changed, if a command waits for this. Its owner can allow it at any
+#: Mean interval at which a waiting command rechecks whether its node may be changed. Its owner can allow it at any
 #: time.
 PERMISSION_RECHECK_MS = 20_000
 
-#: Outdated timers are removed when there are more than `MAX_TIMERS_IDLE` plus `TIMERS_A_DELIVERY` for each open
+#: Outdated timers are removed when there are more than `MAX_TIMERS_IDLE` plus `TIMERS_PER_DELIVERY` for each open
 #: delivery. A delivery has timers for its expiry and its next sending, and some outdated ones.
-TIMERS_A_DELIVERY = 4
+TIMERS_PER_DELIVERY = 4
 MAX_TIMERS_IDLE = 10_000
 
 
@@ -152,7 +152,7 @@ class Deliverer:
     `fencing_token` identifies the mastership. `rewound_ms` is when the log restarted after it was set back, or None if
     it never was; for commands older than that, the record of a dispatch may be lost. `takes` tells whether a new
     command may be sent to a node, given the domain, the node and the kind of action. `is_returning` tells whether a
-    node has a link that is locked until its backlog is reconciled. `admits` tells whether the supply gate admits
+    node has a link that is locked until its backlog is reconciled. `admits` tells whether the admission policy admits
     the software that a command names for a node.
 
     `has_recovered` is False while lost events may still come back to a log that was set back. Until then only a node's
@@ -171,7 +171,7 @@ class Deliverer:
         has_recovered: bool = True,
         admits: Callable[[CommandForNodes, str], bool] = lambda command, node: True,
     ) -> None:
-        self._knows_past = has_recovered
+        self._has_recovered = has_recovered
         self._takes = takes
         self._admits = admits
         self._is_returning = is_returning
@@ -227,7 +227,7 @@ class Deliverer:
             if now_ms >= delivery.command.expire_ms:
                 is_forbidden = delivery.delivery.reason == MUST_NOT_CHANGE
                 trigger = Trigger.EXPIRY_FORBIDDEN if is_forbidden else Trigger.EXPIRY
-                effects.extend(self._move(delivery, trigger, now_ms))
+                effects.extend(self._transition(delivery, trigger, now_ms))
             nodes[target.node] = None
         for node in nodes:
             effects.extend(self._pump(node, now_ms))
@@ -240,19 +240,19 @@ class Deliverer:
             recorded = command_seen.recorded.get(node)
             if target in self._open or (recorded is not None and recorded.delivery.is_terminal):
                 continue
-            if not self._knows_past and self._may_have_lost(command, recorded):
+            if not self._has_recovered and self._may_have_lost(command, recorded):
                 continue
             delivery = recorded.delivery if recorded else Delivery(target, update_ms=now_ms)
             tracked = _Open(command, delivery, recorded is not None, command_seen.cancel_requested)
-            self._enter(tracked)
+            self._track(tracked)
             if self._is_unconfirmed(command, recorded):
-                yield from self._move(tracked, Trigger.DISPATCH_UNCONFIRMED, now_ms)
+                yield from self._transition(tracked, Trigger.DISPATCH_UNCONFIRMED, now_ms)
             elif now_ms >= command.expire_ms:
-                yield from self._move(tracked, Trigger.EXPIRY, now_ms)
+                yield from self._transition(tracked, Trigger.EXPIRY, now_ms)
             elif command_seen.cancel_requested and delivery.state is DeliveryState.PENDING:
-                yield from self._move(tracked, Trigger.CANCEL, now_ms)
+                yield from self._transition(tracked, Trigger.CANCEL, now_ms)
             elif self._is_blocked(tracked):
-                yield from self._move(tracked, Trigger.NODE_ISOLATED, now_ms)
+                yield from self._transition(tracked, Trigger.NODE_ISOLATED, now_ms)
             else:
                 yield from self._pump(node, now_ms)
                 yield from self._note_waiting(tracked)
@@ -303,7 +303,7 @@ class Deliverer:
             delivery.cancel_requested = True
             target = delivery.delivery.target
             if delivery.delivery.state is DeliveryState.PENDING:
-                yield from self._move(delivery, Trigger.CANCEL, now_ms)
+                yield from self._transition(delivery, Trigger.CANCEL, now_ms)
             elif self._is_linked(target):
                 yield SendCancel(target)
 
@@ -336,7 +336,7 @@ class Deliverer:
         moved = advance(current, trigger, now_ms, answer=answered.answer)
         if moved is not None:
             if delivery is not None:
-                self._leave(delivery)
+                self._untrack(delivery)
             self._ended[answered.target] = moved
             yield Record(moved)
         yield AcknowledgeAnswer(answered.target)
@@ -345,9 +345,11 @@ class Deliverer:
     def _pump(self, node: str, now_ms: int) -> Iterator[Effect]:
         """Sends the commands that are due to a node, oldest first, up to the limit for unanswered commands."""
         waiting = [
-            h for h in self._by_node.get(node, {}).values() if self._is_linked(h.delivery.target)
+            tracked
+            for tracked in self._by_node.get(node, {}).values()
+            if self._is_linked(tracked.delivery.target)
         ]
-        room = MAX_IN_FLIGHT_A_NODE - sum(delivery.on_this_link for delivery in waiting)
+        free_slots = MAX_IN_FLIGHT_PER_NODE - sum(delivery.on_this_link for delivery in waiting)
         for delivery in waiting:
             if (
                 delivery.due_ms > now_ms
@@ -356,17 +358,17 @@ class Deliverer:
             ):
                 continue
             if self._is_blocked(delivery):
-                yield from self._move(delivery, Trigger.NODE_ISOLATED, now_ms)
+                yield from self._transition(delivery, Trigger.NODE_ISOLATED, now_ms)
                 continue
             if not self._admits(delivery.command, node):
                 # One that was sent before is not sent again, and waits for its answer.
-                yield from self._move(delivery, Trigger.NOT_ADMITTED, now_ms)
+                yield from self._transition(delivery, Trigger.NOT_ADMITTED, now_ms)
                 continue
             if delivery.delivery.state is DeliveryState.PENDING:
                 if delivery.command.needs_permission and not self._may_change(
                     delivery.command, node
                 ):
-                    # Not at the same time for all nodes of a command.
+                    # Jitter spreads the rechecks of a command's nodes.
                     delivery.due_ms = now_ms + int(PERMISSION_RECHECK_MS * (0.5 + self._chance()))
                     self._wake_at(delivery.due_ms, delivery.delivery.target)
                     yield from self._wait(delivery, MUST_NOT_CHANGE)
@@ -377,13 +379,13 @@ class Deliverer:
             else:
                 continue
             if not delivery.on_this_link:
-                if room <= 0:
+                if free_slots <= 0:
                     continue
-                room -= 1
+                free_slots -= 1
             yield from self._send(delivery, trigger, now_ms)
 
     def _send(self, delivery: _Open, trigger: Trigger, now_ms: int) -> Iterator[Effect]:
-        yield from self._move(delivery, trigger, now_ms)
+        yield from self._transition(delivery, trigger, now_ms)
         delivery.on_this_link = True
         attempt = delivery.delivery.attempts
         if delivery.command.semantics is Semantics.AT_LEAST_ONCE:
@@ -391,25 +393,25 @@ class Deliverer:
             self._wake_at(delivery.due_ms, delivery.delivery.target)
         yield SendCommand(delivery.delivery.target, delivery.command, attempt)
 
-    def _move(self, delivery: _Open, trigger: Trigger, now_ms: int) -> Iterator[Effect]:
+    def _transition(self, delivery: _Open, trigger: Trigger, now_ms: int) -> Iterator[Effect]:
         moved = advance(delivery.delivery, trigger, now_ms, fencing_token=self._fencing_token)
-        if moved is None or (moved.is_terminal and not self._knows_past):
+        if moved is None or (moved.is_terminal and not self._has_recovered):
             return
         delivery.delivery = moved
         delivery.is_recorded = True
         if moved.is_terminal:
-            self._leave(delivery)
+            self._untrack(delivery)
             self._ended[moved.target] = moved
         yield Record(moved)
 
-    def _enter(self, delivery: _Open) -> None:
+    def _track(self, delivery: _Open) -> None:
         target = delivery.delivery.target
         self._open[target] = delivery
         self._by_node.setdefault(target.node, {})[target] = delivery
         self._by_command.setdefault((target.domain, target.command_id), {})[target.node] = delivery
         self._wake_at(delivery.command.expire_ms, target)
 
-    def _leave(self, delivery: _Open) -> None:
+    def _untrack(self, delivery: _Open) -> None:
         target = delivery.delivery.target
         command = (target.domain, target.command_id)
         del self._open[target]
@@ -422,7 +424,7 @@ class Deliverer:
 
     def _wake_at(self, due_ms: int, target: Target) -> None:
         """Sets a timer. Outdated timers are removed in bulk when they become too many."""
-        if len(self._timers) > MAX_TIMERS_IDLE + TIMERS_A_DELIVERY * len(self._open):
+        if len(self._timers) > MAX_TIMERS_IDLE + TIMERS_PER_DELIVERY * len(self._open):
             self._timers = [
                 (time_ms, delivery.delivery.target)
                 for delivery in self._open.values()

@@ -55,13 +55,20 @@ def evidence_due(
 
 
 def format_measurement(
-    evidence: Evidence, columns: Columns, row: int, limits: Thresholds, gone: str, now_s: float
+    evidence: Evidence,
+    columns: Columns,
+    row: int,
+    limits: Thresholds,
+    disconnect_reason: str,
+    now_s: float,
 ) -> str:
-    """Returns the measurement behind the evidence for a row, as text for operators. `gone` tells why its link ended."""
+    """Returns the measurement behind the evidence for a row, as text for operators. `disconnect_reason` tells why its
+    link ended.
+    """
     absent = f"no link for {now_s - columns['left_at'][row]:.1f} s"
     match evidence:
         case Evidence.LOST:
-            text = f"{gone}; " if gone else ""
+            text = f"{disconnect_reason}; " if disconnect_reason else ""
             return f"{text}{absent}, limit {limits.autonomous_after_s:g} s"
         case Evidence.VISITS:
             return f"{columns['visits'][row]} short visits, {columns['interval'][row]:.1f} s apart"
@@ -71,13 +78,13 @@ def format_measurement(
             silent_s = now_s - columns["last_seen"][row]
             return f"nothing heard for {silent_s:.0f} s, limit {limits.disconnected_after_s:g} s"
         case Evidence.STEADY:
-            stood_s = now_s - columns["linked_at"][row]
-            return f"linked for {stood_s:.1f} s, limit {limits.steady_after_s:g} s"
+            linked_s = now_s - columns["linked_at"][row]
+            return f"linked for {linked_s:.1f} s, limit {limits.steady_after_s:g} s"
         case Evidence.ROUND_TRIP_LONG:
             return f"round trip {columns['rtt'][row]:.3f} s, limit {limits.delayed_rtt_s:g} s"
         case _:
-            line_s = limits.delayed_rtt_s * limits.live_rtt_share
-            return f"round trip {columns['rtt'][row]:.3f} s, limit {line_s:g} s"
+            threshold_s = limits.delayed_rtt_s * limits.live_rtt_share
+            return f"round trip {columns['rtt'][row]:.3f} s, limit {threshold_s:g} s"
 
 
 def _round_trips(
@@ -86,12 +93,12 @@ def _round_trips(
     """Returns the linked nodes whose round-trip time has been above the upper, or below the lower threshold for long
     enough. The column `turned_at` keeps the time at which it crossed the threshold.
     """
-    rtt, turned = columns["rtt"], columns["turned_at"]
+    rtt, crossed_at = columns["rtt"], columns["turned_at"]
     long = linked & live & (rtt > limits["delayed_rtt_s"])
     short = linked & delayed & (rtt < limits["delayed_rtt_s"] * limits["live_rtt_share"])
-    other_side = long | short
-    fresh = other_side & np.isnan(turned)
-    turned[fresh] = now_s
-    turned[~other_side] = math.nan
-    settled = other_side & (now_s - turned >= limits["rtt_settle_s"])
+    has_crossed = long | short
+    just_crossed = has_crossed & np.isnan(crossed_at)
+    crossed_at[just_crossed] = now_s
+    crossed_at[~has_crossed] = math.nan
+    settled = has_crossed & (now_s - crossed_at >= limits["rtt_settle_s"])
     return long & settled, short & settled

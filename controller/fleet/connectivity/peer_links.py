@@ -140,10 +140,10 @@ def _evidence(
         link.absent_from_s = None
         if link.linked_from_s is None:
             link.linked_from_s = now_s
-        stood_s = now_s - link.linked_from_s
+        linked_s = now_s - link.linked_from_s
         # On a busy link the two sides may rarely be in sync at the same moment. So a session that lasts counts, too.
-        if contact.in_sync or stood_s >= limit_s:
-            return PeerEvidence.IN_SYNC, f"a session has stood for {stood_s:.1f} s"
+        if contact.in_sync or linked_s >= limit_s:
+            return PeerEvidence.IN_SYNC, f"a session has stood for {linked_s:.1f} s"
         return None, ""
     link.linked_from_s = None
     if link.absent_from_s is None:

@@ -81,7 +81,7 @@ INTERVAL_WEIGHT = 0.3
 FIRST_ROWS = 64
 
 #: Most rows checked without a pause, when other tasks must get time in between. This takes about two milliseconds.
-SWEPT_AT_ONCE = 65_536
+SWEEP_BATCH_ROWS = 65_536
 
 _NAN = math.nan
 
@@ -104,7 +104,7 @@ _COLUMNS: dict[str, tuple[Any, float]] = {
     "domain": (np.int32, 0),
 }
 
-_NOT_BACK = Gone("connection_lost", "")
+_CONNECTION_LOST = Gone("connection_lost", "")
 
 
 class ConnectivityTable:
@@ -123,7 +123,7 @@ class ConnectivityTable:
         }
         self._rows: dict[str, int] = {}
         self._nodes: list[str] = []
-        self._gone: list[Gone] = []
+        self._disconnects: list[Gone] = []
         self._free: list[int] = []
         self._columns: dict[str, npt.NDArray[Any]] = {}
         #: Changes whenever a row may be reused for another node. Row numbers looked up before are then invalid.
@@ -141,7 +141,7 @@ class ConnectivityTable:
         self.layout += 1
         self._rows.clear()
         self._nodes.clear()
-        self._gone.clear()
+        self._disconnects.clear()
         self._free.clear()
         self._domains: dict[str, int] = {"": 0}
         self._columns = {n: np.full(FIRST_ROWS, v, k) for n, (k, v) in _COLUMNS.items()}
@@ -154,7 +154,7 @@ class ConnectivityTable:
         last_seen_s: float | None,
         interval_s: float | None,
         return_by_s: float,
-        gone: Gone,
+        disconnect: Gone,
     ) -> None:
         """Adds a node with its recorded state. The node counts as lost if it has no link by `return_by_s`."""
         row = self._row(node, domain)
@@ -167,7 +167,7 @@ class ConnectivityTable:
         columns["mode"][row] = mode
         columns["last_seen"][row] = _NAN if last_seen_s is None else last_seen_s
         columns["left_at"][row] = absent_from_s
-        self._gone[row] = gone
+        self._disconnects[row] = disconnect
 
     def forget(self, node: str) -> None:
         """Removes a node."""
@@ -180,8 +180,8 @@ class ConnectivityTable:
 
     # Events of links.
 
-    def linked(self, node: str, domain: str, waiting: int, now_s: float) -> Change | None:
-        """Notes that a link opened. `waiting` is the number of reports at the node that are not durable here yet."""
+    def linked(self, node: str, domain: str, backlog: int, now_s: float) -> Change | None:
+        """Notes that a link opened. `backlog` is the number of reports at the node that are not durable here yet."""
         row = self._row(node, domain)
         columns = self._columns
         limits = self._profiles[columns["profile"][row]]
@@ -193,21 +193,23 @@ class ConnectivityTable:
         columns["left_at"][row] = _NAN
         columns["last_seen"][row] = now_s
         columns["turned_at"][row] = _NAN
-        self._note_backlog(row, waiting, now_s)
-        with_backlog = waiting >= limits.replay_backlog
-        columns["replay_total"][row] = waiting if with_backlog else 0
+        self._note_backlog(row, backlog, now_s)
+        with_backlog = backlog >= limits.replay_backlog
+        columns["replay_total"][row] = backlog if with_backlog else 0
         columns["replay_done"][row] = 0
         columns["replay_at"][row] = now_s
-        text = "1 report waits" if waiting == 1 else f"{waiting} reports wait"
+        text = "1 report waits" if backlog == 1 else f"{backlog} reports wait"
         evidence = Evidence.LINKED_WITH_BACKLOG if with_backlog else Evidence.LINKED
-        change = self._move(row, evidence, f"a link opened; {text} at the node", now_s)
+        change = self._transition(row, evidence, f"a link opened; {text} at the node", now_s)
         if change is None and not with_backlog:
             # The node is back within the grace period. The reports of its running replay arrived over the previous
             # link.
-            change = self._move(row, Evidence.BACKLOG_REPLAYED, "nothing waits any more", now_s)
+            change = self._transition(
+                row, Evidence.BACKLOG_REPLAYED, "nothing waits any more", now_s
+            )
         return change
 
-    def heard(self, node: str, rtt_s: float | None, waiting: int, now_s: float) -> None:
+    def heard(self, node: str, rtt_s: float | None, backlog: int, now_s: float) -> None:
         """Notes a heartbeat of a node."""
         row = self._rows.get(node)
         if row is None:
@@ -221,7 +223,7 @@ class ConnectivityTable:
                 if math.isnan(previous_rtt)
                 else previous_rtt + RTT_WEIGHT * (rtt_s - previous_rtt)
             )
-        self._note_backlog(row, waiting, now_s)
+        self._note_backlog(row, backlog, now_s)
 
     def rows_of(self, nodes: Iterable[str]) -> npt.NDArray[np.int64]:
         """Returns the row of each node, or -1 if the node is not known. The rows are valid until `layout` changes."""
@@ -231,7 +233,7 @@ class ConnectivityTable:
         self,
         rows: npt.NDArray[np.int64],
         rtts_s: npt.NDArray[np.float64],
-        waiting: npt.NDArray[np.int64],
+        backlog: npt.NDArray[np.int64],
         now_s: float,
     ) -> None:
         """Notes heartbeats of many nodes: round-trip times (NaN: not measured) and numbers of waiting reports."""
@@ -239,12 +241,12 @@ class ConnectivityTable:
         columns["last_seen"][rows] = now_s
         measured = ~np.isnan(rtts_s)
         if measured.any():
-            fresh, measured_rows = rtts_s[measured], rows[measured]
+            new_rtts, measured_rows = rtts_s[measured], rows[measured]
             previous_rtts = columns["rtt"][measured_rows]
-            smoothed = previous_rtts + RTT_WEIGHT * (fresh - previous_rtts)
-            columns["rtt"][measured_rows] = np.where(np.isnan(previous_rtts), fresh, smoothed)
-        columns["backlog"][rows] = waiting
-        columns["level_at"][rows[waiting == 0]] = now_s
+            smoothed = previous_rtts + RTT_WEIGHT * (new_rtts - previous_rtts)
+            columns["rtt"][measured_rows] = np.where(np.isnan(previous_rtts), new_rtts, smoothed)
+        columns["backlog"][rows] = backlog
+        columns["level_at"][rows[backlog == 0]] = now_s
 
     def durable(self, node: str, reports: int, now_s: float) -> None:
         """Notes that `reports` more reports of the node are durable."""
@@ -273,7 +275,7 @@ class ConnectivityTable:
         done = min(total, reports)
         columns["replay_done"][row] = done
         evidence = f"{done} of {total} reports have arrived"
-        return self._move(row, Evidence.BACKLOG_ARRIVES, evidence, now_s)
+        return self._transition(row, Evidence.BACKLOG_ARRIVES, evidence, now_s)
 
     def reconciled(self, node: str, now_s: float) -> Change | None:
         """Notes that all reports which waited at the node are in effect."""
@@ -285,9 +287,11 @@ class ConnectivityTable:
         columns["replay_total"][row] = columns["replay_done"][row] = 0
         took_s = max(0.0, now_s - columns["replay_at"][row])
         text = f"all {total} reports are in effect, {took_s:.1f} s after the replay began"
-        return self._move(row, Evidence.BACKLOG_REPLAYED, text, now_s)
+        return self._transition(row, Evidence.BACKLOG_REPLAYED, text, now_s)
 
-    def unlinked(self, node: str, gone: Gone, now_s: float, *, stopped: bool) -> Change | None:
+    def unlinked(
+        self, node: str, disconnect: Gone, now_s: float, *, stopped: bool
+    ) -> Change | None:
         """Notes that the link ended. `stopped` is True if the agent announced that it stops."""
         row = self._rows.get(node)
         if row is None:
@@ -300,9 +304,9 @@ class ConnectivityTable:
         columns["left_at"][row] = now_s
         columns["turned_at"][row] = _NAN
         columns["replay_total"][row] = columns["replay_done"][row] = 0
-        self._gone[row] = gone
+        self._disconnects[row] = disconnect
         if stopped:
-            return self._move(row, Evidence.STOPPED, gone.evidence, now_s)
+            return self._transition(row, Evidence.STOPPED, disconnect.evidence, now_s)
         return None
 
     # All nodes.
@@ -313,8 +317,8 @@ class ConnectivityTable:
         """
         first = 0
         while first < len(self._nodes):
-            yield self._sweep_rows(first, min(first + SWEPT_AT_ONCE, len(self._nodes)), now_s)
-            first += SWEPT_AT_ONCE
+            yield self._sweep_rows(first, min(first + SWEEP_BATCH_ROWS, len(self._nodes)), now_s)
+            first += SWEEP_BATCH_ROWS
 
     def _sweep_rows(self, first: int, end: int, now_s: float) -> list[Change]:
         columns = {name: column[first:end] for name, column in self._columns.items()}
@@ -323,12 +327,12 @@ class ConnectivityTable:
             limits = {name: values[columns["profile"]] for name, values in limits.items()}
         changes = []
         for evidence, rows in evidence_due(columns, limits, now_s):
-            for at in np.flatnonzero(rows).tolist():
-                row = first + at
-                profile = self._profiles[columns["profile"][at]]
-                gone = self._gone[row].evidence
-                text = format_measurement(evidence, columns, at, profile, gone, now_s)
-                change = self._move(row, evidence, text, now_s)
+            for offset in np.flatnonzero(rows).tolist():
+                row = first + offset
+                profile = self._profiles[columns["profile"][offset]]
+                disconnect = self._disconnects[row].evidence
+                text = format_measurement(evidence, columns, offset, profile, disconnect, now_s)
+                change = self._transition(row, evidence, text, now_s)
                 if change is not None:
                     changes.append(change)
         return changes
@@ -339,8 +343,8 @@ class ConnectivityTable:
         if row is None:
             return None
         columns = self._columns
-        pattern = columns["visits"].item(row) >= MIN_VISITS
-        interval_s = _number(columns["interval"].item(row)) if pattern else None
+        is_periodic = columns["visits"].item(row) >= MIN_VISITS
+        interval_s = _number(columns["interval"].item(row)) if is_periodic else None
         visit_s = _number(columns["visit_at"].item(row))
         linked = not math.isnan(columns["linked_at"].item(row))
         done = columns["replay_done"].item(row)
@@ -368,18 +372,18 @@ class ConnectivityTable:
         names = list(self._domains)
         return {names[code]: int(sums[code]) for code in np.flatnonzero(sums).tolist()}
 
-    def backlogs(self, least: int) -> list[tuple[str, int, float | None]]:
-        """Returns linked nodes with `least` or more waiting reports: node, reports, when none last waited."""
+    def backlogs(self, min_reports: int) -> list[tuple[str, int, float | None]]:
+        """Returns linked nodes with `min_reports` or more waiting reports: node, reports, when none last waited."""
         columns = self._columns
-        waiting = (columns["backlog"] >= least) & ~np.isnan(columns["linked_at"])
+        mask = (columns["backlog"] >= min_reports) & ~np.isnan(columns["linked_at"])
         return [
             (self._nodes[row], int(columns["backlog"][row]), _number(columns["level_at"][row]))
-            for row in np.flatnonzero(waiting).tolist()
+            for row in np.flatnonzero(mask).tolist()
         ]
 
     # Rows.
 
-    def _move(self, row: int, evidence: Evidence, detail: str, now_s: float) -> Change | None:
+    def _transition(self, row: int, evidence: Evidence, detail: str, now_s: float) -> Change | None:
         columns = self._columns
         before = Mode(columns["mode"][row])
         transition = TRANSITIONS.get((before, evidence))
@@ -391,7 +395,7 @@ class ConnectivityTable:
             self._forget_visits(row)
         reason = transition.reason
         if evidence in (Evidence.LOST, Evidence.STOPPED):
-            reason = self._gone[row].reason
+            reason = self._disconnects[row].reason
         interval = columns["interval"][row] if transition.to is Mode.EDGE_CACHED else _NAN
         return Change(
             self._nodes[row],
@@ -406,9 +410,9 @@ class ConnectivityTable:
             int(columns["backlog"][row]),
         )
 
-    def _note_backlog(self, row: int, waiting: int, now_s: float) -> None:
-        self._columns["backlog"][row] = waiting
-        if not waiting:
+    def _note_backlog(self, row: int, backlog: int, now_s: float) -> None:
+        self._columns["backlog"][row] = backlog
+        if not backlog:
             self._columns["level_at"][row] = now_s
 
     def _note_visit(self, row: int, now_s: float) -> None:
@@ -443,16 +447,16 @@ class ConnectivityTable:
         row = len(self._nodes)
         if row == len(self._columns["mode"]):
             for name, (kind, empty) in _COLUMNS.items():
-                fresh = np.full(row, empty, kind)
-                self._columns[name] = np.concatenate([self._columns[name], fresh])
+                added = np.full(row, empty, kind)
+                self._columns[name] = np.concatenate([self._columns[name], added])
         self._nodes.append("")
-        self._gone.append(_NOT_BACK)
+        self._disconnects.append(_CONNECTION_LOST)
         return row
 
     def _reset(self, row: int) -> None:
         for name, (_, empty) in _COLUMNS.items():
             self._columns[name][row] = empty
-        self._gone[row] = _NOT_BACK
+        self._disconnects[row] = _CONNECTION_LOST
 
 
 def _number(value: float) -> float | None:

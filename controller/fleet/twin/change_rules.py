@@ -26,7 +26,7 @@ DEFAULT_UPDATE_S: Final = 600
 #: An update that took longer was interrupted, or the node's clock was set.
 MAX_UPDATE_S: Final = 12 * 3600
 
-#: How far ahead a time for changes is looked for, and in how many steps. Windows that do not overlap by then never do.
+#: Limits of the search for an allowed period. Windows that do not overlap within them count as disjoint.
 MAX_AHEAD_MS: Final = 366 * 24 * 3600 * 1000
 MAX_STEPS: Final = 100
 
@@ -34,12 +34,12 @@ _NEVER_MS: Final = sys.maxsize
 
 
 class Level(NamedTuple):
-    """What one resource demands."""
+    """The constraints and freezes that one resource imposes."""
 
     name: str
     constraints: node_pb2.Constraints
     freezes: Sequence[domain_pb2.ChangeFreeze] = ()
-    #: Why it allows no change at any time, for people. Empty: it does.
+    #: Why no change is allowed at any time, as a message. Empty if there is no such obstacle.
     obstacle: str = ""
 
 
@@ -53,14 +53,14 @@ class Span(NamedTuple):
 class Verdict(NamedTuple):
     """Whether a change of a node may begin."""
 
-    #: Why not, for people. Empty: it may.
+    #: Why the change must wait, as messages. Empty if it may begin.
     reasons: tuple[str, ...]
     #: Until when this holds, in milliseconds since the epoch. None: time alone does not change it.
     until_ms: int | None
 
 
 def levels_above(facts: Facts, domain: str) -> list[Level]:
-    """Returns what the domains on a path demand, from the root down."""
+    """Returns the constraints and freezes of the domains on a path, from the root down."""
     levels = []
     for ancestor in path_to(facts, domain):
         spec = DOMAIN_SPEC.read(facts, ancestor, f"domains/{ancestor}")
@@ -94,8 +94,8 @@ def check_levels(levels: Iterable[Level], now_ms: int) -> Verdict:
     """Returns whether some levels allow changes at this moment, whatever the node and however long they take."""
     spans = [each for level in levels for each in _spans(level, now_ms)]
     reasons = tuple(reason for span, reason in spans if span.begin_ms > now_ms)
-    turns_ms = (span.begin_ms if span.begin_ms > now_ms else span.end_ms for span, _ in spans)
-    until_ms = min(turns_ms, default=_NEVER_MS)
+    boundaries_ms = (span.begin_ms if span.begin_ms > now_ms else span.end_ms for span, _ in spans)
+    until_ms = min(boundaries_ms, default=_NEVER_MS)
     return Verdict(reasons, None if until_ms == _NEVER_MS else until_ms)
 
 
@@ -132,12 +132,13 @@ def check_change_allowed(
     elif next_span is not None and next_span.end_ms != _NEVER_MS:
         until_ms = next_span.end_ms - update_s * 1000
     link = LINK_STATE.read(facts, domain, subject) or connectivity_pb2.LinkState()
-    others = [*_unmet(levels, report.runtime, link.mode)]
-    return Verdict((*reasons, *others), None if others else until_ms)
+    unmet = [*_unmet(levels, report.runtime, link.mode)]
+    return Verdict((*reasons, *unmet), None if unmet else until_ms)
 
 
 def allowed_span(levels: Iterable[Level], at_ms: int, needed_ms: int = 1) -> Span | None:
-    """Returns a time in which all levels allow a change of this duration: that which includes `at_ms`, or the next one.
+    """Returns the period in which all levels allow a change that takes `needed_ms`: the one that includes `at_ms`, or
+    else the next one.
 
     Returns None if there is none in the next year. Conditions that do not depend on the time are ignored.
     """
@@ -154,21 +155,21 @@ def allowed_span(levels: Iterable[Level], at_ms: int, needed_ms: int = 1) -> Spa
     return None
 
 
-def least_battery_pct(levels: Iterable[Level]) -> int:
+def required_battery_pct(levels: Iterable[Level]) -> int:
     """Returns the battery charge that a change needs."""
     return max((level.constraints.min_battery_pct for level in levels), default=0)
 
 
 def usual_update_s(report: node_pb2.ActualState) -> int:
     """Returns how long the updates of a node usually take: the median of those that it reports."""
-    took = [
+    durations_s = [
         update.update_time.seconds - update.start_time.seconds
         for component in report.components
         for update in component.updates
         if update.state == node_pb2.UPDATE_STATE_SUCCEEDED
     ]
-    known = [seconds for seconds in took if 0 <= seconds <= MAX_UPDATE_S]
-    return max(1, statistics.median_high(known)) if known else DEFAULT_UPDATE_S
+    plausible_s = [seconds for seconds in durations_s if 0 <= seconds <= MAX_UPDATE_S]
+    return max(1, statistics.median_high(plausible_s)) if plausible_s else DEFAULT_UPDATE_S
 
 
 def _spans(level: Level, at_ms: int) -> Iterator[tuple[Span, str]]:
@@ -202,9 +203,9 @@ def _unmet(
     levels: Sequence[Level], runtime: node_pb2.RuntimeState, mode: connectivity_pb2.ConnectivityMode
 ) -> Iterator[str]:
     """Yields the conditions that a node does not meet, apart from times."""
-    least_pct = least_battery_pct(levels)
-    if runtime.HasField("battery_pct") and runtime.battery_pct < least_pct:
-        yield f"its battery has {runtime.battery_pct} %, and a change needs {least_pct} %"
+    min_pct = required_battery_pct(levels)
+    if runtime.HasField("battery_pct") and runtime.battery_pct < min_pct:
+        yield f"its battery has {runtime.battery_pct} %, and a change needs {min_pct} %"
     is_live = mode == connectivity_pb2.CONNECTIVITY_MODE_LIVE
     if not is_live and any(level.constraints.requires_online for level in levels):
         yield "it is not LIVE"

@@ -25,7 +25,7 @@ from souverix.v1 import drift_pb2
 
 #: Size of the cache for hashes, by the document's bytes. The same configuration is often declared for many nodes and
 #: reported by them. Larger documents are not cached, so that the cache stays below 4 MiB.
-REMEMBERED_DOCUMENTS = 1024
+HASH_CACHE_SIZE = 1024
 MAX_REMEMBERED_BYTES = 4096
 
 
@@ -36,12 +36,12 @@ def configuration_hash(document: Struct) -> str:
     not finite, an unset value, or invalid Unicode.
     """
     if document.ByteSize() <= MAX_REMEMBERED_BYTES:
-        return _remembered_hash(document.SerializeToString())
+        return _cached_hash(document.SerializeToString())
     return _hash(document)
 
 
-@functools.lru_cache(maxsize=REMEMBERED_DOCUMENTS)
-def _remembered_hash(data: bytes) -> str:
+@functools.lru_cache(maxsize=HASH_CACHE_SIZE)
+def _cached_hash(data: bytes) -> str:
     return _hash(Struct.FromString(data))
 
 
@@ -96,16 +96,14 @@ class ComparisonRules:
     severities: Mapping[str, drift_pb2.DriftSeverity] = field(default_factory=dict)
     unordered: frozenset[str] = frozenset()
 
-    def severity_of(
-        self, path: Path, otherwise: drift_pb2.DriftSeverity
-    ) -> drift_pb2.DriftSeverity:
-        """Returns the severity set for a field, or for the nearest object around it; `otherwise` if none is set."""
+    def severity_of(self, path: Path, default: drift_pb2.DriftSeverity) -> drift_pb2.DriftSeverity:
+        """Returns the severity set for a field, or for the nearest object around it; `default` if none is set."""
         if self.severities:
             for length in range(len(path), 0, -1):
-                found = self.severities.get(spell_path(path[:length]))
-                if found:
-                    return found
-        return otherwise
+                severity = self.severities.get(spell_path(path[:length]))
+                if severity:
+                    return severity
+        return default
 
 
 def spell_path(path: Path) -> str:
@@ -139,9 +137,9 @@ def join_rules(levels: Iterable[tuple[drift_pb2.DriftRules, bool]]) -> Compariso
     enforced_defaults: set[Path] = set()
     enforced_severities: set[str] = set()
     for rules, enforced in levels:
-        stated = fields_of(rules.defaults)
+        level_defaults = fields_of(rules.defaults)
         defaults.update(
-            (path, leaf) for path, leaf in stated.items() if path not in enforced_defaults
+            (path, leaf) for path, leaf in level_defaults.items() if path not in enforced_defaults
         )
         severities.update(
             (name, each)
@@ -150,7 +148,7 @@ def join_rules(levels: Iterable[tuple[drift_pb2.DriftRules, bool]]) -> Compariso
         )
         unordered.update(rules.unordered_fields)
         if enforced:
-            enforced_defaults.update(stated)
+            enforced_defaults.update(level_defaults)
             enforced_severities.update(rules.severities)
     return ComparisonRules(defaults, severities, frozenset(unordered))
 
@@ -159,28 +157,32 @@ def compare_fields(
     desired: Mapping[Path, Leaf], actual: Mapping[Path, Leaf], rules: ComparisonRules
 ) -> list[FieldDifference]:
     """Returns the fields that differ, sorted by path."""
-    found = []
+    differences = []
     for path in desired.keys() | actual.keys():
         default = rules.defaults.get(path)
-        wanted, present = desired.get(path, default), actual.get(path, default)
+        desired_value, actual_value = desired.get(path, default), actual.get(path, default)
         unordered = bool(rules.unordered) and spell_path(path) in rules.unordered
-        if not equal(wanted, present, unordered=unordered):
-            usual = EXTRA_SEVERITY if wanted is None else DIFFERS_SEVERITY
-            found.append(FieldDifference(path, wanted, present, rules.severity_of(path, usual)))
-    return sorted(found, key=lambda difference: difference.path)
+        if not equal(desired_value, actual_value, unordered=unordered):
+            default_severity = EXTRA_SEVERITY if desired_value is None else DIFFERS_SEVERITY
+            differences.append(
+                FieldDifference(
+                    path, desired_value, actual_value, rules.severity_of(path, default_severity)
+                )
+            )
+    return sorted(differences, key=lambda difference: difference.path)
 
 
 def equal(one: Leaf, other: Leaf, *, unordered: bool = False) -> bool:
     """Tells whether two values are equal after normalising. With `unordered`, the order of list items is ignored."""
     if isinstance(one, bool) or isinstance(other, bool):
-        return _spelled_truth(one) is not None and _spelled_truth(one) == _spelled_truth(other)
+        return _as_bool(one) is not None and _as_bool(one) == _as_bool(other)
     if isinstance(one, float) or isinstance(other, float):
         return _same_number(one, other)
     if isinstance(one, list) and isinstance(other, list):
         if len(one) != len(other):
             return False
         if unordered:
-            one, other = sorted(one, key=_order), sorted(other, key=_order)
+            one, other = sorted(one, key=_sort_key), sorted(other, key=_sort_key)
         return all(equal(a, b) for a, b in zip(one, other, strict=True))
     if isinstance(one, dict) and isinstance(other, dict):
         return one.keys() == other.keys() and all(equal(one[name], other[name]) for name in one)
@@ -231,20 +233,20 @@ def _fields_below(struct: Struct, path: Path) -> Iterator[tuple[Path, Leaf]]:
                 yield (*path, name), leaf
 
 
-def _spelled_truth(leaf: Leaf) -> bool | None:
+def _as_bool(leaf: Leaf) -> bool | None:
     if isinstance(leaf, bool):
         return leaf
     return {"true": True, "false": False}.get(leaf) if isinstance(leaf, str) else None
 
 
 def _same_number(one: Leaf, other: Leaf) -> bool:
-    a, b = _spelled_number(one), _spelled_number(other)
+    a, b = _as_number(one), _as_number(other)
     if a is None or b is None:
         return False
     return a == b or (math.isnan(a) and math.isnan(b))
 
 
-def _spelled_number(leaf: Leaf) -> float | None:
+def _as_number(leaf: Leaf) -> float | None:
     if isinstance(leaf, float):
         return leaf
     if isinstance(leaf, str) and len(leaf) <= MAX_NUMBER_LENGTH and _NUMBER.fullmatch(leaf):
@@ -252,9 +254,9 @@ def _spelled_number(leaf: Leaf) -> float | None:
     return None
 
 
-def _order(leaf: Leaf) -> str:
+def _sort_key(leaf: Leaf) -> str:
     """Returns a sort key. Equal items get the same key, even if they are spelled differently."""
-    number = _spelled_number(leaf)
+    number = _as_number(leaf)
     if number is not None:
         return repr(number + 0.0)
     return leaf if isinstance(leaf, str) else json.dumps(leaf, sort_keys=True)

@@ -51,8 +51,8 @@ def reported_until_ms(node: node_pb2.Node, report_ms: int, freshness: Freshness)
     must be filled. `report_ms` is when its last report took effect.
     """
     view = node.connectivity
-    known = next((name for name in ("link", "last_known") if view.HasField(name)), None)
-    link = getattr(view, known) if known is not None else None
+    link_field = next((name for name in ("link", "last_known") if view.HasField(name)), None)
+    link = getattr(view, link_field) if link_field is not None else None
     return synced_ms(unchanged_until_ms(link, report_ms), node.domain, freshness)
 
 
@@ -125,14 +125,14 @@ def _fill_debt(
     """Fills the sync debt: until when the data is complete, how much waits, and how long that will take."""
     debt, now_ms, mode = view.sync_debt, freshness.now_ms, link.mode
     set_time(debt.as_of_time, freshness.known_ms)
-    waiting = link.backlog_messages if measured is None else measured.backlog
-    in_sync = is_known and mode in _LINKED and not waiting
+    backlog = link.backlog_messages if measured is None else measured.backlog
+    in_sync = is_known and mode in _LINKED and not backlog
     synced_ms = _last_sync_ms(link, measured, as_of_ms, freshness, in_sync=in_sync)
     if synced_ms is not None:
         set_time(view.last_sync_time, synced_ms)
         set_time(debt.last_sync_time, synced_ms)
         set_span(debt.behind, 0 if in_sync else max(0, now_ms - synced_ms))
-    debt.backlog.messages = waiting
+    debt.backlog.messages = backlog
     debt.replay_required = is_known and mode in _BEHIND
     if measured is None or not measured.replay_total:
         return
@@ -157,8 +157,8 @@ def _last_sync_ms(
         return freshness.wall_ms(measured.in_sync_s)
     if in_sync and as_of_ms is not None:
         return as_of_ms
-    away = link.mode not in (*_LINKED, *_BEHIND)
-    if link.HasField("last_seen_time") and away and not link.backlog_messages:
+    is_offline = link.mode not in (*_LINKED, *_BEHIND)
+    if link.HasField("last_seen_time") and is_offline and not link.backlog_messages:
         return int(link.last_seen_time.ToMilliseconds())
     return None
 

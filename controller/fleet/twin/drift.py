@@ -79,7 +79,7 @@ class DriftObject:
     field: str
     severity: drift_pb2.DriftSeverity
     actual: Leaf
-    what: (
+    detail: (
         drift_pb2.VersionDrift
         | FieldDifference
         | drift_pb2.PolicyDrift
@@ -162,12 +162,12 @@ class NodeDrift:
     def _fill_details(self, drift: drift_pb2.Drift) -> None:
         differences = []
         for each in self.objects:
-            if isinstance(each.what, drift_pb2.VersionDrift):
-                drift.version_drifts.append(each.what)
-            elif isinstance(each.what, FieldDifference):
-                differences.append(each.what)
-            elif isinstance(each.what, drift_pb2.ComponentDrift):
-                drift.component_drifts.append(each.what)
+            if isinstance(each.detail, drift_pb2.VersionDrift):
+                drift.version_drifts.append(each.detail)
+            elif isinstance(each.detail, FieldDifference):
+                differences.append(each.detail)
+            elif isinstance(each.detail, drift_pb2.ComponentDrift):
+                drift.component_drifts.append(each.detail)
         if differences:
             config = drift.config_drift
             config.objects = len(differences)
@@ -175,8 +175,8 @@ class NodeDrift:
             config.details.extend(map(_difference_message, differences[:MAX_DETAILS]))
             config.last_sync_time.CopyFrom(drift.last_sync_time)
             config.stale_by.CopyFrom(drift.stale_by)
-        in_force = [e.what for e in self.objects if isinstance(e.what, drift_pb2.PolicyDrift)]
-        values = [e.what for e in self.objects if isinstance(e.what, drift_pb2.ValueDrift)]
+        in_force = [e.detail for e in self.objects if isinstance(e.detail, drift_pb2.PolicyDrift)]
+        values = [e.detail for e in self.objects if isinstance(e.detail, drift_pb2.ValueDrift)]
         if in_force or self.compliance.violations:
             policy = drift.policy_drift
             policy.CopyFrom(in_force[0] if in_force else self.policy)
@@ -198,27 +198,27 @@ class DriftAnalyzer:
     def __init__(self, facts: Facts, now_ms: int) -> None:
         self.now_ms = now_ms
         self._facts = facts
-        self._along: dict[str, list[PolicyAt]] = {}
-        #: Domains with limits for measured values. In the others, nodes need no time for them.
-        self._limited: set[str] = set()
+        self._policies_by_domain: dict[str, list[PolicyAt]] = {}
+        #: Domains with limits for measured values. Nodes of other domains skip this check.
+        self._domains_with_limits: set[str] = set()
         self._supply_policy = AdmissionPolicy(facts, now_ms)
         self._policy_fields: dict[str, dict[Path, Leaf]] = {}
 
     def policies_along(self, domain: str) -> list[PolicyAt]:
         """Returns all policies on the path of a domain, from the root down."""
-        found = self._along.get(domain)
-        if found is None:
-            found = self._along[domain] = policies_along(self._facts, domain)
-            if any(policy.spec.value_limits for policy in found):
-                self._limited.add(domain)
-        return found
+        policies = self._policies_by_domain.get(domain)
+        if policies is None:
+            policies = self._policies_by_domain[domain] = policies_along(self._facts, domain)
+            if any(policy.spec.value_limits for policy in policies):
+                self._domains_with_limits.add(domain)
+        return policies
 
     def drift_of(self, node_at: NodeAt, effective: EffectiveState | None = None) -> NodeDrift:
         """Returns the drift of a node. `effective` is its effective desired state, if the caller has it."""
         facts, domain, subject = self._facts, node_at.home.domain, node_at.subject
-        along = self.policies_along(domain)
+        path_policies = self.policies_along(domain)
         if effective is None:
-            effective = effective_state(facts, domain, subject, along, self._supply_policy)
+            effective = effective_state(facts, domain, subject, path_policies, self._supply_policy)
         policies = effective.policies
         key = Key(domain, subject, ACTUAL_STATE)
         report = facts.winner(key)
@@ -226,38 +226,40 @@ class DriftAnalyzer:
         report_ms = effective_ms(facts, key, report) if report is not None else None
         policy = self._policy_to_follow(effective, actual)
         unknown = []
-        found = []
+        differences = []
         if effective.desired.target_version:
             if actual is None or not actual.reported_version:
                 unknown.append(VERSION_FIELD)
             else:
-                found.extend(self._version(node_at, effective.desired.target_version, actual))
+                differences.extend(self._version(node_at, effective.desired.target_version, actual))
         if effective.desired.HasField("configuration"):
             if actual is None:
                 unknown.append(CONFIGURATION_FIELD)
             else:
-                for other in _differences(effective.desired, actual, policies):
-                    name = f"{CONFIGURATION_FIELD}.{other.field}"
-                    found.append(DriftObject(name, other.severity, other.actual, other))
+                for difference in _differences(effective.desired, actual, policies):
+                    name = f"{CONFIGURATION_FIELD}.{difference.field}"
+                    differences.append(
+                        DriftObject(name, difference.severity, difference.actual, difference)
+                    )
         if effective.desired.components:
             differing, missing = _compare_components(effective.desired, actual)
-            found.extend(differing)
+            differences.extend(differing)
             unknown.extend(missing)
         bundle = effective.desired.policy
         if (policy.policy and actual is None) or (bundle and not policy.policy):
             unknown.append(POLICY_FIELD)
         elif actual is not None:
-            found.extend(_policy_object(policy, actual))
-        limits = limits_for(policies) if domain in self._limited else {}
+            differences.extend(_policy_object(policy, actual))
+        limits = limits_for(policies) if domain in self._domains_with_limits else {}
         next_ms = sys.maxsize
         if limits and actual is None:
             unknown.append(MEASURED_FIELD)
         elif limits and actual is not None:
             outside, next_ms = self._values(limits, actual, policies)
-            found.extend(outside)
+            differences.extend(outside)
         waivers = Waivers(DRIFT_WAIVER.read(facts, domain, subject), self.now_ms)
         objects, waived = [], []
-        for each in found:
+        for each in differences:
             waiver = waivers.accepting(each.field, each.actual)
             if waiver is None:
                 objects.append(each)
@@ -298,7 +300,7 @@ class DriftAnalyzer:
     ) -> tuple[list[DriftObject], int]:
         """Returns the measured values that are outside of their limits, and when the next one leaves its limit."""
         measured, rules = values_in(actual), _rules_of(policies)
-        found, next_ms = [], sys.maxsize
+        violations, next_ms = [], sys.maxsize
         for name, (policy, limit) in sorted(limits.items()):
             value = measured.get(name)
             until_ms = within_until_ms(limit, value)
@@ -314,8 +316,8 @@ class DriftAnalyzer:
                 policy=policy.name,
                 since_time=timestamp(until_ms) if until_ms else None,
             )
-            found.append(DriftObject(f"{MEASURED_FIELD}.{name}", severity, value, drift))
-        return found, next_ms
+            violations.append(DriftObject(f"{MEASURED_FIELD}.{name}", severity, value, drift))
+        return violations, next_ms
 
     def _policy_to_follow(
         self, effective: EffectiveState, actual: node_pb2.ActualState | None
@@ -350,7 +352,7 @@ class DriftAnalyzer:
         rules = limits
         violated = []
         if limits:
-            violated += [each for each in objects if isinstance(each.what, drift_pb2.ValueDrift)]
+            violated += [each for each in objects if isinstance(each.detail, drift_pb2.ValueDrift)]
         for name, source in effective.decided_by.items():
             if not source.startswith("domains/") or name == "constraints" or name in unknown:
                 continue
@@ -366,7 +368,7 @@ class DriftAnalyzer:
             violated += [
                 each
                 for each in objects
-                if isinstance(each.what, FieldDifference) and each.what.path in fields
+                if isinstance(each.detail, FieldDifference) and each.detail.path in fields
             ]
         return Compliance(rules, len(violated), _worst(each.severity for each in violated))
 
@@ -380,8 +382,11 @@ def _differences(
 ) -> list[FieldDifference]:
     if desired.config_hash and desired.config_hash == actual.config_hash:
         return []
-    wanted, present = fields_of(desired.configuration), fields_of(actual.configuration)
-    return compare_fields(wanted, present, _rules_of(policies))
+    desired_fields, actual_fields = (
+        fields_of(desired.configuration),
+        fields_of(actual.configuration),
+    )
+    return compare_fields(desired_fields, actual_fields, _rules_of(policies))
 
 
 def _compare_components(
@@ -389,27 +394,29 @@ def _compare_components(
 ) -> tuple[list[DriftObject], list[str]]:
     """Compares the node's other components. Returns the differences, and the fields that the node has not reported."""
     reported = {each.name: each for each in actual.components} if actual is not None else {}
-    found, unknown = [], []
+    differences, unknown = [], []
     for declared in declared_in(desired):
         if not declared.component:
             continue
-        wanted = declared.holder_in(desired)
-        present = reported.get(declared.component, node_pb2.ComponentState())
+        spec = declared.holder_in(desired)
+        component = reported.get(declared.component, node_pb2.ComponentState())
         drift = drift_pb2.ComponentDrift(field=str(declared))
         if declared.name == VERSION_FIELD:
-            drift.desired, drift.actual = wanted.target_version, present.version
+            drift.desired, drift.actual = spec.target_version, component.version
             difference = version_difference(drift.desired, drift.actual)
             drift.severity, drift.impact = difference or (_NO_SEVERITY, "")
         else:
-            drift.desired = configuration_hash(wanted.configuration)
-            drift.actual = present.config_hash
+            drift.desired = configuration_hash(spec.configuration)
+            drift.actual = component.config_hash
             drift.severity = _NO_SEVERITY if drift.desired == drift.actual else DIFFERS_SEVERITY
         # A component can be installed without a configuration, but not without a version.
-        if not drift.actual and (declared.name == VERSION_FIELD or not present.version):
+        if not drift.actual and (declared.name == VERSION_FIELD or not component.version):
             unknown.append(drift.field)
         elif drift.severity:
-            found.append(DriftObject(drift.field, drift.severity, drift.actual or None, drift))
-    return found, unknown
+            differences.append(
+                DriftObject(drift.field, drift.severity, drift.actual or None, drift)
+            )
+    return differences, unknown
 
 
 def _rules_of(policies: Sequence[PolicyAt]) -> ComparisonRules:
@@ -437,8 +444,8 @@ def _policy_object(
     drift = drift_pb2.PolicyDrift()
     drift.CopyFrom(policy)
     drift.severity = severity
-    present = f"{actual.policy}/{actual.policy_version}"
-    return [DriftObject(POLICY_FIELD, severity, present, drift)]
+    actual_value = f"{actual.policy}/{actual.policy_version}"
+    return [DriftObject(POLICY_FIELD, severity, actual_value, drift)]
 
 
 def _difference_message(difference: FieldDifference) -> drift_pb2.ConfigDifference:
@@ -451,12 +458,12 @@ def _difference_message(difference: FieldDifference) -> drift_pb2.ConfigDifferen
 
 
 def _waived_message(each: DriftObject, waiver: drift_pb2.DriftWaiver) -> drift_pb2.WaivedDrift:
-    if isinstance(each.what, drift_pb2.VersionDrift):
-        return drift_pb2.WaivedDrift(waiver=waiver, version=each.what)
-    if isinstance(each.what, drift_pb2.PolicyDrift):
-        return drift_pb2.WaivedDrift(waiver=waiver, policy=each.what)
-    if isinstance(each.what, drift_pb2.ValueDrift):
-        return drift_pb2.WaivedDrift(waiver=waiver, value=each.what)
-    if isinstance(each.what, drift_pb2.ComponentDrift):
-        return drift_pb2.WaivedDrift(waiver=waiver, component=each.what)
-    return drift_pb2.WaivedDrift(waiver=waiver, configuration=_difference_message(each.what))
+    if isinstance(each.detail, drift_pb2.VersionDrift):
+        return drift_pb2.WaivedDrift(waiver=waiver, version=each.detail)
+    if isinstance(each.detail, drift_pb2.PolicyDrift):
+        return drift_pb2.WaivedDrift(waiver=waiver, policy=each.detail)
+    if isinstance(each.detail, drift_pb2.ValueDrift):
+        return drift_pb2.WaivedDrift(waiver=waiver, value=each.detail)
+    if isinstance(each.detail, drift_pb2.ComponentDrift):
+        return drift_pb2.WaivedDrift(waiver=waiver, component=each.detail)
+    return drift_pb2.WaivedDrift(waiver=waiver, configuration=_difference_message(each.detail))

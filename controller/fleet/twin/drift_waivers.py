@@ -115,10 +115,10 @@ def with_waiver(
     accepted.time.CopyFrom(timestamp(now_ms))
     if not waiver.any_value:
         if waiver.field not in actual_values:
-            known = ", ".join(sorted(actual_values)[:8]) or "none"
+            drifting_fields = ", ".join(sorted(actual_values)[:8]) or "none"
             raise WrongState(
-                f"{waiver.field} does not drift as far as known here (what does: {known}); name one of these, or "
-                "accept any value",
+                f"{waiver.field} does not drift as far as known here (what does: {drifting_fields}); name one of "
+                "these, or accept any value",
                 field=waiver.field,
             )
         value = value_of(actual_values[waiver.field])
@@ -134,8 +134,10 @@ def without_waiver(
     active = Waivers(drift_waivers, now_ms).active()
     others = [each for each in active if each.field != field]
     if len(others) == len(active):
-        known = ", ".join(each.field for each in active) or "none"
-        raise NotFound(f"there is no waiver of {field[:80]!r}; waived are: {known}", field="field")
+        waived_fields = ", ".join(each.field for each in active) or "none"
+        raise NotFound(
+            f"there is no waiver of {field[:80]!r}; waived are: {waived_fields}", field="field"
+        )
     return facts_pb2.DriftWaivers(waivers=others)
 
 

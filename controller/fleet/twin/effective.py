@@ -88,13 +88,13 @@ class EffectiveState:
 
 def policies_along(facts: Facts, domain: str) -> list[PolicyAt]:
     """Returns all policies on the path of a domain, from the root down."""
-    found = []
+    policies = []
     for ancestor in state_of(facts).authority.path_of(domain) or (domain,):
         for subject, _, spec in policies_of(facts, ancestor):
             has_document = spec.HasField("configuration")
             digest = configuration_hash(spec.configuration) if has_document else ""
-            found.append(PolicyAt(ancestor, subject.partition("/")[2], spec, digest))
-    return found
+            policies.append(PolicyAt(ancestor, subject.partition("/")[2], spec, digest))
+    return policies
 
 
 def policies_of_node(
@@ -110,15 +110,15 @@ def policies_of_node(
     tags = set(spec.tags) if spec is not None else set()
     desired = DESIRED_STATE.read(facts, domain, subject)
     bundle = desired.policy if desired is not None else ""
-    found = list(along) if along is not None else policies_along(facts, domain)
+    candidates = list(along) if along is not None else policies_along(facts, domain)
     if bundle:
-        named = [policy for policy in found if policy.policy == bundle][-1:]
+        named = [policy for policy in candidates if policy.policy == bundle][-1:]
         return [
             policy
-            for policy in found
+            for policy in candidates
             if policy in named or (policy.spec.enforced and tags >= set(policy.spec.tags))
         ]
-    return [policy for policy in found if tags >= set(policy.spec.tags)]
+    return [policy for policy in candidates if tags >= set(policy.spec.tags)]
 
 
 def effective_state(
@@ -162,15 +162,15 @@ def declared_state(facts: Facts, domain: str, subject: str) -> node_pb2.DesiredS
 def policy_to_follow(effective: EffectiveState) -> PolicyAt | None:
     """Returns the policy that the node should follow: the one it names, otherwise the nearest that applies.
 
-    A policy that only says how nodes are judged is not one to follow, because nodes do not get it.
+    Policies that hold only drift rules or value limits are skipped, because they are not sent to nodes.
     """
     bundle = effective.desired.policy
-    fitting = [
+    candidates = [
         policy
         for policy in effective.policies
         if (policy.policy == bundle if bundle else not _has_only_rules(policy.spec))
     ]
-    nearest = [policy for policy in fitting if policy.domain == fitting[-1].domain]
+    nearest = [policy for policy in candidates if policy.domain == candidates[-1].domain]
     return next(
         (policy for policy in nearest if policy.spec.enforced), nearest[-1] if nearest else None
     )
@@ -211,7 +211,7 @@ def _join(
                 enforced.add(declared)
             elif subject and decided_by.get(path) == subject:
                 continue
-            _take(desired, policy, declared)
+            _copy_field(desired, policy, declared)
             decided_by[path] = policy.name
     return EffectiveState(desired, decided_by, tuple(policies), held_back)
 
@@ -221,45 +221,45 @@ def policies_of(facts: Facts, domain: str) -> list[tuple[str, Write, policy_pb2.
     apply. The enforced policies come first; of these the first one wins. The others follow; of these the last one wins.
     """
     state = state_of(facts)
-    found = []
+    ranked = []
     for subject in state.subjects_of(domain, "policies"):
         key = Key(domain, subject, POLICY)
         write = facts.winner(key)
         if write is not None and exists(facts, domain, subject):
             spec: policy_pb2.PolicySpec = write.body()
             term = state.authority.rank_term(domain, write)
-            written = (term, state.effective_stamp(key, write), write.origin, write.sequence)
-            found.append(((spec.priority, written), (subject, write, spec)))
-    found.sort(key=lambda each: each[0])
-    levels = [level for _, level in found]
+            write_order = (term, state.effective_stamp(key, write), write.origin, write.sequence)
+            ranked.append(((spec.priority, write_order), (subject, write, spec)))
+    ranked.sort(key=lambda each: each[0])
+    levels = [level for _, level in ranked]
     enforced = [level for level in reversed(levels) if level[2].enforced]
     return enforced + [level for level in levels if not level[2].enforced]
 
 
-def why_over(decides: PolicyAt, other: PolicyAt) -> str:
-    """Returns why `decides` wins over `other`, where both policies apply to a node and set the same field."""
-    if decides.spec.enforced and not (other.spec.enforced and decides.domain == other.domain):
+def precedence_reason(winner: PolicyAt, other: PolicyAt) -> str:
+    """Returns why `winner` wins over `other`, where both policies apply to a node and set the same field."""
+    if winner.spec.enforced and not (other.spec.enforced and winner.domain == other.domain):
         return "it is enforced"
-    if decides.domain != other.domain:
+    if winner.domain != other.domain:
         return "it is nearer"
-    if decides.spec.priority != other.spec.priority:
-        return f"its priority is higher, {decides.spec.priority} over {other.spec.priority}"
+    if winner.spec.priority != other.spec.priority:
+        return f"its priority is higher, {winner.spec.priority} over {other.spec.priority}"
     return "it was written later, with the same priority"
 
 
 def declared_in(level: Level) -> list[GovernedField]:
     """Returns the governed fields that a level sets."""
-    found = []
+    fields = []
     if level.target_version:
-        found.append(_VERSION)
+        fields.append(_VERSION)
     if level.HasField("configuration"):
-        found.append(_CONFIGURATION)
+        fields.append(_CONFIGURATION)
     if level.HasField("constraints"):
-        found.append(_CONSTRAINTS)
+        fields.append(_CONSTRAINTS)
     if level.components:  # Most levels have none, and this is called for every node.
         for component, spec in level.components.items():
-            found += [GovernedField(field.name, component) for field, _ in spec.ListFields()]
-    return found
+            fields += [GovernedField(field.name, component) for field, _ in spec.ListFields()]
+    return fields
 
 
 def versions_in(level: Level) -> dict[GovernedField, str]:
@@ -280,13 +280,13 @@ def _has_only_rules(spec: policy_pb2.PolicySpec) -> bool:
 _VERSION, _CONFIGURATION, _CONSTRAINTS = map(GovernedField, GOVERNED_FIELDS)
 
 
-def _take(desired: node_pb2.DesiredState, policy: PolicyAt, declared: GovernedField) -> None:
+def _copy_field(desired: node_pb2.DesiredState, policy: PolicyAt, declared: GovernedField) -> None:
     """Sets a field of the desired state to the value that a policy declares."""
-    into, source = declared.holder_in(desired), declared.holder_in(policy.spec)
+    target, source = declared.holder_in(desired), declared.holder_in(policy.spec)
     if declared.name == VERSION_FIELD:
-        into.target_version = source.target_version
+        target.target_version = source.target_version
         return
-    getattr(into, declared.name).CopyFrom(getattr(source, declared.name))
+    getattr(target, declared.name).CopyFrom(getattr(source, declared.name))
     if declared == _CONFIGURATION:
         desired.config_name = policy.spec.version
         desired.config_hash = policy.config_hash

@@ -66,14 +66,14 @@ def masks_below(request: Any, resource: Message, *fields: str) -> dict[str, Fiel
     check_mask(request.update_mask, type(resource), "update_mask")
     masks: dict[str, FieldMask] = {}
     for path in request.update_mask.paths:
-        first, dot, below = path.partition(".")
+        first, dot, subpath = path.partition(".")
         if path != "*" and first not in fields:
             raise InvalidWrite(
                 f"update_mask names {path[:80]!r}, which cannot be changed; what can begins with {' or '.join(fields)}",
                 field="update_mask",
             )
         for field in fields if path == "*" else (first,):
-            masks.setdefault(field, FieldMask()).paths.append(below if dot else "*")
+            masks.setdefault(field, FieldMask()).paths.append(subpath if dot else "*")
     masks = masks or {field: FieldMask() for field in fields if resource.HasField(field)}
     if not masks:
         raise InvalidWrite(
@@ -95,13 +95,14 @@ def changes_field(mask: FieldMask, new: Message, field: str) -> bool:
 
 def _check_path(path: str, message: type[Message], mask: str) -> None:
     """Raises `InvalidWrite` if the message has no such field. The error names the fields that exist in its place."""
-    holder: Any = message.DESCRIPTOR
-    above = "the message"
+    descriptor: Any = message.DESCRIPTOR
+    parent_name = "the message"
     for name in path.split("."):
-        found = holder.fields_by_name.get(name) if holder is not None else None
-        if found is None:
-            known = ", ".join(holder.fields_by_name) if holder is not None else "none"
+        field = descriptor.fields_by_name.get(name) if descriptor is not None else None
+        if field is None:
+            field_names = ", ".join(descriptor.fields_by_name) if descriptor is not None else "none"
             raise InvalidField(
-                mask, f"names {path[:80]!r}, which is no field; the fields of {above} are: {known}"
+                mask,
+                f"names {path[:80]!r}, which is no field; the fields of {parent_name} are: {field_names}",
             )
-        holder, above = None if found.is_repeated else found.message_type, name
+        descriptor, parent_name = None if field.is_repeated else field.message_type, name

@@ -55,7 +55,7 @@ class LiveView:
 
 
 #: Time between the moment when one end of a link notices that the link is down, and the arrival of its record here.
-ON_ITS_WAY_S = 2.0
+PROPAGATION_DELAY_S = 2.0
 
 
 class Freshness:
@@ -85,31 +85,31 @@ class Freshness:
         #: The time up to which this replica knows the log, in milliseconds since the epoch.
         self.known_ms = now_ms - log_age_ms
         self._live_view = live_view
-        self._unknown: dict[str, int | None] = {}
+        self._unreachable_since: dict[str, int | None] = {}
         self._state = state
         self.own_domain = own_domain
         self.now_ms = now_ms
-        self._heard: dict[str, int] | None = None
-        self._by_domain: dict[str, int | None] = {}
-        self._kept: dict[str, list[data_policy_pb2.KeptData]] = {}
+        self._last_heard_ms: dict[str, int] | None = None
+        self._as_of_by_domain: dict[str, int | None] = {}
+        self._kept_data: dict[str, list[data_policy_pb2.KeptData]] = {}
 
     def as_of_ms(self, domain: str) -> int | None:
         """Returns until when the domain is known (ms since the epoch); None if nothing of it has arrived."""
-        if domain not in self._by_domain:
-            self._by_domain[domain] = self._compute(domain)
-        return self._by_domain[domain]
+        if domain not in self._as_of_by_domain:
+            self._as_of_by_domain[domain] = self._compute(domain)
+        return self._as_of_by_domain[domain]
 
     def as_of(self, domain: str) -> Timestamp | None:
         """Returns the result of `as_of_ms` as a message."""
-        known = self.as_of_ms(domain)
-        return timestamp(known) if known is not None else None
+        as_of_ms = self.as_of_ms(domain)
+        return timestamp(as_of_ms) if as_of_ms is not None else None
 
     def oldest(self, domains: Iterable[str]) -> Timestamp | None:
         """Returns the oldest as-of time of several domains, or None if one of them is not known at all."""
         domain_ids, oldest_ms = list(domains), self.known_ms
         if not domain_ids:
             return None
-        for domain in self._elsewhere(domain_ids):
+        for domain in self._remote_domains(domain_ids):
             as_of_ms = self.as_of_ms(domain)
             if as_of_ms is None:
                 return None
@@ -120,38 +120,38 @@ class Freshness:
         """Returns since when a domain's controller cannot be reached, so that the domain's state is unknown, in
         milliseconds since the epoch. Returns None if the controller can be reached, or if this cannot be determined.
         """
-        if domain not in self._unknown:
-            self._unknown[domain] = self._cut_off_since_ms(domain)
-        return self._unknown[domain]
+        if domain not in self._unreachable_since:
+            self._unreachable_since[domain] = self._cut_off_since_ms(domain)
+        return self._unreachable_since[domain]
 
     def cut_off(self, domains: Sequence[str]) -> dict[str, int]:
         """Returns the domains whose controllers cannot be reached, each with its `unreachable_since_ms`."""
-        found = {}
-        for domain in domains if self._is_old else self._elsewhere(domains):
+        unreachable = {}
+        for domain in domains if self._is_old else self._remote_domains(domains):
             since_ms = self.unreachable_since_ms(domain)
             if since_ms is not None:
-                found[domain] = since_ms
-        return found
+                unreachable[domain] = since_ms
+        return unreachable
 
     def is_between_syncs(self, domain: str) -> bool:
         """Tells whether a domain's controller cannot be reached only because links are closed until the next sync."""
-        way = self._way_to(domain)
+        hops = self._hops_to(domain)
         down = [
             hop
-            for passed, hop in enumerate(way, 1)
-            if self.link_down_since_ms(hop, way[passed:]) is not None
+            for passed, hop in enumerate(hops, 1)
+            if self.link_down_since_ms(hop, hops[passed:]) is not None
         ]
         return bool(down) and not any(is_kept_open(self._state.authority, hop) for hop in down)
 
     def kept_data(self, domain: str) -> Sequence[data_policy_pb2.KeptData]:
         """Returns what is missing here of a domain, because a data policy keeps it elsewhere."""
-        if domain not in self._kept:
-            self._kept[domain] = [
+        if domain not in self._kept_data:
+            self._kept_data[domain] = [
                 data_policy_pb2.KeptData(kind=kind, domain=keeper)
                 for kind in (BLOBS, OBSERVATIONS)
                 if (keeper := restricting_domain(self._state, kind, domain, self.own_domain))
             ]
-        return self._kept[domain]
+        return self._kept_data[domain]
 
     def reachable(self, domain: str) -> bool | None:
         """Tells whether a domain's controller can be reached; None if it is this one, or that is unknown."""
@@ -159,7 +159,7 @@ class Freshness:
             return False
         # A link that breaks is recorded, so that without a record it was up.
         is_seen = self._live_view is not None or self._past is not None
-        return True if is_seen and self._way_to(domain) else None
+        return True if is_seen and self._hops_to(domain) else None
 
     def measured(self, node: str) -> Measured | None:
         """Returns the measurements of a node's link to this replica, or None if it has no link here."""
@@ -195,27 +195,27 @@ class Freshness:
         """Returns the earliest time at which a hop on the path failed. Nothing beyond that hop was known after it."""
         if self._controller_of(domain) == self._state.controller:
             return self.known_ms if self._is_old else None
-        found = [self.known_ms] if self._is_old else []
-        way = self._way_to(domain)
-        found += [
+        since_times_ms = [self.known_ms] if self._is_old else []
+        hops = self._hops_to(domain)
+        since_times_ms += [
             since_ms
-            for passed, hop in enumerate(way, 1)
-            if (since_ms := self.link_down_since_ms(hop, way[passed:])) is not None
+            for passed, hop in enumerate(hops, 1)
+            if (since_ms := self.link_down_since_ms(hop, hops[passed:])) is not None
         ]
-        return min(found, default=None)
+        return min(since_times_ms, default=None)
 
     def _known_until_ms(self, live_view: LiveView, controller: str, report_delay_s: float) -> int:
         """Returns until when the next hop to a controller had delivered everything (ms since the epoch); 0: never."""
         known_s = live_view.reach.known_until_s(controller, report_delay_s)
         return min(self.wall_ms(known_s), self.known_ms) if known_s is not None else 0
 
-    def _report_delay_s(self, beyond: int) -> float:
-        """Returns how long it takes to learn that the link at position `beyond` behind another is down."""
+    def _report_delay_s(self, hop_count: int) -> float:
+        """Returns the seconds that it takes to learn of a failed link `hop_count` hops behind another one."""
         if self._live_view is None:
-            return beyond * (AUTONOMOUS_AFTER_S + ON_ITS_WAY_S)
-        return beyond * (self._live_view.table.default.autonomous_after_s + ON_ITS_WAY_S)
+            return hop_count * (AUTONOMOUS_AFTER_S + PROPAGATION_DELAY_S)
+        return hop_count * (self._live_view.table.default.autonomous_after_s + PROPAGATION_DELAY_S)
 
-    def _way_to(self, domain: str) -> list[Hop]:
+    def _hops_to(self, domain: str) -> list[Hop]:
         """Returns the hops to a domain's controller; only the first if the tree in between is not known."""
         controller = self._controller_of(domain)
         if controller in ("", self._state.controller):
@@ -235,13 +235,13 @@ class Freshness:
             return unreachable_since_ms
         if self._past is not None:
             return min(heard_ms, self.now_ms)
-        way = self._way_to(domain)
-        if self._live_view is None or not way:
+        hops = self._hops_to(domain)
+        if self._live_view is None or not hops:
             return heard_ms
-        report_delay_s = self._report_delay_s(len(way) - 1)
-        return max(heard_ms, self._known_until_ms(self._live_view, way[0].far, report_delay_s))
+        report_delay_s = self._report_delay_s(len(hops) - 1)
+        return max(heard_ms, self._known_until_ms(self._live_view, hops[0].far, report_delay_s))
 
-    def _elsewhere(self, domains: Sequence[str]) -> list[str]:
+    def _remote_domains(self, domains: Sequence[str]) -> list[str]:
         """Returns the domains that another controller serves. Often there are none; this is checked first."""
         own = self._state.authority.domains_represented_by(self._state.controller)
         return [] if own.issuperset(domains) else [d for d in domains if d not in own]
@@ -255,7 +255,7 @@ class Freshness:
         return record.master_of_record if record is not None else ""
 
     def _last_heard(self) -> dict[str, int]:
-        if self._heard is None:
+        if self._last_heard_ms is None:
             heard: dict[str, int] = {}
             for stream, stream_state in self._state.streams.items():
                 time_ms = stream_state.index.time_ms_of(stream_state.received)
@@ -266,5 +266,5 @@ class Freshness:
                     time_ms = stream_state.index.time_ms_of(before) if before else None
                 if time_ms is not None and time_ms > heard.get(stream.origin.controller, 0):
                     heard[stream.origin.controller] = time_ms
-            self._heard = heard
-        return self._heard
+            self._last_heard_ms = heard
+        return self._last_heard_ms

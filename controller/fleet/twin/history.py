@@ -39,8 +39,8 @@ class Histories:
     def __init__(self, state: State) -> None:
         self._state = state
         self._past: PastTransitions | None = None
-        self._fresh: dict[tuple[str, str], list[Write]] = {}
-        self._leaving: dict[tuple[str, str], list[Write]] = {}
+        self._unsaved: dict[tuple[str, str], list[Write]] = {}
+        self._saving: dict[tuple[str, str], list[Write]] = {}
 
     def attach(self, past: PastTransitions) -> None:
         """Sets the store of older transitions."""
@@ -56,13 +56,13 @@ class Histories:
             if key.aspect == LOCAL_EVENT and not is_installation(write.body()):
                 continue
             if write.event().HasField("moved_from") and any(
-                held.aspect == key.aspect for _, held in self._all(key.subject)
+                transitions.aspect == key.aspect for _, transitions in self._all(key.subject)
             ):
                 continue
-            held = self._fresh.setdefault((key.domain, key.subject), [])
-            held.append(write)
-            if len(held) > TRIM_ABOVE:
-                held[:] = newest(held)
+            transitions = self._unsaved.setdefault((key.domain, key.subject), [])
+            transitions.append(write)
+            if len(transitions) > TRIM_ABOVE:
+                transitions[:] = newest(transitions)
 
     def of(self, subject: str, aspect: Aspect[B]) -> list[Write[B]]:
         """Returns the transitions of one aspect of a subject, in the order in which they happened."""
@@ -77,32 +77,32 @@ class Histories:
 
     def leaving(self) -> Transitions:
         """Returns the transitions added since the last call, to be saved. They are kept until `left` is called."""
-        self._leaving, self._fresh = self._fresh, {}
-        return self._leaving
+        self._saving, self._unsaved = self._unsaved, {}
+        return self._saving
 
     def left(self) -> None:
         """Drops the transitions returned by `leaving`, because the store has saved them."""
-        self._leaving = {}
+        self._saving = {}
 
     def _all(self, subject: str) -> Iterable[tuple[str, Write]]:
         """Yields all known transitions of a subject, each with its domain."""
         for domain in domains_of(self._state, subject):
             history_key = (domain, subject)
             past = self._past(*history_key) if self._past is not None else []
-            known = {(write.origin, write.sequence, write.aspect) for write in past}
+            stored_ids = {(write.origin, write.sequence, write.aspect) for write in past}
             yield from ((domain, write) for write in past)
-            for write in self._leaving.get(history_key, ()):
-                if (write.origin, write.sequence, write.aspect) not in known:
+            for write in self._saving.get(history_key, ()):
+                if (write.origin, write.sequence, write.aspect) not in stored_ids:
                     yield domain, write
-            yield from ((domain, write) for write in self._fresh.get(history_key, ()))
+            yield from ((domain, write) for write in self._unsaved.get(history_key, ()))
 
 
 def newest(writes: Iterable[Write]) -> list[Write]:
     """Returns the last `MAX_TRANSITIONS` writes of each aspect, in their original order."""
-    stored: list[Write] = []
+    retained: list[Write] = []
     count: Counter[str] = Counter()
     for write in reversed(list(writes)):
         count[write.aspect] += 1
         if count[write.aspect] <= MAX_TRANSITIONS:
-            stored.append(write)
-    return stored[::-1]
+            retained.append(write)
+    return retained[::-1]

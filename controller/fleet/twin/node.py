@@ -69,7 +69,7 @@ from souverix.internal.v1 import aspect_pb2, facts_pb2
 from souverix.v1 import attestation_pb2, authority_pb2, node_pb2, supply_chain_pb2
 
 #: Score of a verification at the moment when it expires.
-LEAST_VERIFIED_SCORE = 0.5
+MIN_VERIFIED_SCORE = 0.5
 
 #: Score if there is no valid evidence for or against the node.
 UNDECIDED_SCORE = 0.25
@@ -80,21 +80,21 @@ DROPS_MATTER_S = 86_400.0
 
 def fill_attestation(node: node_pb2.Node, winners: Winners, now_ms: int) -> None:
     """Fills `trust.runtime_attestation` and `trust.trust_score`. Both stay empty for a node that was never attested."""
-    written = winners.get(ATTESTATION)
-    if written is None:
+    write = winners.get(ATTESTATION)
+    if write is None:
         return
-    recorded: attestation_pb2.NodeAttestation = written.body()
+    recorded: attestation_pb2.NodeAttestation = write.body()
     state = state_at(recorded, now_ms)
-    shown = node.trust.runtime_attestation
-    shown.integrity_state = int(state)  # type: ignore[assignment]
-    shown.reason = recorded.reason if state is state_in(recorded) else "TOO_OLD"
-    shown.transition_time.CopyFrom(
+    attestation = node.trust.runtime_attestation
+    attestation.integrity_state = int(state)  # type: ignore[assignment]
+    attestation.reason = recorded.reason if state is state_in(recorded) else "TOO_OLD"
+    attestation.transition_time.CopyFrom(
         recorded.transition_time if state is state_in(recorded) else recorded.expire_time
     )
     for field in ("initial_time", "last_verified_time", "expire_time"):
         if recorded.HasField(field):
-            getattr(shown, field).CopyFrom(getattr(recorded, field))
-    shown.failed_registers.extend(each.register for each in recorded.findings)
+            getattr(attestation, field).CopyFrom(getattr(recorded, field))
+    attestation.failed_registers.extend(each.register for each in recorded.findings)
     node.trust.trust_score = score(recorded, state, now_ms)
 
 
@@ -105,9 +105,9 @@ def score(recorded: attestation_pb2.NodeAttestation, state: Integrity, now_ms: i
     if state is not Integrity.VERIFIED:
         return UNDECIDED_SCORE
     verified_ms = recorded.last_verified_time.ToMilliseconds()
-    counts_ms = recorded.expire_time.ToMilliseconds() - verified_ms
-    age = min(1.0, max(0.0, (now_ms - verified_ms) / counts_ms)) if counts_ms > 0 else 1.0
-    return 1.0 - (1.0 - LEAST_VERIFIED_SCORE) * age
+    validity_ms = recorded.expire_time.ToMilliseconds() - verified_ms
+    age = min(1.0, max(0.0, (now_ms - verified_ms) / validity_ms)) if validity_ms > 0 else 1.0
+    return 1.0 - (1.0 - MIN_VERIFIED_SCORE) * age
 
 
 def fill_authority(
@@ -138,10 +138,10 @@ def fill_supply_chain(node: node_pb2.Node, winners: Winners) -> None:
     """Fills `supply_chain` and `trust.sbom_lineage`, after the declared and the reported state of `node`."""
     if node.spec.HasField("hardware"):
         node.supply_chain.hardware.CopyFrom(node.spec.hardware)
-    written = winners.get(NODE_SBOM)
-    if written is None:
+    write = winners.get(NODE_SBOM)
+    if write is None:
         return
-    lineage: facts_pb2.NodeSbom = written.body()
+    lineage: facts_pb2.NodeSbom = write.body()
     for version in lineage.versions:
         node.trust.sbom_lineage.add(
             component=node.spec.component_type or node.id,
@@ -166,10 +166,10 @@ def _fill_firmware(node: node_pb2.Node, supply_policy: AdmissionPolicy) -> None:
     firmware = node.supply_chain.firmware
     firmware.version = version
     firmware.baseline_version = hardware.firmware_baseline
-    held = supply_policy.firmware(node.domain, version, hardware.model) if version else None
-    if held is None:
+    artifact = supply_policy.firmware(node.domain, version, hardware.model) if version else None
+    if artifact is None:
         return
-    name, spec, verdict = held
+    name, spec, verdict = artifact
     signer = next((f.signer for f in verdict.findings if f.holds and f.signer), "")
     if spec.HasField("payload_signature"):
         firmware.signature = f"payload:{spec.payload_signature.signature.hex()[:SIGNATURE_DIGITS]}"
@@ -198,21 +198,21 @@ def _fill_software(node: node_pb2.Node, supply_policy: AdmissionPolicy) -> None:
         software.signature = (
             f"{'payload' if spec.HasField('payload_signature') else 'dsse'}:{signers[0]}"
         )
-    vouched = f"signed-by-{signers[0]}" if signers else ""
+    provenance = f"signed-by-{signers[0]}" if signers else ""
     if spec.kind == supply_chain_pb2.ARTIFACT_KIND_CONTAINER_IMAGE:
         software.container.digest = spec.digest
         software.container.image = spec.payload_uri
         software.container.sbom_hash = spec.sbom.digest
         software.container.signature = software.signature
-        software.container.provenance = vouched
+        software.container.provenance = provenance
     elif spec.kind == supply_chain_pb2.ARTIFACT_KIND_OS_IMAGE:
         software.os_image.version = spec.version
-        software.os_image.provenance = vouched
+        software.os_image.provenance = provenance
         if spec.sbom.digest:
             software.os_image.sbom_ref = f"cyclonedx:{spec.sbom.digest}"
     for entry in node.trust.sbom_lineage:
         if entry.version == version:
-            entry.provenance = vouched
+            entry.provenance = provenance
 
 
 #: Aspects that clients write. The etag covers these.
@@ -242,7 +242,7 @@ NODE_ASPECTS = WRITABLE_ASPECTS + tuple(
 )
 
 #: Aspects that are fields of `Node` as they are.
-_SHOWN_ASPECTS: tuple[Aspect, ...] = (
+_COPIED_ASPECTS: tuple[Aspect, ...] = (
     ACTUAL_STATE,
     INVENTORY,
     LIFECYCLE,
@@ -332,7 +332,7 @@ def fill_present(node: node_pb2.Node, facts: Facts, winners: Winners, freshness:
 def _fill_last_contact(
     node: node_pb2.Node, facts: Facts, winners: Winners, freshness: Freshness
 ) -> None:
-    """Brings what changes all the time from the last report to the last contact, because nodes do not report it."""
+    """Advances heartbeat time and uptime to the last contact, because nodes do not report their changes."""
     report = winners.get(ACTUAL_STATE)
     if report is None:
         return
@@ -373,13 +373,13 @@ def _fill_declared(node: node_pb2.Node, winners: Winners) -> None:
 
 
 def _fill_reported(node: node_pb2.Node, winners: Winners) -> None:
-    for aspect in _SHOWN_ASPECTS:
+    for aspect in _COPIED_ASPECTS:
         winner = winners.get(aspect)
         if winner is not None:
             getattr(node, aspect).CopyFrom(winner.body())
-    proved = winners.get(TRUST_CHAIN)
-    if proved is not None:
-        node.trust.certificate_chain.extend(proved.body().certificates)
+    trust_chain = winners.get(TRUST_CHAIN)
+    if trust_chain is not None:
+        node.trust.certificate_chain.extend(trust_chain.body().certificates)
     inventory, report = winners.get(INVENTORY), winners.get(ACTUAL_STATE)
     if inventory is not None:
         node.observations.last_snapshot_ref = observation_id(inventory)
@@ -403,7 +403,7 @@ def observation_id(write: Write) -> str:
 
 
 #: Nodes in the cache: the most recently used ones. This is forty pages, at about 5 KB a node including its events.
-MAX_KEPT = 4_096
+NODE_CACHE_SIZE = 4_096
 
 
 class _CachedNode(NamedTuple):
@@ -419,14 +419,14 @@ class NodeCache:
     """The cached nodes of one state."""
 
     def __init__(self) -> None:
-        self._kept: OrderedDict[str, _CachedNode] = OrderedDict()
+        self._nodes: OrderedDict[str, _CachedNode] = OrderedDict()
 
     def fill(
         self, node: node_pb2.Node, state: State, node_at: NodeAt, freshness: Freshness
     ) -> None:
         """Does the same as `controller.fleet.twin.node.fill_node`, for committed facts."""
         aspects = state.table.hot(node_at.home.domain, node_at.subject)
-        cached = self._kept.get(node_at.subject)
+        cached = self._nodes.get(node_at.subject)
         if cached is None or cached.at != node_at or cached.aspects != aspects:
             if (
                 aspects is None
@@ -437,7 +437,7 @@ class NodeCache:
                 fill_node(node, state, node_at, freshness)
                 return
             cached = self._compose(state, node_at, aspects)
-        self._kept.move_to_end(node_at.subject)
+        self._nodes.move_to_end(node_at.subject)
         node.MergeFrom(cached.written)
         fill_present(node, state, cached.winners, freshness)
 
@@ -445,7 +445,9 @@ class NodeCache:
         values = siblings_by_key(state, node_at.home.domain, node_at.subject, NODE_ASPECTS)
         winners, written = winners_of(state, values), node_pb2.Node()
         fill_written(written, state, node_at, values, winners)
-        cached = self._kept[node_at.subject] = _CachedNode(node_at, dict(aspects), written, winners)
-        if len(self._kept) > MAX_KEPT:
-            self._kept.popitem(last=False)
+        cached = self._nodes[node_at.subject] = _CachedNode(
+            node_at, dict(aspects), written, winners
+        )
+        if len(self._nodes) > NODE_CACHE_SIZE:
+            self._nodes.popitem(last=False)
         return cached

@@ -24,7 +24,7 @@ LIVES_HERE = 1
 EXPIRES = 2
 
 #: The node's inventory refers to blobs.
-NAMES_VALUES = 4
+HAS_BLOBS = 4
 
 #: A link state is recorded for the node.
 HAS_LINK = 8
@@ -34,9 +34,9 @@ HAS_LINK = 8
 MAY_MOVE = 16
 
 
-def mark_of(domain: str, aspects: Aspects) -> int:
+def flags_of(domain: str, aspects: Aspects) -> int:
     """Returns the flags of a subject. None of its aspects may have concurrent values."""
-    mark = 0
+    flags = 0
     placement, existence = aspects.get(PLACEMENT), aspects.get(EXISTENCE)
     if (
         placement
@@ -44,22 +44,24 @@ def mark_of(domain: str, aspects: Aspects) -> int:
         and placement[0].body_as(PLACEMENT).domain == domain
         and existence[0].body_as(EXISTENCE).exists
     ):
-        mark |= LIVES_HERE
+        flags |= LIVES_HERE
     lifecycle, inventory = aspects.get(LIFECYCLE), aspects.get(INVENTORY)
     recorded = lifecycle[0].body_as(LIFECYCLE) if lifecycle else lifecycle_pb2.LifecycleState()
     if recorded.HasField("expire_time"):
-        mark |= EXPIRES
+        flags |= EXPIRES
     report = aspects.get(ACTUAL_STATE)
     if not is_stable(recorded, report[0].body() if report else node_pb2.ActualState()):
-        mark |= MAY_MOVE
+        flags |= MAY_MOVE
     if inventory and inventory[0].body_as(INVENTORY).blobs:
-        mark |= NAMES_VALUES
+        flags |= HAS_BLOBS
     if LINK_STATE in aspects:
-        mark |= HAS_LINK
-    return mark
+        flags |= HAS_LINK
+    return flags
 
 
-def may_be(state: State, domain: str, subject: str, wanted: int) -> bool:
-    """Tells whether a subject may have a wanted flag. Of subjects in memory no flags are stored, so they may."""
-    mark = state.table.mark(domain, subject)
-    return mark is None or bool(mark & wanted)
+def may_be(state: State, domain: str, subject: str, mask: int) -> bool:
+    """Tells whether a subject may have one of the flags in `mask`. Always true for a subject in memory, which has no
+    stored flags.
+    """
+    flags = state.table.mark(domain, subject)
+    return flags is None or bool(flags & mask)

@@ -58,20 +58,20 @@ def may_change_versions(before: Sequence[PolicyAt], after: Sequence[PolicyAt]) -
     other version takes their place.
     """
     old, new = _policy_layers(before), _policy_layers(after)
-    weakest = next((rung for rung in old if not rung.enforced), None)
-    if weakest is None or [rung.policy for rung in old].count(weakest.policy) > 1:
+    weakest = next((layer for layer in old if not layer.enforced), None)
+    if weakest is None or [layer.policy for layer in old].count(weakest.policy) > 1:
         return new != old
-    return new not in (old, [rung for rung in old if rung is not weakest])
+    return new not in (old, [layer for layer in old if layer is not weakest])
 
 
-def _policy_layers(along: Sequence[PolicyAt]) -> list[_PolicyLayer]:
+def _policy_layers(policies: Sequence[PolicyAt]) -> list[_PolicyLayer]:
     """Returns the policies that have versions, and those that hide one of these by their id, in order."""
-    rungs: list[_PolicyLayer] = []
-    for policy in along:
+    layers: list[_PolicyLayer] = []
+    for policy in policies:
         releases = releases_in(policy.spec)
-        if releases or any(rung.policy == policy.policy for rung in rungs):
+        if releases or any(layer.policy == policy.policy for layer in layers):
             tags = frozenset(policy.spec.tags)
-            rungs.append(
+            layers.append(
                 _PolicyLayer(policy.domain, policy.policy, releases, tags, policy.spec.enforced)
             )
-    return rungs
+    return layers

@@ -1,4 +1,4 @@
-"""The history of a node's updates: the firmware at delivery, then what its agent told."""
+"""The history of a node's updates: the firmware at delivery, then the updates that its agent reported."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def is_installation(event: observation_pb2.LocalEvent) -> bool:
 def fill_update_history(
     node: node_pb2.Node, installations: Iterable[observation_pb2.LocalEvent]
 ) -> None:
-    """Fills `supply_chain.update_history`. `installations` are the events that tell of one, in order."""
+    """Fills `supply_chain.update_history`. `installations` are the installation events, oldest first."""
     hardware, history = node.spec.hardware, node.supply_chain.update_history
     if hardware.firmware_baseline or hardware.qc_signature:
         history.add(
@@ -38,7 +38,7 @@ def fill_update_history(
             time=event.event_time,
         )
     # The firmware may have changed between the delivery and the first report.
-    known = next((each.version for each in reversed(history) if not each.component), "")
-    present = node.inventory.firmware_version
-    if present not in ("", known):
-        history.add(version=present, previous_version=known)
+    last_version = next((each.version for each in reversed(history) if not each.component), "")
+    current_version = node.inventory.firmware_version
+    if current_version not in ("", last_version):
+        history.add(version=current_version, previous_version=last_version)

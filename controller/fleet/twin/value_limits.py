@@ -40,13 +40,13 @@ def limits_for(policies: Iterable[PolicyAt]) -> Limits:
     """Returns the limits that the policies of a node set. `policies` goes from the root down. For each value, the
     nearer policy wins, unless one above it is enforced.
     """
-    found: Limits = {}
+    limits: Limits = {}
     for policy in policies:
         for limit in policy.spec.value_limits:
-            earlier = found.get(limit.value)
+            earlier = limits.get(limit.value)
             if earlier is None or not earlier[0].spec.enforced:
-                found[limit.value] = policy, limit
-    return found
+                limits[limit.value] = policy, limit
+    return limits
 
 
 def values_in(actual: node_pb2.ActualState) -> dict[str, str]:
@@ -60,7 +60,7 @@ def values_in(actual: node_pb2.ActualState) -> dict[str, str]:
 
 def within_until_ms(limit: policy_pb2.ValueLimit, value: str | None) -> int:
     """Returns the time until which a value is within its limit, in milliseconds since the epoch, or `NEVER_MS` or
-    `FOREVER_MS`. The value None was not reported.
+    `FOREVER_MS`. `value` is None if the node did not report it.
     """
     if value is None:
         return NEVER_MS
@@ -110,10 +110,10 @@ def check_value_limits(limits: Sequence[policy_pb2.ValueLimit]) -> None:
         )
     seen = set()
     for number, limit in enumerate(limits):
-        wrong = "is set twice" if limit.value in seen else _problem_with(limit)
-        if wrong:
+        problem = "is set twice" if limit.value in seen else _problem_with(limit)
+        if problem:
             field = f"spec.value_limits[{number}]"
-            raise InvalidWrite(f"{field}: the limit of {limit.value[:80]!r} {wrong}", field=field)
+            raise InvalidWrite(f"{field}: the limit of {limit.value[:80]!r} {problem}", field=field)
         seen.add(limit.value)
 
 
@@ -135,7 +135,7 @@ def _problem_with(limit: policy_pb2.ValueLimit) -> str:
 
 
 def _date_ms(text: str) -> int | None:
-    """Reads a date or time of ISO 8601, which is UTC if it names no zone. Returns None if it is none."""
+    """Reads a date or time of ISO 8601, which is UTC if it names no zone. Returns None if it is invalid."""
     try:
         moment = datetime.fromisoformat(text.strip())
         return int((moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp() * 1000)

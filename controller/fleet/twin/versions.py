@@ -44,12 +44,12 @@ class VersionDifference(NamedTuple):
 
 def read_version(text: str) -> Version | None:
     """Parses a version. Returns None if the text has another format and so cannot be ordered."""
-    found = _VERSION.fullmatch(text.strip())
-    if found is None:
+    match = _VERSION.fullmatch(text.strip())
+    if match is None:
         return None
-    release = (int(found["major"]), int(found["minor"] or 0), int(found["patch"] or 0))
+    release = (int(match["major"]), int(match["minor"] or 0), int(match["patch"] or 0))
     return Version(
-        found["component"] or "", release, found["prerelease"] or "", found["build"] or ""
+        match["component"] or "", release, match["prerelease"] or "", match["build"] or ""
     )
 
 
@@ -65,32 +65,38 @@ def version_difference(desired: str, actual: str) -> VersionDifference | None:
     """
     if desired.strip() == actual.strip():
         return None
-    wanted, found = read_version(desired), read_version(actual)
-    if wanted is None or found is None:
+    desired_version, actual_version = read_version(desired), read_version(actual)
+    if desired_version is None or actual_version is None:
         return VersionDifference(drift_pb2.DRIFT_SEVERITY_MEDIUM, "other_version")
-    if wanted.component and found.component and wanted.component != found.component:
+    if (
+        desired_version.component
+        and actual_version.component
+        and desired_version.component != actual_version.component
+    ):
         return VersionDifference(drift_pb2.DRIFT_SEVERITY_HIGH, "other_component")
-    if wanted.release != found.release:
-        return _release_difference(wanted.release, found.release)
-    if wanted.prerelease != found.prerelease:
-        newer = prerelease_key(found.prerelease) > prerelease_key(wanted.prerelease)
+    if desired_version.release != actual_version.release:
+        return _release_difference(desired_version.release, actual_version.release)
+    if desired_version.prerelease != actual_version.prerelease:
+        newer = prerelease_key(actual_version.prerelease) > prerelease_key(
+            desired_version.prerelease
+        )
         impact = "ahead_of_desired" if newer else "prerelease"
         return VersionDifference(drift_pb2.DRIFT_SEVERITY_LOW, impact)
-    if wanted.build and wanted.build != found.build:
+    if desired_version.build and desired_version.build != actual_version.build:
         return VersionDifference(drift_pb2.DRIFT_SEVERITY_LOW, "other_build")
     return None
 
 
 def _release_difference(
-    wanted: tuple[int, int, int], found: tuple[int, int, int]
+    desired: tuple[int, int, int], actual: tuple[int, int, int]
 ) -> VersionDifference:
-    if found > wanted:
-        if found[0] > wanted[0]:
+    if actual > desired:
+        if actual[0] > desired[0]:
             return VersionDifference(drift_pb2.DRIFT_SEVERITY_MEDIUM, "ahead_of_desired")
         return VersionDifference(drift_pb2.DRIFT_SEVERITY_LOW, "ahead_of_desired")
-    if found[0] < wanted[0]:
+    if actual[0] < desired[0]:
         return VersionDifference(drift_pb2.DRIFT_SEVERITY_HIGH, "missing_major_release")
-    if found[1] < wanted[1]:
+    if actual[1] < desired[1]:
         return VersionDifference(drift_pb2.DRIFT_SEVERITY_MEDIUM, "missing_minor_release")
     return VersionDifference(drift_pb2.DRIFT_SEVERITY_MEDIUM, "missing_security_patch")
 

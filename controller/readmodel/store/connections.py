@@ -59,7 +59,7 @@ class Connections:
         #: The read-only connection after the file became writable. The event loop's thread may still read from it, so
         #: only that thread closes it.
         self._replaced: sqlite3.Connection | None = None
-        self._reads_only = False
+        self._is_read_only = False
 
     @property
     def writer(self) -> sqlite3.Connection:
@@ -107,7 +107,7 @@ class Connections:
             if not is_refusal(error, self._path.parent):
                 raise
             self._writer = self._reader = open_to_read(self._path)
-            self._reads_only = True
+            self._is_read_only = True
 
     def open_to_write(self) -> None:
         """Opens the file for writing; creates it if it is missing. Raises `sqlite3.Error` if that is impossible."""
@@ -117,7 +117,7 @@ class Connections:
         replaced = self._reader
         self._writer, self._reader = writer, reader
         self._replaced = replaced
-        self._reads_only = False
+        self._is_read_only = False
 
     def open_in_memory(self) -> None:
         """Opens an empty database in memory."""
@@ -125,7 +125,7 @@ class Connections:
 
     def reopen_for_writing(self) -> None:
         """Tries to open a read-only file for writing. Raises `sqlite3.Error` if that is still not possible."""
-        if self._reads_only:
+        if self._is_read_only:
             self.open_to_write()
 
     def close(self) -> None:
@@ -134,7 +134,7 @@ class Connections:
             if connection is not None:
                 connection.close()
         self._replaced = self._reader = self._writer = None
-        self._reads_only = False
+        self._is_read_only = False
 
     def _connection(self, where: Path | str) -> sqlite3.Connection:
         connection = sqlite3.connect(

@@ -20,7 +20,7 @@ import zstandard
 
 from controller.eventlog.disk import is_refusal
 from controller.fleet.twin.history import Transitions, newest
-from controller.fleet.twin.node_flags import mark_of
+from controller.fleet.twin.node_flags import flags_of
 from controller.readmodel.store.connections import Connections
 from federation.events.aspects import LINK_STATE
 from federation.events.codec import EventDecoder, Write
@@ -41,7 +41,7 @@ MAX_SAMPLES = 2_000
 #: Shorter rows are not compressed, because that gains nothing.
 MIN_BYTES = 64
 
-_PLAIN, _ALONE, _WITH_DICTIONARY = b"\0", b"\1", b"\2"
+_PLAIN, _WITHOUT_DICTIONARY, _WITH_DICTIONARY = b"\0", b"\1", b"\2"
 
 
 class Compression:
@@ -50,12 +50,12 @@ class Compression:
     def __init__(self, dictionary: bytes = b"") -> None:
         self.dictionary = dictionary
         trained = zstandard.ZstdCompressionDict(dictionary) if dictionary else None
-        self._kind = _WITH_DICTIONARY if trained else _ALONE
+        self._kind = _WITH_DICTIONARY if trained else _WITHOUT_DICTIONARY
         self._compress = zstandard.ZstdCompressor(
             level=LEVEL, dict_data=trained, write_checksum=False, write_dict_id=False
         ).compress
         self._with_dictionary = zstandard.ZstdDecompressor(dict_data=trained).decompress
-        self._alone = zstandard.ZstdDecompressor().decompress
+        self._without_dictionary = zstandard.ZstdDecompressor().decompress
 
     def pack(self, data: bytes) -> bytes:
         """Returns the data compressed, or plain if that is shorter."""
@@ -70,8 +70,8 @@ class Compression:
         kind, data = packed[:1], packed[1:]
         if kind == _PLAIN:
             return data
-        if kind == _ALONE:
-            decompress = self._alone
+        if kind == _WITHOUT_DICTIONARY:
+            decompress = self._without_dictionary
         elif kind == _WITH_DICTIONARY and self.dictionary:
             decompress = self._with_dictionary
         else:
@@ -95,7 +95,7 @@ def dictionary_of(samples: Sequence[bytes]) -> bytes:
 SCHEMA_VERSION = 5
 
 #: Kinds of subjects that need not stay in memory, because there may be a million of them.
-COOLED_KINDS = frozenset({"nodes"})
+EVICTABLE_KINDS = frozenset({"nodes"})
 
 _SCHEMA = """
 CREATE TABLE meta (name TEXT PRIMARY KEY, value BLOB NOT NULL) STRICT, WITHOUT ROWID;
@@ -200,7 +200,7 @@ class StoreFile:
         self._decoder = EventDecoder()
 
     @property
-    def _distrusted(self) -> Path:
+    def _damage_marker(self) -> Path:
         """If this file exists, the store was found damaged."""
         return self.path.with_name(self.path.name + ".damaged")
 
@@ -221,7 +221,7 @@ class StoreFile:
         self._connections.close()
         for suffix in ("", "-wal", "-shm"):
             self.path.with_name(self.path.name + suffix).unlink(missing_ok=True)
-        self._distrusted.unlink(missing_ok=True)
+        self._damage_marker.unlink(missing_ok=True)
 
     def begin_anew(self, provenance: Provenance) -> None:
         """Replaces the file by an empty one. Raises `OSError`, `sqlite3.Error`."""
@@ -237,7 +237,7 @@ class StoreFile:
     def distrust(self) -> None:
         """Marks the file as damaged, if the disk allows it. The next start then deletes it."""
         with suppress(OSError):
-            self._distrusted.touch()
+            self._damage_marker.touch()
 
     def close(self) -> None:
         """Closes and unlocks the file."""
@@ -248,26 +248,26 @@ class StoreFile:
 
     def load(self, domain: str, subject: str) -> tuple[bytes, int]:
         """Returns a subject's packed aspects and its mark. Raises `KeyError`, `sqlite3.Error`, `ValueError`."""
-        row = self._one("aspects, mark", domain, subject)
+        row = self._select_one("aspects, mark", domain, subject)
         if row is None:
             raise KeyError(f"{subject} of {domain}")
         return self._reading.unpack(row[0]), row[1]
 
     def load_all(self, domain: str, subjects: Sequence[str]) -> dict[str, bytes]:
         """Returns the packed aspects of some subjects of a domain. Raises `sqlite3.Error`, `ValueError`."""
-        places = ", ".join("?" * len(subjects))
+        placeholders = ", ".join("?" * len(subjects))
         rows = self._connections.reader.execute(
-            f"SELECT subject, aspects FROM subjects WHERE domain = ? AND subject IN ({places})",  # noqa: S608 marks only
+            f"SELECT subject, aspects FROM subjects WHERE domain = ? AND subject IN ({placeholders})",  # noqa: S608 marks only
             (self._domains.get(domain, -1), *subjects),
         )
         return {subject: self._reading.unpack(aspects) for subject, aspects in rows}
 
     def history(self, domain: str, subject: str) -> bytes | None:
         """Returns a subject's packed transitions, or None if there are none. Raises `sqlite3.Error`, `ValueError`."""
-        row = self._one("history", domain, subject)
+        row = self._select_one("history", domain, subject)
         return self._reading.unpack(row[0]) if row is not None and row[0] is not None else None
 
-    def _one(self, columns: str, domain: str, subject: str) -> Any:
+    def _select_one(self, columns: str, domain: str, subject: str) -> Any:
         return self._connections.reader.execute(
             f"SELECT {columns} FROM subjects WHERE domain = ? AND subject = ?",  # noqa: S608 names of columns
             (self._domains.get(domain, -1), subject),
@@ -342,14 +342,15 @@ class StoreFile:
         connection.execute("BEGIN IMMEDIATE")
         try:
             if not self._writing.dictionary and len(packed) >= MIN_SAMPLES:
-                self._learn(packed[:MAX_SAMPLES])
+                self._train_dictionary(packed[:MAX_SAMPLES])
             rows = [self._row(*each) for each in zip(batch.rows, packed, strict=True)]
             self._write_rows(_PUT_SUBJECTS, rows)
             self._write_rows(_DROP_SUMMARIES, (row[:2] for row in rows))
             summaries = ((self._domain(domain), *rest) for domain, *rest in batch.summaries())
             self._write_rows(_PUT_SUMMARIES, summaries)
             histories = (
-                self._history(*history_key, fresh) for history_key, fresh in batch.histories.items()
+                self._history(*history_key, new_writes)
+                for history_key, new_writes in batch.histories.items()
             )
             self._write_rows(_PUT_HISTORIES, histories)
             encoded = ((name, encode()) for name, encode in batch.parts.encode.items())
@@ -366,7 +367,7 @@ class StoreFile:
         except BaseException:
             if connection.in_transaction:
                 connection.execute("ROLLBACK")
-            self._remember()
+            self._load_metadata()
             raise
         return {
             (domain, subject): row[3]
@@ -375,24 +376,25 @@ class StoreFile:
 
     def _write_rows(self, statement: str, rows: Iterable[Sequence[Any]]) -> None:
         """Executes one of the statements for many rows."""
-        left = iter(rows)
-        while some := list(islice(left, ROWS_AT_ONCE)):
-            row = f"({', '.join('?' * len(some[0]))})"
+        remaining = iter(rows)
+        while chunk := list(islice(remaining, ROWS_AT_ONCE)):
+            row = f"({', '.join('?' * len(chunk[0]))})"
             self._connections.writer.execute(
-                statement.format(rows=", ".join([row] * len(some))), list(chain.from_iterable(some))
+                statement.format(rows=", ".join([row] * len(chunk))),
+                list(chain.from_iterable(chunk)),
             )
 
     def _row(self, subject_row: SubjectRow, data: bytes) -> tuple[Any, ...]:
         domain, subject, aspects = subject_row
         contested = any(len(siblings) > 1 for siblings in aspects.values())
-        pinned = contested or subject.partition("/")[0] not in COOLED_KINDS
-        mark = 0 if pinned else mark_of(domain, aspects)
+        pinned = contested or subject.partition("/")[0] not in EVICTABLE_KINDS
+        mark = 0 if pinned else flags_of(domain, aspects)
         link = None if pinned else aspects.get(LINK_STATE)
         raw_link = link[0].raw if link else None
         packed = self._writing.pack(data)
         return (self._domain(domain), subject, pinned, mark, raw_link, packed)
 
-    def _history(self, domain: str, subject: str, fresh: Sequence[Write]) -> tuple[Any, ...]:
+    def _history(self, domain: str, subject: str, new_writes: Sequence[Write]) -> tuple[Any, ...]:
         history_key = (self._domain(domain), subject)
         row = self._connections.writer.execute(
             "SELECT history FROM subjects WHERE domain = ? AND subject = ?", history_key
@@ -400,9 +402,9 @@ class StoreFile:
         writes: list[Write] = []
         if row is not None and row[0] is not None:
             writes = unpack_history(self._writing.unpack(row[0]), self._decoder)
-        return (*history_key, self._writing.pack(pack_history(newest([*writes, *fresh]))))
+        return (*history_key, self._writing.pack(pack_history(newest([*writes, *new_writes]))))
 
-    def _learn(self, samples: Sequence[bytes]) -> None:
+    def _train_dictionary(self, samples: Sequence[bytes]) -> None:
         """Trains the compression dictionary, once. From then on, both connections use it."""
         dictionary = dictionary_of(samples)
         if dictionary:
@@ -428,12 +430,12 @@ class StoreFile:
     # The file.
 
     def _connect(self, provenance: Provenance) -> Cut | None:
-        if not self.path.exists() or self._distrusted.exists():
+        if not self.path.exists() or self._damage_marker.exists():
             return None
         self._connections.open()
         if self._connections.writer.execute("PRAGMA user_version").fetchone() != (SCHEMA_VERSION,):
             return None
-        meta = self._remember()
+        meta = self._load_metadata()
         if meta.get("grounds") != repr(tuple(provenance)).encode() or "log_hash" not in meta:
             return None
         return Cut(int.from_bytes(meta["next_offset"], "big"), meta["log_hash"])
@@ -449,9 +451,9 @@ class StoreFile:
                 "INSERT INTO meta VALUES ('grounds', ?)", (repr(tuple(provenance)).encode(),)
             )
             cursor.execute("COMMIT")
-        self._remember()
+        self._load_metadata()
 
-    def _remember(self) -> Mapping[str, bytes]:
+    def _load_metadata(self) -> Mapping[str, bytes]:
         """Reloads the metadata, the domains and the dictionary from the file."""
         connection = self._connections.writer
         meta = dict(connection.execute("SELECT name, value FROM meta"))

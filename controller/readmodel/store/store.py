@@ -1,9 +1,9 @@
 """Writes the state to the store's file after the log, and keeps unused subjects out of memory.
 
-The log is the record. A file that does not match it is discarded.
+The log is the source of truth. A file that does not match it is discarded.
 
 A batch is taken between two commits on the event loop, which only copies references. A separate thread writes it. A
-subject is removed from memory ("cooled") only when all of it is in the file, and never while a commit is applied.
+subject is evicted from memory only when all of it is in the file, and never while a commit is applied.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from google.protobuf.message import DecodeError
 from controller.eventlog.errors import HashUnknown
 from controller.fleet.twin.history import Histories
 from controller.readmodel.store.connections import StoreDamaged
-from controller.readmodel.store.file import COOLED_KINDS, Batch, Cut, Provenance, StoreFile
+from controller.readmodel.store.file import EVICTABLE_KINDS, Batch, Cut, Provenance, StoreFile
 from federation.errors import CorruptStore
 from federation.events.codec import ASPECTS, Write
 from federation.events.identifiers import Aspect
@@ -54,7 +54,7 @@ BATCH_SUMMARIES = 2_000
 #: Changed subjects above which a replay waits for the file. Each takes about 5 KB of memory until it is written.
 MAX_CHANGED_SUBJECTS = 20_000
 
-#: Subjects kept in memory although they could be cooled. They take about 100 MB, enough for those in use at a time.
+#: Subjects kept in memory although they could be evicted. They take about 100 MB, enough for those in use at a time.
 MAX_HOT_SUBJECTS = 20_000
 
 #: Rows read at once at a start and in passes over all nodes. This takes about ten milliseconds.
@@ -70,7 +70,7 @@ RETRY_S = 5.0
 FOLD = "fold"
 
 #: (domain, subject)
-At = tuple[str, str]
+SubjectKey = tuple[str, str]
 
 
 class Fold(Protocol):
@@ -92,8 +92,8 @@ class Summaries(Protocol):
     def unsaved(self) -> int:
         """Returns the number of summaries that are not stored."""
 
-    def leaving(self, most: int) -> Callable[[], Iterator[tuple[str, str, bytes]]]:
-        """Takes at most `most` unsaved summaries as they are between two commits.
+    def leaving(self, limit: int) -> Callable[[], Iterator[tuple[str, str, bytes]]]:
+        """Takes at most `limit` unsaved summaries as they are between two commits.
 
         Returns a function that a worker thread calls. It yields domain, subject and data. Subjects that changed after
         their summary was made are left out.
@@ -117,20 +117,20 @@ class Store:
         self._max_hot = max_hot_subjects
         self._recorder = CheckpointRecorder(state)
         self._cut = Cut(0, b"")
-        self._written = 0
+        self._written_offset = 0
         #: The disk accepted no writes at the last attempt.
-        self._refused = False
-        self._changed: dict[At, None] = {}
-        self._writing: frozenset[At] = frozenset()
+        self._disk_refuses_writes = False
+        self._changed: dict[SubjectKey, None] = {}
+        self._writing: frozenset[SubjectKey] = frozenset()
         #: Subjects in memory that are equal to the file, with their marks. The least recently used is first.
-        self._clean: OrderedDict[At, int] = OrderedDict()
-        self._cooling = False
+        self._clean: OrderedDict[SubjectKey, int] = OrderedDict()
+        self._eviction_scheduled = False
         self._folds: dict[str, Fold] = {}
         self._fold_parts: dict[str, bytes] = {}
         self._failure: StoreDamaged | None = None
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="store")
         self._wake = asyncio.Event()
-        self._relieved = asyncio.Event()
+        self._write_finished = asyncio.Event()
         self._closing = False
         self._task: asyncio.Task[None] | None = None
         self._summaries: Summaries | None = None
@@ -146,7 +146,7 @@ class Store:
     @property
     def durable_to(self) -> int:
         """The next offset after the last commit that the file reflects."""
-        return self._written
+        return self._written_offset
 
     # Lifecycle.
 
@@ -179,11 +179,11 @@ class Store:
         self._state.table.attach(self)
         self._histories.attach(self.transitions)
         if cut is not None:
-            self._cut, self._written = cut, cut.next_offset
+            self._cut, self._written_offset = cut, cut.next_offset
         _log.info(
             "opened the store",
             extra={
-                "commits": self._written,
+                "commits": self._written_offset,
                 "subjects": sum(map(len, self._state.table.subjects.values())),
                 "anew": reason,
                 "seconds": round(time.monotonic() - began_s, 3),
@@ -205,10 +205,14 @@ class Store:
         """Waits while too many changes are unwritten, so that memory does not grow. Needed by replays, which outrun the
         disk. Does not wait for a disk that accepts no writes, because reads would wait too. Raises `StoreDamaged`.
         """
-        while len(self._changed) > MAX_CHANGED_SUBJECTS and not self._closing and not self._refused:
-            self._relieved.clear()
+        while (
+            len(self._changed) > MAX_CHANGED_SUBJECTS
+            and not self._closing
+            and not self._disk_refuses_writes
+        ):
+            self._write_finished.clear()
             self._wake.set()
-            await self._relieved.wait()
+            await self._write_finished.wait()
             self._raise_failure()
 
     def record_commit(self, applied: Applied, log_hash: bytes) -> None:
@@ -230,9 +234,9 @@ class Store:
         """See `ColdSubjects.load`. Raises `StoreDamaged`."""
         aspects, mark = self._read(domain, subject)
         self._clean[domain, subject] = mark
-        if len(self._clean) > self._max_hot and not self._cooling:
-            self._cooling = True
-            asyncio.get_running_loop().call_soon(self._cool)
+        if len(self._clean) > self._max_hot and not self._eviction_scheduled:
+            self._eviction_scheduled = True
+            asyncio.get_running_loop().call_soon(self._evict)
         return aspects
 
     def peek(self, domain: str, subjects: Sequence[str]) -> dict[str, Aspects]:
@@ -298,22 +302,22 @@ class Store:
             # Summaries that change during this write wait for the next interval, like everything else.
             if self._unsaved() > BATCH_SUMMARIES:
                 self._wake.set()
-            if not await self._write(self._gather()):
+            if not await self._write(self._take_batch()):
                 return
-            self._relieved.set()
+            self._write_finished.set()
         end_s = time.monotonic() + MAX_CLOSE_S
-        while not self._is_caught_up() and await self._write(self._gather()):
-            if self._cut.next_offset == self._written and time.monotonic() > end_s:
+        while not self._is_caught_up() and await self._write(self._take_batch()):
+            if self._cut.next_offset == self._written_offset and time.monotonic() > end_s:
                 return
 
     def _is_caught_up(self) -> bool:
         """Returns whether there is nothing to write."""
-        return self._cut.next_offset == self._written and not self._unsaved()
+        return self._cut.next_offset == self._written_offset and not self._unsaved()
 
     def _unsaved(self) -> int:
         return self._summaries.unsaved() if self._summaries is not None else 0
 
-    def _gather(self) -> Batch:
+    def _take_batch(self) -> Batch:
         table = self._state.table
         rows = []
         for domain, subject in self._changed:
@@ -327,8 +331,8 @@ class Store:
             data = fold.stored()
             if data != self._fold_parts.get(name):
                 self._fold_parts[name] = parts.put[f"{FOLD}/{name}"] = data
-        held = self._summaries
-        summaries = held.leaving(BATCH_SUMMARIES) if held is not None else lambda: iter(())
+        source = self._summaries
+        summaries = source.leaving(BATCH_SUMMARIES) if source is not None else lambda: iter(())
         return Batch(self._cut, rows, self._histories.leaving(), parts, summaries)
 
     async def _write(self, batch: Batch) -> bool:
@@ -344,27 +348,27 @@ class Store:
                 )
                 if self._closing:
                     return False
-                self._refused = True
-                self._relieved.set()
+                self._disk_refuses_writes = True
+                self._write_finished.set()
                 await asyncio.sleep(RETRY_S)
             except (sqlite3.Error, ValueError, CorruptStore) as error:
                 self._damaged(error)
-                self._relieved.set()
+                self._write_finished.set()
                 return False
-        self._refused = False
-        self._written = batch.cut.next_offset
+        self._disk_refuses_writes = False
+        self._written_offset = batch.cut.next_offset
         self._writing = frozenset()
         self._histories.left()
         for subject_key, mark in marks.items():
-            if subject_key[1].partition("/")[0] in COOLED_KINDS:
+            if subject_key[1].partition("/")[0] in EVICTABLE_KINDS:
                 self._clean[subject_key] = mark
                 self._clean.move_to_end(subject_key)
-        self._cool()
+        self._evict()
         return True
 
-    def _cool(self) -> None:
-        """Cools the least recently used subjects down to the limit; changed ones after they are written."""
-        self._cooling = False
+    def _evict(self) -> None:
+        """Evicts the least recently used subjects down to the limit; changed ones after they are written."""
+        self._eviction_scheduled = False
         table = self._state.table
         while len(self._clean) > self._max_hot:
             subject_key, mark = self._clean.popitem(last=False)
@@ -376,26 +380,26 @@ class Store:
     async def _restore(self) -> None:
         state = self._state
         roots = state.keys.roots
-        fresh = State(
+        restored = State(
             state.controller, state.keys.verifier, roots.root_key, root_chain=roots.configured_chain
         )
         parts = await self._blocking(self._file.parts)
-        numbers = restore(fresh, parts)
+        numbers = restore(restored, parts)
         after = 0
         while rows := await self._blocking(
             lambda after=after: self._file.index(after, PAGE_ROWS)  # type: ignore[misc]
         ):
             for row in rows:
                 if row.aspects is None:
-                    fresh.table.put_cold(row.domain, row.subject, row.mark)
+                    restored.table.put_cold(row.domain, row.subject, row.mark)
                 else:
-                    aspects = unpack_aspects(row.aspects, fresh.decoder)
-                    fresh.table.aspects_to_change(row.domain, row.subject).update(aspects)
+                    aspects = unpack_aspects(row.aspects, restored.decoder)
+                    restored.table.aspects_to_change(row.domain, row.subject).update(aspects)
             after = rows[-1].id
         for name, fold in self._folds.items():
             if f"{FOLD}/{name}" in parts:
                 fold.restore(parts[f"{FOLD}/{name}"])
-        state.take_over(fresh)
+        state.take_over(restored)
         self._recorder.is_stored(numbers)
 
     # Failures.

@@ -89,16 +89,16 @@ def _deciding_keys(node: CheckedNode) -> set[Key]:
 
 
 def _values_outside(drift: NodeDrift) -> list[drift_pb2.ValueDrift]:
-    return [each.what for each in drift.objects if isinstance(each.what, drift_pb2.ValueDrift)]
+    return [each.detail for each in drift.objects if isinstance(each.detail, drift_pb2.ValueDrift)]
 
 
 def _format_field(each: DriftObject) -> str:
     """Names a field that differs. A limit is not declared in the node's desired state, so the text says what it is."""
-    if not isinstance(each.what, drift_pb2.ValueDrift):
+    if not isinstance(each.detail, drift_pb2.ValueDrift):
         return each.field
-    actual = each.what.actual if each.what.HasField("actual") else "missing"
-    policy = "/".join(each.what.policy.split("/")[1::2])
-    return f"{each.field} ({actual}; limit of policy {policy}: {each.what.limit})"
+    actual = each.detail.actual if each.detail.HasField("actual") else "missing"
+    policy = "/".join(each.detail.policy.split("/")[1::2])
+    return f"{each.field} ({actual}; limit of policy {policy}: {each.detail.limit})"
 
 
 UPDATE_FAILED = AttentionKind(

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from controller.readmodel.node_summary import NodeSummary
-from controller.readmodel.totals import DISTRIBUTIONS, GROUPED_FROM, MAX_GROUPS, Sums, Totals
+from controller.readmodel.totals import DISTRIBUTIONS, MAX_GROUPS, MIN_GROUP_SIZE, Sums, Totals
 
 DOMAINS = range(1, 13)
 GROUPS = ([*DOMAINS], [2, 3, 5, 7, 11], [4, 6, 8, 9], [1, 2, 3])
@@ -91,12 +91,12 @@ def test_groups_of_another_tree_are_forgotten() -> None:
 
 def test_groups_beyond_the_bound_are_counted_anew_when_they_are_asked_for() -> None:
     totals = Totals()
-    first = list(range(GROUPED_FROM))
+    first = list(range(MIN_GROUP_SIZE))
     totals.count(MAX_GROUPS + 100, NodeSummary("far"), 1)
     totals.count(1, NodeSummary("1", effective_version="1.4.7"), 1)
     held = totals.of(first).distributions
     for number in range(MAX_GROUPS):
-        totals.of([1, 2, *range(10 + number, 10 + number + GROUPED_FROM)])
+        totals.of([1, 2, *range(10 + number, 10 + number + MIN_GROUP_SIZE)])
     totals.count(1, NodeSummary("1", effective_version="1.5.0"), 1)
     assert held["effective_version"] == {"1.4.7": 1}
     assert totals.of(first).distributions["effective_version"] == {"1.4.7": 1, "1.5.0": 1}

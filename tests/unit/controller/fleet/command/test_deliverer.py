@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from controller.fleet.command.deliverer import (
-    MAX_IN_FLIGHT_A_NODE,
+    MAX_IN_FLIGHT_PER_NODE,
     PERMISSION_RECHECK_MS,
     RESEND_AFTER_RELINK_MS,
     AcknowledgeAnswer,
@@ -299,9 +299,9 @@ def test_an_answer_in_a_state_that_is_none_changes_nothing() -> None:
 def test_a_node_gets_no_more_at_a_time_than_its_window_and_the_rest_in_order() -> None:
     core = deliverer()
     core.step(LinkOpened("n1", "zone"), NOW_MS)
-    ids = [f"c{i}" for i in range(1, MAX_IN_FLIGHT_A_NODE + 3)]
+    ids = [f"c{i}" for i in range(1, MAX_IN_FLIGHT_PER_NODE + 3)]
     effects = [e for i in ids for e in core.step(seen(command(command_id=i)), NOW_MS)]
-    assert [c for _, c, _ in sent(effects)] == ids[:MAX_IN_FLIGHT_A_NODE]
+    assert [c for _, c, _ in sent(effects)] == ids[:MAX_IN_FLIGHT_PER_NODE]
     assert states(effects)[-1] == ("n1", S.PENDING, "WAITS_FOR_EARLIER_COMMANDS")
     assert [c for _, c, _ in sent(core.step(answered(S.SUCCEEDED), NOW_MS))] == [ids[-2]]
 

@@ -15,7 +15,7 @@ from controller.fleet.connectivity.table import (
     FIRST_ROWS,
     INTERVAL_WEIGHT,
     RTT_WEIGHT,
-    SWEPT_AT_ONCE,
+    SWEEP_BATCH_ROWS,
     Change,
     ConnectivityTable,
     Gone,
@@ -468,12 +468,12 @@ def test_the_sweep_finds_what_a_model_of_one_node_at_a_time_finds(
 def test_a_sweep_in_parts_finds_what_is_due_in_each_while_the_table_grows() -> None:
     table = ConnectivityTable()
     gone = Gone("connection_lost", "")
-    for number in range(SWEPT_AT_ONCE + 10):
+    for number in range(SWEEP_BATCH_ROWS + 10):
         table.known(f"n{number}", "zone", Mode.EDGE_CACHED, 0.0, 1e9, 0.0, gone)
-    for node in ("n5", f"n{SWEPT_AT_ONCE + 5}"):
+    for node in ("n5", f"n{SWEEP_BATCH_ROWS + 5}"):
         table.known(node, "zone", Mode.LIVE, 0.0, None, 0.0, gone)
     parts = table.sweep(1000.0)
     assert [change.node for change in next(parts)] == ["n5"]
     table.known("late", "zone", Mode.LIVE, 0.0, None, 0.0, gone)
     [rest] = parts
-    assert [change.node for change in rest] == [f"n{SWEPT_AT_ONCE + 5}", "late"]
+    assert [change.node for change in rest] == [f"n{SWEEP_BATCH_ROWS + 5}", "late"]

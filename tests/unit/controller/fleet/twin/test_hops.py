@@ -9,7 +9,7 @@ import pytest
 from controller.fleet.connectivity.peer_links import InSyncPeriod, known_until_s
 from controller.fleet.connectivity.spectrum import AUTONOMOUS_AFTER_S
 from controller.fleet.connectivity.table import ConnectivityTable
-from controller.fleet.twin.freshness import ON_ITS_WAY_S, Freshness, LiveView
+from controller.fleet.twin.freshness import PROPAGATION_DELAY_S, Freshness, LiveView
 from controller.fleet.twin.hops import Hop, hops_between, link_key, recorded_down_since_ms
 from souverix.internal.v1 import facts_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
@@ -18,7 +18,7 @@ UP, DOWN = facts_pb2.PEER_LINK_STATE_UP, facts_pb2.PEER_LINK_STATE_DOWN
 MINUTE_MS = 60_000
 
 #: Within how long it is told that one link beyond another is gone.
-TOLD_AFTER_MS = int((AUTONOMOUS_AFTER_S + ON_ITS_WAY_S) * 1000)
+TOLD_AFTER_MS = int((AUTONOMOUS_AFTER_S + PROPAGATION_DELAY_S) * 1000)
 
 
 @dataclass

@@ -6,7 +6,7 @@ import pytest
 
 from controller.fleet.command.targets import resolve
 from controller.fleet.twin.domain import nodes_in
-from controller.fleet.twin.node_flags import LIVES_HERE, NAMES_VALUES, may_be
+from controller.fleet.twin.node_flags import HAS_BLOBS, LIVES_HERE, may_be
 from federation.events.aspects import EXISTENCE, PLACEMENT
 from federation.state.state import State
 from federation.state.table import Aspects
@@ -72,6 +72,6 @@ def test_nodes_of_a_domain_are_read_once_each_and_stay_cold(shelf: Shelf) -> Non
 
 
 def test_hot_node_may_bear_any_mark(shelf: Shelf) -> None:
-    assert not may_be(shelf.state, ROOT, "nodes/n0", NAMES_VALUES)
-    assert may_be(shelf.state, ROOT, "nodes/n0", LIVES_HERE | NAMES_VALUES)
-    assert may_be(shelf.state, ROOT, "nodes/never-met", NAMES_VALUES)
+    assert not may_be(shelf.state, ROOT, "nodes/n0", HAS_BLOBS)
+    assert may_be(shelf.state, ROOT, "nodes/n0", LIVES_HERE | HAS_BLOBS)
+    assert may_be(shelf.state, ROOT, "nodes/never-met", HAS_BLOBS)

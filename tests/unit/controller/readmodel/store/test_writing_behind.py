@@ -12,7 +12,7 @@ import pytest
 
 import controller.readmodel.store.store as under_test
 from controller.fleet.twin.history import MAX_TRANSITIONS
-from controller.fleet.twin.node_flags import EXPIRES, HAS_LINK, LIVES_HERE, MAY_MOVE, NAMES_VALUES
+from controller.fleet.twin.node_flags import EXPIRES, HAS_BLOBS, HAS_LINK, LIVES_HERE, MAY_MOVE
 from federation.events.aspects import EXISTENCE, INVENTORY, LIFECYCLE, LINK_STATE, NODE_SPEC
 from federation.events.identifiers import Key
 from souverix.internal.v1 import event_pb2, facts_pb2
@@ -112,7 +112,7 @@ async def test_marks_say_what_passes_over_all_nodes_look_for(path: Path, log: Lo
     marks = [again.state.table.mark(ROOT, f"nodes/n{number}") for number in range(3)]
     assert marks == [
         LIVES_HERE | EXPIRES | MAY_MOVE,
-        LIVES_HERE | NAMES_VALUES,
+        LIVES_HERE | HAS_BLOBS,
         HAS_LINK | MAY_MOVE,
     ]
     await again.store.close()
