@@ -46,7 +46,7 @@ class Interner(Generic[V]):
         """Returns the code of a value, or None if it has none."""
         return self._codes.get(value)
 
-    def all_known(self, values: Iterable[V]) -> list[int]:
+    def existing_codes(self, values: Iterable[V]) -> list[int]:
         """Returns the codes of those values that have one, without the code of the empty value."""
         return [code for code in map(self._codes.get, values) if code]
 
@@ -306,7 +306,7 @@ class NodeColumns:
 
     def in_domains(self, domains: set[str], rows: Rows = slice(None)) -> npt.NDArray[np.bool_]:
         """Returns a mask of the rows whose node is present and belongs to one of the domains."""
-        codes = self.values["domain"].all_known(domains)
+        codes = self.values["domain"].existing_codes(domains)
         domain_codes = self.column("domain", rows)
         present = self.column("present", rows)
         if len(codes) == 1:

@@ -69,7 +69,7 @@ class OldestReports:
         """Returns this time for some domains, in milliseconds since the epoch, or None if no node has reported.
         `unreachable_since_ms` has those of them whose controllers cannot be reached.
         """
-        codes = self._columns.values["domain"].all_known(domains)
+        codes = self._columns.values["domain"].existing_codes(domains)
         changes = self._columns.totals.changes
         is_old = abs(now_ms - self._at_ms) >= OLDEST_AGE_MS
         if changes != self._changes and (is_old or len(self._columns) < MANY_ROWS):
@@ -101,7 +101,7 @@ class ScopeSums:
     """Totals over the nodes in some domains. The mode of a node is unknown while its controller is unreachable."""
 
     def __init__(self, columns: NodeColumns, domains: Sequence[str], freshness: Freshness) -> None:
-        codes_of, totals = columns.values["domain"].all_known, columns.totals
+        codes_of, totals = columns.values["domain"].existing_codes, columns.totals
         unreachable = [d for d in domains if freshness.unreachable_since_ms(d) is not None]
         self.sums = totals.of(codes_of(domains))
         self._unreachable_sums = totals.numbers_of(codes_of(unreachable)) if unreachable else None
@@ -151,7 +151,7 @@ class ScopeSums:
 MAX_VALUES = 32
 
 #: Summaries by domain, each with what it was made from.
-Kept = dict[str, tuple[tuple[object, ...], domain_pb2.DomainSummary]]
+SummaryCache = dict[str, tuple[tuple[object, ...], domain_pb2.DomainSummary]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,7 +163,7 @@ class DomainSummaries:
     tree: DomainTree
     freshness: Freshness
     #: Summaries of earlier answers. In a fleet of a thousand domains, only a few change between two reads.
-    kept: Kept
+    kept: SummaryCache
     #: Number of open conflicts and of waiting messages by domain.
     conflicts: Mapping[str, int]
     waiting: Mapping[str, int]
@@ -176,7 +176,7 @@ class DomainSummaries:
             for counts in (self.conflicts, self.waiting)
         )
         change_count = self.columns.totals.change_count_in(
-            self.columns.values["domain"].all_known(subtree)
+            self.columns.values["domain"].existing_codes(subtree)
         )
         # While these stay the same, the totals stay the same too.
         cache_key = (

@@ -36,11 +36,15 @@ KNOWN: Final = ", ".join(sorted(field.names[0] if field.names else field.path fo
 def field_of(path: tuple[str, ...]) -> tuple[Field, str] | None:
     """Returns the field that a path names, and the key within it (for labels). None if there is none."""
     name = ".".join(path)
-    found = BY_NAME.get(name)
-    if found is not None:
-        return found, ""
+    declared_field = BY_NAME.get(name)
+    if declared_field is not None:
+        return declared_field, ""
     for size in (1, 2):
-        found = BY_NAME.get(".".join(path[:size]))
-        if found is not None and found.type is FieldType.LABELS and len(path) > size:
-            return found, ".".join(path[size:])
+        declared_field = BY_NAME.get(".".join(path[:size]))
+        if (
+            declared_field is not None
+            and declared_field.type is FieldType.LABELS
+            and len(path) > size
+        ):
+            return declared_field, ".".join(path[size:])
     return None

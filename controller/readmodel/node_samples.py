@@ -43,7 +43,7 @@ def samples_for(
     tagged = _has_all_tags(frozenset(policy.spec.tags)).where(columns.values["tags"])
     has_tags = tagged[columns.column("tags", rows)]
     names_policy = np.isin(
-        columns.column("policy", rows), columns.values["policy"].all_known([policy.policy])
+        columns.column("policy", rows), columns.values["policy"].existing_codes([policy.policy])
     )
     rows, kinds = rows[has_tags | names_policy], has_tags[has_tags | names_policy].astype(np.int64)
     for name in ("domain", "policy", "main_component"):

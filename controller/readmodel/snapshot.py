@@ -59,7 +59,9 @@ class Snapshot:
     def in_stages(self, stages: Collection[Stage], rows: Rows = ALL_ROWS) -> npt.NDArray[np.bool_]:
         """Returns which nodes are in one of some stages of the lifecycle."""
         phases = [stage.phase for stage in stages if not stage.state]
-        states = self.columns.values["lifecycle_state"].all_known(stage.state for stage in stages)
+        states = self.columns.values["lifecycle_state"].existing_codes(
+            stage.state for stage in stages
+        )
         mask: npt.NDArray[np.bool_] = np.isin(self.column("phase", rows), phases)
         return mask | np.isin(self.column("lifecycle_state", rows), states)
 

@@ -31,7 +31,7 @@ class CertificateReloader:
     def __init__(
         self, authenticator: CertificateAuthenticator, changes: Changes, addresses: Sequence[str]
     ) -> None:
-        self._held = authenticator.credentials
+        self._credentials = authenticator.credentials
         self._authenticator = authenticator
         self._changes = changes
         self._addresses = addresses
@@ -50,7 +50,7 @@ class CertificateReloader:
 
     def _reload(self) -> bool:
         try:
-            renewed = self._held.reload()
+            renewed = self._credentials.reload()
         except TrustError as error:
             if str(error) != self._logged_problem:
                 self._logged_problem = str(error)
@@ -65,22 +65,22 @@ class CertificateReloader:
 
     async def _probe(self, address: str) -> None:
         """Logs whether an address serves the new certificate. gRPC gives no error if it keeps the old one."""
-        wanted = fingerprint(self._held.current.leaf)
+        expected = fingerprint(self._credentials.current.leaf)
         try:
             presented = fingerprint(await asyncio.to_thread(served_certificate, address))
         except (OSError, TrustError) as error:
             _log.warning("failed to probe the listener certificate", extra={"error": str(error)})
             return
-        if presented == wanted:
+        if presented == expected:
             _log.info("certificate renewed", extra={"fingerprint": presented})
         else:
             _log.error(
                 "listener certificate differs from its files",
-                extra={"fingerprint": presented, "expected": wanted},
+                extra={"fingerprint": presented, "expected": expected},
             )
 
     def _warn_of_expiry(self) -> None:
-        leaf = self._held.current.leaf
+        leaf = self._credentials.current.leaf
         now_s = time.monotonic()
         if utc_now() < renewal_time(leaf) or now_s - self._expiry_warned_s < WARN_INTERVAL_S:
             return

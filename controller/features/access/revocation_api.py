@@ -70,8 +70,8 @@ class RevocationService(ResourceMethods[revocation_pb2.Revocation]):
             revocation_request.certificates.HasField("fingerprint")
             and not revocation_request.principal
         ):
-            known = issued_to(self._state, domain, revocation_request.certificates.fingerprint)
-            revocation_request = revocation_request._replace(principal=known)
+            owner = issued_to(self._state, domain, revocation_request.certificates.fingerprint)
+            revocation_request = revocation_request._replace(principal=owner)
         subject = revocation_request.subject
 
         def decide(draft: WriteContext) -> None:
@@ -93,16 +93,16 @@ class RevocationService(ResourceMethods[revocation_pb2.Revocation]):
 
     def read(self, facts: Facts, domain: str, subject: str) -> revocation_pb2.Revocation | None:
         """Returns a revocation, with all its concurrent values combined, or None if it does not exist here."""
-        found, entry = super().read(facts, domain, subject), read_entry(facts, domain, subject)
-        if found is None or entry is None:
+        revocation, entry = super().read(facts, domain, subject), read_entry(facts, domain, subject)
+        if revocation is None or entry is None:
             return None
         if entry.issued_before_s is not None:
-            found.spec.certificates.identity.issued_before.seconds = entry.issued_before_s
-        found.spec.ClearField("expire_time")
+            revocation.spec.certificates.identity.issued_before.seconds = entry.issued_before_s
+        revocation.spec.ClearField("expire_time")
         if entry.expire_ms is not None:
-            found.spec.expire_time.CopyFrom(timestamp(entry.expire_ms))
-            found.expired = entry.expire_ms <= wall_clock_ms()
-        return found
+            revocation.spec.expire_time.CopyFrom(timestamp(entry.expire_ms))
+            revocation.expired = entry.expire_ms <= wall_clock_ms()
+        return revocation
 
     def candidates(self, request: Any, scope: Scope) -> Sequence[str]:
         """Returns the names of all revocations in the scope. Raises `InvalidWrite` for an invalid principal."""

@@ -61,14 +61,16 @@ class TrustAnchors(Reconciler[AuthorityFile]):
         if (key in self._stamps and stamp == self._stamps[key]) or not self._is_published(key):
             return POLL_INTERVAL_S
         certificates = await self._read(key)
-        stated = self.state.winner(_fact_of(key.domain))
-        if stated is None or tuple(stated.body().certificates) != certificates:
+        published = self.state.winner(_key_of(key.domain))
+        if published is None or tuple(published.body().certificates) != certificates:
             return partial(self._write, domain=key.domain, certificates=certificates)
         self._stamps[key] = stamp
         return POLL_INTERVAL_S
 
     def _is_published(self, file: AuthorityFile) -> bool:
-        """The authority of a refused child must not replace that of the domain that owns the id."""
+        """Tells whether a file is to be published. A refused child must not replace the authority of the domain that
+        owns its id.
+        """
         config = self.replica.config
         refused = refused_children(config, self.state)
         return all(c.domain != file.domain for c in config.children if c.controller in refused)
@@ -83,9 +85,9 @@ class TrustAnchors(Reconciler[AuthorityFile]):
 
     def _write(self, proposal: Proposal, domain: str, certificates: tuple[bytes, ...]) -> None:
         """Writes the authorities of a domain if they differ from the published ones."""
-        key = _fact_of(domain)
-        stated = proposal.winner(key)
-        if stated is not None and tuple(stated.body().certificates) == certificates:
+        key = _key_of(domain)
+        published = proposal.winner(key)
+        if published is not None and tuple(published.body().certificates) == certificates:
             return
         fact = facts_pb2.CertificateAuthority(domain=domain, certificates=certificates)
         proposal.write(*key, fact, principal=self.principal)
@@ -100,5 +102,5 @@ class TrustAnchors(Reconciler[AuthorityFile]):
         write_audit(proposal, record, domain=self.replica.config.controller.domain)
 
 
-def _fact_of(domain: str) -> Key[facts_pb2.CertificateAuthority]:
+def _key_of(domain: str) -> Key[facts_pb2.CertificateAuthority]:
     return Key(domain, f"domains/{domain}", CERTIFICATE_AUTHORITY)

@@ -1,10 +1,10 @@
-"""Decides what the receiver of a webhook is told about attention items: that one began, became more severe, or ended.
+"""Decides which notifications a webhook receiver gets about attention items: began, escalated, or ended.
 
-What a receiver was told is in a record that outlives the process. So after a restart it is told of changes only. A
-difference counts once it has lasted for some time.
+A durable record holds what the receiver knows, so after a restart only changes are sent. A change is sent once it has
+lasted for the configured delay.
 
-A group stands for all nodes of a domain with one kind of problem. Once the receiver was told of a group, it is not told
-of single members, unless one is more severe, until the last member has recovered.
+A group stands for all nodes of a domain with one kind of problem. Once a group is announced, its members are not
+announced singly until the last one has recovered, unless one is more severe than the group.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from controller.fleet.facts import timestamp
 from souverix.internal.v1 import receivers_pb2
 from souverix.v1 import attention_pb2
 
-#: No beginnings are added to a record above this size, which is reached by some hundred open items. With all messages
-#: about these, it still fits into a store's request.
+#: No BEGAN messages are added to a record above this size, which is reached by some hundred open items. With all
+#: messages about these, it still fits into a store's request.
 MAX_RECORD_BYTES = 256 * 1024
 
 #: Share of the record that is reserved for each severity above an item's own.
@@ -37,10 +37,10 @@ class EventType(enum.StrEnum):
 
 
 class Announcements:
-    """What one receiver was told, and is to be told."""
+    """The notifications of one receiver: sent and pending."""
 
     def __init__(self, record: receivers_pb2.WebhookRecord, delay_s: float) -> None:
-        #: The items that the receiver knows, or will know, as it was last told of them.
+        #: The items that the receiver knows, or will know, as last announced.
         self.open = {each.id: each for each in record.open}
         #: Messages that the receiver has not accepted, in their order.
         self.waiting = list(record.waiting)
@@ -57,7 +57,7 @@ class Announcements:
     def due(
         self, items: Iterable[Item], queue: AttentionQueue, now_s: float, *, complete: bool
     ) -> list[tuple[EventType, str]]:
-        """Returns the news that the receiver is to be told, each with the item's id.
+        """Returns the notifications that are due, each with the item's id.
 
         `items` are those that matter to it. Without `complete`, the queue may lack items, so none has ended.
         """

@@ -106,8 +106,8 @@ class AuditExport:
         caller = Caller(f"controller:{replica.config.controller.id}", "")
         audit_position = receivers_pb2.AuditPosition.FromString(await record.load())
         # Another log has other offsets. A log that was set back can end before the position.
-        is_here = audit_position.log == replica.log_nonce
-        offset = min(audit_position.next_offset, replica.state.next_offset) if is_here else 0
+        is_same_log = audit_position.log == replica.log_nonce
+        offset = min(audit_position.next_offset, replica.state.next_offset) if is_same_log else 0
         # Whether the stored position is behind all that was sent.
         is_behind = False
         while True:
@@ -159,20 +159,20 @@ async def _batches(
     watch: AsyncIterator[audit_pb2.WatchAuditEntriesResponse],
 ) -> AsyncGenerator[list[audit_pb2.WatchAuditEntriesResponse], None]:
     """Yields the steps of a watch in groups: those that follow each other without a pause."""
-    following = asyncio.ensure_future(anext(watch, None))
+    next_step = asyncio.ensure_future(anext(watch, None))
     try:
         while True:
-            await asyncio.wait({following})
+            await asyncio.wait({next_step})
             batch: list[audit_pb2.WatchAuditEntriesResponse] = []
-            while following.done() and len(batch) < MAX_BATCH:
-                step = following.result()
+            while next_step.done() and len(batch) < MAX_BATCH:
+                step = next_step.result()
                 if step is None:
                     break
                 batch.append(step)
-                following = asyncio.ensure_future(anext(watch, None))
-                await asyncio.wait({following}, timeout=GATHER_S)
+                next_step = asyncio.ensure_future(anext(watch, None))
+                await asyncio.wait({next_step}, timeout=GATHER_S)
             if not batch:
                 return
             yield batch
     finally:
-        await cancel_and_wait(following)
+        await cancel_and_wait(next_step)

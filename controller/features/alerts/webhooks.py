@@ -1,4 +1,4 @@
-"""Posts news of attention items to a receiver, as the Standard Webhooks specification 1.0 describes.
+"""Posts changes of attention items to a receiver, as the Standard Webhooks specification 1.0 describes.
 
 Each message is stored before it is sent, and sent until the receiver accepts it, always with the same id.
 """
@@ -40,7 +40,7 @@ from souverix.internal.v1 import receivers_pb2
 
 _log = logging.getLogger(__name__)
 
-#: Seconds between two looks at the attention queue.
+#: Seconds between two polls of the attention queue.
 POLL_INTERVAL_S = 1.0
 
 #: Time limit for an answer, in seconds. Receivers should store a message first, and work on it later.
@@ -53,7 +53,7 @@ BACKOFF = Backoff(initial_ms=1_000, maximum_ms=300_000)
 MAX_REFUSED_MS = 24 * 3600 * 1000
 
 #: Messages sent before the record is stored. After a crash, at most these are sent again.
-MESSAGES_A_STORE = 20
+MESSAGES_PER_SAVE = 20
 
 #: Answers that refuse a message. With all others, the receiver may accept it later.
 REFUSALS = frozenset(range(400, 500)) - {408, 425, 429}
@@ -107,7 +107,7 @@ class Webhook:
         self._announced = Announcements(receivers_pb2.WebhookRecord(), settings.delay_s)
         try:
             read_secrets(settings.secret_file)
-            self._trusted = ssl.create_default_context(cafile=settings.ca or None)
+            self._tls_context = ssl.create_default_context(cafile=settings.ca or None)
         except (OSError, ValueError) as error:
             raise ConfigError(f"the files of {self.name} cannot be used: {error}") from error
 
@@ -122,7 +122,7 @@ class Webhook:
         webhook_record = receivers_pb2.WebhookRecord.FromString(await record.load())
         announced = self._announced = Announcements(webhook_record, self._settings.delay_s)
         failures, next_s, logged_error = 0, 0.0, ""
-        async with httpx.AsyncClient(verify=self._trusted, timeout=TIMEOUT_S) as http:
+        async with httpx.AsyncClient(verify=self._tls_context, timeout=TIMEOUT_S) as http:
             while True:
                 if self._enqueue_changes():
                     await record.store(announced.record().SerializeToString())
@@ -144,7 +144,7 @@ class Webhook:
                     pause_ms = BACKOFF.delay_ms(failures - 1, random.random())  # noqa: S311 jitter
                     next_s = time.monotonic() + pause_ms / 1000
 
-    # Finding news.
+    # Finding changes.
 
     def _enqueue_changes(self) -> bool:
         """Adds messages for what has changed. Returns whether there may be any."""
@@ -164,11 +164,11 @@ class Webhook:
 
     def _items(self, now_ms: int) -> Iterator[Item]:
         """Yields the items that the receiver wants to know of, and that nobody has acknowledged or snoozed."""
-        least = SEVERITIES[self._settings.min_severity]
+        min_severity = SEVERITIES[self._settings.min_severity]
         freshness = freshness_of(self._replica)
         for item in self._feed.queue.items():
             if (
-                item.severity >= least
+                item.severity >= min_severity
                 and item.kind.name in self._kinds
                 and is_known(item, freshness)
             ):
@@ -180,7 +180,7 @@ class Webhook:
 
     async def _send_some(self, http: httpx.AsyncClient) -> str:
         """Sends some of the waiting messages. Returns why one was not accepted, or an empty text."""
-        for _ in range(MESSAGES_A_STORE):
+        for _ in range(MESSAGES_PER_SAVE):
             message = self._announced.next()
             if message is None:
                 break

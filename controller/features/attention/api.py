@@ -57,17 +57,17 @@ class AttentionService(Part):
     ) -> attention_pb2.ListAttentionItemsResponse:
         """Returns a page of items, highest score first, now or as they were at a past time."""
         page = page_of(request)
-        wanted = ItemFilter(self._replica, request)
+        item_filter = ItemFilter(self._replica, request)
         # All pages use the scores at the time of the first page, because scores grow while the client
         # reads.
         now_ms, after = _cursor(page)
         reader, is_past = self._reader, request.HasField("as_of_time")
         if is_past:
             now_ms = past_time_ms(request)
-            reader = await past_reader(self._replica, wanted.domains(), now_ms)
+            reader = await past_reader(self._replica, item_filter.domains(), now_ms)
         else:
             await self._feed.settle()
-        selected, left_out = reader.select(wanted, now_ms)
+        selected, left_out = reader.select(item_filter, now_ms)
         rest = [each for each in selected if after is None or each.order > after]
         on_page = takewhile(PageBudget().takes, reader.messages(rest[: page.size]))
         reply = attention_pb2.ListAttentionItemsResponse(
@@ -107,7 +107,7 @@ class AttentionService(Part):
         # A call that another controller forwarded holds the item as that controller sees it: it may know of links that
         # this controller does not see.
         was_seen = caller.via and request.HasField("seen")
-        item = _seen(request) if was_seen else await self._item(request.name, caller)
+        item = _forwarded_item(request) if was_seen else await self._item(request.name, caller)
         request.seen.CopyFrom(self._message(item))
 
         def decide(draft: WriteContext) -> None:
@@ -144,7 +144,7 @@ def _present_reader(replica: Replica, feed: AttentionFeed) -> ItemReader:
     return ItemReader(feed.queue, feed.weights, replica.state, lambda: freshness_of(replica))
 
 
-def _seen(request: attention_pb2.MarkAttentionItemRequest) -> Item:
+def _forwarded_item(request: attention_pb2.MarkAttentionItemRequest) -> Item:
     """Returns the item that another controller saw. Raises `InvalidWrite`."""
     forwarded = request.seen
     if forwarded.kind in KINDS and int(forwarded.severity) in set(Severity):
@@ -193,24 +193,24 @@ class ItemWatch:
     ) -> None:
         self._feed = feed
         self._reader = _present_reader(replica, feed)
-        self._wanted = ItemFilter(replica, request)
+        self._filter = ItemFilter(replica, request)
         self._resume_token = request.resume_token
         self._query = query_digest(request, scope=boot)
         #: The revision that was last shown, by item id.
-        self._shown: dict[str, int] = {}
+        self._sent_revisions: dict[str, int] = {}
 
     async def steps(self) -> AsyncIterator[ItemStep]:
         """Yields all steps until the stream reaches its maximum age. Raises `InvalidWrite` or `ServiceError`."""
         queue, since = self._feed.queue, -1
         if self._resume_token:
-            known = range(queue.forgotten_revision, queue.revision + 1)
-            since = place_in(self._resume_token, self._query, int, known)
+            valid_revisions = range(queue.forgotten_revision, queue.revision + 1)
+            since = place_in(self._resume_token, self._query, int, valid_revisions)
         await self._feed.settle()
         token = self._resume_token
         revision = queue.revision
         if since >= 0:
             for id_, domain in queue.ended_after(since).items():
-                if self._wanted.covers(domain):
+                if self._filter.covers(domain):
                     yield Step(token, item_name(id_))
         for step in self._changes(token, since):
             yield step
@@ -233,16 +233,19 @@ class ItemWatch:
 
     def _changes(self, token: str, since: int = -1) -> Iterator[ItemStep]:
         """Yields items that are no longer shown, then those that changed after a revision, highest score first."""
-        selected, _ = self._reader.select(self._wanted, wall_clock_ms())
+        selected, _ = self._reader.select(self._filter, wall_clock_ms())
         revision_of = self._feed.queue.revision_of
-        before, self._shown = self._shown, {e.item.id: revision_of(e.item.id) for e in selected}
-        for id_ in sorted(before.keys() - self._shown.keys()):
+        before, self._sent_revisions = (
+            self._sent_revisions,
+            {e.item.id: revision_of(e.item.id) for e in selected},
+        )
+        for id_ in sorted(before.keys() - self._sent_revisions.keys()):
             yield Step(token, item_name(id_))
         changed = [
             each
             for each in selected
-            if self._shown[each.item.id] > since
-            and before.get(each.item.id) != self._shown[each.item.id]
+            if self._sent_revisions[each.item.id] > since
+            and before.get(each.item.id) != self._sent_revisions[each.item.id]
         ]
         for message in self._reader.messages(changed):
             yield Step(token, message.name, message)

@@ -70,9 +70,9 @@ class AttentionFeed:
         self.queue = AttentionQueue(self._describe, replica.config.attention.group_above)
         self._facts = FactSources(self._state, replica.histories.of, self._limits, self._domain)
         errors = replica.telemetry.instrument(catalogue.RECONCILE_ERRORS)
-        #: Sources of conditions, and the names of `_others`.
+        #: Sources of conditions, and the names of `_periodic_sources`.
         self._sources: WorkQueue[str] = WorkQueue(type(self).__name__, errors)
-        self._others: dict[str, Callable[[int], CheckResult]] = {
+        self._periodic_sources: dict[str, Callable[[int], CheckResult]] = {
             "probes": partial(self._run_probes, slow=False),
             "slow probes": partial(self._run_probes, slow=True),
             "columns": self._scan_columns,
@@ -98,8 +98,8 @@ class AttentionFeed:
     async def run(self) -> None:
         """Feeds the queue until cancelled. Starts when the log has been replayed."""
         await self._replica.replayed()
-        with self._replica.changes.listen(self._take_note, views=True):
-            for name in self._others:
+        with self._replica.changes.listen(self._on_commit, views=True):
+            for name in self._periodic_sources:
                 self._sources.add(name)
             self._sources.scan(self._facts.everything)
             self._sources.scan(self._facts.of_authority)
@@ -135,7 +135,7 @@ class AttentionFeed:
 
     # Finding sources.
 
-    def _take_note(self, applied: Applied) -> None:
+    def _on_commit(self, applied: Applied) -> None:
         self._sources.add_all(self._facts.touched(applied))
         if applied.authority_changed:
             self._sources.scan(self._facts.of_authority)
@@ -151,14 +151,14 @@ class AttentionFeed:
                 self._notify()
 
     def _scan_below(self, domain: str, scan: Scan[str]) -> None:
-        """Has the nodes of a domain, and of all domains below it, searched by a scan."""
+        """Schedules a scan of the nodes in a domain's subtree."""
         self._changed_in.setdefault(scan, set()).add(domain)
         self._sources.scan(scan)
 
     def _domains_for(self, scan: Scan[str]) -> list[str]:
         """Returns the domains that a scan must search, each once."""
-        tops = self._changed_in.pop(scan, ())
-        return list({d: None for top in tops for d in self._state.authority.subtree_of(top)})
+        roots = self._changed_in.pop(scan, ())
+        return list({d: None for root in roots for d in self._state.authority.subtree_of(root)})
 
     def _drifting(self) -> Iterator[str]:
         """Yields nodes that drift already. The read model's columns tell which begin or cease to drift."""
@@ -187,8 +187,8 @@ class AttentionFeed:
         self._facts.begin(now_ms)
         for source in sources:
             with self._sources.attempt(source):
-                if source in self._others:
-                    self._put(source, self._others[source](now_ms))
+                if source in self._periodic_sources:
+                    self._put(source, self._periodic_sources[source](now_ms))
                 else:
                     self._put(*self._facts.evaluate(source))
                 self._sources.done(source)
@@ -208,10 +208,10 @@ class AttentionFeed:
         self._changed = asyncio.Event()
 
     def _describe(self, subject: str) -> Sequence[Condition]:
-        found: list[Condition] = []
+        conditions: list[Condition] = []
         with self._sources.attempt(subject):
-            found += self._facts.evaluate(subject)[1].conditions
-        return found
+            conditions += self._facts.evaluate(subject)[1].conditions
+        return conditions
 
     # Sources other than facts.
 

@@ -59,8 +59,8 @@ class ItemFilter:
     def __init__(self, replica: Replica, request: Any) -> None:
         self._scope = Scope(replica, request)
         self.domains, self.covers = self._scope.domains, self._scope.holds
-        for name, known in (("kinds", KINDS), ("states", MarkState)):
-            if not set(getattr(request, name)) <= {int(each) for each in known}:
+        for name, valid_values in (("kinds", KINDS), ("states", MarkState)):
+            if not set(getattr(request, name)) <= {int(each) for each in valid_values}:
                 raise InvalidField(name, "holds a value that is none of them")
         if not 0 <= request.min_score < math.inf:
             raise InvalidField("min_score", "is negative or no number; leave it out for any")
@@ -94,17 +94,17 @@ class ItemReader:
         self._facts = facts
         self._freshness = freshness
 
-    def select(self, wanted: ItemFilter, now_ms: int) -> tuple[list[ScoredItem], int]:
+    def select(self, item_filter: ItemFilter, now_ms: int) -> tuple[list[ScoredItem], int]:
         """Returns the matching items, highest score first and limited in number, and how many were left out."""
         freshness = self._freshness()
         by_domain: dict[str, list[ScoredItem]] = defaultdict(list)
-        found = 0
+        match_count = 0
         for item in self._queue.items():
-            if is_known(item, freshness) and wanted.may_hold(item):
+            if is_known(item, freshness) and item_filter.may_hold(item):
                 scored = self.score(item, now_ms, self._facts)
-                if wanted.holds(scored):
+                if item_filter.holds(scored):
                     by_domain[item.domain].append(scored)
-                    found += 1
+                    match_count += 1
         by_score = attrgetter("order")
         tops = (
             scored
@@ -112,7 +112,7 @@ class ItemReader:
             for scored in nsmallest(TOP_PER_DOMAIN, of_domain, key=by_score)
         )
         selected = nsmallest(TOP_OF_ALL, tops, key=by_score)
-        return selected, found - len(selected)
+        return selected, match_count - len(selected)
 
     def score(self, item: Item, now_ms: int, facts: Facts) -> ScoredItem:
         """Returns an item with its current score, state and mark."""

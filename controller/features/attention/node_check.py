@@ -87,7 +87,7 @@ class CheckedNode:
         return write.body(), stated_ms(self.facts, key, write, time_field)
 
     def requeue_at(self, time_ms: int) -> None:
-        """Has the node checked again at a time, unless that has passed."""
+        """Schedules another check of the node at `time_ms`, in milliseconds since the epoch, unless that has passed."""
         if time_ms > self.now_ms:
             self.requeue_at_ms = min(time_ms, self.requeue_at_ms or time_ms)
 

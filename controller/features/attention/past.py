@@ -22,7 +22,7 @@ from federation.events.identifiers import Aspect
 UNKNOWN_KINDS = sorted(kind.number for kind in KINDS.values() if not kind.from_log)
 
 #: Sources evaluated before other tasks may run. This takes about three milliseconds.
-SOURCES_A_SLICE = 16
+SOURCES_PER_SLICE = 16
 
 
 async def past_reader(replica: Replica, domains: Sequence[str], time_ms: int) -> ItemReader:
@@ -48,7 +48,7 @@ async def past_reader(replica: Replica, domains: Sequence[str], time_ms: int) ->
     for number, source in enumerate(everything, 1):
         name, result = sources.evaluate(source)
         queue.put(name, [each for each in result.conditions if weight_of(weights, each.kind) > 0])
-        if number % SOURCES_A_SLICE == 0:
+        if number % SOURCES_PER_SLICE == 0:
             await asyncio.sleep(0)
     queue.refresh()
     return ItemReader(queue, weights, facts, lambda: freshness)

@@ -89,20 +89,20 @@ class _Bucket:
                     self.members[subject] = member._replace(condition=None)
         self.is_grouped = True
 
-    def oldest(self, most: int) -> list[tuple[int, str]]:
+    def oldest(self, limit: int) -> list[tuple[int, str]]:
         """Returns the members with the oldest conditions, oldest first."""
         if self._order is None or len(self._order) > 2 * len(self.members) + STALE_ENTRIES:
             self._order = [(member.since_ms, s) for s, member in self.members.items()]
             heapq.heapify(self._order)
-        found: list[tuple[int, str]] = []
-        while self._order and len(found) < most:
+        entries: list[tuple[int, str]] = []
+        while self._order and len(entries) < limit:
             entry = heapq.heappop(self._order)
             member = self.members.get(entry[1])
-            if member is not None and member.since_ms == entry[0] and entry not in found:
-                found.append(entry)
-        for entry in found:
+            if member is not None and member.since_ms == entry[0] and entry not in entries:
+                entries.append(entry)
+        for entry in entries:
             heapq.heappush(self._order, entry)
-        return found
+        return entries
 
 
 #: Computes the conditions of a source again, for those whose texts were dropped.
@@ -116,8 +116,8 @@ class AttentionQueue:
         self._describe = describe
         self._group_above = group_above
         self._buckets: dict[tuple[AttentionKind, str], _Bucket] = {}
-        self._of_source: dict[str, tuple[Cause, ...]] = {}
-        self._shown: dict[tuple[AttentionKind, str], tuple[str, ...]] = {}
+        self._causes_by_source: dict[str, tuple[Cause, ...]] = {}
+        self._item_ids: dict[tuple[AttentionKind, str], tuple[str, ...]] = {}
         self._dirty: set[tuple[AttentionKind, str]] = set()
         self._items: dict[str, Item] = {}
         self._revisions: dict[str, int] = {}
@@ -132,7 +132,7 @@ class AttentionQueue:
 
     def put(self, source: str, conditions: Sequence[Condition]) -> None:
         """Replaces the conditions of a source."""
-        previous = self._of_source.get(source, ())
+        previous = self._causes_by_source.get(source, ())
         if not conditions and not previous:
             return
         causes = tuple(condition.cause for condition in conditions)
@@ -148,9 +148,9 @@ class AttentionQueue:
             member = _Member(condition.severity, condition.since_ms, stored, is_recomputable)
             bucket.put(condition.subject, member)
         if causes:
-            self._of_source[source] = causes
+            self._causes_by_source[source] = causes
         else:
-            del self._of_source[source]
+            del self._causes_by_source[source]
 
     def since_of(self, cause: Cause) -> int | None:
         """Returns when a condition began, or None if it does not exist."""
@@ -176,20 +176,20 @@ class AttentionQueue:
 
     def refresh(self) -> None:
         """Brings the items up to date. The time grows with the number of changed kinds and domains."""
-        for place in self._dirty:
-            fresh = {item.id: item for item in self._items_of(place)}
-            for gone in self._shown.get(place, ()):
-                if gone not in fresh:
-                    self._end(gone)
-            for id_, item in fresh.items():
+        for bucket_key in self._dirty:
+            current = {item.id: item for item in self._items_of(bucket_key)}
+            for old_id in self._item_ids.get(bucket_key, ()):
+                if old_id not in current:
+                    self._end(old_id)
+            for id_, item in current.items():
                 if self._items.get(id_) != item:
                     self._items[id_] = item
                     self.touch(id_)
-            if fresh:
-                self._shown[place] = tuple(fresh)
+            if current:
+                self._item_ids[bucket_key] = tuple(current)
             else:
-                self._shown.pop(place, None)
-                self._buckets.pop(place, None)
+                self._item_ids.pop(bucket_key, None)
+                self._buckets.pop(bucket_key, None)
         self._dirty.clear()
 
     def touch(self, id_: str) -> None:
@@ -228,22 +228,24 @@ class AttentionQueue:
             self.forgotten_revision, _ = self._ended.pop(oldest)
 
     def _bucket(self, cause: Cause) -> _Bucket:
-        place = (cause.kind, cause.domain)
-        self._dirty.add(place)
-        bucket = self._buckets.get(place)
+        bucket_key = (cause.kind, cause.domain)
+        self._dirty.add(bucket_key)
+        bucket = self._buckets.get(bucket_key)
         if bucket is None:
-            bucket = self._buckets[place] = _Bucket()
+            bucket = self._buckets[bucket_key] = _Bucket()
         return bucket
 
-    def _items_of(self, place: tuple[AttentionKind, str]) -> Iterator[Item]:
-        bucket = self._buckets[place]
+    def _items_of(self, bucket_key: tuple[AttentionKind, str]) -> Iterator[Item]:
+        bucket = self._buckets[bucket_key]
         if len(bucket.members) > self._group_above:
             bucket.group()
-            yield _group(place, bucket)
+            yield _group(bucket_key, bucket)
             return
         bucket.is_grouped = False
         for subject, member in bucket.members.items():
-            condition = member.condition or self._rebuild_condition(Cause(*place, subject), member)
+            condition = member.condition or self._rebuild_condition(
+                Cause(*bucket_key, subject), member
+            )
             if condition is not None:
                 bucket.members[subject] = member._replace(condition=condition)
                 yield _single(condition)
@@ -266,8 +268,8 @@ def _single(condition: Condition) -> Item:
     return Item(**content, id=item_id(condition.cause))
 
 
-def _group(place: tuple[AttentionKind, str], bucket: _Bucket) -> Item:
-    kind, domain = place
+def _group(bucket_key: tuple[AttentionKind, str], bucket: _Bucket) -> Item:
+    kind, domain = bucket_key
     cause = Cause(kind, domain, f"domains/{domain}")
     oldest = bucket.oldest(EXAMPLES)
     since_ms = oldest[0][0]

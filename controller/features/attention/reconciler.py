@@ -21,7 +21,7 @@ from federation.state.state import Applied
 from federation.writes.proposal import Proposal
 from souverix.v1 import attention_pb2
 
-#: Seconds between two looks at a mark. If a cause ends and returns within this time, it counts as one occurrence.
+#: Seconds between two checks of a mark. If a cause ends and returns within this time, it counts as one occurrence.
 RECHECK_S = 2.0
 
 

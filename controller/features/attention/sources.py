@@ -1,6 +1,6 @@
 """Runs the checks of `checks/`: finds the sources that a commit touches, and evaluates them.
 
-A source is what one evaluation covers: "nodes/{id}", or the name of a check and a place, such as
+A source is what one evaluation covers: "nodes/{id}", or the name of a check and its target, such as
 "check_rollout/{domain}/rollouts/{id}".
 """
 
@@ -85,16 +85,16 @@ class FactSources:
 
     def evaluate(self, source: str) -> tuple[str, CheckResult]:
         """Evaluates a source. Also returns the source whose conditions the result replaces, usually the same."""
-        name, _, place = source.partition("/")
+        name, _, target = source.partition("/")
         if name == "nodes":
             return source, self._check_node(source)
         if name in _DOMAIN_CHECKS:
-            return source, _DOMAIN_CHECKS[name].evaluate(self._context, place)
+            return source, _DOMAIN_CHECKS[name].evaluate(self._context, target)
         if name in _SUBJECT_CHECKS:
-            domain, _, subject = place.partition("/")
+            domain, _, subject = target.partition("/")
             return source, _SUBJECT_CHECKS[name].evaluate(self._context, domain, subject)
         tracker = self._trackers[name]
-        return f"{name}/{tracker.owner_of(place)}", tracker.evaluate(self._context, place)
+        return f"{name}/{tracker.owner_of(target)}", tracker.evaluate(self._context, target)
 
     def _domains(self) -> list[str]:
         return list(authority_in(self._context.facts).records)

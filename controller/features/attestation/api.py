@@ -225,11 +225,11 @@ def _check_times(spec: attestation_pb2.AttestationPolicySpec) -> None:
     if not spec.HasField("max_age"):
         return
     max_age_ms = _milliseconds(spec.max_age)
-    least_ms = 2 * (interval_ms or MIN_INTERVAL_MS)
-    if not least_ms <= max_age_ms <= MAX_AGE_MS:
+    min_age_ms = 2 * (interval_ms or MIN_INTERVAL_MS)
+    if not min_age_ms <= max_age_ms <= MAX_AGE_MS:
         raise InvalidField(
             "spec.max_age",
-            f"is {least_ms // 1000} s (twice the interval) to 90 days: what is renewed less often runs "
+            f"is {min_age_ms // 1000} s (twice the interval) to 90 days: what is renewed less often runs "
             "out between two challenges",
         )
 

@@ -34,7 +34,7 @@ MAX_SCANNED = 20_000
 
 #: Maximum number of commits read from the log for one page. So a page of old entries takes well under a
 #: second.
-MAX_COMMITS_A_PAGE = 256
+MAX_COMMITS_PER_PAGE = 256
 
 #: Number of entries examined before other tasks may run: about 1 ms.
 SLICE_ENTRIES = 256
@@ -66,22 +66,22 @@ class AuditService(Part):
         reading = AuditReading(self._replica, covers)
         response = audit_pb2.ListAuditEntriesResponse()
         scanned = 0
-        room = PageBudget()
+        budget = PageBudget()
         last = place_of(page.after) if page.after else None
         async with aclosing(reading.newest_first(last)) as entries:
             async for place, entry in entries:
-                shown = entry if entry is not None and _matches(entry.record, request) else None
+                matching = entry if entry is not None and _matches(entry.record, request) else None
                 is_full = (
                     len(response.entries) == page.size
                     or scanned == MAX_SCANNED
-                    or reading.commits_read > MAX_COMMITS_A_PAGE
-                    or (shown is not None and not room.takes(shown))
+                    or reading.commits_read > MAX_COMMITS_PER_PAGE
+                    or (matching is not None and not budget.takes(matching))
                 )
                 if is_full and last is not None:
                     response.next_page_token = page.token(last.text())
                     break
-                if shown is not None:
-                    response.entries.append(shown)
+                if matching is not None:
+                    response.entries.append(matching)
                 last = place
                 scanned += 1
                 if scanned % SLICE_ENTRIES == 0:
@@ -217,7 +217,7 @@ class AuditService(Part):
                     f"the log ends at {verification.next_offset}; {verification.end} commits were taken in"
                 )
                 return
-            await _take(verification, page)
+            await _verify_page(verification, page)
             max_bytes = min(max_bytes * 8, VERIFY_READ_BYTES)
             yield
         try:
@@ -233,7 +233,7 @@ class AuditService(Part):
             return None
 
 
-async def _take(verification: Verification, page: list[tuple[int, bytes]]) -> None:
+async def _verify_page(verification: Verification, page: list[tuple[int, bytes]]) -> None:
     slice_end_s = time.monotonic() + SLICE_S
     for offset, data in page:
         if offset >= verification.end:

@@ -86,7 +86,7 @@ class AuditReading:
             if stream.lane is Lane.AUDIT and covers(stream.domain)
         }
         self._newest = reversed(list(replica.state.audits))
-        self._found: dict[tuple[StreamId, int], bytes] = {}
+        self._raw_events: dict[tuple[StreamId, int], bytes] = {}
         self._commit: event_pb2.Commit | None = None
 
     async def newest_first(self, after: Place | None) -> AsyncGenerator[tuple[Place, Entry], None]:
@@ -115,14 +115,14 @@ class AuditReading:
 
     async def since(self, offset: int) -> AsyncGenerator[tuple[int, Entry], None]:
         """Yields the entries in effect that were received since a commit, in log order, each with its offset."""
-        for at, stream, sequence in heapq.merge(
+        for commit_offset, stream, sequence in heapq.merge(
             *(
                 _received_since(stream, stream_state, offset)
                 for stream, stream_state in self._streams.items()
             )
         ):
             _, entry = await self._entry(stream, sequence)
-            yield at, entry
+            yield commit_offset, entry
 
     async def _run(self, stream: StreamId, run: int) -> AsyncGenerator[tuple[Place, Entry], None]:
         """Yields the entries in effect of one run of events."""
@@ -142,12 +142,12 @@ class AuditReading:
         return event.stamp, entry_of(stream, sequence, event) if readable else None
 
     def _cached(self, stream: StreamId, sequence: int) -> bytes | None:
-        while (stream, sequence) not in self._found:
+        while (stream, sequence) not in self._raw_events:
             item = next(self._newest, None)
             if item is None:
                 return None
-            self._found[item.stream, item.sequence] = item.raw
-        return self._found[stream, sequence]
+            self._raw_events[item.stream, item.sequence] = item.raw
+        return self._raw_events[stream, sequence]
 
     async def _from_log(self, stream: StreamId, sequence: int) -> bytes:
         offset = self._streams[stream].index.offset_holding(sequence)

@@ -108,12 +108,12 @@ class Verification:
                 yield
             elif self._is_wanted(stream):
                 self.record_fault(
-                    f"commit {offset} holds a run of {_named(stream)}, which was never taken in"
+                    f"commit {offset} holds a run of {_format_stream(stream)}, which was never taken in"
                 )
 
     def verdicts(self) -> list[audit_pb2.StreamVerdict]:
         """Returns the verdicts on all streams, in order."""
-        found = []
+        results = []
         for stream, check in sorted(self._checks.items()):
             if check.sequence < check.received:
                 check.record_fault(
@@ -123,7 +123,7 @@ class Verification:
                 check.record_fault(
                     "the log holds another history than the one this controller took in"
                 )
-            found.append(
+            results.append(
                 audit_pb2.StreamVerdict(
                     stream=stream_to_message(stream),
                     events=check.events,
@@ -133,7 +133,7 @@ class Verification:
                     fault=check.fault,
                 )
             )
-        return found
+        return results
 
     def _check_run(self, stream: StreamId, check: _Check, run: event_pb2.Run, offset: int) -> None:
         last = run.first_sequence + len(run.events) - 1
@@ -171,7 +171,7 @@ class Verification:
         return ""
 
 
-def _named(stream: StreamId) -> str:
+def _format_stream(stream: StreamId) -> str:
     origin = stream.origin
     return (
         f"{stream.domain} by {origin.controller}#{origin.incarnation}, {stream.lane.name.lower()}"

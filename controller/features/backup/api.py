@@ -1,4 +1,4 @@
-"""BackupService: sends a backup of this replica. `controller/backup` makes it."""
+"""BackupService: sends a backup of this replica. `making.py` makes it."""
 
 from __future__ import annotations
 
@@ -84,7 +84,9 @@ class BackupMethods(Part):
                 ) from error
 
     async def _audit(self, caller: Caller, backup: backup_pb2.Backup) -> None:
-        """Audits a backup. If the log accepts no writes, there is only a log line: just then a backup is needed."""
+        """Audits a backup. If the log accepts no writes, it only logs an error, because that is when a backup is needed
+        most.
+        """
         record = audit_pb2.AuditRecord(
             principal=caller.principal,
             action="souverix.v1.BackupService/ExportBackup",

@@ -1,6 +1,6 @@
 """Restores a backup on trial, beside a running controller: with SQLite, into a directory that is deleted afterwards.
 
-It uses the code that restores in earnest, and reads the restored log from its first commit to its last.
+It uses the same code as a real restore, and reads the restored log from its first commit to its last.
 """
 
 from __future__ import annotations
@@ -26,19 +26,19 @@ async def rehearse(reader: BackupReader, directory: Path, progress: Progress) ->
     if configuration is None:
         raise BackupRefused("the backup has no configuration")
     with tempfile.TemporaryDirectory(dir=directory, prefix="drill-") as scratch:
-        place = Path(scratch)
-        file = place / "controller.toml"
+        scratch_dir = Path(scratch)
+        file = scratch_dir / "controller.toml"
         file.write_bytes(configuration)
         config = load_config(file)
         config = replace(
             config,
-            controller=replace(config.controller, data_dir=place / "data"),
+            controller=replace(config.controller, data_dir=scratch_dir / "data"),
             log=LogSection(kind="sqlite"),
             values_dir="",
         )
         # Secrets are verified, but not written: the disk of the backups may have them only encrypted.
         files = [
-            each._replace(path=place / each.setting)
+            each._replace(path=scratch_dir / each.setting)
             for each in named_files(config)
             if not each.is_secret
         ]

@@ -1,7 +1,7 @@
 """Makes a backup while the controller works.
 
 The log decides what belongs together: its end is read first, and whatever its commits name was stored before them. So
-everything that is read later is there, and at most newer.
+everything that is read later exists, and is at least as new.
 """
 
 from __future__ import annotations
@@ -59,11 +59,11 @@ class BackupMaker:
     ) -> None:
         self._sources = sources
         self._log = sources.replica.log
-        own = sources.replica.config.backup.encrypt_to
-        key = recipient or (bytes.fromhex(own) if own else None)
+        configured_key = sources.replica.config.backup.encrypt_to
+        key = recipient or (bytes.fromhex(configured_key) if configured_key else None)
         self._recipient = X25519PublicKey.from_public_bytes(key) if key else None
         #: Secrets leave the host only for the owner of the key in the configuration, whoever asks for the backup.
-        self._has_secrets = key is not None and key == bytes.fromhex(own)
+        self._has_secrets = key is not None and key == bytes.fromhex(configured_key)
         self._with_payloads = with_payloads
         self._head = Head(0, b"", b"")
         self._files: dict[str, bytes] = {}
@@ -142,20 +142,20 @@ class BackupMaker:
 
     def _read_files(self) -> list[BackupOmission]:
         """Reads the configuration and the files that it names. Returns what is left out."""
-        left_out = []
+        omissions = []
         sources = self._sources
-        found = list(named_files(sources.replica.config))
+        files = list(named_files(sources.replica.config))
         if sources.configuration is not None:
-            found.insert(0, NamedFile("configuration", sources.configuration, False))
-        for setting, path, is_secret in found:
+            files.insert(0, NamedFile("configuration", sources.configuration, False))
+        for setting, path, is_secret in files:
             if not path.exists():
                 continue
             if is_secret and not self._has_secrets:
                 reason = f"{path} is secret, and leaves this host only encrypted for the key in backup.encrypt_to"
-                left_out.append(BackupOmission(subject=setting, reason=reason))
+                omissions.append(BackupOmission(subject=setting, reason=reason))
             else:
                 self._files[setting] = read_bounded(path, MAX_FILE_BYTES)
-        return left_out
+        return omissions
 
     async def _segment(self, head: Head) -> tuple[Segment, bytes]:
         """Returns the next part of the log as a file of its archive. Where it is archived, this is the same file.
@@ -163,9 +163,9 @@ class BackupMaker:
         Old events may be removed meanwhile. The file may then begin earlier, and replaces those before it.
         """
         log, end = self._log, self._head.next_offset
-        found = await log.file_at(head.next_offset) if isinstance(log, ArchivedLog) else None
-        if found is not None and found[0].end <= end:
-            return found
+        archived = await log.file_at(head.next_offset) if isinstance(log, ArchivedLog) else None
+        if archived is not None and archived[0].end <= end:
+            return archived
         commits, _ = await gather(log, head.next_offset, end)
         segment = segment_of(head.nonce, head.hash, commits)
         return segment, await asyncio.to_thread(encode_segment, segment, commits)

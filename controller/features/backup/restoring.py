@@ -87,20 +87,20 @@ async def restore(
             f"{identity.domain}: take the other backup, or correct the configuration"
         )
     head = Head(backup.commits, backup.log_hash, backup.log_nonce)
-    with _only_user_of(identity.data_dir):
+    with _exclusive_lock(identity.data_dir):
         async with open_log(config) as log:
-            found = await log.store.create(head)
-            if found != head:
-                await _check_continues(log, found, head, config)
-            places = named_files(config) if files is None else files
-            restored = await _Restore(config, log, places).run(reader, progress)
-            restored.later_commits = found.next_offset - head.next_offset
+            existing_head = await log.store.create(head)
+            if existing_head != head:
+                await _check_continues(log, existing_head, head, config)
+            destinations = named_files(config) if files is None else files
+            restored = await _Restore(config, log, destinations).run(reader, progress)
+            restored.later_commits = existing_head.next_offset - head.next_offset
             await log.open(head.nonce)
             if head.next_offset and (not log.segments or log.segments[0].first):
                 raise LogCorrupt(
                     f"the commits of the backup do not fit together in {log.directory.path}"
                 )
-        if found == head:
+        if existing_head == head:
             # Peers may hold events that were written after the backup. No sequence number must stand for two events.
             file = IncarnationFile(identity.data_dir)
             file.store(max(file.load(), backup.incarnation + 1))
@@ -129,7 +129,7 @@ class _Restore:
         self._log = log
         self._blobs = BlobStore(config.blob_directory)
         self._payloads = PayloadStore(data_dir / "payloads", 0)
-        self._named = {each.setting: each for each in files}
+        self._files_by_setting = {each.setting: each for each in files}
         self._restored = Restored()
 
     async def run(self, reader: BackupReader, progress: Progress) -> Restored:
@@ -140,7 +140,7 @@ class _Restore:
             progress(member.size)
         self._restored.missing = [
             each
-            for each in self._named.values()
+            for each in self._files_by_setting.values()
             if not each.path.exists() and not each.setting.endswith(".next")
         ]
         return self._restored
@@ -158,9 +158,9 @@ class _Restore:
         elif name.startswith(PAYLOADS):
             await on_disk(self._put_payload, f"sha256:{name.removeprefix(PAYLOADS)}", member)
         elif name.startswith(FILES):
-            named = self._named.get(name.removeprefix(FILES))
-            if named is not None:
-                self._put_file(named, member.content(MAX_FILE_BYTES))
+            named_file = self._files_by_setting.get(name.removeprefix(FILES))
+            if named_file is not None:
+                self._put_file(named_file, member.content(MAX_FILE_BYTES))
 
     def _set_adopted(self, adopted: bool) -> None:
         for store in (self._blobs, self._payloads):
@@ -176,16 +176,16 @@ class _Restore:
                 draft.append(piece, member.size)
             self._payloads.finish(draft, KEPT)
 
-    def _put_file(self, named: NamedFile, data: bytes) -> None:
-        if named.path.exists():
-            self._restored.kept.append(named)
+    def _put_file(self, named_file: NamedFile, data: bytes) -> None:
+        if named_file.path.exists():
+            self._restored.kept.append(named_file)
             return
-        named.path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-        write_durably(named.path, data, private=named.is_secret, replace=False)
+        named_file.path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+        write_durably(named_file.path, data, private=named_file.is_secret, replace=False)
 
 
 @contextmanager
-def _only_user_of(data_dir: Path) -> Iterator[None]:
+def _exclusive_lock(data_dir: Path) -> Iterator[None]:
     """Excludes a running controller, and a second restore. Raises `RestoreRefused`."""
     data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
     lock = Connections(data_dir / "store.sqlite")
@@ -200,18 +200,18 @@ def _only_user_of(data_dir: Path) -> Iterator[None]:
 
 
 async def _check_continues(
-    log: ArchivedLog, found: Head, head: Head, config: ControllerConfig
+    log: ArchivedLog, existing_head: Head, head: Head, config: ControllerConfig
 ) -> None:
     """Raises `RestoreRefused` unless a log that exists continues from the backup."""
-    continues = found.nonce == head.nonce and found.next_offset >= head.next_offset
+    continues = existing_head.nonce == head.nonce and existing_head.next_offset >= head.next_offset
     if continues:
         # If the store begins later, the archive must lead to it, which is checked at the end.
         with suppress(Trimmed):
             continues = await log.store.hash_before(head.next_offset) == head.hash
     if not continues:
         raise RestoreRefused(
-            f"there is another log already, with {found.next_offset} commits, and nothing was changed: to restore the "
-            f"backup, {how_to_remove(config)}"
+            f"there is another log already, with {existing_head.next_offset} commits, and nothing was changed: to "
+            f"restore the backup, {how_to_remove(config)}"
         )
 
 

@@ -58,7 +58,7 @@ class BackupSchedule:
         identity = replica.config.controller
         self._prefix = f"{identity.id}-{identity.replica}-"
         #: Matches no backup of another replica, whatever its id is.
-        self._names = f"{self._prefix}????????T??????Z.tar*"
+        self._name_pattern = f"{self._prefix}????????T??????Z.tar*"
         self._scratch = self._directory / f".{self._prefix}scratch"
         #: None until the directory has been read.
         self.status: BackupSignal | None = None
@@ -124,7 +124,7 @@ class BackupSchedule:
 
     def _put_untested(self, name: str) -> Path:
         """Moves a complete backup out of the scratch directory, instead of earlier ones that failed their trial."""
-        for earlier in self._directory.glob(self._names + UNTESTED):
+        for earlier in self._directory.glob(self._name_pattern + UNTESTED):
             earlier.unlink()
         return (self._scratch / name).rename(self._directory / f"{name}{UNTESTED}")
 
@@ -176,8 +176,8 @@ class BackupSchedule:
 
     def _tested(self) -> list[Path]:
         """Returns the backups that were restored on trial, the oldest first."""
-        found = self._directory.glob(self._names)
-        return sorted(path for path in found if path.name.endswith((PLAIN, ENCRYPTED)))
+        paths = self._directory.glob(self._name_pattern)
+        return sorted(path for path in paths if path.name.endswith((PLAIN, ENCRYPTED)))
 
     def _newest(self) -> float | None:
         """Returns when the newest of them was begun, in seconds since the epoch. Ignores times in the future."""

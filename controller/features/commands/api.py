@@ -59,11 +59,13 @@ class CommandService(Part):
         subject = subject_of_command(command_id)
         sees = self._replica.authorizer.sees(caller)
         issued = command_facts(self._state, command_id)
-        placed = {domain: tuple(part.body().nodes) for domain, part in issued if sees(domain)}
+        nodes_by_domain = {
+            domain: tuple(part.body().nodes) for domain, part in issued if sees(domain)
+        }
         facts = facts_of(
             request,
             command_id,
-            placed or await self._resolved(request.targets),
+            nodes_by_domain or await self._resolved(request.targets),
             self._replica.config.controller.id,
             wall_clock_ms(),
             caller.traceparent,
@@ -84,8 +86,8 @@ class CommandService(Part):
             if request.override_constraints:
                 audit_override(draft, next(iter(facts)), subject, request.override_constraints)
 
-        def show(known: Facts, reply: command_pb2.IssueCommandResponse) -> None:
-            reply.command.CopyFrom(_view(known, command_id, facts, sees))
+        def show(current_facts: Facts, reply: command_pb2.IssueCommandResponse) -> None:
+            reply.command.CopyFrom(_view(current_facts, command_id, facts, sees))
 
         domain = next(iter(facts))
         reply: command_pb2.IssueCommandResponse = await write(
@@ -106,10 +108,10 @@ class CommandService(Part):
                 raise InvalidField("targets.filter", "cannot be given with nodes")
             scope = command_pb2.Targets(domain=self._own_domain, include_subtree=True)
             domains = Scope(self._replica, targets if targets.domain else scope).domains()
-            found = matching_nodes(await self._snapshot(domains), domains, targets.filter)
-            if not found:
+            node_ids = matching_nodes(await self._snapshot(domains), domains, targets.filter)
+            if not node_ids:
                 raise NotFound("no node matches the filter; see `ListNodes` with the same filter")
-            targets = command_pb2.Targets(nodes=found)
+            targets = command_pb2.Targets(nodes=node_ids)
         return resolve(self._state, self._own_domain, targets)
 
     async def _snapshot(self, domains: list[str]) -> Snapshot:
@@ -125,9 +127,9 @@ class CommandService(Part):
         _view(self._state, command_id)
 
         def decide(draft: WriteContext) -> None:
-            present = _view(draft.proposal, command_id)
-            check_etag(request.etag, present.etag, request.name)
-            if present.done:
+            command = _view(draft.proposal, command_id)
+            check_etag(request.etag, command.etag, request.name)
+            if command.done:
                 raise WrongState(
                     f"{request.name} is done; there is nothing to stop", subject=request.name
                 )
@@ -137,8 +139,8 @@ class CommandService(Part):
                 if draft.proposal.winner(key) is None:
                     draft.write(*key, cancel_request)
 
-        def show(known: Facts, reply: command_pb2.CancelCommandResponse) -> None:
-            reply.command.CopyFrom(_view(known, command_id))
+        def show(facts: Facts, reply: command_pb2.CancelCommandResponse) -> None:
+            reply.command.CopyFrom(_view(facts, command_id))
 
         domain = next(domain for domain, _ in command_facts(self._state, command_id))
         return await write(
@@ -158,15 +160,15 @@ class CommandService(Part):
     ) -> command_pb2.ListCommandsResponse:
         """Returns a page of commands, newest first."""
         covers = domain_filter(self._replica, request)
-        places = (
+        sort_keys = (
             f"{MAX_STAMP - stamp:020d}/{command_id}"
             for stamp, command_id in listed_commands(self._state, covers)
         )
         sees = self._replica.authorizer.sees(caller)
         return listed(
             request,
-            places,
-            lambda domain_id: self._listed(request, domain_id.partition("/")[2], sees),
+            sort_keys,
+            lambda sort_key: self._listed(request, sort_key.partition("/")[2], sees),
         )
 
     async def list_deliveries(
@@ -192,12 +194,12 @@ class CommandService(Part):
         target_count = _view(self._state, command_id).target_count
         view = _DeliveryView(self._state, command_id)
         watch = Watch(self._state, replica.changes, view, request, replica.log_nonce)
-        shown_all = False
+        has_sent_initial = False
         async with aclosing(watch.steps(request.resume_token)) as steps:
             async for step in steps:
                 yield reply_of(step, command_pb2.WatchDeliveriesResponse)
-                shown_all = shown_all or not step.item
-                if shown_all and len(view.finished) >= target_count:
+                has_sent_initial = has_sent_initial or not step.item
+                if has_sent_initial and len(view.finished) >= target_count:
                     return
 
     def _listed(
@@ -223,13 +225,13 @@ class CommandService(Part):
         facts = draft.proposal
         targets = targets_of(facts, command_id)
         waiting = [each for each in targets if delivery_to(facts, each).state not in FINISHED]
-        found = list(dict.fromkeys(each.domain for each in waiting))
-        within = [domain for domain in found if table.is_within(domain, self._own_domain)]
+        domains = list(dict.fromkeys(each.domain for each in waiting))
+        within = [domain for domain in domains if table.is_within(domain, self._own_domain)]
         if not within:
             raise OutOfReach(
-                f"commands/{command_id} waits in {', '.join(found)}, not in the subtree of {self._own_domain}; cancel "
-                "it at a controller above",
-                domain=found[0],
+                f"commands/{command_id} waits in {', '.join(domains)}, not in the subtree of {self._own_domain}; "
+                "cancel it at a controller above",
+                domain=domains[0],
             )
         return within
 
@@ -256,8 +258,8 @@ class _DeliveryView:
         """Yields the nodes whose deliveries changed, and new nodes when the command arrives for another domain."""
         for key in applied.keys:
             if key.subject == self._subject:
-                known = set(self._targets)
-                yield from (node for node in self.items() if node not in known)
+                previous_nodes = set(self._targets)
+                yield from (node for node in self.items() if node not in previous_nodes)
             elif key.subject.startswith(f"{self._subject}/"):
                 yield key.subject.rpartition("/")[2]
 

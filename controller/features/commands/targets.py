@@ -31,8 +31,8 @@ def matching_nodes(snapshot: Snapshot, domains: Collection[str], node_filter: st
 
     Raises `InvalidWrite` for a filter that cannot be read, and for too many nodes.
     """
-    fits = compile_filter(node_filter)
-    rows = np.flatnonzero(snapshot.columns.in_domains(set(domains)) & fits(snapshot, ALL_ROWS))
+    predicate = compile_filter(node_filter)
+    rows = np.flatnonzero(snapshot.columns.in_domains(set(domains)) & predicate(snapshot, ALL_ROWS))
     check_count(len(rows))
     return [snapshot.columns.ids.id_of(row) for row in rows.tolist()]
 
@@ -65,18 +65,20 @@ def may_be_updated(
     snapshot: Snapshot, rows: npt.NDArray[np.int64], above: Sequence[Level]
 ) -> npt.NDArray[np.bool_]:
     """Tells for each node whether its constraints, and its domains, allow that an update begins now."""
-    codes, which = np.unique(snapshot.column("constraints", rows), return_inverse=True)
-    left_s, least_pct = np.zeros(len(codes)), np.zeros(len(codes))
+    codes, code_index = np.unique(snapshot.column("constraints", rows), return_inverse=True)
+    remaining_s, min_pct = np.zeros(len(codes)), np.zeros(len(codes))
     needs_live = np.zeros(len(codes), np.bool_)
     for number, code in enumerate(codes.tolist()):
         own = snapshot.columns.values["constraints"].values[code]
         levels = [*above, Level("", node_pb2.Constraints.FromString(own))]
         span = allowed_span(levels, snapshot.now_ms)
         if span is not None and span.begin_ms <= snapshot.now_ms:
-            left_s[number] = (span.end_ms - snapshot.now_ms) / 1000
-        least_pct[number] = required_battery_pct(levels)
+            remaining_s[number] = (span.end_ms - snapshot.now_ms) / 1000
+        min_pct[number] = required_battery_pct(levels)
         needs_live[number] = any(level.constraints.requires_online for level in levels)
-    allowed: npt.NDArray[np.bool_] = snapshot.column("usual_update_s", rows) <= left_s[which]
-    allowed &= snapshot.column("battery_pct", rows) >= least_pct[which]
-    allowed &= (snapshot.column("mode", rows) == Mode.LIVE) | ~needs_live[which]
+    allowed: npt.NDArray[np.bool_] = (
+        snapshot.column("usual_update_s", rows) <= remaining_s[code_index]
+    )
+    allowed &= snapshot.column("battery_pct", rows) >= min_pct[code_index]
+    allowed &= (snapshot.column("mode", rows) == Mode.LIVE) | ~needs_live[code_index]
     return allowed

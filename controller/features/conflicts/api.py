@@ -66,13 +66,17 @@ class ConflictService(Part):
             if covers(key.domain)
             and (not request.states or _state(facts, conflict_id) in request.states)
         )
-        return listed(request, newest_first, lambda place: _show(facts, place.partition("/")[2]))
+        return listed(
+            request,
+            newest_first,
+            lambda sort_key: _conflict_message(facts, sort_key.partition("/")[2]),
+        )
 
     async def get_conflict(
         self, request: conflict_pb2.GetConflictRequest, caller: Caller
     ) -> conflict_pb2.GetConflictResponse:
         """Returns one conflict."""
-        conflict = _show(self._state, self._recorded(request.name)[0])
+        conflict = _conflict_message(self._state, self._recorded(request.name)[0])
         return conflict_pb2.GetConflictResponse(conflict=conflict)
 
     async def watch_conflicts(
@@ -129,13 +133,14 @@ class ConflictService(Part):
             key.domain,
             f"domains/{key.domain}/{key.subject}",
             decide,
-            lambda _, reply: reply.conflict.CopyFrom(_show(state, conflict_id)),
+            lambda _, reply: reply.conflict.CopyFrom(_conflict_message(state, conflict_id)),
             permissions=_first_permission(key, _event_of(state, key, chosen)),
         )
 
     def _check_moved_node(self, facts: Facts, key: Key, caller: Caller, *, is_winner: bool) -> None:
-        """A write in a domain that a node has left is carried to its present one, past the rules there. So it may only
-        settle the conflict, and needs the role there too. Raises `AccessDenied`, `WrongState`.
+        """Restricts a restore in a domain that the node has left. Such a write is carried over to the node's present
+        domain and bypasses its rules. So only the winner may be restored, and the caller needs the role in both
+        domains. Raises `AccessDenied`, `WrongState`.
         """
         home = home_of(facts, key.subject, lived_in=key.domain)
         if home is None or home.domain == key.domain or key.aspect == PLACEMENT:
@@ -161,10 +166,10 @@ class ConflictService(Part):
 
     def _recorded(self, name: str) -> tuple[str, Key]:
         conflict_id = id_in_name(name, "conflicts")
-        found = self._state.conflicts.recorded.get(conflict_id)
-        if found is None:
+        entry = self._state.conflicts.recorded.get(conflict_id)
+        if entry is None:
             raise NotFound(f"{name} is not recorded here", subject=name)
-        return conflict_id, found[0]
+        return conflict_id, entry[0]
 
 
 class _View:
@@ -203,7 +208,7 @@ class _View:
         recorded = self._state.conflicts.recorded.get(item)
         if recorded is None or not self._covers(recorded[0].domain):
             return None
-        conflict = _show(self._state, item)
+        conflict = _conflict_message(self._state, item)
         if conflict.state == conflict_pb2.CONFLICT_STATE_OPEN:
             self._open[recorded[0]] = item
         return conflict
@@ -216,7 +221,7 @@ def _state(facts: Facts, conflict_id: str) -> conflict_pb2.ConflictState:
     return conflict_pb2.CONFLICT_STATE_OPEN if is_open else conflict_pb2.CONFLICT_STATE_RESOLVED
 
 
-def _show(facts: Facts, conflict_id: str) -> conflict_pb2.Conflict:
+def _conflict_message(facts: Facts, conflict_id: str) -> conflict_pb2.Conflict:
     key, write = conflicts_in(facts).recorded[conflict_id]
     has_own_name = key.subject.startswith(("nodes/", "domains/"))
     conflict = conflict_pb2.Conflict(
@@ -263,8 +268,8 @@ def _event_of(facts: Facts, key: Key, recorded: facts_pb2.RecordedValue) -> even
 
 
 def _is_write_of(write: Write, recorded: facts_pb2.RecordedValue) -> bool:
-    found = (*write.origin, write.sequence)
-    return found == (recorded.controller, recorded.incarnation, recorded.sequence)
+    event_id = (*write.origin, write.sequence)
+    return event_id == (recorded.controller, recorded.incarnation, recorded.sequence)
 
 
 def _open_values(facts: Facts, conflict_id: str, key: Key) -> Siblings:
@@ -286,23 +291,25 @@ def _open_values(facts: Facts, conflict_id: str, key: Key) -> Siblings:
 def _chosen(
     record: facts_pb2.ConflictRecord, request: conflict_pb2.RestoreConflictValueRequest
 ) -> facts_pb2.RecordedValue:
-    found = [
+    matches = [
         each
         for each in record.siblings
         if each.controller == request.controller and request.sequence in (0, each.sequence)
     ]
-    if len(found) == 1:
-        return found[0]
-    known = ", ".join(f"{each.controller}:{each.sequence}" for each in record.siblings)
-    values = "several values" if found else f"no value {request.sequence or ''}".strip()
+    if len(matches) == 1:
+        return matches[0]
+    choices = ", ".join(f"{each.controller}:{each.sequence}" for each in record.siblings)
+    values = "several values" if matches else f"no value {request.sequence or ''}".strip()
     raise InvalidWrite(
-        f"the conflict has {values} of {request.controller}: name one of {known} by controller and sequence",
-        field="sequence" if found else "controller",
+        f"the conflict has {values} of {request.controller}: name one of {choices} by controller and sequence",
+        field="sequence" if matches else "controller",
     )
 
 
 def _first_permission(key: Key, event: event_pb2.Event) -> Permissions:
-    """Returns what decides whether a value is restored in the master-of-record's place. Its rule checks the rest."""
+    """Returns the permission that decides whether the value may be restored in place of the master-of-record. The
+    aspect's rule checks the others.
+    """
     if key.aspect == DESIRED_STATE:
         return permissions_to_declare(event.desired_state)[:1]
     return RULES[ruled_aspects(key)[0]].permissions[:1] or OPERATE

@@ -42,9 +42,9 @@ from controller.fleet.twin.fields import check_domain_spec, check_id, check_text
 from controller.fleet.twin.freshness import Freshness
 from controller.readmodel.domain_summaries import (
     DomainSummaries,
-    Kept,
     OldestReports,
     ScopeSums,
+    SummaryCache,
     cluster_state,
 )
 from controller.replica.node_rules import check_etag, freshness_of
@@ -124,13 +124,13 @@ class DomainView:
         self._request = request
         self._read = read
         #: The computed parts that were last shown, by domain. Empty: the domain must be shown again.
-        self._shown: dict[str, tuple[object, ...]] = {}
+        self._last_sent: dict[str, tuple[object, ...]] = {}
 
     def items(self) -> list[str]:
         """Returns all domains ever known in the scope, parents first."""
-        found = domains_in_scope(self._state, self._request)
-        self._shown = dict.fromkeys(found, ())
-        return found
+        domains = domains_in_scope(self._state, self._request)
+        self._last_sent = dict.fromkeys(domains, ())
+        return domains
 
     def touched(self, applied: Applied) -> tuple[str, ...]:
         """Notes the domains that a commit changed. Domains inherit authority and rules from those above."""
@@ -140,13 +140,15 @@ class DomainView:
                 below = self._state.authority.subtree_of(key.domain) if is_inherited else []
                 for domain in below or [key.domain]:
                     if is_in_scope(self._state, self._request, domain):
-                        self._shown[domain] = ()
+                        self._last_sent[domain] = ()
         return ()
 
     async def refresh(self) -> list[str]:
         """Reads the present. Returns the domains that have changed since they were shown."""
         self._reader = await self._read()
-        return [d for d, shown in self._shown.items() if self._reader.computed(d) != shown]
+        return [
+            d for d, last_sent in self._last_sent.items() if self._reader.computed(d) != last_sent
+        ]
 
     def keys(self, item: str) -> Iterator[Key]:
         """Yields the keys that make up a domain."""
@@ -154,7 +156,7 @@ class DomainView:
 
     def show(self, item: str) -> domain_pb2.Domain | None:
         """Returns a domain, or None if it is deleted."""
-        self._shown[item] = self._reader.computed(item)
+        self._last_sent[item] = self._reader.computed(item)
         return self._reader.show(item)
 
 
@@ -162,20 +164,20 @@ def domains_in_scope(state: State, request: Any) -> list[str]:
     """Returns all domains ever known that a request covers, parents first. Raises `InvalidWrite` or `NotFound`."""
     if request.domain:
         check_domain(state, check_id(request.domain, "domain"))
-    found = (domain for domain in state.authority.records if is_in_scope(state, request, domain))
-    return sorted(found, key=lambda domain: place_of(state, domain))
+    domains = (domain for domain in state.authority.records if is_in_scope(state, request, domain))
+    return sorted(domains, key=lambda domain: tree_sort_key(state, domain))
 
 
 def is_in_scope(state: State, request: Any, domain: str) -> bool:
     """Tells whether a request covers a domain. Without a subtree, it covers one domain and its children."""
-    top = request.domain
-    if not top or request.include_subtree:
-        return not top or state.authority.is_within(domain, top)
+    root = request.domain
+    if not root or request.include_subtree:
+        return not root or state.authority.is_within(domain, root)
     record = state.authority.records.get(domain)
-    return top == domain or (record is not None and record.parent == top)
+    return root == domain or (record is not None and record.parent == root)
 
 
-def place_of(state: State, domain: str) -> str:
+def tree_sort_key(state: State, domain: str) -> str:
     """Returns a sort key that puts parents before their children."""
     return "\0".join(state.authority.path_of(domain) or (domain,))
 
@@ -194,7 +196,7 @@ class DomainMethods(Part):
         self._peers = peers
         self._lags = lags
         self._counts = counts
-        self._kept: Kept = {}
+        self._summary_cache: SummaryCache = {}
 
     async def get_domain(
         self, request: domain_pb2.GetDomainRequest, caller: Caller
@@ -209,9 +211,9 @@ class DomainMethods(Part):
                 domain=domain,
             )
         if reader.summaries is not None and not request.HasField("as_of_time"):
-            nodes, along = self._replica.nodes, policies_along(self._state, domain)
+            nodes, policies = self._replica.nodes, policies_along(self._state, domain)
             scope = ScopeSums(nodes.columns, nodes.tree.subtree(domain), reader.freshness)
-            resource.cluster_state.CopyFrom(cluster_state(scope, along))
+            resource.cluster_state.CopyFrom(cluster_state(scope, policies))
             resource.authority.claims.extend(await claims_on(self._replica, domain, self._peers()))
         return domain_pb2.GetDomainResponse(domain=resource)
 
@@ -223,14 +225,14 @@ class DomainMethods(Part):
         known_domains = [d for d in domains_in_scope(state, request) if is_known(state, d)]
         reader = await self._reader(request, known_domains)
 
-        def show(place: str) -> domain_pb2.Domain | None:
-            resource = reader.show(place.rpartition("\0")[2])
+        def show(sort_key: str) -> domain_pb2.Domain | None:
+            resource = reader.show(sort_key.rpartition("\0")[2])
             if resource is None or not set(request.tags) <= set(resource.spec.tags):
                 return None
             return resource if not request.kinds or resource.spec.kind in request.kinds else None
 
-        places = [place_of(state, domain) for domain in known_domains]
-        reply = listed(request, places, show, as_of_time=reader.freshness.oldest(known_domains))
+        sort_keys = [tree_sort_key(state, domain) for domain in known_domains]
+        reply = listed(request, sort_keys, show, as_of_time=reader.freshness.oldest(known_domains))
         if reader.summaries is not None and not request.HasField("as_of_time"):
             fill_freshness(reply.read_model, self._replica.nodes.freshness())
         return reply
@@ -240,7 +242,7 @@ class DomainMethods(Part):
     ) -> AsyncIterator[domain_pb2.WatchDomainsResponse]:
         """Yields all domains, then every change."""
         replica, state = self._replica, self._state
-        view = DomainView(state, request, lambda: self._present(request.view))
+        view = DomainView(state, request, lambda: self._current_reader(request.view))
         await view.refresh()
         watch = Watch(state, replica.changes, view, request, replica.log_nonce, view.refresh)
         async for step in watch.steps(request.resume_token):
@@ -334,8 +336,8 @@ class DomainMethods(Part):
             check_domain(draft.proposal, domain)
             check_etag(request.etag, domain_etag(draft.proposal, domain), f"domains/{domain}")
             now = timestamp(draft.proposal.wall_ms)
-            gone = facts_pb2.Existence(exists=False, reason=request.reason, time=now)
-            draft.write(domain, f"domains/{domain}", EXISTENCE, gone)
+            tombstone = facts_pb2.Existence(exists=False, reason=request.reason, time=now)
+            draft.write(domain, f"domains/{domain}", EXISTENCE, tombstone)
 
         return await self._write(request, caller, domain, decide, parent)
 
@@ -379,9 +381,11 @@ class DomainMethods(Part):
             if "domain" in reply.DESCRIPTOR.fields_by_name:
                 reply.domain.CopyFrom(compose_domain(facts, domain, freshness_of(self._replica)))
 
-        make, governing = (write_as_parent, parent) if parent else (write, domain)
+        write_function, governing = (write_as_parent, parent) if parent else (write, domain)
         resource = f"domains/{domain}"
-        reply = await make(self._replica, request, caller, governing, resource, decide, show)
+        reply = await write_function(
+            self._replica, request, caller, governing, resource, decide, show
+        )
         if reply.HasField("receipt"):
             reply.receipt.domain = domain
         return reply
@@ -389,7 +393,7 @@ class DomainMethods(Part):
     async def _reader(self, request: Any, domains: Sequence[str]) -> DomainReader:
         """Returns a reader of the present, or of the `as_of_time` of a request for some domains."""
         if not request.HasField("as_of_time"):
-            return await self._present(request.view)
+            return await self._current_reader(request.view)
         time_ms, tree = past_time_ms(request), self._replica.nodes.tree
         facts = await domains_at(self._replica, domains, time_ms)
         freshness = freshness_at(self._replica, facts, time_ms)
@@ -398,12 +402,12 @@ class DomainMethods(Part):
             within = dict.fromkeys(each for domain in domains for each in tree.subtree(domain))
             _, columns = await columns_at(self._replica, within, time_ms)
             oldest = OldestReports(columns)
-            known = await conflicts_at(self._replica, lambda _: True, time_ms)
-            conflicts = Counter(key.domain for key in known.conflicts.open_keys)
+            past_facts = await conflicts_at(self._replica, lambda _: True, time_ms)
+            conflicts = Counter(key.domain for key in past_facts.conflicts.open_keys)
             summaries = DomainSummaries(columns, oldest, tree, freshness, {}, conflicts, {})
         return DomainReader(facts, freshness, summaries)
 
-    async def _present(self, view: domain_pb2.DomainView) -> DomainReader:
+    async def _current_reader(self, view: domain_pb2.DomainView) -> DomainReader:
         if view != domain_pb2.DOMAIN_VIEW_SUMMARY:
             return DomainReader(self._state, freshness_of(self._replica), None)
         nodes = self._replica.nodes
@@ -414,7 +418,7 @@ class DomainMethods(Part):
             nodes.oldest_reports,
             nodes.tree,
             freshness,
-            self._kept,
+            self._summary_cache,
             Counter(key.domain for key in self._state.conflicts.open_keys),
             self._replica.connectivity.waiting(),
         )

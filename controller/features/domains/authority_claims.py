@@ -35,21 +35,21 @@ async def claims_on(
     """
     state, key = replica.state, authority_key(domain)
     record, term = state.authority.records[domain], state.authority.term_of(domain)
-    ruling = state.winner(key)
-    if ruling is None:
+    winner = state.winner(key)
+    if winner is None:
         return [_claim(record.master_of_record, "IN_FORCE", term)]
-    time_ms = effective_ms(state, key, ruling)
+    time_ms = effective_ms(state, key, winner)
     claims = [_claim(record.master_of_record, "IN_FORCE", term, time_ms)]
     if record.next_master:
         claims.append(_claim(record.next_master, "NEXT", (), time_ms))
     for sibling in state.siblings(key):
-        rival, time_ms = sibling.body(), effective_ms(state, key, sibling)
-        if rival.master_of_record != record.master_of_record:
+        concurrent, time_ms = sibling.body(), effective_ms(state, key, sibling)
+        if concurrent.master_of_record != record.master_of_record:
             claims.append(
-                _claim(rival.master_of_record, "RIVAL", (*term[:-1], rival.term), time_ms)
+                _claim(concurrent.master_of_record, "RIVAL", (*term[:-1], concurrent.term), time_ms)
             )
     # The controller that wrote the record knows of it, and so do peers that have acknowledged everything.
-    informed = {replica.config.controller.id, ruling.origin.controller}
+    informed = {replica.config.controller.id, winner.origin.controller}
     informed.update(claim.controller for claim in claims)
     informed.update(
         peer.controller
@@ -82,27 +82,27 @@ async def _earlier_masters(replica: Replica, domain: str) -> list[str]:
     """Returns the masters named in earlier records, latest first, as far back as the log reaches."""
     key = authority_key(domain)
     walk = Walk(PastReader(replica), places_of(key, replica.state.siblings(key)), sees_all)
-    found: list[str] = []
+    masters: list[str] = []
     with contextlib.suppress(OutOfReach):
         async for past in walk.events():
-            found.append(past.event.authority.master_of_record)
-            if len(found) > MAX_EARLIER_RECORDS:
+            masters.append(past.event.authority.master_of_record)
+            if len(masters) > MAX_EARLIER_RECORDS:
                 break
-    return list(dict.fromkeys(found))
+    return list(dict.fromkeys(masters))
 
 
 async def _last_heard(replica: Replica, domain: str, controller: str) -> tuple[Term, int] | None:
     """Returns the term of a controller's last write to a domain, and its arrival here in ms since the epoch, if any."""
-    written = [
+    last_writes = [
         (time_ms, stream, stream_state.received)
         for stream, stream_state in replica.state.streams.items()
         if stream.domain == domain
         and stream.origin.controller == controller
         and (time_ms := stream_state.index.time_ms_of(stream_state.received)) is not None
     ]
-    if not written:
+    if not last_writes:
         return None
-    time_ms, stream, sequence = max(written)
+    time_ms, stream, sequence = max(last_writes)
     offset = replica.state.streams[stream].index.offset_of(sequence)
     commits = await replica.read_commits(offset, 1) if offset is not None else []
     for run in commits[0].runs if commits else ():

@@ -18,10 +18,10 @@ DOWN: Final = frozenset({Mode.AUTONOMOUS, Mode.DISCONNECTED})
 
 @dataclass(slots=True)
 class AvailabilityTally:
-    """The times of one node in a period. All are in milliseconds, those of the clock since the epoch."""
+    """The uptime of one node in a period. Durations are in milliseconds, times in milliseconds since the epoch."""
 
     start_ms: int
-    #: The time from here to the end of the period is added up. At first, it is the end.
+    #: Everything from this time to the end of the period is counted already. Starts at the period's end.
     left_ms: int
     #: When nobody observed the node: start and end of each time. They do not overlap.
     unobserved: Sequence[tuple[int, int]] = ()
@@ -33,14 +33,14 @@ class AvailabilityTally:
 
     def add_unknown(self, since_ms: int) -> None:
         """Adds the time since when nothing is known of the node."""
-        begin_ms, end_ms = self._take(since_ms)
+        begin_ms, end_ms = self._consume(since_ms)
         self.unknown_ms += end_ms - begin_ms
 
     def add(self, mode: int, previous: int, since_ms: int) -> bool:
         """Adds the time in a mode, up to the transition that was added before. Returns whether the state before it
         matters too.
         """
-        begin_ms, end_ms = self._take(since_ms)
+        begin_ms, end_ms = self._consume(since_ms)
         unobserved_ms = sum(
             max(0, min(end_ms, until_ms) - max(begin_ms, from_ms))
             for from_ms, until_ms in self.unobserved
@@ -56,7 +56,7 @@ class AvailabilityTally:
             self.unknown_ms += spent_ms
         return since_ms > self.start_ms
 
-    def _take(self, since_ms: int) -> tuple[int, int]:
+    def _consume(self, since_ms: int) -> tuple[int, int]:
         """Returns the part of the period since a time that is not added yet."""
         # Clocks of controllers can differ, so a transition can seem later than the one that followed it.
         begin_ms, end_ms = max(self.start_ms, min(since_ms, self.left_ms)), self.left_ms

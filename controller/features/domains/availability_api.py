@@ -43,7 +43,7 @@ from souverix.internal.v1 import event_pb2
 from souverix.v1 import availability_pb2
 
 #: Nodes or events that are handled before other tasks may run: some milliseconds of work.
-A_SLICE = 64
+SLICE_SIZE = 64
 
 #: Seconds between two reports of progress.
 PROGRESS_S = 1.0
@@ -116,11 +116,11 @@ class _Report:
         for domain in self._domains:
             self._unobserved[domain] = await self._outages(domain)
         subjects = [(d, s) for d in self._domains for s in self._state.subjects_of(d, "nodes")]
-        begun, next_s = 0, 0.0
-        while begun < len(subjects) or self._earlier:
-            if begun < len(subjects):
-                self._begin(subjects[begun : begun + A_SLICE])
-                begun = min(begun + A_SLICE, len(subjects))
+        started, next_s = 0, 0.0
+        while started < len(subjects) or self._earlier:
+            if started < len(subjects):
+                self._begin(subjects[started : started + SLICE_SIZE])
+                started = min(started + SLICE_SIZE, len(subjects))
             else:
                 await self._read_earlier()
             for node in self._finished:
@@ -131,7 +131,7 @@ class _Report:
             if time.monotonic() >= next_s:
                 next_s = time.monotonic() + PROGRESS_S
                 progress = availability_pb2.AvailabilityProgress(
-                    nodes_done=begun - len(self._tallies), nodes_total=len(subjects)
+                    nodes_done=started - len(self._tallies), nodes_total=len(subjects)
                 )
                 yield availability_pb2.ReportAvailabilityResponse(progress=progress)
             await asyncio.sleep(0)
@@ -139,23 +139,23 @@ class _Report:
 
     async def _outages(self, domain: str) -> list[tuple[int, int]]:
         """Returns start and end of the outages of a domain's controller in the period."""
-        served = controller_chain(self._state.authority, domain)
-        key = outage_key(*served[-1]) if served else None
+        controllers = controller_chain(self._state.authority, domain)
+        key = outage_key(*controllers[-1]) if controllers else None
         write = self._state.winner(key) if key is not None else None
         if key is None or write is None:
             return []
-        place, event, found = Place(key, write.dot), write.event(), []
+        place, event, outages = Place(key, write.dot), write.event(), []
         while True:
             outage = event.controller_outage
             start_ms = outage.start_time.ToMilliseconds()
-            found.append((start_ms, outage.end_time.ToMilliseconds()))
+            outages.append((start_ms, outage.end_time.ToMilliseconds()))
             earlier = seen_by(place, event)
             if start_ms <= self._start_ms or not earlier:
-                return found
+                return outages
             place = earlier[0]
             past = await self._reader.event(place)
             if past is None:
-                return found
+                return outages
             event = past.event
 
     def _begin(self, subjects: Sequence[tuple[str, str]]) -> None:
@@ -176,7 +176,7 @@ class _Report:
                 self._add(Place(key, write.dot), write.event())
 
     async def _read_earlier(self) -> None:
-        for _ in range(min(A_SLICE, len(self._earlier))):
+        for _ in range(min(SLICE_SIZE, len(self._earlier))):
             _, place = heapq.heappop(self._earlier)
             past = await self._reader.event(place)
             if past is not None:

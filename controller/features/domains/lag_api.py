@@ -1,4 +1,4 @@
-"""How far domains were behind over time, as this controller measured it (`reconcilers/lag_recorder.py`)."""
+"""How far domains were behind over time, as this controller measured it (`lag_recorder.py`)."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from souverix.v1 import domain_pb2
 
 MINUTE_MS = 60_000
 
-#: What a request gets that does not say what it wants.
+#: Defaults for fields that a request leaves unset.
 DEFAULT_MINUTES = 60
 DEFAULT_POINTS = 100
 
 MAX_POINTS = 1000
 
-#: Up to here nothing is unusual, also for a domain that is nearly always in sync.
+#: Lag up to these values always counts as usual, even for a domain that is nearly always in sync.
 ALWAYS_USUAL_S = 60
 ALWAYS_USUAL_EVENTS = 100
 
@@ -51,8 +51,8 @@ class DomainLags(Part):
         if request.HasField("start_time"):
             start = -(-request.start_time.ToMilliseconds() // MINUTE_MS)
         start = max(start, now - KEPT_MINUTES)
-        most = min(request.max_points or DEFAULT_POINTS, MAX_POINTS)
-        interval = max(1, -(-(end - start) // most))
+        max_points = min(request.max_points or DEFAULT_POINTS, MAX_POINTS)
+        interval = max(1, -(-(end - start) // max_points))
         controller = controller_of(self._state, request.domain)
         # Intervals begin at the same times in all answers. One that began before the start is left out.
         start = -(-start // interval) * interval
@@ -61,14 +61,14 @@ class DomainLags(Part):
         reply = domain_pb2.GetDomainLagResponse(
             controller=controller,
             points=map(lag_message, points),
-            usual=lag_message(_at_least(usual)) if usual is not None else None,
+            usual=lag_message(_with_floor(usual)) if usual is not None else None,
         )
         reply.interval.FromSeconds(interval * 60)
         return reply
 
 
-def _at_least(usual: Lag) -> Lag:
-    """Raises usual values to those that nobody needs to look at."""
+def _with_floor(usual: Lag) -> Lag:
+    """Returns the usual lag, but at least `ALWAYS_USUAL_S` and `ALWAYS_USUAL_EVENTS`."""
     waiting = usual.waiting_events
     return Lag(
         usual.minute,

@@ -35,11 +35,11 @@ class LagHistory(PointHistory[Lag]):
         in sync, in seconds since the epoch. Raises `OSError`.
         """
         self.remove_old(now_s)
-        found = {}
+        last_in_sync_s = {}
         for path in self._files():
             points = self._load(
                 path.name, 0, int(now_s // 60) + 1
             )  # The clock may have been ahead.
             in_sync_s = points["time"].astype(np.int64) * 60 - points["first"]
-            found[path.name] = int(in_sync_s.max(initial=0))
-        return found
+            last_in_sync_s[path.name] = int(in_sync_s.max(initial=0))
+        return last_in_sync_s

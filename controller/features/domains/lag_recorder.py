@@ -1,4 +1,4 @@
-"""Measures how far other controllers are behind this one, and keeps the measurements (`readmodel/lag_history.py`).
+"""Measures how far other controllers are behind this one, and keeps the measurements (`lag_history.py`).
 
 This is local observation: it is not part of the log, and other replicas do not have it.
 """
@@ -65,16 +65,18 @@ class LagRecorder:
         """Yields the controllers that have been heard. Adds those that are in sync to `connected`."""
         table, freshness = self._replica.state.authority, freshness_of(self._replica)
         debts = {peer.controller: peer.debt for peer in self._peers()}
-        served = {
+        domain_of = {
             record.controller: domain
             for domain, record in reversed(table.records.items())  # The topmost one counts.
             if record.controller != self._replica.config.controller.id
             and is_valid_id(record.controller)  # It names a file.
         }
-        near = sorted(served, key=lambda controller: len(table.path_of(served[controller]) or ()))
-        for controller in near[:MAX_CONTROLLERS]:
+        by_depth = sorted(
+            domain_of, key=lambda controller: len(table.path_of(domain_of[controller]) or ())
+        )
+        for controller in by_depth[:MAX_CONTROLLERS]:
             behind_ms = 0
-            since_ms = freshness.unreachable_since_ms(served[controller])
+            since_ms = freshness.unreachable_since_ms(domain_of[controller])
             if since_ms is None:
                 connected.add(controller)
             else:

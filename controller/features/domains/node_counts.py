@@ -23,7 +23,7 @@ POLL_INTERVAL_S = 60.0
 #: Most domains that are measured, those near the root first. Their files take nine megabytes.
 MAX_DOMAINS = 1000
 
-#: Up to here nothing is unusual, also for a domain whose nodes are nearly always there and as declared.
+#: Counts up to this always count as usual, even for a domain whose nodes are rarely absent or drifting.
 ALWAYS_USUAL = 3
 
 DAY_HOURS = 24
@@ -57,7 +57,7 @@ class NodeCountRecorder:
 
     async def run(self, journal: Journal) -> None:
         """Measures until cancelled."""
-        logged_error, looked_hour = "", 0
+        logged_error, computed_hour = "", 0
         with contextlib.suppress(OSError):
             await asyncio.to_thread(self._history.remove_old, time.time())
         try:
@@ -68,19 +68,19 @@ class NodeCountRecorder:
                 if problem and problem != logged_error:
                     _log.warning("failed to store node counts", extra={"error": problem})
                 logged_error = problem
-                if hour != looked_hour:
+                if hour != computed_hour:
                     self.usual = await asyncio.to_thread(self._usual_of, list(measured), hour)
-                    looked_hour = hour
+                    computed_hour = hour
                 await asyncio.sleep(POLL_INTERVAL_S)
         finally:
             self.usual = {}
 
     async def _measure(self, hour: int) -> dict[str, NodeCounts]:
         table, nodes = self._replica.state.authority, self._replica.nodes
-        codes_of, totals = nodes.columns.values["domain"].all_known, nodes.columns.totals
-        near = sorted(table.records, key=lambda domain: len(table.path_of(domain) or ()))
+        codes_of, totals = nodes.columns.values["domain"].existing_codes, nodes.columns.totals
+        by_depth = sorted(table.records, key=lambda domain: len(table.path_of(domain) or ()))
         measured = {}
-        for domain in near[:MAX_DOMAINS]:
+        for domain in by_depth[:MAX_DOMAINS]:
             sums = totals.numbers_of(codes_of(nodes.tree.subtree(domain)))
             modes, states = sums.by("mode"), sums.by("drift_state")
             absent = sum(modes[mode] for mode in ABSENT)
@@ -89,11 +89,11 @@ class NodeCountRecorder:
         return measured
 
     def _usual_of(self, domains: list[str], hour: int) -> dict[str, NodeCounts]:
-        found = {}
+        usual_counts = {}
         with contextlib.suppress(OSError):
             for domain in domains:
                 usual = self._history.usual(domain, hour)
                 if usual is not None:
                     counts = (max(ALWAYS_USUAL, count or 0) for count in usual[1:])
-                    found[domain] = NodeCounts(usual.hour, *counts)
-        return found
+                    usual_counts[domain] = NodeCounts(usual.hour, *counts)
+        return usual_counts

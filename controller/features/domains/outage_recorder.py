@@ -1,6 +1,6 @@
 """Records the times in which this controller had no master, because nobody recorded the connectivity of its nodes then.
 
-Each master leaves a sign of life beside the log. The next one compares it with its own time.
+Each master stores a heartbeat beside the log. The next one compares it with its own time.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from federation.events.aspects import CONTROLLER_OUTAGE
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
 
-#: Seconds between two signs of life. etcd keeps each until its history is compacted: 100 MB in a year.
-SIGN_INTERVAL_S = 60.0
+#: Seconds between two heartbeats. etcd keeps each until its history is compacted: 100 MB in a year.
+HEARTBEAT_INTERVAL_S = 60.0
 
-#: Shorter outages are not recorded: the last sign of life can be as old as its interval before a fail-over.
+#: Shorter outages are not recorded: the last heartbeat can be as old as its interval before a fail-over.
 MIN_OUTAGE_MS = 120_000
 
 
@@ -36,9 +36,9 @@ class OutageRecorder:
         self._replica = replica
 
     async def run(self, journal: Journal) -> None:
-        """Records the outage before this mastership, if there was one. Then gives signs of life until cancelled."""
-        sign = DurableRecord(self._replica.log, journal, "sign-of-life")
-        last_ms, now_ms = int(await sign.load() or 0), wall_clock_ms()
+        """Records the outage before this mastership, if there was one. Then stores heartbeats until cancelled."""
+        heartbeat = DurableRecord(self._replica.log, journal, "sign-of-life")
+        last_ms, now_ms = int(await heartbeat.load() or 0), wall_clock_ms()
         if last_ms and now_ms - last_ms >= MIN_OUTAGE_MS:
             identity = journal.identity
             outage = facts_pb2.ControllerOutage(
@@ -53,5 +53,5 @@ class OutageRecorder:
                 ),
             )
         while True:
-            await sign.store(b"%d" % wall_clock_ms())
-            await asyncio.sleep(SIGN_INTERVAL_S)
+            await heartbeat.store(b"%d" % wall_clock_ms())
+            await asyncio.sleep(HEARTBEAT_INTERVAL_S)

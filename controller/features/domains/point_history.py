@@ -1,7 +1,7 @@
 """Keeps two numbers for each minute or hour of the last 30 days, in a file for each thing that was measured.
 
-A point has its place in the file by its time, and replaces the point of 30 days before. So a file has a fixed size, and
-a time that was not measured is known by the older point that is still in its place.
+Each file is a ring buffer indexed by time: a point overwrites the one from 30 days before. A slot that still holds an
+older point marks a gap in the measurements.
 
 All functions block on disk I/O, and raise `OSError` unless stated.
 """
@@ -26,7 +26,7 @@ USUAL_PERCENT: Final = 99
 _POINT: Final = np.dtype([("time", "<u4"), ("first", "<u4"), ("second_plus_1", "<u4")])
 
 #: Larger values are stored as this one.
-_MOST: Final = 2**32 - 1
+_MAX_VALUE: Final = 2**32 - 1
 
 Point = TypeVar("Point", bound=tuple[int, int, int | None])
 
@@ -34,25 +34,28 @@ Point = TypeVar("Point", bound=tuple[int, int, int | None])
 class PointHistory(Generic[Point]):
     """The files in one directory. Each is named by the id of what was measured.
 
-    A point is a time, and two numbers, of which the second can be None: not known. `make` makes one of the three. There
-    are `a_day` points in a day.
+    A point is a time and two numbers; the second is None if it is unknown. `make_point` builds a point from these
+    three.
     """
 
     def __init__(
-        self, directory: Path, make: Callable[[int, int, int | None], Point], a_day: int
+        self,
+        directory: Path,
+        make_point: Callable[[int, int, int | None], Point],
+        points_per_day: int,
     ) -> None:
         self._directory = directory
-        self._make = make
-        self._a_day = a_day
-        self._kept = KEPT_DAYS * a_day
+        self._make_point = make_point
+        self._points_per_day = points_per_day
+        self._capacity = KEPT_DAYS * points_per_day
 
     def add(self, measured: Mapping[str, Point]) -> None:
         """Adds measurements. Of several at one time, the largest values are kept."""
         self._directory.mkdir(parents=True, exist_ok=True)
         for name, (time, first, second) in measured.items():
             plus_1 = 0 if second is None else second + 1
-            point = (time, min(first, _MOST), min(plus_1, _MOST))
-            offset = time % self._kept * _POINT.itemsize
+            point = (time, min(first, _MAX_VALUE), min(plus_1, _MAX_VALUE))
+            offset = time % self._capacity * _POINT.itemsize
             file = os.open(self._directory / name, os.O_RDWR | os.O_CREAT, 0o644)
             try:
                 stored = np.frombuffer(os.pread(file, _POINT.itemsize, offset), _POINT)
@@ -63,7 +66,7 @@ class PointHistory(Generic[Point]):
                 os.close(file)
 
     def add_if_possible(self, measured: Mapping[str, Point]) -> str:
-        """Like `add`, but returns why this was not possible, or nothing."""
+        """Like `add`, but returns the error message instead of raising; empty on success."""
         try:
             problem = refusal_at(self._directory.parent)
             if not problem:
@@ -83,25 +86,25 @@ class PointHistory(Generic[Point]):
             np.maximum.reduceat(points[field], starts) for field in ("first", "second_plus_1")
         )
         return [
-            self._make(begin, first, plus_1 - 1 if plus_1 else None)
+            self._make_point(begin, first, plus_1 - 1 if plus_1 else None)
             for begin, first, plus_1 in zip(
                 begins.tolist(), *(column.tolist() for column in largest), strict=True
             )
         ]
 
     def usual(self, name: str, now: int) -> Point | None:
-        """Returns the values that were exceeded at one of 100 times, or None if less than a day was measured.
+        """Returns the 99th percentile of the values, or None if less than a day was measured.
 
         The last 24 hours do not count, so that a new problem stays unusual.
         """
-        points = self._load(name, now - self._kept, now - self._a_day)
-        if len(points) < self._a_day:
+        points = self._load(name, now - self._capacity, now - self._points_per_day)
+        if len(points) < self._points_per_day:
             return None
         first, plus_1 = (
             int(np.percentile(points[field], USUAL_PERCENT, method="lower"))
             for field in ("first", "second_plus_1")
         )
-        return self._make(int(points["time"].min()), first, plus_1 - 1 if plus_1 else None)
+        return self._make_point(int(points["time"].min()), first, plus_1 - 1 if plus_1 else None)
 
     def remove_old(self, now_s: float) -> None:
         """Removes the files of what was not measured for 30 days."""

@@ -57,7 +57,7 @@ class _IssuerMethods(ResourceMethods[M]):
     ) -> Any:
         """Makes a write where the certificate authority is. Raises `AuthorityNotHeld`."""
 
-        def decide_where_held(draft: WriteContext) -> None:
+        def decide_at_issuer(draft: WriteContext) -> None:
             if self._issuer is None or domain != self._own_domain:
                 raise AuthorityNotHeld(
                     f"machines of {domain} are enrolled by the controller that holds its certificate authority "
@@ -69,7 +69,7 @@ class _IssuerMethods(ResourceMethods[M]):
 
         if self._issuer is not None and domain == self._own_domain:
             permissions = ()
-        return await super().write(request, caller, domain, subject, decide_where_held, permissions)
+        return await super().write(request, caller, domain, subject, decide_at_issuer, permissions)
 
 
 class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
@@ -81,7 +81,7 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
         self, replica: Replica, issuer: Issuer | None, waiting: Callable[[], OpenCounts]
     ) -> None:
         super().__init__(replica, issuer)
-        self._waiting = waiting
+        self._open_counts = waiting
 
     async def create(self, request: Any, caller: Caller) -> Any:
         """Creates a token. The secret is generated here and not stored."""
@@ -90,10 +90,10 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
         secret = os.urandom(tokens.SECRET_BYTES)
         token_id = generated_id(caller, request.request_id, 2 * tokens.ID_BYTES)
         subject = self.kind.subject(token_id)
-        is_made = False
+        is_created = False
 
         def decide(draft: WriteContext) -> None:
-            nonlocal is_made
+            nonlocal is_created
             now_ms = draft.proposal.wall_ms
             self._check_quota(domain, now_ms)
             record = tokens.Record(
@@ -104,10 +104,10 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
             )
             record.spec.expire_time.CopyFrom(timestamp(_expiry_ms(request.spec, now_ms)))
             draft.write(domain, subject, JOIN_TOKEN, record)
-            is_made = not request.validate_only
+            is_created = not request.validate_only
 
         reply = await self.write(request, caller, domain, subject, decide)
-        if is_made and self._issuer is not None:
+        if is_created and self._issuer is not None:
             reply.secret = tokens.written(domain, token_id, secret)
             reply.root_fingerprint = self._issuer.root_fingerprint()
         return reply
@@ -140,7 +140,7 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
         return not request.states or resource.state in request.states
 
     def _check_quota(self, domain: str, now_ms: int) -> None:
-        open_count = self._waiting().open_tokens(domain, now_ms)
+        open_count = self._open_counts().open_tokens(domain, now_ms)
         if open_count >= tokens.MAX_OPEN:
             raise QueueFull(
                 f"{open_count} tokens of domain {domain} are open; revoke some, or wait until they are used",
@@ -159,7 +159,7 @@ class EnrollmentMethods(_IssuerMethods[enrollment_pb2.Enrollment]):
         self, request: enrollment_pb2.ApproveEnrollmentRequest, caller: Caller
     ) -> enrollment_pb2.ApproveEnrollmentResponse:
         """Approves a waiting machine, which then gets its certificate."""
-        return await self._take(Step.APPROVE, request, caller)
+        return await self._apply_step(Step.APPROVE, request, caller)
 
     async def reject_enrollment(
         self, request: enrollment_pb2.RejectEnrollmentRequest, caller: Caller
@@ -169,9 +169,9 @@ class EnrollmentMethods(_IssuerMethods[enrollment_pb2.Enrollment]):
             raise InvalidField(
                 "reason", "is required: whoever stands before the machine is told it"
             )
-        return await self._take(Step.REJECT, request, caller)
+        return await self._apply_step(Step.REJECT, request, caller)
 
-    async def _take(self, step: Step, request: Any, caller: Caller) -> Any:
+    async def _apply_step(self, step: Step, request: Any, caller: Caller) -> Any:
         check_text(request.reason, "reason", MAX_REASON_BYTES)
 
         def decide(

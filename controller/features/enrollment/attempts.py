@@ -20,21 +20,21 @@ class Attempts:
     def __init__(self, per_s: float, burst: int) -> None:
         self._per_s = per_s
         self._burst = burst
-        self._of: OrderedDict[str, TokenBucket] = OrderedDict()
+        self._buckets: OrderedDict[str, TokenBucket] = OrderedDict()
 
     def wait_s(self, caller: str, now_s: float) -> float:
         """Returns the seconds until a caller may try again. 0: now."""
-        bucket = self._of.get(caller)
+        bucket = self._buckets.get(caller)
         return bucket.wait_s(now_s) if bucket is not None else 0.0
 
     def note(self, caller: str, now_s: float) -> None:
         """Records a failure of a caller."""
-        bucket = self._of.get(caller)
+        bucket = self._buckets.get(caller)
         if bucket is None:
-            bucket = self._of[caller] = TokenBucket(self._per_s, self._burst, now_s)
-            if len(self._of) > MAX_REMEMBERED:
-                self._of.popitem(last=False)
-        self._of.move_to_end(caller)
+            bucket = self._buckets[caller] = TokenBucket(self._per_s, self._burst, now_s)
+            if len(self._buckets) > MAX_REMEMBERED:
+                self._buckets.popitem(last=False)
+        self._buckets.move_to_end(caller)
         bucket.take(now_s)
 
 
@@ -45,7 +45,7 @@ LIFE_MS = 60_000
 #: it signs is useful only to the holder of the same key.
 MAX_USED = 65_536
 
-CHANCE_BYTES = 8
+RANDOM_BYTES = 8
 _TIME_BYTES = 8
 
 
@@ -56,15 +56,15 @@ class Nonces:
         self._key = key
         self._used: OrderedDict[bytes, int] = OrderedDict()
 
-    def give(self, chance: bytes, now_ms: int) -> bytes:
-        """Returns a new nonce. `chance` is CHANCE_BYTES of random data."""
-        head = now_ms.to_bytes(_TIME_BYTES) + chance
-        return head + self._seal(head)
+    def give(self, random_bytes: bytes, now_ms: int) -> bytes:
+        """Returns a new nonce. `random_bytes` is `RANDOM_BYTES` bytes of random data."""
+        prefix = now_ms.to_bytes(_TIME_BYTES) + random_bytes
+        return prefix + self._mac(prefix)
 
     def check(self, nonce: bytes, now_ms: int) -> None:
         """Raises `EnrollmentRefused` unless the nonce was issued here, is recent, and was not used."""
-        head = nonce[: _TIME_BYTES + CHANCE_BYTES]
-        is_ours = hmac.compare_digest(nonce[len(head) :], self._seal(head))
+        prefix = nonce[: _TIME_BYTES + RANDOM_BYTES]
+        is_ours = hmac.compare_digest(nonce[len(prefix) :], self._mac(prefix))
         age_ms = now_ms - int.from_bytes(nonce[:_TIME_BYTES])
         if (
             len(nonce) != NONCE_BYTES
@@ -85,6 +85,6 @@ class Nonces:
             self._used.popitem(last=False)
         self._used[nonce] = now_ms + LIFE_MS
 
-    def _seal(self, head: bytes) -> bytes:
-        sealed = hmac.digest(self._key, head, hashlib.sha256)
-        return sealed[: NONCE_BYTES - _TIME_BYTES - CHANCE_BYTES]
+    def _mac(self, prefix: bytes) -> bytes:
+        mac = hmac.digest(self._key, prefix, hashlib.sha256)
+        return mac[: NONCE_BYTES - _TIME_BYTES - RANDOM_BYTES]

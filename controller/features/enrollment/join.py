@@ -21,7 +21,7 @@ from controller.auth.active_calls import ClientRefused
 from controller.auth.caller import Caller
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.errors.exceptions import ServiceError
-from controller.features.enrollment.attempts import CHANCE_BYTES, Attempts, Nonces
+from controller.features.enrollment.attempts import RANDOM_BYTES, Attempts, Nonces
 from controller.features.enrollment.renewal import Renewals, key_in
 from controller.features.enrollment.wiping import Wipes
 from controller.fleet.enrollment import enrollments, tokens
@@ -71,7 +71,7 @@ class JoinService(Part):
         self._renewals = renewals
         self._issuer = issuer
         self._authenticator = authenticator
-        self._waiting = waiting
+        self._open_counts = waiting
         self._failures = Attempts(FAILURES_PER_S, FAILURES_BURST)
         self._nonces = Nonces(os.urandom(NONCE_BYTES))
         self._wipes = Wipes(replica, authenticator)
@@ -114,8 +114,10 @@ class JoinService(Part):
     ) -> join_pb2.BeginRecoveryResponse:
         """Returns a nonce for the recovery of a certificate."""
         self._replica.journal()  # Only the elected master can use the nonce.
-        chance = os.urandom(CHANCE_BYTES)
-        return join_pb2.BeginRecoveryResponse(nonce=self._nonces.give(chance, wall_clock_ms()))
+        random_bytes = os.urandom(RANDOM_BYTES)
+        return join_pb2.BeginRecoveryResponse(
+            nonce=self._nonces.give(random_bytes, wall_clock_ms())
+        )
 
     async def recover_certificate(
         self, request: join_pb2.RecoverCertificateRequest, caller: Caller
@@ -174,9 +176,9 @@ class JoinService(Part):
             return to_der(leaf)
 
         domain, now_ms = self._own_domain, proposal.wall_ms
-        pending = self._waiting().pending(domain, now_ms)
+        pending = self._open_counts().pending(domain, now_ms)
         outcome = admit(proposal, newcomer, domain, now_ms, pending, certificate)
-        if outcome.stage is Stage.ISSUED and self._begins_later(outcome.record.certificate):
+        if outcome.stage is Stage.ISSUED and self._is_not_yet_valid(outcome.record.certificate):
             issued = enrollments.Record()
             issued.CopyFrom(outcome.record)
             issued.certificate = certificate(enrollments.KINDS[issued.kind])
@@ -194,7 +196,7 @@ class JoinService(Part):
             write_audit(proposal, _audit_of(newcomer, outcome), domain=domain)
         return outcome
 
-    def _begins_later(self, certificate: bytes) -> bool:
+    def _is_not_yet_valid(self, certificate: bytes) -> bool:
         """Tells whether a certificate is not valid yet, as the clock ran ahead: its machine cannot have used it."""
         return parse_der(certificate).not_valid_before_utc > self._issuer.now()
 

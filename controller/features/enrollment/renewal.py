@@ -63,23 +63,23 @@ class Renewals:
 
         Raises `EnrollmentRefused`, `ClientRefused`, `AuthorityNotHeld`, and the errors of the journal.
         """
-        identity, own = client.identity, self._issuer.own_domain
-        if identity.domain != own:
+        identity, own_domain = client.identity, self._issuer.own_domain
+        if identity.domain != own_domain:
             # Certificates of domains below are known here, too. Issued here, they would be valid in a
             # larger scope.
             raise EnrollmentRefused(
                 "RENEWAL_FOREIGN",
                 f"the certificate of {identity.principal} is of domain {identity.domain}, and this is the controller "
-                f"of {own}; ask that domain's",
-                domain=own,
+                f"of {own_domain}; ask that domain's",
+                domain=own_domain,
             )
         if identity.kind not in (Kind.NODE, Kind.RELAY):
             raise EnrollmentRefused(
                 "RENEWAL_NOT_A_MACHINE",
                 f"{identity.principal} is no machine; its certificate is made by `souverixctl pki issue`",
             )
-        present = parse_pem(client.leaf)[0]
-        if not is_proven(present, nonce, request, signature):
+        current = parse_pem(client.leaf)[0]
+        if not is_proven(current, nonce, request, signature):
             raise EnrollmentRefused(
                 "RENEWAL_PROOF_WRONG",
                 f"the signature is not by the key of the certificate of {identity.principal}",
@@ -87,7 +87,7 @@ class Renewals:
         key = key_in(request)
         self._check_not_superseded(client)
         self._check_rate(identity.principal)
-        leaf = self._issuer.issue(key, identity.kind, identity.name, present)
+        leaf = self._issuer.issue(key, identity.kind, identity.name, current)
         self._authenticator.of_presented(to_der(leaf))
         record = audit_pb2.AuditRecord(
             principal=identity.principal,
@@ -184,14 +184,24 @@ def key_in(request: bytes) -> EllipticCurvePublicKey:
         raise RequestRefused(error) from error
 
 
-def _check_requester(client: ClientIdentity, bringer: ClientIdentity | None) -> None:
+def _check_requester(client: ClientIdentity, requester: ClientIdentity | None) -> None:
     """Raises `ClientRefused` unless the machine itself asks for the renewal, or a relay of its domain does."""
-    brought, by = client.identity, bringer.identity if bringer is not None else None
-    relayed = by is not None and (by.kind, by.domain) == (Kind.RELAY, brought.domain)
-    if by != brought and not relayed:
-        who = by.principal if by is not None else "somebody without a certificate"
+    subject, requester_identity = (
+        client.identity,
+        requester.identity if requester is not None else None,
+    )
+    relayed = requester_identity is not None and (
+        requester_identity.kind,
+        requester_identity.domain,
+    ) == (Kind.RELAY, subject.domain)
+    if requester_identity != subject and not relayed:
+        requester_name = (
+            requester_identity.principal
+            if requester_identity is not None
+            else "somebody without a certificate"
+        )
         raise ClientRefused(
             grpc.StatusCode.PERMISSION_DENIED,
             "IDENTITY_MISMATCH",
-            f"{who} asks for a certificate of {brought.principal}",
+            f"{requester_name} asks for a certificate of {subject.principal}",
         )

@@ -13,15 +13,15 @@ class WaitingCounter:
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
-        self._waiting: OpenCounts | None = None
+        self._counts: OpenCounts | None = None
         self._listening = contextlib.ExitStack()
 
     def get(self) -> OpenCounts:
         """Returns the counts: made on the first call, and kept up to date after that."""
-        if self._waiting is None:
-            self._waiting = OpenCounts(self._replica.state)
-            self._listening.enter_context(self._replica.changes.listen(self._waiting.note))
-        return self._waiting
+        if self._counts is None:
+            self._counts = OpenCounts(self._replica.state)
+            self._listening.enter_context(self._replica.changes.listen(self._counts.note))
+        return self._counts
 
     async def stop(self) -> None:
         """Stops following the log."""

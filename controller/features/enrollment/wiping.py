@@ -1,4 +1,4 @@
-"""Has nodes wipe themselves that were decommissioned in an emergency, and takes their confirmation.
+"""Orders a wipe of nodes that were decommissioned in an emergency, and records their confirmation.
 
 Such a node has a revoked certificate, so it can call the enrollment listener only. `souverix/node/work/wiping.py` is
 the other side.
@@ -80,11 +80,11 @@ class Wipes(Part):
         self, proposal: Proposal, departing: _DepartingNode, source: str, *, data_wiped: bool
     ) -> None:
         key = departing.lifecycle
-        what = "keys, stored state and data" if data_wiped else "keys and stored state only"
+        wiped_text = "keys, stored state and data" if data_wiped else "keys and stored state only"
         steps = [
             TransitionRequest(
                 Trigger.CONFIRM_DECOMMISSION_STEP,
-                f"the node has deleted its {what}",
+                f"the node has deleted its {wiped_text}",
                 step=lifecycle_pb2.DECOMMISSION_STEP_WIPED,
                 decided_by=departing.principal,
             )
@@ -93,8 +93,8 @@ class Wipes(Part):
             controller = f"controller:{proposal.identity.controller}"
             steps.append(TransitionRequest(Trigger.RETIRE, "it is wiped", decided_by=controller))
         for request in steps:
-            entered = transit(key.read(proposal), request, proposal.wall_ms)
-            proposal.write(*key, entered, principal=request.decided_by)
+            new_state = transit(key.read(proposal), request, proposal.wall_ms)
+            proposal.write(*key, new_state, principal=request.decided_by)
         record = audit_pb2.AuditRecord(
             principal=departing.principal,
             action="node.wiped",
@@ -117,8 +117,8 @@ class Wipes(Part):
         else:
             raise _not_ordered(client.principal)
         node = find_node(facts, f"nodes/{client.identity.name}")
-        own = self._replica.config.controller.id
-        if node is None or not self._state.authority.is_decided_by(own, node.home.domain):
+        own_id = self._replica.config.controller.id
+        if node is None or not self._state.authority.is_decided_by(own_id, node.home.domain):
             raise _not_ordered(client.principal)
         # Another domain, or a person, can have a certificate with the same name.
         if certificate_owner(facts, node.home.domain, node.subject) != (

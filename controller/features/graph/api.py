@@ -45,7 +45,7 @@ from souverix.v1 import graph_pb2
 MAX_FILTER_VALUES = 64
 
 #: Hexadecimal digits of a generated id: 64 bits, so that no two edges of a domain get the same one.
-MADE_ID_DIGITS = 16
+GENERATED_ID_DIGITS = 16
 
 
 #: Delay in ms from which a peer with a session counts as catching up. A shorter delay is normal traffic on
@@ -64,7 +64,7 @@ class GraphIndex:
         self._edges: DeclaredEdges | None = None
         self._changed: set[tuple[str, str]] = set()
         self._listening = contextlib.ExitStack()
-        self._listening.enter_context(replica.changes.listen(self._take_note))
+        self._listening.enter_context(replica.changes.listen(self._on_commit))
 
     def edges(self) -> DeclaredEdges:
         """Returns the current declared edges."""
@@ -76,7 +76,7 @@ class GraphIndex:
         self._changed.clear()
         return self._edges
 
-    def _take_note(self, applied: Applied) -> None:
+    def _on_commit(self, applied: Applied) -> None:
         if self._edges is not None:
             self._changed.update(
                 (key.domain, key.subject)
@@ -101,7 +101,7 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         check_relationship(request.spec)
         full = graph_pb2.CreateRelationshipRequest()
         full.CopyFrom(request)
-        full.domain = request.domain or _holder(self._state, request.spec)
+        full.domain = request.domain or _owning_domain(self._state, request.spec)
         full.relationship_id = request.relationship_id or generated_id(request.spec)
         return await super().create(full, caller)
 
@@ -128,8 +128,8 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
             if len(getattr(request, field)) > MAX_FILTER_VALUES:
                 raise InvalidField(field, f"holds more than {MAX_FILTER_VALUES} values")
         vertex = request.vertex
-        collection, _, plain = vertex.partition("/")
-        if vertex and (collection not in (DOMAINS, NODES) or not is_valid_id(plain)):
+        collection, _, vertex_id = vertex.partition("/")
+        if vertex and (collection not in (DOMAINS, NODES) or not is_valid_id(vertex_id)):
             raise InvalidField(
                 "vertex", f'{vertex[:160]!r} is not of the form "nodes/{{id}}" or "domains/{{id}}"'
             )
@@ -184,13 +184,13 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         """Returns the domain in which a vertex lives, or lived; for a domain, itself. By default, that of this
         controller.
         """
-        collection, _, plain = vertex.partition("/")
+        collection, _, vertex_id = vertex.partition("/")
         if collection == NODES:
             home = home_of(self._state, vertex)
             return home.domain if home is not None else ""
         if collection == CONTROLLERS:
-            return min(self._state.authority.domains_represented_by(plain), default="")
-        return plain or self._replica.config.controller.domain
+            return min(self._state.authority.domains_represented_by(vertex_id), default="")
+        return vertex_id or self._replica.config.controller.domain
 
     def _change_marker(self) -> Hashable:
         """Returns a value that changes with each commit and with each change of a session here."""
@@ -211,10 +211,10 @@ def generated_id(spec: graph_pb2.RelationshipSpec) -> str:
     """Returns the id of an edge that was declared without one. It depends only on the ends and the type."""
     start, end = ends_of(spec)
     preimage = f"{start}\0{end}\0{spec.type}".encode()
-    return f"r-{hashlib.sha256(preimage).hexdigest()[:MADE_ID_DIGITS]}"
+    return f"r-{hashlib.sha256(preimage).hexdigest()[:GENERATED_ID_DIGITS]}"
 
 
-def _holder(facts: Facts, spec: graph_pb2.RelationshipSpec) -> str:
+def _owning_domain(facts: Facts, spec: graph_pb2.RelationshipSpec) -> str:
     """Returns the domain that stores an edge. Raises `NotFound` with advice if an end is not known here."""
     try:
         one, other = homes_of_ends(facts, spec)

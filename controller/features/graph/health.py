@@ -43,7 +43,7 @@ FINE = Condition(Health.OK)
 _RANK = {Health.OK: 0, Health.DEGRADED: 1, Health.UNKNOWN: 2, Health.DOWN: 3}
 
 #: Phases in which a node provides no service to others.
-_OUT_OF_WORK = {
+_OUT_OF_SERVICE = {
     lifecycle_pb2.LIFECYCLE_PHASE_QUARANTINED: "QUARANTINED",
     lifecycle_pb2.LIFECYCLE_PHASE_RETIRED: "RETIRED",
 }
@@ -83,14 +83,14 @@ class EdgeEvaluator:
         if not self.surroundings.exists(vertex):
             return Condition(Health.DOWN, f"{vertex} is deleted, or not known here")
         if not vertex.startswith(f"{NODES}/"):
-            return self._reached(vertex, id_of(vertex)) or FINE
+            return self._unreachable_condition(vertex, id_of(vertex)) or FINE
         domain = self.surroundings.domain_of(vertex)
         phase = LIFECYCLE.read(self.facts, domain, vertex)
-        if phase is not None and phase.phase in _OUT_OF_WORK:
-            return Condition(Health.DOWN, f"{vertex} is {_OUT_OF_WORK[phase.phase]}")
-        return self._reached(vertex, domain) or self._heard(vertex, domain)
+        if phase is not None and phase.phase in _OUT_OF_SERVICE:
+            return Condition(Health.DOWN, f"{vertex} is {_OUT_OF_SERVICE[phase.phase]}")
+        return self._unreachable_condition(vertex, domain) or self._node_condition(vertex, domain)
 
-    def _heard(self, vertex: str, domain: str) -> Condition:
+    def _node_condition(self, vertex: str, domain: str) -> Condition:
         """Returns the condition of a node by its link and its last report. If the node is cut off from its controller,
         it may still serve others, so its health is unknown.
         """
@@ -114,7 +114,7 @@ class EdgeEvaluator:
     def _delivery(self, node: str) -> Condition:
         """Returns the condition of the edge from a node to the relay or controller through which it is reached."""
         domain = self.surroundings.domain_of(node)
-        cut_off = self._reached(node, domain)
+        cut_off = self._unreachable_condition(node, domain)
         if cut_off is not None:
             return cut_off
         mode, since_ms = self._mode(node, domain)
@@ -134,9 +134,11 @@ class EdgeEvaluator:
         below_here = authority_in(self.facts).is_within(above, self.freshness.own_domain)
         near, far = (parent, child) if below_here else (child, parent)
         if near != me:
-            reached = self._reached(f"{CONTROLLERS}/{near}", above if below_here else domain)
-            if reached is not None:
-                return reached
+            unreachable = self._unreachable_condition(
+                f"{CONTROLLERS}/{near}", above if below_here else domain
+            )
+            if unreachable is not None:
+                return unreachable
         since_ms = self.freshness.link_down_since_ms(Hop(near, far, domain))
         if since_ms is not None:
             return Condition(Health.DOWN, f"{near} has no session with {far}", since_ms)
@@ -144,7 +146,7 @@ class EdgeEvaluator:
             return Condition(Health.DEGRADED, f"the session with {far} is not level")
         return FINE
 
-    def _reached(self, vertex: str, domain: str) -> Condition | None:
+    def _unreachable_condition(self, vertex: str, domain: str) -> Condition | None:
         """Returns None if the domain's controller can be reached from here, otherwise the condition UNKNOWN."""
         since_ms = self.freshness.unreachable_since_ms(domain)
         if since_ms is None:

@@ -82,42 +82,44 @@ class GraphReads:
         """Implements `GraphService.GetGraph`."""
         page = page_of(request)
         first = _first_of(page)
-        found, truncated = self._neighborhood(request)
+        neighborhood, truncated = self._neighborhood(request)
         reply = graph_pb2.GetGraphResponse(truncated=truncated)
-        room = PageBudget()
+        budget = PageBudget()
         end = first
         for vertex, distance, edges in islice(
-            zip(found.vertices, found.distances, found.edges, strict=True), first, first + page.size
+            zip(neighborhood.vertices, neighborhood.distances, neighborhood.edges, strict=True),
+            first,
+            first + page.size,
         ):
             part = graph_pb2.GetGraphResponse()
             self._fill_vertex(part.vertices.add(distance=distance), vertex)
             for edge in edges:
                 self._fill_edge(part.edges.add(), edge)
-            if not room.takes(part):
+            if not budget.takes(part):
                 break
             reply.MergeFrom(part)
             end += 1
-        if end < len(found.vertices):
+        if end < len(neighborhood.vertices):
             reply.next_page_token = page.token(str(end))
-        self._fill_as_of(reply, found.vertices[first:end])
+        self._fill_as_of(reply, neighborhood.vertices[first:end])
         return reply
 
-    def snapshot(self, request: Any, most_vertices: int, most_edges: int) -> GraphSnapshot:
+    def snapshot(self, request: Any, max_vertices: int, max_edges: int) -> GraphSnapshot:
         """Returns the nearest part of the result of `GraphService.GetGraph`, for a watch."""
-        found, truncated = self._neighborhood(request, most_vertices)
-        edges = [edge for layer in found.edges for edge in layer]
+        neighborhood, truncated = self._neighborhood(request, max_vertices)
+        edges = [edge for layer in neighborhood.edges for edge in layer]
         snapshot = GraphSnapshot(
-            {}, {}, graph_pb2.GraphBookmark(truncated=truncated or len(edges) > most_edges)
+            {}, {}, graph_pb2.GraphBookmark(truncated=truncated or len(edges) > max_edges)
         )
-        for vertex, distance in zip(found.vertices, found.distances, strict=True):
+        for vertex, distance in zip(neighborhood.vertices, neighborhood.distances, strict=True):
             message = graph_pb2.Vertex(distance=distance)
             self._fill_vertex(message, vertex)
             snapshot.vertices[vertex] = message
-        for edge in edges[:most_edges]:
-            drawn = graph_pb2.Edge()
-            self._fill_edge(drawn, edge)
-            snapshot.edges[edge] = drawn
-        self._fill_as_of(snapshot.bookmark, found.vertices)
+        for edge in edges[:max_edges]:
+            edge_message = graph_pb2.Edge()
+            self._fill_edge(edge_message, edge)
+            snapshot.edges[edge] = edge_message
+        self._fill_as_of(snapshot.bookmark, neighborhood.vertices)
         return snapshot
 
     def _neighborhood(self, request: Any, limit: int = MAX_VERTICES) -> tuple[Neighborhood, bool]:
@@ -133,10 +135,10 @@ class GraphReads:
         def shows(vertex: str) -> bool:
             return len(kinds) == len(VertexKind) or surroundings.kind_of(vertex) in kinds
 
-        found = neighborhood_of(
+        neighborhood = neighborhood_of(
             root, lambda v: surroundings.edges(v, types, direction), depth, shows, limit
         )
-        return found, found.truncated or surroundings.truncated
+        return neighborhood, neighborhood.truncated or surroundings.truncated
 
     def impact(self, request: Any) -> graph_pb2.GetImpactResponse:
         """Implements `GraphService.GetImpact`."""
@@ -149,14 +151,16 @@ class GraphReads:
         impacts: list[tuple[EdgeType, Affected]] = []
         truncated = False
         for type_ in types:
-            affected, cut = self._affected(failing, type_, depth, MAX_VERTICES - len(impacts))
-            truncated = truncated or cut
+            affected, is_cut_off = self._affected(
+                failing, type_, depth, MAX_VERTICES - len(impacts)
+            )
+            truncated = truncated or is_cut_off
             impacts += [(type_, each) for each in affected]
         touched = {each.vertex for _, each in impacts} | failing
         end = first + page.size
         reply = graph_pb2.GetImpactResponse(truncated=truncated or self._surroundings.truncated)
-        shown = impacts[first:end]
-        for type_, each in shown:
+        on_page = impacts[first:end]
+        for type_, each in on_page:
             reply.impacts.add(
                 vertex=each.vertex,
                 edge_type=graph_pb2.EdgeType.Name(type_),
@@ -172,7 +176,7 @@ class GraphReads:
             )
         if end < len(impacts):
             reply.next_page_token = page.token(str(end))
-        self._fill_as_of(reply, [request.vertex, *(each.vertex for _, each in shown)])
+        self._fill_as_of(reply, [request.vertex, *(each.vertex for _, each in on_page)])
         return reply
 
     def paths(self, request: Any) -> graph_pb2.FindPathsResponse:
@@ -181,16 +185,16 @@ class GraphReads:
         self._require(start, "from")
         self._require(end, "to")
         depth = _bounded(request.depth, DEFAULT_PATH_DEPTH, MAX_DEPTH, "depth")
-        most = _bounded(request.max_paths, DEFAULT_PATHS, MAX_PATHS, "max_paths")
+        limit = _bounded(request.max_paths, DEFAULT_PATHS, MAX_PATHS, "max_paths")
         types = _types(request.edge_types, FLOWING)
         direction = _direction(request.direction)
-        found, given_up = paths_between(
-            start, end, lambda v: self._surroundings.edges(v, types, direction), depth, most
+        found_paths, hit_limit = paths_between(
+            start, end, lambda v: self._surroundings.edges(v, types, direction), depth, limit
         )
-        reply = graph_pb2.FindPathsResponse(truncated=given_up or self._surroundings.truncated)
-        for way in found:
+        reply = graph_pb2.FindPathsResponse(truncated=hit_limit or self._surroundings.truncated)
+        for edges in found_paths:
             path = reply.paths.add()
-            for edge in way:
+            for edge in edges:
                 self._fill_edge(path.edges.add(), edge)
         return reply
 
@@ -210,8 +214,8 @@ class GraphReads:
         )
 
     def _require(self, vertex: str, field: str) -> None:
-        collection, _, plain = vertex.partition("/")
-        if collection not in COLLECTIONS or not is_valid_id(plain):
+        collection, _, vertex_id = vertex.partition("/")
+        if collection not in COLLECTIONS or not is_valid_id(vertex_id):
             raise InvalidField(
                 field,
                 f"{vertex[:160]!r} names no vertex; write one of "
@@ -287,9 +291,9 @@ def _first_of(page: Page) -> int:
     return min(int(page.after or 0), len(LOSABLE) * MAX_VERTICES)
 
 
-def _bounded(value: int, default: int, most: int, field: str) -> int:
-    if value > most:
-        raise InvalidField(field, f"is {value}; at most {most} is allowed")
+def _bounded(value: int, default: int, limit: int, field: str) -> int:
+    if value > limit:
+        raise InvalidField(field, f"is {value}; at most {limit} is allowed")
     return value or default
 
 

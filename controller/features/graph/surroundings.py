@@ -46,7 +46,7 @@ def declared_edge(facts: Facts, domain: str, subject: str) -> Edge | None:
     return Edge(start, end, EdgeType(spec.type), resource_name(domain, subject))
 
 
-def _holder_of(edge: Edge) -> str:
+def _owning_domain(edge: Edge) -> str:
     """Returns the domain in which an edge is declared."""
     return edge.relationship.split("/")[1]
 
@@ -64,10 +64,10 @@ class DeclaredEdges:
 
     def put(self, name: str, edge: Edge | None) -> None:
         """Adds or replaces an edge. None removes it."""
-        held = self._edges.pop(name, None)
-        if held is not None:
-            _drop(self._out, held.start, held)
-            _drop(self._into, held.end, held)
+        previous = self._edges.pop(name, None)
+        if previous is not None:
+            _drop(self._out, previous.start, previous)
+            _drop(self._into, previous.end, previous)
         if edge is not None:
             self._edges[name] = edge
             self._out.setdefault(edge.start, set()).add(edge)
@@ -95,9 +95,9 @@ def read_all(facts: Facts) -> DeclaredEdges:
 
 
 def _drop(index: dict[str, set[Edge]], vertex: str, edge: Edge) -> None:
-    left = index[vertex]
-    left.discard(edge)
-    if not left:
+    edges = index[vertex]
+    edges.discard(edge)
+    if not edges:
         del index[vertex]
 
 
@@ -148,15 +148,15 @@ class Surroundings:
 
     def exists(self, vertex: str) -> bool:
         """Tells whether a vertex exists, as far as known here."""
-        collection, _, plain = vertex.partition("/")
+        collection, _, vertex_id = vertex.partition("/")
         if collection == NODES:
             return self.node(vertex) is not None
         if collection == CONTROLLERS:
-            return plain in self._served
-        known = plain in self._authority.records and is_known(self._facts, plain)
+            return vertex_id in self._served
+        domain_exists = vertex_id in self._authority.records and is_known(self._facts, vertex_id)
         if collection == TRUST_DOMAINS:
-            return known and bool(self._authority.records[plain].controller)
-        return known
+            return domain_exists and bool(self._authority.records[vertex_id].controller)
+        return domain_exists
 
     def kind_of(self, vertex: str) -> VertexKind:
         """Returns the kind of a vertex."""
@@ -165,15 +165,15 @@ class Surroundings:
 
     def domain_of(self, vertex: str) -> str:
         """Returns the domain of a vertex; for a domain, its parent. Empty if there is none or it is not known."""
-        collection, _, plain = vertex.partition("/")
+        collection, _, vertex_id = vertex.partition("/")
         if collection == NODES:
             node_at = self.node(vertex)
             return node_at.home.domain if node_at is not None else ""
         if collection == CONTROLLERS:
-            served = self._served.get(plain)
+            served = self._served.get(vertex_id)
             return min(served) if served else ""
-        record = self._authority.records.get(plain)
-        return record.parent if record is not None and collection == DOMAINS else plain
+        record = self._authority.records.get(vertex_id)
+        return record.parent if record is not None and collection == DOMAINS else vertex_id
 
     def serving_controller_of(self, domain: str) -> tuple[str, str]:
         """Returns the nearest domain upwards that has its own controller, and that; both empty if unknown."""
@@ -201,39 +201,41 @@ class Surroundings:
 
     def out_of(self, vertex: str, types: Collection[EdgeType]) -> Iterator[Edge]:
         """Yields the edges that start at a vertex."""
-        yield from self._shown(self._declared.out_of(vertex), types)
-        collection, _, plain = vertex.partition("/")
+        yield from self._visible(self._declared.out_of(vertex), types)
+        collection, _, vertex_id = vertex.partition("/")
         if EdgeType.CONTAINS in types and collection == DOMAINS:
-            yield from self._contents(vertex, plain)
+            yield from self._contents(vertex, vertex_id)
         if EdgeType.CONTROL in types:
-            above = self._controlled_by(vertex, collection, plain)
+            above = self._controlled_by(vertex, collection, vertex_id)
             if above:
                 yield Edge(vertex, above, EdgeType.CONTROL)
         if EdgeType.TRUST in types:
-            vouching = self._trusting(collection, plain)
-            if vouching:
-                yield Edge(vertex, named(TRUST_DOMAINS, vouching), EdgeType.TRUST)
+            trust_domain = self._trusting(collection, vertex_id)
+            if trust_domain:
+                yield Edge(vertex, named(TRUST_DOMAINS, trust_domain), EdgeType.TRUST)
 
     def into(self, vertex: str, types: Collection[EdgeType]) -> Iterator[Edge]:
         """Yields the edges that end at a vertex."""
-        yield from self._shown(self._declared.into(vertex), types)
-        collection, _, plain = vertex.partition("/")
+        yield from self._visible(self._declared.into(vertex), types)
+        collection, _, vertex_id = vertex.partition("/")
         if EdgeType.CONTAINS in types and collection != TRUST_DOMAINS:
-            holders = self._served.get(plain, ()) if collection == CONTROLLERS else ()
+            holders = self._served.get(vertex_id, ()) if collection == CONTROLLERS else ()
             for holder in sorted(holders) or [self.domain_of(vertex)]:
                 if holder:
                     yield Edge(named(DOMAINS, holder), vertex, EdgeType.CONTAINS)
         if EdgeType.CONTROL in types:
-            for below in self._controls(vertex, collection, plain):
+            for below in self._controls(vertex, collection, vertex_id):
                 yield Edge(below, vertex, EdgeType.CONTROL)
         if EdgeType.TRUST in types and collection == TRUST_DOMAINS:
-            yield from self._trusted_by(vertex, plain)
+            yield from self._trusted_by(vertex, vertex_id)
 
-    def _shown(self, edges: Iterable[Edge], types: Collection[EdgeType]) -> Iterator[Edge]:
+    def _visible(self, edges: Iterable[Edge], types: Collection[EdgeType]) -> Iterator[Edge]:
         return (
             edge
             for edge in edges
-            if edge.type in types and self._sees(_holder_of(edge)) and not self.ambiguous_end(edge)
+            if edge.type in types
+            and self._sees(_owning_domain(edge))
+            and not self.ambiguous_end(edge)
         )
 
     def ambiguous_end(self, edge: Edge) -> str:
@@ -241,7 +243,7 @@ class Surroundings:
 
         Both ends were within the edge's domain when it was declared. What has never been there only has the same id.
         """
-        holder = _holder_of(edge)
+        holder = _owning_domain(edge)
         for end in (edge.start, edge.end):
             domains = domains_of(self._facts, end)
             if domains and not any(self._authority.is_within(each, holder) for each in domains):
@@ -279,34 +281,34 @@ class Surroundings:
         relay: str = link.relay if link is not None else ""
         return relay
 
-    def _controlled_by(self, vertex: str, collection: str, plain: str) -> str:
+    def _controlled_by(self, vertex: str, collection: str, vertex_id: str) -> str:
         """Returns what delivers to a node (relay or controller), or is above a controller; empty if nothing is."""
         if collection == NODES:
             node_at = self.node(vertex)
             if node_at is None:
                 return ""
             relay = self.relay_of(node_at)
-            if relay and relay != plain:
+            if relay and relay != vertex_id:
                 return named(NODES, relay)
             controller = self.serving_controller_of(node_at.home.domain)[1]
             return named(CONTROLLERS, controller) if controller else ""
-        if collection == CONTROLLERS and plain in self._served:
-            record = self._authority.records[min(self._served[plain])]
+        if collection == CONTROLLERS and vertex_id in self._served:
+            record = self._authority.records[min(self._served[vertex_id])]
             above = self.serving_controller_of(record.parent)[1] if record.parent else ""
-            return named(CONTROLLERS, above) if above and above != plain else ""
+            return named(CONTROLLERS, above) if above and above != vertex_id else ""
         return ""
 
-    def _controls(self, vertex: str, collection: str, plain: str) -> Iterator[str]:
+    def _controls(self, vertex: str, collection: str, vertex_id: str) -> Iterator[str]:
         """Yields the vertices that are controlled through a controller or a relay."""
         if collection == CONTROLLERS:
-            for domain in sorted(self._served.get(plain, ())):
-                yield from self._controlled_within(domain, plain)
+            for domain in sorted(self._served.get(vertex_id, ())):
+                yield from self._controlled_within(domain, vertex_id)
         elif collection == NODES and self._is_relay(vertex):
             node_at = self.node(vertex)
             if node_at is not None:
                 serving = self.serving_controller_of(node_at.home.domain)[0]
                 for each in self._nodes_served_by(serving):
-                    if self.relay_of(each) == plain:
+                    if self.relay_of(each) == vertex_id:
                         yield each.subject
 
     def _controlled_within(self, domain: str, controller: str) -> Iterator[str]:
@@ -334,12 +336,12 @@ class Surroundings:
             else:
                 yield from self._controllers_below(child)
 
-    def _trusting(self, collection: str, plain: str) -> str:
+    def _trusting(self, collection: str, vertex_id: str) -> str:
         """Returns the trust domain to which a domain belongs; for a trust domain, the one that granted its key."""
         if collection == DOMAINS:
-            return self.serving_controller_of(plain)[0]
+            return self.serving_controller_of(vertex_id)[0]
         if collection == TRUST_DOMAINS:
-            record = self._authority.records.get(plain)
+            record = self._authority.records.get(vertex_id)
             return (
                 self.serving_controller_of(record.parent)[0]
                 if record is not None and record.parent
@@ -349,14 +351,14 @@ class Surroundings:
 
     def _trusted_by(self, vertex: str, domain: str) -> Iterator[Edge]:
         yield Edge(named(DOMAINS, domain), vertex, EdgeType.TRUST)
-        waiting = [domain]
-        for current in waiting:
+        queue = [domain]
+        for current in queue:
             for child in self._domains_below(current):
                 if self._authority.records[child].controller:
                     yield Edge(named(TRUST_DOMAINS, child), vertex, EdgeType.TRUST)
                 else:
                     yield Edge(named(DOMAINS, child), vertex, EdgeType.TRUST)
-                    waiting.append(child)
+                    queue.append(child)
 
     def _is_relay(self, vertex: str) -> bool:
         node_at = self.node(vertex)
@@ -374,13 +376,13 @@ class Surroundings:
         if vertex.partition("/")[0] != DOMAINS:
             return {vertex}
         table = self._authority
-        found = {vertex}
+        failing = {vertex}
         for domain in table.subtree_of(id_of(vertex)):
-            found.add(named(DOMAINS, domain))
+            failing.add(named(DOMAINS, domain))
             record = table.records.get(domain)
             if record is not None and record.controller:
-                found.add(named(CONTROLLERS, record.controller))
+                failing.add(named(CONTROLLERS, record.controller))
         for end in self._declared.ends():
-            if end.startswith(f"{NODES}/") and named(DOMAINS, self.domain_of(end)) in found:
-                found.add(end)
-        return found
+            if end.startswith(f"{NODES}/") and named(DOMAINS, self.domain_of(end)) in failing:
+                failing.add(end)
+        return failing

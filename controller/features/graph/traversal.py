@@ -39,38 +39,38 @@ def neighborhood_of(
     """Returns everything within `depth` edges of the root. Vertices for which `shows` is False are left out, with
     everything that is reached only through them. Each edge is returned once, also in a cycle.
     """
-    found = Neighborhood([root], [0], [[]], indexes={root: 0})
+    neighborhood = Neighborhood([root], [0], [[]], indexes={root: 0})
     emitted: set[Edge] = set()
     layer = [root]
     for distance in range(1, depth + 1):
-        fresh: dict[str, None] = {}
-        met: list[Edge] = []
+        next_layer: dict[str, None] = {}
+        layer_edges: list[Edge] = []
         for vertex in layer:
             for edge in edges_of(vertex):
                 if edge in emitted:
                     continue
                 other = edge.other(vertex)
-                if other not in found.indexes and other not in fresh:
+                if other not in neighborhood.indexes and other not in next_layer:
                     if not shows(other):
                         continue
-                    if len(found.vertices) + len(fresh) >= limit:
-                        found.truncated = True
+                    if len(neighborhood.vertices) + len(next_layer) >= limit:
+                        neighborhood.truncated = True
                         continue
-                    fresh[other] = None
+                    next_layer[other] = None
                 emitted.add(edge)
-                met.append(edge)
-        layer = sorted(fresh)
+                layer_edges.append(edge)
+        layer = sorted(next_layer)
         for vertex in layer:
-            found.indexes[vertex] = len(found.vertices)
-            found.vertices.append(vertex)
-            found.distances.append(distance)
-            found.edges.append([])
-        for edge in sorted(met):
-            later = max(found.indexes[edge.start], found.indexes[edge.end])
-            found.edges[later].append(edge)
+            neighborhood.indexes[vertex] = len(neighborhood.vertices)
+            neighborhood.vertices.append(vertex)
+            neighborhood.distances.append(distance)
+            neighborhood.edges.append([])
+        for edge in sorted(layer_edges):
+            later = max(neighborhood.indexes[edge.start], neighborhood.indexes[edge.end])
+            neighborhood.edges[later].append(edge)
         if not layer:
             break
-    return found
+    return neighborhood
 
 
 #: Most edges that one search follows. This takes about 0.1 s.
@@ -78,35 +78,35 @@ MAX_STEPS = 20_000
 
 
 def paths_between(
-    start: str, end: str, edges_of: EdgesOf, depth: int, most: int, max_steps: int = MAX_STEPS
+    start: str, end: str, edges_of: EdgesOf, depth: int, limit: int, max_steps: int = MAX_STEPS
 ) -> tuple[list[tuple[Edge, ...]], bool]:
-    """Returns at most `most` paths of at most `depth` edges, and whether the search was stopped at `max_steps`. No path
-    visits a vertex twice. The shortest paths come first; paths of equal length are in the order of their edges.
+    """Returns at most `limit` paths of at most `depth` edges, and whether the search was stopped at `max_steps`. No
+    path visits a vertex twice. The shortest paths come first; paths of equal length are in the order of their edges.
     """
-    found: list[tuple[Edge, ...]] = []
-    waiting: deque[tuple[str, tuple[Edge, ...], frozenset[str]]] = deque(
+    paths: list[tuple[Edge, ...]] = []
+    queue: deque[tuple[str, tuple[Edge, ...], frozenset[str]]] = deque(
         [(start, (), frozenset((start,)))]
     )
     steps = 0
-    while waiting:
-        vertex, way, visited = waiting.popleft()
-        if len(way) >= depth:
+    while queue:
+        vertex, path, visited = queue.popleft()
+        if len(path) >= depth:
             continue
         for edge in edges_of(vertex):
             steps += 1
             if steps > max_steps:
-                return found, True
+                return paths, True
             other = edge.other(vertex)
             if other in visited:
                 continue
-            longer = (*way, edge)
+            longer = (*path, edge)
             if other == end:
-                found.append(longer)
-                if len(found) >= most:
-                    return found, False
+                paths.append(longer)
+                if len(paths) >= limit:
+                    return paths, False
             else:
-                waiting.append((other, longer, visited | {other}))
-    return found, False
+                queue.append((other, longer, visited | {other}))
+    return paths, False
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,7 +142,7 @@ def affected_by(
     truncated = False
     layer = sorted(failing)
     for step in range(1, depth + 1):
-        fresh: dict[str, str] = {}
+        next_layer: dict[str, str] = {}
         for vertex in layer:
             if vertex not in failing and not passes_on(vertex):
                 continue
@@ -150,22 +150,22 @@ def affected_by(
                 start = edge.start
                 if start in distance:
                     continue
-                if start in fresh:
-                    fresh[start] = min(fresh[start], vertex)
-                elif len(order) + len(fresh) < limit:
-                    fresh[start] = vertex
+                if start in next_layer:
+                    next_layer[start] = min(next_layer[start], vertex)
+                elif len(order) + len(next_layer) < limit:
+                    next_layer[start] = vertex
                 else:
                     truncated = True
-        layer = sorted(fresh)
+        layer = sorted(next_layer)
         for start in layer:
             distance[start] = step
-            via[start] = fresh[start]
+            via[start] = next_layer[start]
         order.extend(layer)
         if not layer:
             break
     remaining = _remaining(failing, order, out_of, passes_on)
-    found = [Affected(v, distance[v], via[v], remaining[v] == 0, remaining[v]) for v in order]
-    return found, truncated
+    affected = [Affected(v, distance[v], via[v], remaining[v] == 0, remaining[v]) for v in order]
+    return affected, truncated
 
 
 def _remaining(
@@ -176,16 +176,16 @@ def _remaining(
 ) -> dict[str, int]:
     """Returns the number of edges that still work for each affected vertex, after all losses have spread."""
     remaining: dict[str, int] = {}
-    relying: dict[str, list[str]] = {}
+    dependents: dict[str, list[str]] = {}
     for vertex in order:
         ends = [edge.end for edge in out_of(vertex)]
         remaining[vertex] = len(ends)
         for end in ends:
-            relying.setdefault(end, []).append(vertex)
-    gone = list(failing)
-    for vertex in gone:
-        for start in relying.get(vertex, ()):
+            dependents.setdefault(end, []).append(vertex)
+    lost = list(failing)
+    for vertex in lost:
+        for start in dependents.get(vertex, ()):
             remaining[start] -= 1
             if remaining[start] == 0 and start not in failing and passes_on(start):
-                gone.append(start)
+                lost.append(start)
     return remaining

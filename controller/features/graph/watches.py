@@ -46,51 +46,51 @@ class GraphWatch:
         self, resume_token: str, max_age_s: float = MAX_WATCH_AGE_S
     ) -> AsyncIterator[graph_pb2.WatchGraphResponse]:
         """Yields steps until the stream reaches its maximum age. Raises `InvalidWrite`, `NotFound`, `ServiceError`."""
-        seen_then = place_in(resume_token, self._query, str) if resume_token else ""
-        marker, shown = self._change_marker(), self._snapshot()
-        if _digest(shown) != seen_then:
-            for step in _changes(GraphSnapshot({}, {}, shown.bookmark), shown):
+        resumed_digest = place_in(resume_token, self._query, str) if resume_token else ""
+        marker, snapshot = self._change_marker(), self._snapshot()
+        if _digest(snapshot) != resumed_digest:
+            for step in _changes(GraphSnapshot({}, {}, snapshot.bookmark), snapshot):
                 yield step
-        yield self._bookmark(shown)
+        yield self._bookmark(snapshot)
         now = asyncio.get_running_loop().time
         end, bookmark = now() + max_age_s, now() + BOOKMARK_INTERVAL_S
         read_at_s = now()
         while now() < end:
             await asyncio.sleep(min(POLL_INTERVAL_S, end - now()))
-            before = shown
+            before = snapshot
             if self._change_marker() != marker or now() >= read_at_s + IDLE_POLL_INTERVAL_S:
-                read_at_s, marker, shown = now(), self._change_marker(), self._snapshot()
-            changes = list(_changes(before, shown))
+                read_at_s, marker, snapshot = now(), self._change_marker(), self._snapshot()
+            changes = list(_changes(before, snapshot))
             for step in changes:
                 yield step
             if changes or now() >= min(bookmark, end):
                 bookmark = now() + BOOKMARK_INTERVAL_S
-                yield self._bookmark(shown)
+                yield self._bookmark(snapshot)
 
     def _snapshot(self) -> GraphSnapshot:
         return self._reads().snapshot(self._request, MAX_WATCHED_VERTICES, MAX_WATCHED_EDGES)
 
-    def _bookmark(self, shown: GraphSnapshot) -> graph_pb2.WatchGraphResponse:
-        step = graph_pb2.WatchGraphResponse(bookmark=shown.bookmark)
-        step.bookmark.resume_token = encode_token(self._query, _digest(shown))
+    def _bookmark(self, snapshot: GraphSnapshot) -> graph_pb2.WatchGraphResponse:
+        step = graph_pb2.WatchGraphResponse(bookmark=snapshot.bookmark)
+        step.bookmark.resume_token = encode_token(self._query, _digest(snapshot))
         return step
 
 
 def _changes(before: GraphSnapshot, after: GraphSnapshot) -> Iterator[graph_pb2.WatchGraphResponse]:
     """Yields the differences between two checks. Edges are removed before their vertices, and added after them."""
-    for edge, drawn in before.edges.items():
+    for edge, edge_message in before.edges.items():
         if edge not in after.edges:
-            drawn.ClearField("health")
-            yield graph_pb2.WatchGraphResponse(removed_edge=drawn)
+            edge_message.ClearField("health")
+            yield graph_pb2.WatchGraphResponse(removed_edge=edge_message)
     for vertex in before.vertices:
         if vertex not in after.vertices:
             yield graph_pb2.WatchGraphResponse(removed_vertex=vertex)
     for vertex, message in after.vertices.items():
         if before.vertices.get(vertex) != message:
             yield graph_pb2.WatchGraphResponse(vertex=message)
-    for edge, drawn in after.edges.items():
-        if before.edges.get(edge) != drawn:
-            yield graph_pb2.WatchGraphResponse(edge=drawn)
+    for edge, edge_message in after.edges.items():
+        if before.edges.get(edge) != edge_message:
+            yield graph_pb2.WatchGraphResponse(edge=edge_message)
 
 
 def _digest(snapshot: GraphSnapshot) -> str:

@@ -1,4 +1,4 @@
-"""Works off the checklist of nodes that are decommissioned, and retires them.
+"""Works through the checklist of decommissioning nodes, and retires them.
 
 The steps are done in order. A node does its steps by command; if it cannot, or fails, a person must confirm the step.
 """
@@ -29,7 +29,7 @@ from federation.state.state import Applied
 from federation.writes.proposal import Proposal
 from souverix.v1 import audit_pb2, command_pb2, lifecycle_pb2
 
-#: Seconds between two looks for nodes that have answered.
+#: Seconds between two checks for nodes that have answered.
 POLL_INTERVAL_S = 2.0
 
 #: The key that stands for all nodes. The others are nodes ("nodes/{id}") that are decommissioned.
@@ -68,8 +68,8 @@ class DecommissionReconciler(Reconciler[str]):
         if key == _ALL:
             columns = self.replica.nodes.columns
             phase = lifecycle_pb2.LIFECYCLE_PHASE_DECOMMISSIONING
-            found = columns.column("present") & (columns.column("phase") == phase)
-            for subject in columns.subjects(np.flatnonzero(found)):
+            mask = columns.column("present") & (columns.column("phase") == phase)
+            for subject in columns.subjects(np.flatnonzero(mask)):
                 self.queue.add(subject)
             return POLL_INTERVAL_S
         is_due = self._due(Scan(self.state), key) is not None
@@ -129,12 +129,12 @@ class DecommissionReconciler(Reconciler[str]):
         self.audit(proposal, due.lifecycle.domain, record)
         reason = ", ".join(f"{name} {value}" for name, value in due.evidence.items())
         confirm = TransitionRequest(Trigger.CONFIRM_DECOMMISSION_STEP, reason, step=due.step)
-        self._move(proposal, due.lifecycle, confirm)
+        self._transition(proposal, due.lifecycle, confirm)
         if next_step(due.lifecycle.read(proposal)) is None:
             retire = TransitionRequest(Trigger.RETIRE, "the whole checklist is done")
-            self._move(proposal, due.lifecycle, retire)
+            self._transition(proposal, due.lifecycle, retire)
 
-    def _move(self, proposal: Proposal, key: Key, request: TransitionRequest) -> None:
-        entered = transit(key.read(proposal), request, proposal.wall_ms)
-        entered.decided_by = self.principal
-        proposal.write(*key, entered, principal=self.principal)
+    def _transition(self, proposal: Proposal, key: Key, request: TransitionRequest) -> None:
+        new_state = transit(key.read(proposal), request, proposal.wall_ms)
+        new_state.decided_by = self.principal
+        proposal.write(*key, new_state, principal=self.principal)

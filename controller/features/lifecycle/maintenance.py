@@ -16,7 +16,7 @@ from federation.state.state import Applied
 from federation.writes.proposal import Proposal
 from souverix.v1 import lifecycle_pb2
 
-#: Longest time between two looks, in seconds. If the wall clock is set forward, this is noticed within that time.
+#: Longest time between two checks, in seconds. If the wall clock is set forward, this is noticed within that time.
 LONGEST_WAIT_S = 30.0
 
 
@@ -47,14 +47,18 @@ class MaintenanceExpiry(Reconciler[Key]):
         recorded = self._recorded(Scan(self.state), key)
         if recorded is None or not recorded.HasField("expire_time"):
             return None
-        left_ms = recorded.expire_time.ToMilliseconds() - self.replica.steady_clock.now_ms()
-        return min(left_ms / 1000, LONGEST_WAIT_S) if left_ms > 0 else partial(self._end, key=key)
+        remaining_ms = recorded.expire_time.ToMilliseconds() - self.replica.steady_clock.now_ms()
+        return (
+            min(remaining_ms / 1000, LONGEST_WAIT_S)
+            if remaining_ms > 0
+            else partial(self._end, key=key)
+        )
 
     def _end(self, proposal: Proposal, key: Key) -> None:
-        entered = expired(self._recorded(proposal, key), proposal.wall_ms)
-        if entered is not None:
-            entered.decided_by = self.principal
-            proposal.write(*key, entered, principal=self.principal)
+        new_state = expired(self._recorded(proposal, key), proposal.wall_ms)
+        if new_state is not None:
+            new_state.decided_by = self.principal
+            proposal.write(*key, new_state, principal=self.principal)
 
     def _recorded(self, facts: Facts, key: Key) -> lifecycle_pb2.LifecycleState | None:
         """Returns the state of a node, or None if it is gone, or another controller decides."""

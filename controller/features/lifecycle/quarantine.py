@@ -28,7 +28,7 @@ from federation.state.state import Applied
 from federation.writes.proposal import Proposal
 from souverix.v1 import audit_pb2, domain_pb2
 
-#: Seconds between two looks at all nodes. Rules tolerate a breach for minutes or hours.
+#: Seconds between two scans of all nodes. Rules tolerate a breach for minutes or hours.
 POLL_INTERVAL_S = 10.0
 
 #: The key that stands for all nodes. The others are nodes ("nodes/{id}") that are due.
@@ -48,7 +48,7 @@ class QuarantineReconciler(Reconciler[str]):
         self._rules: dict[str, domain_pb2.QuarantineRules] | None = None
 
     def begin(self) -> None:
-        """Forgets what lasted under an earlier mastership."""
+        """Resets the breach timers of an earlier mastership."""
         self._breaches, self._rules = RuleBreaches(), None
         self.queue.add(_ALL)
 
@@ -68,8 +68,8 @@ class QuarantineReconciler(Reconciler[str]):
     def _requeue_all(self) -> None:
         if self._rules is None:
             domains = filter(self.decides, self.state.authority.records)
-            found = ((domain, quarantine_rules_in(self.state, domain)) for domain in domains)
-            self._rules = {domain: rules for domain, rules in found if rules is not None}
+            domain_rules = ((domain, quarantine_rules_in(self.state, domain)) for domain in domains)
+            self._rules = {domain: rules for domain, rules in domain_rules if rules is not None}
         if not self._rules:
             # Nothing is measured meanwhile.
             self._breaches = RuleBreaches()
@@ -84,8 +84,8 @@ class QuarantineReconciler(Reconciler[str]):
         if decided is None:
             return
         key, request = decided
-        entered = transit(key.read(proposal), request, proposal.wall_ms)
-        proposal.write(*key, entered, principal=self.principal)
+        new_state = transit(key.read(proposal), request, proposal.wall_ms)
+        proposal.write(*key, new_state, principal=self.principal)
         record = audit_pb2.AuditRecord(
             action="node.quarantined",
             resource=f"domains/{key.domain}/{subject}",
@@ -102,9 +102,9 @@ class QuarantineReconciler(Reconciler[str]):
         key = Key(node_at.home.domain, subject, LIFECYCLE)
         rules = quarantine_rules_in(facts, key.domain)
         now_ms = wall_clock_ms()
-        known = facts_of(facts, key.domain, subject, self.replica.histories.of, now_ms)
-        if rules is None or known is None or conflicted(facts, [(key, facts.siblings(key))]):
+        node_facts = facts_of(facts, key.domain, subject, self.replica.histories.of, now_ms)
+        if rules is None or node_facts is None or conflicted(facts, [(key, facts.siblings(key))]):
             return None
         score = DriftAnalyzer(facts, now_ms).drift_of(node_at).score
-        request = quarantine(known, rules, breach, score)
+        request = quarantine(node_facts, rules, breach, score)
         return (key, replace(request, decided_by=self.principal)) if request is not None else None

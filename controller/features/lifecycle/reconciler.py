@@ -52,15 +52,15 @@ class LifecycleReconciler(Reconciler[str]):
 
     def __init__(self, replica: Replica) -> None:
         super().__init__(replica)
-        self._for_all = replica.config.lifecycle
-        self._for_domains = {own.domain: own for own in self._for_all.domains}
+        self._default_automation = replica.config.lifecycle
+        self._domain_automation = {own.domain: own for own in self._default_automation.domains}
         self._domains: frozenset[str] = frozenset()
-        self._lasting: dict[str, _Pending] = {}
+        self._timers: dict[str, _Pending] = {}
 
     def begin(self) -> None:
         """Adds all nodes of the domains for which this controller decides."""
         self.queue.clear()
-        self._lasting.clear()
+        self._timers.clear()
         self._domains = frozenset()
         self._follow_domains()
 
@@ -75,7 +75,9 @@ class LifecycleReconciler(Reconciler[str]):
         )
 
     def _follow_domains(self) -> None:
-        """Adds the nodes of new domains. If a domain was lost, begins anew: what lasted there is not known any more."""
+        """Adds the nodes of new domains. If a domain was lost, starts over, because the timers for it are no longer
+        valid.
+        """
         domains = frozenset(filter(self.decides, self.state.authority.records))
         if self._domains - domains:
             self.begin()
@@ -90,41 +92,47 @@ class LifecycleReconciler(Reconciler[str]):
 
     async def reconcile(self, key: str) -> Outcome:
         """See `Reconciler.reconcile`."""
-        due = self._moves(Scan(self.state), key)
-        return partial(self._move, subject=key) if isinstance(due, list) else due
+        due = self._due_transitions(Scan(self.state), key)
+        return partial(self._transition, subject=key) if isinstance(due, list) else due
 
-    def _move(self, proposal: Proposal, subject: str) -> None:
-        due = self._moves(proposal, subject)
+    def _transition(self, proposal: Proposal, subject: str) -> None:
+        due = self._due_transitions(proposal, subject)
         home = home_of(proposal, subject)
         if home is None or not isinstance(due, list):
             return
         key = Key(home.domain, subject, LIFECYCLE)
         for request in due:
             decided = replace(request, decided_by=self.principal)
-            entered = transit(key.read(proposal), decided, proposal.wall_ms)
-            proposal.write(*key, entered, principal=self.principal)
+            new_state = transit(key.read(proposal), decided, proposal.wall_ms)
+            proposal.write(*key, new_state, principal=self.principal)
 
-    def _moves(self, facts: Facts, subject: str) -> list[TransitionRequest] | float | None:
+    def _due_transitions(
+        self, facts: Facts, subject: str
+    ) -> list[TransitionRequest] | float | None:
         """Returns the moves that are due, or in how many seconds one may be, or None."""
         domain = self._deciding_domain(facts, subject)
         history, now_ms = self.replica.histories.of, wall_clock_ms()
-        known = facts_of(facts, domain, subject, history, now_ms) if domain else None
-        if domain is None or known is None:
-            self._lasting.pop(subject, None)
+        node_facts = facts_of(facts, domain, subject, history, now_ms) if domain else None
+        if domain is None or node_facts is None:
+            self._timers.pop(subject, None)
             return None
-        automation = self._for_domains.get(domain, self._for_all)
-        if moves := immediate_transitions(known, automation):
+        automation = self._domain_automation.get(domain, self._default_automation)
+        if moves := immediate_transitions(node_facts, automation):
             return moves
-        towards = pending_transition(known, automation)
-        if towards is None:
-            self._lasting.pop(subject, None)
-            return REPORTED_WITHIN_MS / 1000 if counts_later(known) else None
-        lasting = self._lasting.get(subject)
-        if lasting is None or lasting.transition is not towards.transition:
+        pending = pending_transition(node_facts, automation)
+        if pending is None:
+            self._timers.pop(subject, None)
+            return REPORTED_WITHIN_MS / 1000 if counts_later(node_facts) else None
+        timer = self._timers.get(subject)
+        if timer is None or timer.transition is not pending.transition:
             since_s = _arrived_s(facts, domain, subject)
-            lasting = self._lasting[subject] = _Pending(towards.transition, since_s)
-        left_s = lasting.since_s + towards.after_s - time.monotonic()
-        return left_s if left_s > 0 else [TransitionRequest(towards.transition, towards.reason)]
+            timer = self._timers[subject] = _Pending(pending.transition, since_s)
+        remaining_s = timer.since_s + pending.after_s - time.monotonic()
+        return (
+            remaining_s
+            if remaining_s > 0
+            else [TransitionRequest(pending.transition, pending.reason)]
+        )
 
     def _deciding_domain(self, facts: Facts, subject: str) -> str | None:
         """Returns the node's domain. None if this controller does not decide there or the lifecycle is in conflict."""

@@ -24,7 +24,7 @@ class RuleBreaches:
         self._since_s = {breach: np.empty(0) for breach in Breach}
 
     def due(self, columns: NodeColumns, rules: Rules, now_s: float) -> Iterator[tuple[str, Breach]]:
-        """Looks at all nodes. Yields those ("nodes/{id}") that have been in breach for longer than is tolerated."""
+        """Scans all nodes. Yields those ("nodes/{id}") that have been in breach for longer than is tolerated."""
         serving = columns.column("present") & (
             np.isin(columns.column("phase"), [stage.phase for stage in SERVING])
             & np.isin(columns.column("mode"), list(CURRENT))
@@ -35,11 +35,11 @@ class RuleBreaches:
             Breach.HEALTH_FAILED: serving
             & (columns.column("health") == node_pb2.RUNTIME_HEALTH_FAILED),
         }
-        for breach, found in in_breach.items():
-            since_s = np.full(len(found), math.inf)
-            known_s = self._since_s[breach]
-            since_s[: len(known_s)] = known_s
-            since_s = np.where(found, np.minimum(since_s, now_s), math.inf)
+        for breach, mask in in_breach.items():
+            since_s = np.full(len(mask), math.inf)
+            previous_s = self._since_s[breach]
+            since_s[: len(previous_s)] = previous_s
+            since_s = np.where(mask, np.minimum(since_s, now_s), math.inf)
             self._since_s[breach] = since_s
             tolerated = _by_row(columns, rules, partial(tolerated_s, breach=breach))
             for subject in columns.subjects(np.flatnonzero(since_s + tolerated <= now_s)):
@@ -56,5 +56,5 @@ def _by_row(
         code = domains.known(domain)
         if code is not None:
             by_code[code] = value(each)
-    found: npt.NDArray[np.float64] = by_code[columns.column("domain")]
-    return found
+    values: npt.NDArray[np.float64] = by_code[columns.column("domain")]
+    return values

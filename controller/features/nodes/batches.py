@@ -158,14 +158,16 @@ class NodeBatches(Part):
                     result.status.SetInParent()
                     result.etag = node_etag(facts, domain, change.subject)
 
-        one = items[0].change.subject
+        first_subject = items[0].change.subject
         try:
             reply = await write(
                 self._replica,
                 request,
                 caller,
                 domain,
-                one if len(items) == 1 else f"domains/{domain}/nodes ({len(items)} items)",
+                first_subject
+                if len(items) == 1
+                else f"domains/{domain}/nodes ({len(items)} items)",
                 decide,
                 show,
                 permissions=permissions,
@@ -175,14 +177,14 @@ class NodeBatches(Part):
                 result.status.CopyFrom(status_of_item(error))
                 result.name = change.subject
             return
-        for (change, result), written in zip(items, reply.results, strict=True):
-            result.CopyFrom(written)
+        for (change, result), item_result in zip(items, reply.results, strict=True):
+            result.CopyFrom(item_result)
             if change.subject in refused:
                 result.ClearField("receipt")
             elif change.subject in repeated:
-                result.receipt.CopyFrom(self._earlier(caller, repeated[change.subject]))
+                result.receipt.CopyFrom(self._earlier_receipt(caller, repeated[change.subject]))
 
-    def _earlier(self, caller: Caller, request_id: str) -> receipt_pb2.WriteReceipt:
+    def _earlier_receipt(self, caller: Caller, request_id: str) -> receipt_pb2.WriteReceipt:
         """Returns the receipt of an item that an earlier batch with the same request_id wrote."""
         state = self._replica.state
         outcome = state.requests.get((caller.principal, request_id))

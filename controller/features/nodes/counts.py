@@ -41,8 +41,8 @@ class NodeCounting(Part):
             fill_freshness(reply.read_model, await replica.nodes.caught_up())
             freshness = freshness_of(replica)
             snapshot = snapshot_of(replica, freshness, selected.domains())
-        most = min(request.max_groups or DEFAULT_GROUPS, MAX_GROUPS)
-        sums = await grouping.sums(snapshot, selected.matching(snapshot), most)
+        max_groups = min(request.max_groups or DEFAULT_GROUPS, MAX_GROUPS)
+        sums = await grouping.sums(snapshot, selected.matching(snapshot), max_groups)
         for group in sums.groups:
             condition = " AND ".join(filter(None, (request.filter, group.condition)))
             reply.groups.add(value=group.value, filter=condition, counts=_message(group.counts))

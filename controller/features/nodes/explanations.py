@@ -1,4 +1,4 @@
-"""Explains a field of a node: returns the events that led to its value. `node_history` lists all events."""
+"""Explains a field of a node: returns the events that led to its value. `history.py` lists all events."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ from souverix.v1 import history_pb2, node_pb2
 _AUTHORITY_ASPECTS: tuple[Aspect, ...] = (AUTHORITY, GENESIS)
 
 #: Aspects that state each part of a node, if they have other names than the part.
-STATED: dict[str, tuple[Aspect, ...]] = {
+ASPECTS_BY_PART: dict[str, tuple[Aspect, ...]] = {
     **dict.fromkeys(("name", "id", "create_time"), (EXISTENCE,)),
     **dict.fromkeys(("domain", "placement_epoch"), (PLACEMENT,)),
     **dict.fromkeys(("spec", "supply_chain"), (NODE_SPEC,)),
@@ -73,7 +73,7 @@ POLICIES = "drift.policy_drift"
 
 #: Names with another meaning here than in a query, or unknown in queries. Names of drifting fields are
 #: those of `Drift`.
-ELSEWHERE = {
+PATH_OVERRIDES = {
     POLICY_FIELD: POLICIES,
     "governing_policy": f"{POLICIES}.policy",
     "conflicted": "conflicted_aspects",
@@ -131,7 +131,7 @@ class _Explainer:
     def __init__(self, replica: Replica, node_at: NodeAt) -> None:
         self._replica = replica
         self._state = replica.state
-        self._at = node_at
+        self._node_at = node_at
 
     def chain(self, path: str) -> _Chain:
         """Yields the events behind a field, the deciding event first."""
@@ -139,25 +139,27 @@ class _Explainer:
         if part == "effective_desired_state":
             yield from self._levels(rest)
         elif part == "drift":
-            yield from self._key(self._own(ACTUAL_STATE), _INPUT)
+            yield from self._key(self._node_key(ACTUAL_STATE), _INPUT)
             yield from self._followed() if path.startswith(POLICIES) else self._governing()
-            yield from self._key(self._own(DRIFT_WAIVER), _INPUT)
+            yield from self._key(self._node_key(DRIFT_WAIVER), _INPUT)
         elif part == "authority":
             # The records of the domain and of those above it, nearest first.
-            domain = self._at.home.domain
-            for above in reversed(self._state.authority.path_of(domain) or (domain,)):
+            domain = self._node_at.home.domain
+            for ancestor in reversed(self._state.authority.path_of(domain) or (domain,)):
                 for aspect in _AUTHORITY_ASPECTS:
-                    key = Key(above, f"domains/{above}", aspect)
-                    yield from self._key(key, _DECIDES if above == domain else _INPUT)
+                    key = Key(ancestor, f"domains/{ancestor}", aspect)
+                    yield from self._key(key, _DECIDES if ancestor == domain else _INPUT)
         else:
-            aspects = STATED.get(part, tuple(each for each in NODE_ASPECTS if each == part))
+            aspects = ASPECTS_BY_PART.get(
+                part, tuple(each for each in NODE_ASPECTS if each == part)
+            )
             for aspect in aspects:
-                yield from self._key(self._own(aspect), _DECIDES)
+                yield from self._key(self._node_key(aspect), _DECIDES)
             if len(aspects) == 1:
-                yield from self._earlier(self._own(aspects[0]))
+                yield from self._earlier(self._node_key(aspects[0]))
 
-    def _own(self, aspect: Aspect) -> Key:
-        return Key(self._at.home.domain, self._at.subject, aspect)
+    def _node_key(self, aspect: Aspect) -> Key:
+        return Key(self._node_at.home.domain, self._node_at.subject, aspect)
 
     def _key(self, key: Key, role: history_pb2.ExplanationRole, note: str = "") -> _Chain:
         """Yields the winning write of a key, then the concurrent writes that lost."""
@@ -180,21 +182,25 @@ class _Explainer:
 
     def _levels(self, rest: str) -> _Chain:
         """Yields every level that declares the field: first the decider, then the others from the node upwards."""
-        effective = effective_state(self._state, self._at.home.domain, self._at.subject)
-        own = self._state.winner(self._own(DESIRED_STATE))
+        effective = effective_state(self._state, self._node_at.home.domain, self._node_at.subject)
+        own = self._state.winner(self._node_key(DESIRED_STATE))
         # From the node upwards. The node's own declaration is not a policy.
         levels: list[_Level] = []
         if own is not None:
             declared = frozenset(declared_in(own.body()))
-            levels.append(_Level(self._at.subject, self._own(DESIRED_STATE), None, declared))
+            levels.append(
+                _Level(self._node_at.subject, self._node_key(DESIRED_STATE), None, declared)
+            )
         levels += [
             _Level(policy.name, policy.key, policy, frozenset(declared_in(policy.spec)))
             for policy in reversed(effective.policies)
         ]
-        below = rest.partition(".")[2]
-        is_governed = below.partition(".")[0] in (*GOVERNED_FIELDS, COMPONENTS_FIELD)
-        for field in sorted(frozenset().union(*(level.declared for level in levels)), key=_order):
-            if not is_governed or covers(below, str(field)) or covers(str(field), below):
+        subpath = rest.partition(".")[2]
+        is_governed = subpath.partition(".")[0] in (*GOVERNED_FIELDS, COMPONENTS_FIELD)
+        for field in sorted(
+            frozenset().union(*(level.declared for level in levels)), key=_sort_key
+        ):
+            if not is_governed or covers(subpath, str(field)) or covers(str(field), subpath):
                 holders = [level for level in levels if field in level.declared]
                 yield from self._levels_of(field, holders, effective)
 
@@ -205,16 +211,16 @@ class _Explainer:
         levels = {level.source: (level.key, level.policy) for level in holders}
         decider = levels.pop(decided_by, None)
         if decider is not None:
-            reasons = [_why(decider[1], policy) for _, policy in levels.values()]
-            how = reasons[0] if reasons else "nothing else declares it"
-            yield from self._key(decider[0], _DECIDES, f"{field}: {how}")
+            reasons = [_level_reason(decider[1], policy) for _, policy in levels.values()]
+            reason = reasons[0] if reasons else "nothing else declares it"
+            yield from self._key(decider[0], _DECIDES, f"{field}: {reason}")
         for source, (key, policy) in levels.items():
             if (source, field) in effective.held_back:
                 version = effective.held_back[source, field]
                 note = f"{field}: no verified artifact stands for {version}"
             else:
-                how = _why(decider[1] if decider is not None else None, policy)
-                note = f"{field}: {decided_by} overrides it, since {how}"
+                reason = _level_reason(decider[1] if decider is not None else None, policy)
+                note = f"{field}: {decided_by} overrides it, since {reason}"
             yield from self._key(key, history_pb2.EXPLANATION_ROLE_OVERRIDDEN, note)
 
     def _governing(self) -> _Chain:
@@ -230,13 +236,13 @@ class _Explainer:
         """Yields the policy that the node should follow, the declaration that names it, and the policies that limit
         measured values.
         """
-        effective = effective_state(self._state, self._at.home.domain, self._at.subject)
+        effective = effective_state(self._state, self._node_at.home.domain, self._node_at.subject)
         followed = policy_to_follow(effective)
         for policy in effective.policies:
             if policy is followed or policy.spec.value_limits:
                 yield from self._key(policy.key, _INPUT)
         if effective.desired.policy:
-            yield from self._key(self._own(DESIRED_STATE), _INPUT)
+            yield from self._key(self._node_key(DESIRED_STATE), _INPUT)
 
     def _explanation(
         self, role: history_pb2.ExplanationRole, key: Key, write: Write, note: str
@@ -245,16 +251,16 @@ class _Explainer:
         return history_pb2.Explanation(role=role, event=event, note=note)
 
 
-def _order(field: GovernedField) -> tuple[str, int]:
+def _sort_key(field: GovernedField) -> tuple[str, int]:
     """Returns the place of a field in an explanation: those of the node itself come first."""
     return field.component, GOVERNED_FIELDS.index(field.name)
 
 
-def _why(decides: PolicyAt | None, other: PolicyAt | None) -> str:
+def _level_reason(winner: PolicyAt | None, other: PolicyAt | None) -> str:
     """Returns why one level decides and the other does not. None stands for the node's own declaration."""
-    if decides is None:
+    if winner is None:
         return "it is nearer"
-    return precedence_reason(decides, other) if other is not None else "it is enforced"
+    return precedence_reason(winner, other) if other is not None else "it is enforced"
 
 
 def _why_lost(winner: Precedence, loser: Precedence) -> str:
@@ -272,8 +278,8 @@ def _path_of(field: str) -> str:
     """Returns the full path of a field name. Raises `InvalidWrite`."""
     if len(field.encode()) > MAX_FIELD_BYTES:
         raise InvalidField("field", f"is longer than {MAX_FIELD_BYTES} bytes")
-    known = BY_NAME.get(field)
-    path = ELSEWHERE.get(field) or (known.path if known is not None else field)
+    query_field = BY_NAME.get(field)
+    path = PATH_OVERRIDES.get(field) or (query_field.path if query_field is not None else field)
     if path.partition(".")[0] == MEASURED_FIELD:
         path = POLICIES
     if path.partition(".")[0] in (*GOVERNED_FIELDS, COMPONENTS_FIELD):
@@ -286,13 +292,14 @@ def _path_of(field: str) -> str:
             or descriptor.GetOptions().map_entry
         ):
             break
-        found = descriptor.fields_by_name.get(name)
-        if found is None:
-            legal = ", ".join(each.name for each in descriptor.fields)
+        field_descriptor = descriptor.fields_by_name.get(name)
+        if field_descriptor is None:
+            field_names = ", ".join(each.name for each in descriptor.fields)
             raise InvalidField(
-                "field", f"{field[:80]!r} is none of a node: {name[:80]!r} is not among {legal}"
+                "field",
+                f"{field[:80]!r} is none of a node: {name[:80]!r} is not among {field_names}",
             )
-        descriptor = found.message_type
+        descriptor = field_descriptor.message_type
     return path
 
 

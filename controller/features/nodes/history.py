@@ -1,4 +1,4 @@
-"""Lists the events behind a node, newest first. `node_past` reads them from the log."""
+"""Lists the events behind a node, newest first. `PastReader` reads them from the log."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ class NodeHistory(Part):
             if page.after
             else _newest(self._state, subject, frozenset(request.aspects or LISTED_ASPECTS))
         )
-        walk, room, goes_on = Walk(reader, starts, sees), PageBudget(), False
+        walk, budget, has_more = Walk(reader, starts, sees), PageBudget(), False
         reply = node_pb2.ListNodeEventsResponse(
             as_of_time=freshness_of(self._replica).as_of(home.domain)
         )
@@ -71,13 +71,13 @@ class NodeHistory(Part):
                     message = event_message(self._replica, past.place.key, past.write, past.event)
                     reply.events.append(message)
                     # The page may end after the event that fills it: events are small compared to a page.
-                    room.takes(message)
-                if len(reply.events) >= page.size or room.is_full:
-                    goes_on = bool(walk.left)
+                    budget.takes(message)
+                if len(reply.events) >= page.size or budget.is_full:
+                    has_more = bool(walk.left)
                     break
         except OutOfReach:
-            goes_on = True
-        if goes_on:
+            has_more = True
+        if has_more:
             reply.next_page_token = page.token(_write_places(walk.left))
         reply.earlier_events_missing = reader.missing > 0
         return reply

@@ -65,10 +65,10 @@ class NodeLifecycle(Part):
                 overrides_attestation=request.override_attestation,
             )
             recorded = LIFECYCLE.read(proposal, domain, subject)
-            entered = transit(recorded, transition_request, proposal.wall_ms)
+            new_state = transit(recorded, transition_request, proposal.wall_ms)
             if request.step == lifecycle_pb2.DECOMMISSION_STEP_CERTIFICATES_REVOKED:
                 self._check_revoked(proposal, domain, subject)
-            draft.write(domain, subject, LIFECYCLE, entered)
+            draft.write(domain, subject, LIFECYCLE, new_state)
             if transition is Trigger.BEGIN_EMERGENCY_DECOMMISSION:
                 self._revoke(draft, domain, subject, request.reason)
             if request.HasField("hardware"):
@@ -141,8 +141,8 @@ def draft_key_release(draft: WriteContext, domain: str, subject: str, reason: st
     proposal, node = draft.proposal, subject.partition("/")[2]
     if not pinned_key(proposal, domain, node):
         return False
-    given_up = reconnect_pb2.AgentKey(reason=reason, time=timestamp(proposal.wall_ms))
-    draft.write(domain, subject, AGENT_KEY, given_up)
+    released_key = reconnect_pb2.AgentKey(reason=reason, time=timestamp(proposal.wall_ms))
+    draft.write(domain, subject, AGENT_KEY, released_key)
     draft_resolution(
         proposal,
         domain,

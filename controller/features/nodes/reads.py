@@ -1,5 +1,5 @@
-"""Reads of nodes: one node, lists with filters, and watches. Writes are in `writes`, `batches`,
-`lifecycle` and `drift_waivers`; the past of a node is in `history`.
+"""Reads of nodes: one node, lists with filters, and watches. Writes are in `writes`, `batches` and `lifecycle`; the
+past of a node is in `history`.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class NodeReads(Part):
 
     def __init__(self, replica: Replica) -> None:
         super().__init__(replica)
-        self._composed = NodeCache()
+        self._node_cache = NodeCache()
 
     async def get_node(
         self, request: node_pb2.GetNodeRequest, caller: Caller
@@ -77,8 +77,8 @@ class NodeReads(Part):
             time_ms = past_time_ms(request)
             facts = await facts_at(self._replica, [subject], time_ms)
             freshness = freshness_at(self._replica, facts, time_ms)
-            if (then := home_of(facts, subject)) is not None:
-                self._replica.authorizer.check_domain(method_of(request), caller, then.domain)
+            if (past_home := home_of(facts, subject)) is not None:
+                self._replica.authorizer.check_domain(method_of(request), caller, past_home.domain)
         with_drift = _wants_drift(request.read_mask)
         node = whole_node(facts, subject, freshness, with_drift=with_drift)
         if not request.HasField("as_of_time"):
@@ -94,44 +94,44 @@ class NodeReads(Part):
         self, request: node_pb2.ListNodesRequest, caller: Caller
     ) -> node_pb2.ListNodesResponse:
         """Returns a page of nodes, now or as they were known at a past time."""
-        replica, wanted = self._replica, NodeQuery(self._replica, request)
-        page = _NodePage(wanted, request)
+        replica, query = self._replica, NodeQuery(self._replica, request)
+        page = _NodePage(query, request)
         if request.HasField("as_of_time"):
             time_ms = past_time_ms(request)
-            facts, columns = await columns_at(replica, wanted.domains(), time_ms)
+            facts, columns = await columns_at(replica, query.domains(), time_ms)
             freshness = freshness_at(replica, facts, time_ms)
-            snapshot = Snapshot(columns, time_ms, freshness.cut_off(wanted.domains()))
+            snapshot = Snapshot(columns, time_ms, freshness.cut_off(query.domains()))
             reply = page.answer(facts, snapshot, freshness, fill_node)
             reply.read_model.next_offset = replica.state.next_offset
             return reply
-        fresh = await replica.nodes.caught_up()
+        view_freshness = await replica.nodes.caught_up()
         freshness = freshness_of(replica)
-        snapshot = snapshot_of(replica, freshness, wanted.domains())
-        reply = page.answer(replica.state, snapshot, freshness, self._composed.fill)
-        fill_freshness(reply.read_model, fresh)
+        snapshot = snapshot_of(replica, freshness, query.domains())
+        reply = page.answer(replica.state, snapshot, freshness, self._node_cache.fill)
+        fill_freshness(reply.read_model, view_freshness)
         return reply
 
     async def watch_nodes(
         self, request: node_pb2.WatchNodesRequest, caller: Caller
     ) -> AsyncIterator[node_pb2.WatchNodesResponse]:
         """Yields the nodes that match, then every change."""
-        replica, wanted = self._replica, NodeQuery(self._replica, request)
+        replica, query = self._replica, NodeQuery(self._replica, request)
         await replica.nodes.caught_up()
-        view = _NodeView(replica, wanted, resumes=bool(request.resume_token))
+        view = _NodeView(replica, query, resumes=bool(request.resume_token))
         watch = Watch(replica.state, replica.changes, view, request, replica.log_nonce)
-        shown: dict[str, int] = {}
+        sent_digests: dict[str, int] = {}
         async for step in watch.steps(request.resume_token):
             reply = reply_of(step, node_pb2.WatchNodesResponse)
             if reply.deleted:
-                shown.pop(step.item, None)
+                sent_digests.pop(step.item, None)
                 view.explain_removal(reply, replica.authorizer.sees(caller))
             elif request.read_mask.paths and not reply.bookmark:
                 keep_masked(request.read_mask, reply.changed)
                 # Leave out changes that the mask hides.
                 digest = hash(reply.changed.SerializeToString(deterministic=True))
-                if shown.get(step.item) == digest:
+                if sent_digests.get(step.item) == digest:
                     continue
-                shown[step.item] = digest
+                sent_digests[step.item] = digest
             yield reply
 
 
@@ -145,8 +145,8 @@ def whole_node(
         AdmissionPolicy(facts, freshness.now_ms),
         DriftAnalyzer(facts, freshness.now_ms),
     )
-    along = analyzer.policies_along(node_at.home.domain)
-    effective = effective_state(facts, node_at.home.domain, subject, along, supply_policy)
+    policies = analyzer.policies_along(node_at.home.domain)
+    effective = effective_state(facts, node_at.home.domain, subject, policies, supply_policy)
     node.effective_desired_state.desired_state.CopyFrom(effective.desired)
     node.effective_desired_state.decided_by.update(effective.decided_by)
     verdict = check_change_allowed(facts, node_at.home.domain, subject, effective, freshness.now_ms)
@@ -177,15 +177,15 @@ class NodeSelection:
     def __init__(self, replica: Replica, request: Any) -> None:
         scope = Scope(replica, request)
         self.domains, self.holds = scope.domains, scope.holds
-        self._fits = compile_filter(request.filter) if request.filter else all_of(())
+        self._filter = compile_filter(request.filter) if request.filter else all_of(())
 
     def matching(self, snapshot: Snapshot) -> Mask:
         """Returns the rows of the matching nodes."""
-        return snapshot.columns.in_domains(set(self.domains())) & self._fits(snapshot, ALL_ROWS)
+        return snapshot.columns.in_domains(set(self.domains())) & self._filter(snapshot, ALL_ROWS)
 
     def fits(self, snapshot: Snapshot, row: int) -> bool:
         """Tells whether the node in a row matches, in whatever domain it lives."""
-        return bool(self._fits(snapshot, np.array([row]))[0])
+        return bool(self._filter(snapshot, np.array([row]))[0])
 
 
 class NodeQuery(NodeSelection):
@@ -225,8 +225,8 @@ class NodeQuery(NodeSelection):
 class _NodePage:
     """The page of nodes that a request asks for. Raises `InvalidWrite` for an invalid order or token."""
 
-    def __init__(self, wanted: NodeQuery, request: node_pb2.ListNodesRequest) -> None:
-        self._wanted = wanted
+    def __init__(self, query: NodeQuery, request: node_pb2.ListNodesRequest) -> None:
+        self._query = query
         self._read_mask = request.read_mask
         self._order = parse_order(request.order_by)
         self._page = page_of(request)
@@ -236,26 +236,26 @@ class _NodePage:
         self, facts: Facts, snapshot: Snapshot, freshness: Freshness, fill: Fill
     ) -> node_pb2.ListNodesResponse:
         """Returns the page. The columns must have been made from the same facts."""
-        fitting = self._wanted.matching(snapshot)
-        rows = next_rows(snapshot, fitting, self._order, self._after, self._page.size + 1).tolist()
+        matching = self._query.matching(snapshot)
+        rows = next_rows(snapshot, matching, self._order, self._after, self._page.size + 1).tolist()
         reply = node_pb2.ListNodesResponse(
-            total_size=int(np.count_nonzero(fitting)),
-            as_of_time=freshness.oldest(self._wanted.domains()),
+            total_size=int(np.count_nonzero(matching)),
+            as_of_time=freshness.oldest(self._query.domains()),
         )
         if len(rows) > self._page.size:
             rows.pop()
             reply.next_page_token = self._token_after(snapshot, rows[-1])
-        shown = snapshot.columns.summaries(np.array(rows, np.int64))
-        room = PageBudget()
-        for number, (row, (summary, _)) in enumerate(zip(rows, shown, strict=True)):
+        summaries = snapshot.columns.summaries(np.array(rows, np.int64))
+        budget = PageBudget()
+        for number, (row, (summary, _)) in enumerate(zip(rows, summaries, strict=True)):
             node_at = find_node(facts, f"nodes/{snapshot.columns.ids.id_of(row)}")
             # Leave out nodes that were deleted after the row was read.
             if node_at is not None and summary is not None:
                 node = reply.nodes.add()
                 fill(node, facts, node_at, freshness)
-                self._wanted.complete(node, summary, freshness)
+                self._query.complete(node, summary, freshness)
                 keep_masked(self._read_mask, node)
-                if not room.takes(node):
+                if not budget.takes(node):
                     del reply.nodes[-1]
                     reply.next_page_token = self._token_after(snapshot, rows[number - 1])
                     break
@@ -268,10 +268,10 @@ class _NodePage:
 class _NodeView:
     """The nodes of a watch, by subject. With `resumes`, it must also report nodes that are no longer visible."""
 
-    def __init__(self, replica: Replica, wanted: NodeQuery, *, resumes: bool) -> None:
+    def __init__(self, replica: Replica, query: NodeQuery, *, resumes: bool) -> None:
         self._replica = replica
         self._state = replica.state
-        self._wanted = wanted
+        self._query = query
         self._resumes = resumes
 
     def items(self) -> Iterable[str]:
@@ -279,12 +279,12 @@ class _NodeView:
         nodes = self._replica.nodes
         pending = nodes.pending()
         if self._resumes or pending is None:
-            domains = self._wanted.domains()
+            domains = self._query.domains()
             return sorted({s for d in domains for s in self._state.subjects_of(d, "nodes")})
-        snapshot = snapshot_of(self._replica, freshness_of(self._replica), self._wanted.domains())
-        rows = np.flatnonzero(self._wanted.matching(snapshot))
-        fitting = (f"nodes/{each.decode()}" for each in nodes.columns.ids.column(rows).tolist())
-        return sorted({*fitting, *pending})
+        snapshot = snapshot_of(self._replica, freshness_of(self._replica), self._query.domains())
+        rows = np.flatnonzero(self._query.matching(snapshot))
+        matching = (f"nodes/{each.decode()}" for each in nodes.columns.ids.column(rows).tolist())
+        return sorted({*matching, *pending})
 
     def touched(self, applied: Applied) -> Iterator[str]:
         """Yields the nodes that a commit changed, including those whose computed values changed.
@@ -296,7 +296,7 @@ class _NodeView:
             for key in applied.keys
             if key.subject.startswith("nodes/")
             and key.aspect not in HISTORY_ASPECTS
-            and self._wanted.holds(key.domain)
+            and self._query.holds(key.domain)
         )
 
     def keys(self, item: str) -> Iterator[Key]:
@@ -304,30 +304,30 @@ class _NodeView:
         for domain in domains_of(self._state, item):
             for aspect in NODE_ASPECTS:
                 yield Key(domain, item, aspect)
-            for above in self._state.authority.path_of(domain) or (domain,):
-                for policy in self._state.subjects_of(above, "policies"):
-                    yield from POLICY.keys(above, policy)
+            for ancestor in self._state.authority.path_of(domain) or (domain,):
+                for policy in self._state.subjects_of(ancestor, "policies"):
+                    yield from POLICY.keys(ancestor, policy)
 
     def show(self, item: str) -> node_pb2.Node | None:
         """Returns the node if the watch covers its domain and it matches the filter, otherwise None."""
         node_at = find_node(self._state, item)
-        if node_at is None or not self._wanted.holds(node_at.home.domain):
+        if node_at is None or not self._query.holds(node_at.home.domain):
             return None
         nodes = self._replica.nodes
         row = nodes.read_now(item)
         freshness = freshness_of(self._replica)
-        present = snapshot_of(self._replica, freshness, [node_at.home.domain])
+        snapshot = snapshot_of(self._replica, freshness, [node_at.home.domain])
         summary = nodes.columns.summary(row) if row is not None else None
-        if row is None or summary is None or not self._wanted.fits(present, row):
+        if row is None or summary is None or not self._query.fits(snapshot, row):
             return None
         node = compose_node(self._state, node_at, freshness)
-        self._wanted.complete(node, summary, freshness)
+        self._query.complete(node, summary, freshness)
         return node
 
     def explain_removal(self, reply: node_pb2.WatchNodesResponse, sees: Sees) -> None:
         """Fills in why a node is no longer visible."""
         home = home_of(self._state, reply.deleted)
-        if home is not None and not self._wanted.holds(home.domain):
+        if home is not None and not self._query.holds(home.domain):
             reply.cause = reads_pb2.REMOVAL_CAUSE_MOVED
             reply.moved_to_domain = home.domain if sees(home.domain) else ""
         elif find_node(self._state, reply.deleted) is None:
@@ -336,10 +336,10 @@ class _NodeView:
             reply.cause = reads_pb2.REMOVAL_CAUSE_NO_LONGER_MATCHES
 
 
-def fill_freshness(field: reads_pb2.ReadModelFreshness, fresh: ViewFreshness) -> None:
+def fill_freshness(field: reads_pb2.ReadModelFreshness, view_freshness: ViewFreshness) -> None:
     """Fills in how far the columns are behind the log."""
-    field.next_offset = fresh.next_offset
-    field.pending_node_count = fresh.pending
+    field.next_offset = view_freshness.next_offset
+    field.pending_node_count = view_freshness.pending
 
 
 def snapshot_of(replica: Replica, freshness: Freshness, domains: list[str]) -> Snapshot:

@@ -34,7 +34,7 @@ class Reconnects(Part):
         if request.node:
             check_id(request.node, "node")
         within = self._replica.state.authority.is_within
-        wanted = {
+        replays = {
             replay.node: replay
             for replay in self._link_manager.replays
             if (not request.node or replay.node == request.node)
@@ -43,7 +43,7 @@ class Reconnects(Part):
         }
         deferred = self._link_manager.reconnect_limiter.deferred
         return listed(
-            request, sorted(wanted), lambda node: _message(wanted[node]), deferred_nodes=deferred
+            request, sorted(replays), lambda node: _message(replays[node]), deferred_nodes=deferred
         )
 
 
@@ -67,11 +67,11 @@ def _message(replay: Replay) -> reconnect_pb2.Reconnect:
         rate_per_s=replay.rate_per_s(now_s),
         drift_objects=replay.drift_objects,
     )
-    over_s = now_s if replay.ended_s is None else replay.ended_s
-    message.elapsed.FromMilliseconds(int((over_s - replay.began_s) * 1000))
+    until_s = now_s if replay.ended_s is None else replay.ended_s
+    message.elapsed.FromMilliseconds(int((until_s - replay.began_s) * 1000))
     if replay.ended_s is not None:
         message.end_time.CopyFrom(date(replay.ended_s))
     elif message.HasField("rate_per_s"):
-        left_s = max(0, replay.total - replay.arrived) / message.rate_per_s
-        message.estimated_end_time.CopyFrom(date(now_s + left_s))
+        remaining_s = max(0, replay.total - replay.arrived) / message.rate_per_s
+        message.estimated_end_time.CopyFrom(date(now_s + remaining_s))
     return message

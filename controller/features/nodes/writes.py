@@ -1,4 +1,4 @@
-"""Writes of nodes: create, update, delete, move, and waivers of drift. `writes.py` makes them."""
+"""Writes of nodes: create, update, delete, move, and waivers of drift."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ from souverix.v1 import drift_pb2, node_pb2
 MAX_FIELD_BYTES = 1024
 
 #: Hexadecimal digits of a generated node id. 64 bits make it practically certain that all ids of a fleet differ.
-MADE_ID_DIGITS = 16
+GENERATED_ID_DIGITS = 16
 
 
 class NodeWrite(NamedTuple):
@@ -90,8 +90,8 @@ class NodeWrites(Part):
 
         def decide(draft: WriteContext, node_at: NodeAt) -> None:
             now = timestamp(draft.proposal.wall_ms)
-            gone = facts_pb2.Existence(exists=False, reason=request.reason, time=now)
-            draft.write(node_at.home.domain, node_at.subject, EXISTENCE, gone)
+            tombstone = facts_pb2.Existence(exists=False, reason=request.reason, time=now)
+            draft.write(node_at.home.domain, node_at.subject, EXISTENCE, tombstone)
 
         deletion = change_of(self._replica, request, caller, decide)
         return await write_node(self._replica, deletion, caller)
@@ -187,7 +187,7 @@ def creation_of(
 ) -> NodeWrite:
     """Returns the creation of a node; `number` is its place in a batch. Raises `InvalidWrite`."""
     domain = check_id(request.domain or replica.config.controller.domain, "domain")
-    new_id = f"n-{generated_id(caller, request_id, MADE_ID_DIGITS, number)}"
+    new_id = f"n-{generated_id(caller, request_id, GENERATED_ID_DIGITS, number)}"
     node_id = check_id(request.node_id or new_id, "node_id")
     check_node_spec(request.spec)
     desired, permissions = None, OPERATE
@@ -196,7 +196,7 @@ def creation_of(
         accept_desired_state(desired)
         permissions = (*permissions, *permissions_to_declare(desired))
     subject = f"nodes/{node_id}"
-    # Another controller, if it is forwarded, must create the same node.
+    # If the request is forwarded, the other controller must create the same node.
     request.domain, request.node_id = domain, node_id
 
     def decide(draft: WriteContext) -> None:
@@ -244,8 +244,8 @@ def change_of(
     permissions: Permissions = OPERATE,
 ) -> NodeWrite:
     """Returns a write of an existing node, which must have the requested etag. Raises `InvalidWrite`, `NotFound`."""
-    named = request.node if isinstance(request, node_pb2.UpdateNodeRequest) else request
-    subject = f"nodes/{id_in_name(named.name, 'nodes')}"
+    resource = request.node if isinstance(request, node_pb2.UpdateNodeRequest) else request
+    subject = f"nodes/{id_in_name(resource.name, 'nodes')}"
     # A repeated request goes to the domain of the first one: the node may be deleted or moved since.
     earlier = replica.state.requests.get((caller.principal, request.request_id))
     domain = (
@@ -256,8 +256,8 @@ def change_of(
 
     def check_and_decide(draft: WriteContext) -> None:
         node_at = node_in(draft.proposal, subject, domain)
-        if named.etag:
-            check_etag(named.etag, node_etag(draft.proposal, domain, subject), subject)
+        if resource.etag:
+            check_etag(resource.etag, node_etag(draft.proposal, domain, subject), subject)
         decide(draft, node_at)
 
     return NodeWrite(subject, domain, permissions, request, check_and_decide)
@@ -295,7 +295,7 @@ async def write_node(
 
 
 def _check_not_updating(facts: Facts, node_at: NodeAt) -> None:
-    """Refuses to move a node while a rollout updates it: its place in the budget would be free too early. Raises
+    """Refuses to move a node while a rollout updates it: its slot in the budget would be free too early. Raises
     `WrongState`.
     """
     attempt = attempt_key(node_at.home.domain, node_at.subject).read(facts)

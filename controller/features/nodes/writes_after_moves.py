@@ -14,7 +14,7 @@ from federation.writes.placement import carry_late_writes, is_settled, late_writ
 from federation.writes.proposal import Proposal
 from souverix.v1 import audit_pb2
 
-#: Seconds between two looks at a node whose late writes cannot be carried over yet.
+#: Seconds between two checks of a node whose late writes cannot be carried over yet.
 RETRY_S = 1.0
 
 

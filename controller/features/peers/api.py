@@ -37,7 +37,7 @@ DISTRIBUTION = "souverix-control-plane"
 DEFAULT_SYNC_TIMEOUT_S = 60.0
 MAX_SYNC_TIMEOUT_S = 3600.0
 
-#: What `Peer` tells about exchanged bundles. The ledger uses the same names.
+#: The fields of `Peer` about exchanged bundles. The ledger uses the same names.
 _EXCHANGED: Final = {"export_time", "import_time", "imported_counter", "imported_create_time"}
 
 
@@ -106,19 +106,19 @@ class ControllerService(Part):
             status.leader_address = await replica.log.current_master() or ""
         except LogError:
             status.leader_address = ""
-        used = replica.log_storage
-        if used is not None:
+        storage = replica.log_storage
+        if storage is not None:
             status.log_storage.CopyFrom(
                 controller_pb2.LogStorage(
-                    start_offset=used.start,
-                    archived_offset=used.archived_to,
-                    archive_segments=used.segments,
-                    archive_bytes=used.archive_bytes,
-                    archived_commit_bytes=used.archived_commit_bytes,
-                    store_bytes=used.store.file_bytes,
-                    store_free_bytes=used.store.free_bytes,
+                    start_offset=storage.start,
+                    archived_offset=storage.archived_to,
+                    archive_segments=storage.segments,
+                    archive_bytes=storage.archive_bytes,
+                    archived_commit_bytes=storage.archived_commit_bytes,
+                    store_bytes=storage.store.file_bytes,
+                    store_free_bytes=storage.store.free_bytes,
                     limit_gib=config.history.max_gib,
-                    limit_used_share=used.used_share,
+                    limit_used_share=storage.used_share,
                 )
             )
         if config.parent is not None:

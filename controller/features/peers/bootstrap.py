@@ -55,7 +55,7 @@ async def _write_missing(replica: Replica, journal: Journal, authorities: TrustA
         _check_genesis(genesis, replica)
         await journal.submit(partial(_write_genesis, genesis=genesis, principal=principal))
         _log.info("bootstrapped the federation", extra={"domain": config.controller.domain})
-    await _own_authority(replica)
+    await _wait_for_own_authority(replica)
     if config.tls is not None and not config.access_enforced:
         await journal.submit(
             partial(_audit_not_enforced, own=config.controller.domain, principal=principal)
@@ -92,11 +92,11 @@ def _read_genesis(path: Path) -> facts_pb2.Genesis:
 def _check_genesis(genesis: facts_pb2.Genesis, replica: Replica) -> None:
     """Raises `ConfigError` for a genesis that would have no effect once written."""
     config = replica.config
-    who = config.controller
-    if (genesis.domain, genesis.key.controller) != (who.domain, who.id):
+    identity = config.controller
+    if (genesis.domain, genesis.key.controller) != (identity.domain, identity.id):
         raise ConfigError(
-            f"trust.genesis is of {genesis.key.controller} and domain {genesis.domain}, and this is {who.id} of "
-            f"domain {who.domain}"
+            f"trust.genesis is of {genesis.key.controller} and domain {genesis.domain}, and this is {identity.id} of "
+            f"domain {identity.domain}"
         )
     if genesis.key.public_key != replica.signer.public_key:
         raise ConfigError(
@@ -109,11 +109,11 @@ def _check_genesis(genesis: facts_pb2.Genesis, replica: Replica) -> None:
         )
 
 
-async def _own_authority(replica: Replica) -> None:
+async def _wait_for_own_authority(replica: Replica) -> None:
     """Waits until this controller's place in the domain tree is known. The parent sends it at the first contact."""
-    own, has_logged = replica.config.controller.domain, False
+    own_domain, has_logged = replica.config.controller.domain, False
     with replica.changes.subscribe() as subscription:
-        while replica.state.authority.path_of(own) is None:
+        while replica.state.authority.path_of(own_domain) is None:
             if not has_logged and is_genesis_waiting(replica.state):
                 has_logged = True
                 _log.error(
@@ -195,6 +195,6 @@ def _declaration(child: ChildSection, parent: str, public_key: bytes) -> DomainD
     )
 
 
-def _constant(enum: str, word: str) -> str:
+def _constant(enum: str, value: str) -> str:
     """Returns the protocol's name for a word of the configuration."""
-    return f"{enum}_{word.upper().replace('-', '_')}"
+    return f"{enum}_{value.upper().replace('-', '_')}"

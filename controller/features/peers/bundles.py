@@ -90,12 +90,12 @@ class BundleMethods(Part):
     ) -> AsyncIterator[controller_pb2.ExportBundleResponse]:
         """Makes a bundle and sends its volumes."""
         self._replica.journal()
-        order = await self._order(request)
+        options = await self._export_options(request)
         async with _exclusively(self._exporting, "export"):
             await asyncio.to_thread(self._directory.mkdir, parents=True, exist_ok=True)
-            await asyncio.to_thread(_check_disk_space, self._directory, order.payloads.size_bytes)
+            await asyncio.to_thread(_check_disk_space, self._directory, options.payloads.size_bytes)
             replica, stores = self._replica, (self._blobs, self._payloads)
-            export = exporting(replica, *stores, replica.signer, order, self._directory)
+            export = exporting(replica, *stores, replica.signer, options, self._directory)
             async with export as exporter:
 
                 def exporting_now() -> controller_pb2.ExportBundleResponse:
@@ -104,7 +104,7 @@ class BundleMethods(Part):
                             events=exporter.events,
                             events_total=exporter.events_total,
                             payload_bytes=exporter.payload_bytes,
-                            payload_bytes_total=order.payloads.size_bytes,
+                            payload_bytes_total=options.payloads.size_bytes,
                         )
                     )
 
@@ -122,7 +122,7 @@ class BundleMethods(Part):
                     caller,
                     "ExportBundle",
                     f"bundles/{manifest.set_id}",
-                    f"{exporter.events} events and {len(order.payloads.included)} payloads for {manifest.audience}, "
+                    f"{exporter.events} events and {len(options.payloads.included)} payloads for {manifest.audience}, "
                     f"{len(volumes)} volumes",
                 )
                 for number, path in enumerate(volumes, 1):
@@ -139,7 +139,7 @@ class BundleMethods(Part):
                             yield controller_pb2.ExportBundleResponse(data=data)
                 if not request.for_auditors:
                     await asyncio.to_thread(
-                        self.ledger.exported, manifest.audience, order.create_ms
+                        self.ledger.exported, manifest.audience, options.create_ms
                     )
                 summary = controller_pb2.ExportSummary(
                     set_id=manifest.set_id,
@@ -147,7 +147,7 @@ class BundleMethods(Part):
                     volumes=len(volumes),
                     expire_time=manifest.expire_time,
                     counter=manifest.counter,
-                    payloads=[*order.payloads.included, *order.payloads.lacking],
+                    payloads=[*options.payloads.included, *options.payloads.lacking],
                 )
                 yield controller_pb2.ExportBundleResponse(summary=summary)
 
@@ -198,7 +198,7 @@ class BundleMethods(Part):
                         await run_uninterrupted(self._audit_import(caller, importer.imported))
             yield controller_pb2.ImportBundleResponse(result=imported)
 
-    async def _order(self, request: controller_pb2.ExportBundleRequest) -> ExportOptions:
+    async def _export_options(self, request: controller_pb2.ExportBundleRequest) -> ExportOptions:
         """Returns the export that a request describes. Raises `InvalidWrite`, `NotFound`, `OSError`."""
         if request.for_auditors and (
             request.audience
@@ -235,11 +235,11 @@ class BundleMethods(Part):
             now_ms + int(validity_s * 1000),
             None if request.for_auditors else request.volume_bytes or MAX_VOLUME_BYTES,
             recipient,
-            {} if request.full or request.for_auditors else self._held(peer.controller),
-            await self._choice(request, peer),
+            {} if request.full or request.for_auditors else self._peer_positions(peer.controller),
+            await self._choose_payloads(request, peer),
         )
 
-    async def _choice(
+    async def _choose_payloads(
         self, request: controller_pb2.ExportBundleRequest, peer: BundlePeer
     ) -> PayloadChoice:
         """Returns the payloads of an export. Raises `InvalidWrite`, `NotFound`, `OSError`."""
@@ -247,11 +247,11 @@ class BundleMethods(Part):
             check_digest(digest, "payloads")
         for digest in set(request.without_payloads) - {ALL}:
             check_digest(digest, "without_payloads")
-        keeper = restricting_domain(self._state, PAYLOADS, self._own_domain, peer.domain)
-        if keeper and request.payloads:
+        restricting = restricting_domain(self._state, PAYLOADS, self._own_domain, peer.domain)
+        if restricting and request.payloads:
             raise DataKept(
-                f"payloads are kept in {keeper} by its data policy: a bundle for {peer.controller} contains none",
-                domain=keeper,
+                f"payloads are kept in {restricting} by its data policy: a bundle for {peer.controller} contains none",
+                domain=restricting,
             )
         if request.for_auditors or peer.is_parent:
             return await choose(self._payloads, (), request.payloads, request.without_payloads)
@@ -275,7 +275,7 @@ class BundleMethods(Part):
             choice.owners.extend(Owned(domain, digest) for domain in owners)
         return choice
 
-    def _held(self, controller: str) -> dict[StreamId, int]:
+    def _peer_positions(self, controller: str) -> dict[StreamId, int]:
         """Returns the last event of each stream that a peer is known to hold, from its bundles and its sessions."""
         peer_positions = self.ledger.held(controller, self._replica.state)
         for stream, sequence in self._links.acknowledged_by(controller).items():
@@ -366,5 +366,5 @@ def _check_disk_space(directory: Path, size_bytes: int) -> None:
 def _name(manifest: bundle_pb2.Manifest, volume: int, volumes: int) -> str:
     """Returns a file name that shows the exporter, the recipient and the volume number."""
     part = f".{volume}-of-{volumes}" if volumes > 1 else ""
-    what = "audit" if manifest.audience == AUDITORS else f"to-{manifest.audience}"
-    return f"{manifest.exporter}-{what}-{manifest.counter}{part}.svxb"
+    audience = "audit" if manifest.audience == AUDITORS else f"to-{manifest.audience}"
+    return f"{manifest.exporter}-{audience}-{manifest.counter}{part}.svxb"

@@ -30,17 +30,21 @@ class KeyRotation(Reconciler[str]):
         self.replica.follow_keys()
         if signer.next is None or self.state.keys.knows(key, signer.next.key_id):
             return POLL_INTERVAL_S
-        return partial(_succeed, replica=self.replica, principal=self.principal, source="file")
+        return partial(
+            _write_rotation, replica=self.replica, principal=self.principal, source="file"
+        )
 
 
 async def rotate(replica: Replica, journal: Journal, principal: str, source: str) -> None:
     """Puts the next key in force, unless it already is. Raises core errors, journal errors and `LogError`."""
-    await journal.submit(partial(_succeed, replica=replica, principal=principal, source=source))
+    await journal.submit(
+        partial(_write_rotation, replica=replica, principal=principal, source=source)
+    )
 
 
-def _succeed(proposal: Proposal, replica: Replica, principal: str, source: str) -> None:
-    me, following = replica.config.controller.id, replica.signer.next
-    if following is None or proposal.state.keys.knows(me, following.key_id):
+def _write_rotation(proposal: Proposal, replica: Replica, principal: str, source: str) -> None:
+    me, next_key = replica.config.controller.id, replica.signer.next
+    if next_key is None or proposal.state.keys.knows(me, next_key.key_id):
         return
     record = audit_pb2.AuditRecord(
         principal=principal,
@@ -48,7 +52,7 @@ def _succeed(proposal: Proposal, replica: Replica, principal: str, source: str) 
         resource=f"controllers/{me}",
         source=source,
         outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
-        details={"old_key_id": replica.signer.key_id, "key_id": following.key_id},
+        details={"old_key_id": replica.signer.key_id, "key_id": next_key.key_id},
     )
     write_audit(proposal, record, domain=replica.config.controller.domain)
-    proposal.succeed(following.public_key, principal=principal)
+    proposal.succeed(next_key.public_key, principal=principal)

@@ -35,13 +35,13 @@ class PeerLinkRecorder:
 
     async def run(self, journal: Journal) -> None:
         """Records changes until cancelled. The records of an earlier master stay valid until a change is found."""
-        watched = PeerLinks()
+        peer_links = PeerLinks()
         while True:
             now_s = time.monotonic()
             changes = [
                 (hop, change)
                 for hop in self._hops()
-                if (change := self._check_link(watched, hop, now_s)) is not None
+                if (change := self._check_link(peer_links, hop, now_s)) is not None
             ]
             if changes:
                 await commit(journal, lambda p, changes=changes: self._write(p, changes))  # type: ignore[misc]
@@ -60,16 +60,16 @@ class PeerLinkRecorder:
             if domain is not None and table.path_of(domain) is not None:
                 yield Hop(me, controller, domain)
 
-    def _check_link(self, watched: PeerLinks, hop: Hop, now_s: float) -> PeerChange | None:
-        if hop.far not in watched:
-            self._load_state(watched, hop, now_s)
+    def _check_link(self, peer_links: PeerLinks, hop: Hop, now_s: float) -> PeerChange | None:
+        if hop.far not in peer_links:
+            self._load_state(peer_links, hop, now_s)
         driver = self._links.syncing().get(hop.far)
         in_sync = driver.session.last_in_sync_ms is not None if driver is not None else None
         contact = Contact(self._links.heard_s(hop.far), in_sync)
         limits = self._of_domain.get(hop.domain, self._default)
-        return watched.update(hop.far, contact, limits.autonomous_after_s, now_s)
+        return peer_links.update(hop.far, contact, limits.autonomous_after_s, now_s)
 
-    def _load_state(self, watched: PeerLinks, hop: Hop, now_s: float) -> None:
+    def _load_state(self, peer_links: PeerLinks, hop: Hop, now_s: float) -> None:
         """Loads the recorded state of a link. The peer was last heard when its last event was committed here."""
         state = self._replica.state
         link = link_key(hop).read(state)
@@ -87,7 +87,7 @@ class PeerLinkRecorder:
             recorded = PeerLinkState.DOWN
             heard_ms = max(heard_ms or 0, link.last_heard_time.ToMilliseconds())
         heard_s = None if heard_ms is None else now_s - max(0, wall_clock_ms() - heard_ms) / 1000
-        watched.known(hop.far, recorded, heard_s, now_s)
+        peer_links.known(hop.far, recorded, heard_s, now_s)
 
     def _write(self, proposal: Proposal, changes: list[tuple[Hop, PeerChange]]) -> None:
         for hop, change in changes:

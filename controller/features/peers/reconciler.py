@@ -36,7 +36,7 @@ from souverix.v1 import audit_pb2, authority_pb2
 
 #: How often work that depends on clocks is checked, because no commit announces it. An idle peer reports its clock
 #: twice in this time.
-CLOCKS_S = 10.0
+CLOCK_CHECK_INTERVAL_S = 10.0
 
 #: Conflicts recorded in one commit, so that clients' writes can run in between.
 CONFLICTS_AT_ONCE = 64
@@ -114,7 +114,9 @@ class FederationReconciler(Reconciler[str]):
             self._audit_transfer(proposal, "authority.released", release.domain, details)
         for record in claims_due(self.state, self.me):
             proposal.write(*authority_key(record.domain), record, principal=self.principal)
-            self._audit_transfer(proposal, "authority.transferred", record.domain, _named(record))
+            self._audit_transfer(
+                proposal, "authority.transferred", record.domain, _transfer_details(record)
+            )
 
     def _audit_transfer(
         self, proposal: Proposal, action: str, domain: str, details: dict[str, str]
@@ -128,7 +130,7 @@ class FederationReconciler(Reconciler[str]):
         return timestamp_caps_due(self.state, self._own_domain, self._latest_ms())
 
     def _cap_timestamps(self) -> Outcome:
-        return self._write_caps if self._caps_due() else CLOCKS_S
+        return self._write_caps if self._caps_due() else CLOCK_CHECK_INTERVAL_S
 
     def _write_caps(self, proposal: Proposal) -> None:
         for key, record in self._caps_due():
@@ -180,8 +182,8 @@ class FederationReconciler(Reconciler[str]):
 
     def _write_conflicts(self, proposal: Proposal) -> None:
         for due in conflicts_due(self.state, self.me)[:CONFLICTS_AT_ONCE]:
-            stands = self.state.conflicts.open_keys.get(due.key) == due.conflict_id
-            record = conflict_record(due, self.state.rank, resolved=not stands)
+            is_open = self.state.conflicts.open_keys.get(due.key) == due.conflict_id
+            record = conflict_record(due, self.state.rank, resolved=not is_open)
             subject = f"conflicts/{record.conflict_id}"
             proposal.write(record.domain, subject, CONFLICT, record, principal=self.principal)
             self.audit(proposal, record.domain, _conflict_audit(record))
@@ -201,9 +203,9 @@ class FederationReconciler(Reconciler[str]):
     def _audit_observed(self) -> Outcome:
         if not self._pending_audit.unaudited:
             return None
-        left_s = self._next_observed_s - time.monotonic()
-        if left_s > 0:
-            return left_s
+        wait_s = self._next_observed_s - time.monotonic()
+        if wait_s > 0:
+            return wait_s
         self._next_observed_s = time.monotonic() + OBSERVED_INTERVAL_S
         return self._write_observed
 
@@ -212,7 +214,7 @@ class FederationReconciler(Reconciler[str]):
             write_audit(proposal, record, domain=record.details["domain"])
 
 
-def _named(record: authority_pb2.AuthorityRecord) -> dict[str, str]:
+def _transfer_details(record: authority_pb2.AuthorityRecord) -> dict[str, str]:
     return {"master": record.master_of_record, "term": str(record.term), "reason": record.reason}
 
 
@@ -221,7 +223,7 @@ def _drops_audit(dropped: facts_pb2.DroppedEvents) -> audit_pb2.AuditRecord:
     if not dropped.count:
         message = "all events that were dropped from the log have come back"
         return audit_pb2.AuditRecord(action="events.returned", resource=resource, message=message)
-    named = {
+    examples = {
         f"event.{n:02}": set_back.format_dropped_event(each)
         for n, each in enumerate(dropped.events, 1)
     }
@@ -230,7 +232,7 @@ def _drops_audit(dropped: facts_pb2.DroppedEvents) -> audit_pb2.AuditRecord:
         resource=resource,
         reason="EVENTS_DROPPED",
         message="events were dropped after a restore; they are lost unless their writer appends them again",
-        details={"count": set_back.format_dropped_count(dropped), **named},
+        details={"count": set_back.format_dropped_count(dropped), **examples},
     )
 
 

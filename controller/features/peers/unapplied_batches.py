@@ -42,12 +42,12 @@ class UnappliedBatchMethods(Part):
     ) -> controller_pb2.ListUnappliedBatchesResponse:
         """Returns a page of unapplied batches."""
         covers = domain_filter(self._replica, request)
-        found = {
+        batches = {
             batch.name: batch
             for batch in unapplied_batches(self._state)
             if covers(batch.stream.domain)
         }
-        return listed(request, sorted(found), found.get)
+        return listed(request, sorted(batches), batches.get)
 
     async def decide_unapplied_batch(
         self, request: controller_pb2.DecideUnappliedBatchRequest, caller: Caller
@@ -63,7 +63,7 @@ class UnappliedBatchMethods(Part):
         self._replica.authorizer.check_domain(method_of(request), caller, domain)
 
         def decide(draft: WriteContext) -> None:
-            batch = _named(self._state, request.name)
+            batch = _batch_named(self._state, request.name)
             _check_decision(batch, request.decision)
             stream = batch.stream
             decision = facts_pb2.UnappliedBatchDecision(
@@ -88,7 +88,7 @@ def unapplied_batches(state: State) -> Iterator[controller_pb2.UnappliedBatch]:
     """Yields all unapplied batches. What waits in one stream is one batch: a decision applies to all of it."""
     for stream, stream_state in state.streams.items():
         if stream_state.applied < stream_state.received:
-            yield _waiting(stream, stream_state)
+            yield _waiting_batch(stream, stream_state)
     for stream, refused in state.evidence.items():
         for chain_hash, run in refused.items():
             if not run.discarded:
@@ -106,7 +106,7 @@ def unapplied_batches(state: State) -> Iterator[controller_pb2.UnappliedBatch]:
                 )
 
 
-def _waiting(stream: StreamId, stream_state: StreamState) -> controller_pb2.UnappliedBatch:
+def _waiting_batch(stream: StreamId, stream_state: StreamState) -> controller_pb2.UnappliedBatch:
     if not stream_state.waiting:
         state = controller_pb2.BATCH_STATE_VOID
     elif stream_state.quarantine_reason:
@@ -163,7 +163,7 @@ def _check_decision(batch: controller_pb2.UnappliedBatch, decision: int) -> None
         )
 
 
-def _named(state: State, name: str) -> controller_pb2.UnappliedBatch:
+def _batch_named(state: State, name: str) -> controller_pb2.UnappliedBatch:
     for batch in unapplied_batches(state):
         if batch.name == name:
             return batch

@@ -27,8 +27,10 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         """Returns a page of policies, and the domains above from which others are inherited."""
         reply = await super().list(request, caller)
         if request.domain and not request.page_token:
-            above = (self._state.authority.path_of(request.domain) or ())[:-1]
-            reply.inherited_from.extend(each for each in above if policies_of(self._state, each))
+            ancestors = (self._state.authority.path_of(request.domain) or ())[:-1]
+            reply.inherited_from.extend(
+                each for each in ancestors if policies_of(self._state, each)
+            )
         return reply
 
     async def explain_policy(
@@ -36,12 +38,12 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
     ) -> policy_pb2.ExplainPolicyResponse:
         """Says whether it is safe to bring a policy to more nodes."""
         policy = self.required(request.name)
-        below = self._state.authority.subtree_of(policy.domain)
+        subtree = self._state.authority.subtree_of(policy.domain)
         await self._replica.nodes.caught_up()
         freshness = freshness_of(self._replica)
-        cut_off = freshness.cut_off(below)
-        snapshot = snapshot_of(self._replica, freshness, below)
-        governed = snapshot.columns.in_domains(set(below)) & _matching(
+        unreachable = freshness.cut_off(subtree)
+        snapshot = snapshot_of(self._replica, freshness, subtree)
+        governed = snapshot.columns.in_domains(set(subtree)) & _matching(
             snapshot, f'policy = "{policy.id}"'
         )
         reply = policy_pb2.ExplainPolicyResponse(
@@ -49,7 +51,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
             following_count=int((governed & _matching(snapshot, "drift.state = IN_SPEC")).sum()),
             failed_count=int((governed & _matching(snapshot, "health = FAILED")).sum()),
         )
-        reply.advice, reasons = advise(reply, cut_off)
+        reply.advice, reasons = advise(reply, unreachable)
         reply.reasons.extend(reasons)
         return reply
 

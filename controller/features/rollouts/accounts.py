@@ -76,13 +76,13 @@ def settle_slots(
 ) -> int:
     """Divides both budgets, and notes it in `run`. Returns the number of nodes that may begin."""
     _merge_neighbours(run, rollout)
-    budget, is_top = budget_of(rollout.spec), rollout.above is None
-    # A node needs a slot in both budgets. Who has no slot for an unavailable node needs none for a failed one: two
-    # domains would else wait for each other, each with one half.
+    budget, is_owner = budget_of(rollout.spec), rollout.above is None
+    # A node needs a slot in both budgets. Failure slots are requested only for nodes that got an unavailability slot.
+    # Otherwise two domains could deadlock, each holding one of the two.
     wanted, granted = ready, dict[str, int]()
     for name in _BUDGETS:
         in_use = getattr(used, name) + sum(getattr(b.uncovered, name) for b in rollout.below)
-        if is_top:
+        if is_owner:
             # Slots that a former holder gave away are still in use, as far as this is known.
             in_use += sum(
                 _account(account, name).held
@@ -92,7 +92,7 @@ def settle_slots(
             )
         # Maps of messages have no fixed order, and the order decides who returns slots first.
         ledger = Ledger(
-            getattr(budget, name) if is_top else 0,
+            getattr(budget, name) if is_owner else 0,
             {holder: _account(each, name) for holder, each in sorted(run.above.items())},
             {holder: _account(each, name) for holder, each in run.below.items()},
         )
@@ -119,11 +119,13 @@ def settle_slots(
 
 
 def _slots_lacking(run: facts_pb2.RolloutRun, below: facts_pb2.RolloutRun, name: str) -> int:
-    """Returns the slots that a domain below lacks, without those that were given and are not heard of there yet."""
+    """Returns the slots that a domain below lacks, minus those that were granted and have not arrived there yet."""
     granted = _account(run.below[below.holder], name).granted
-    heard = _account(below.above[run.holder], name).granted if run.holder in below.above else 0
+    acknowledged = (
+        _account(below.above[run.holder], name).granted if run.holder in below.above else 0
+    )
     lacking: int = getattr(below.lacking, name)
-    return max(0, lacking - (granted - heard))
+    return max(0, lacking - (granted - acknowledged))
 
 
 def _merge_neighbours(run: facts_pb2.RolloutRun, rollout: Rollout) -> None:
@@ -137,7 +139,7 @@ def _merge_neighbours(run: facts_pb2.RolloutRun, rollout: Rollout) -> None:
 
 
 def _raise_totals(total: rollout_pb2.RolloutTokens, reported: rollout_pb2.RolloutTokens) -> None:
-    """Raises totals to those that were told. What was told may be old."""
+    """Raises totals to the reported ones. A report may be outdated, so totals never decrease."""
     for name in _BUDGETS:
         setattr(total, name, max(getattr(total, name), getattr(reported, name)))
 
@@ -151,7 +153,7 @@ def write_off(run: facts_pb2.RolloutRun, rollout: Rollout) -> None:
     serving = {each.holder for each in rollout.below}
     for holder in set(run.below) - serving:
         run.below[holder].is_written_off = True
-    for holder in _former(run, rollout.above):
+    for holder in _former_holders(run, rollout.above):
         del run.above[holder]
 
 
@@ -159,7 +161,8 @@ def free_written_off(run: facts_pb2.RolloutRun, rollout: Rollout) -> None:
     """Frees written-off slots when the domains below have given up theirs. Otherwise both could use them."""
     order = run.followed_order
     settled = {
-        each.holder.partition("/")[0]: each.settled_order == order and not _former(each, run)
+        each.holder.partition("/")[0]: each.settled_order == order
+        and not _former_holders(each, run)
         for each in rollout.below
     }
     for holder, account in list(run.below.items()):
@@ -168,11 +171,11 @@ def free_written_off(run: facts_pb2.RolloutRun, rollout: Rollout) -> None:
     is_settled = (
         all(settled.values())
         and not any(account.is_written_off for account in run.below.values())
-        and not _former(run, rollout.above)
+        and not _former_holders(run, rollout.above)
     )
     run.settled_order = order if is_settled else 0
 
 
-def _former(run: facts_pb2.RolloutRun, above: facts_pb2.RolloutRun | None) -> set[str]:
+def _former_holders(run: facts_pb2.RolloutRun, above: facts_pb2.RolloutRun | None) -> set[str]:
     """Returns the holders that gave slots to a domain, and do not serve the domain above any more."""
     return set(run.above) - {above.holder if above is not None else ""}

@@ -36,8 +36,12 @@ class RolloutMethods(ResourceMethods[rollout_pb2.Rollout]):
         check_size(spec, "spec")
         check_text(spec.display_name, "spec.display_name")
         check_text(spec.override_constraints, "spec.override_constraints")
-        what = spec.target != node_pb2.DesiredState(), bool(spec.undoes), spec.HasField("action")
-        if sum(what) != 1:
+        payloads = (
+            spec.target != node_pb2.DesiredState(),
+            bool(spec.undoes),
+            spec.HasField("action"),
+        )
+        if sum(payloads) != 1:
             raise InvalidField(
                 "spec.target", "or spec.undoes or spec.action is required, and only one"
             )

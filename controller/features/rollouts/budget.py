@@ -77,12 +77,12 @@ def settle(ledger: Ledger, used: int, wanted: int, lacking: Mapping[str, int]) -
     for holder, share in shares.items():
         account = below.get(holder, Account())
         below[holder] = account._replace(granted=account.granted + share)
-    left = free - available - sum(shares.values())
+    unused = free - available - sum(shares.values())
     above = {}
     for holder, account in ledger.above.items():
-        surplus = min(left, account.held)
+        surplus = min(unused, account.held)
         above[holder] = account._replace(returned=account.returned + surplus)
-        left -= surplus
+        unused -= surplus
     missing = sum(needs.values()) - available - sum(shares.values())
     return Settled(Ledger(ledger.budget, above, below), available, missing, uncovered)
 

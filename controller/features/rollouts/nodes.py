@@ -13,7 +13,7 @@ import numpy.typing as npt
 from controller.features.commands.targets import may_be_updated
 from controller.features.rollouts.run import OwnNodes
 from controller.fleet.connectivity.spectrum import Mode
-from controller.fleet.lifecycle.stages import LEFT_AS_IT_IS
+from controller.fleet.lifecycle.stages import COMMAND_ONLY_STAGES
 from controller.fleet.rollout.attempts import HELD, IN_PROGRESS, MAY_FAIL, UNAVAILABLE, State
 from controller.fleet.rollout.orders import target_of
 from controller.fleet.twin.change_rules import Level, check_levels
@@ -49,23 +49,24 @@ class RolloutNodes:
         self._domain = domain
         self._name = name
         self.spec = spec
-        self._fits = _filter_of(spec.node_filter)
+        self._node_filter = _filter_of(spec.node_filter)
         self._condition = _filter_of(spec.condition)
         self._waves = [_filter_of(wave.node_filter) for wave in spec.waves]
         #: The attempts of this rollout, whatever their target: wave, state, and whether it is the present target.
         self._attempts: dict[str, tuple[int, int, bool]] = {}
-        #: How many of them are equal. A large domain is counted twice a second, and must not be read for it.
+        #: Number of attempts with each such tuple. A large domain is counted twice a second, so counting must not read
+        #: its nodes.
         self._counts: Counter[tuple[int, int, bool]] = Counter()
         #: Nodes that do not begin again: they got this target or a later one, or refuse it.
         self._settled: set[str] = set()
         #: Nodes that an earlier target of this rollout left unhealthy or silent.
-        self._held: set[str] = set()
+        self._holding_slot: set[str] = set()
         #: Nodes whose last update is the one that this rollout undoes, or was made by it.
         self._undone: set[str] = set()
         #: Nodes that another rollout is updating.
         self._busy: set[str] = set()
-        #: The last rows of `_shares`, and their numbers.
-        self._shared = np.empty(0, np.int64), np.empty(0, np.int64)
+        #: The last rows of `_percentiles`, and their numbers.
+        self._percentile_cache = np.empty(0, np.int64), np.empty(0, np.int64)
 
     def note(self, node_id: str, attempt: facts_pb2.RolloutAttempt) -> None:
         """Notes the last attempt of a node, which may belong to another rollout."""
@@ -75,10 +76,10 @@ class RolloutNodes:
         if is_own:
             # There may be fewer waves now.
             wave = min(attempt.wave, len(self._waves))
-            known = self._attempts[node_id] = (wave, state, is_current)
-            self._counts[known] += 1
+            entry = self._attempts[node_id] = (wave, state, is_current)
+            self._counts[entry] += 1
             if not is_current and state in HELD:
-                self._held.add(node_id)
+                self._holding_slot.add(node_id)
         elif state in IN_PROGRESS:
             self._busy.add(node_id)
         if is_own or attempt.rollout == self.spec.undoes:
@@ -95,10 +96,10 @@ class RolloutNodes:
         self._settled.discard(node_id)
         self._undone.discard(node_id)
         self._busy.discard(node_id)
-        self._held.discard(node_id)
-        known = self._attempts.pop(node_id, None)
-        if known is not None:
-            self._counts[known] -= 1
+        self._holding_slot.discard(node_id)
+        entry = self._attempts.pop(node_id, None)
+        if entry is not None:
+            self._counts[entry] -= 1
 
     def count(
         self, snapshot: Snapshot, above: Sequence[Level], others: Iterable[str] = ()
@@ -106,12 +107,12 @@ class RolloutNodes:
         """Returns how far the nodes are, and the first `MAX_BEGUN` that can begin now. `above` is from
         `levels_for`. Nodes that match a filter in `others` are left out.
         """
-        rows, waves = self._sorted(snapshot, others)
+        rows, waves = self._assign_waves(snapshot, others)
         is_able = self._can_begin(snapshot, rows, above)
         is_open = ~self._rows_of(snapshot, self._settled)[rows]
-        is_held = self._rows_of(snapshot, self._held)[rows]
+        is_held = self._rows_of(snapshot, self._holding_slot)[rows]
         size = len(self.spec.waves) + 1
-        ready, deferred, again = (
+        ready, deferred, retried = (
             np.bincount(waves[mask], minlength=size)
             for mask in (is_open & is_able, (is_open | is_held) & ~is_able, is_held & is_able)
         )
@@ -121,14 +122,14 @@ class RolloutNodes:
                 states[wave, state if is_current else State.UPDATING] += number
         counts = []
         for wave in range(size):
-            found = {field: states[wave, state] for state, field in _COUNTED_AS.items()}
-            found["updating"] += int(again[wave])
+            state_counts = {field: states[wave, state] for state, field in _COUNTED_AS.items()}
+            state_counts["updating"] += int(retried[wave])
             counts.append(
                 rollout_pb2.RolloutWaveCounts(
                     ready=int(ready[wave]),
                     deferred=int(deferred[wave]),
-                    succeeded_domains=int(found["succeeded"] > 0),
-                    **found,
+                    succeeded_domains=int(state_counts["succeeded"] > 0),
+                    **state_counts,
                 )
             )
         used = rollout_pb2.RolloutTokens(
@@ -146,20 +147,22 @@ class RolloutNodes:
         able, takeovers = (
             [
                 (snapshot.columns.ids.id_of(row), wave)
-                for row, wave in zip(rows[which].tolist(), waves[which].tolist(), strict=True)
+                for row, wave in zip(
+                    rows[selection].tolist(), waves[selection].tolist(), strict=True
+                )
             ]
-            for which in (first[:MAX_BEGUN], np.flatnonzero(is_held & is_able)[:MAX_BEGUN])
+            for selection in (first[:MAX_BEGUN], np.flatnonzero(is_held & is_able)[:MAX_BEGUN])
         )
         return OwnNodes(counts, used, able, takeovers)
 
     def update_s(self, snapshot: Snapshot) -> list[float]:
         """Returns for each wave how long the updates of its nodes take, one after the other."""
-        rows, waves = self._sorted(snapshot)
+        rows, waves = self._assign_waves(snapshot)
         usual_s = snapshot.column("usual_update_s", rows)
-        added: list[float] = np.bincount(
+        totals_s: list[float] = np.bincount(
             waves, weights=usual_s, minlength=len(self.spec.waves) + 1
         ).tolist()
-        return added
+        return totals_s
 
     def not_updated(
         self, snapshot: Snapshot, above: Sequence[Level]
@@ -171,7 +174,7 @@ class RolloutNodes:
         for node_id, (wave, state, is_current) in self._attempts.items():
             if is_current and state != State.SUCCEEDED:
                 yield node_id, wave, _COUNTED_AS[state]
-        rows, waves = self._sorted(snapshot)
+        rows, waves = self._assign_waves(snapshot)
         is_open = ~self._rows_of(snapshot, self._settled)[rows]
         is_ready = self._can_begin(snapshot, rows, above)
         for row, wave, ready in zip(
@@ -179,11 +182,11 @@ class RolloutNodes:
         ):
             yield snapshot.columns.ids.id_of(row), wave, "ready" if ready else "deferred"
 
-    def _sorted(
+    def _assign_waves(
         self, snapshot: Snapshot, others: Iterable[str] = ()
     ) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.int64]]:
         """Returns the rows of the rollout's nodes, and the wave of each."""
-        mask = snapshot.columns.in_domains({self._domain}) & self._fits(snapshot, ALL_ROWS)
+        mask = snapshot.columns.in_domains({self._domain}) & self._node_filter(snapshot, ALL_ROWS)
         for text in others:
             mask &= ~_filter_of(text)(snapshot, ALL_ROWS)
         if self.spec.undoes:
@@ -191,11 +194,11 @@ class RolloutNodes:
         rows = np.flatnonzero(mask)
         waves = np.full(len(rows), len(self._waves))
         for number in reversed(range(len(self._waves))):
-            fits = self._waves[number](snapshot, rows)
+            in_wave = self._waves[number](snapshot, rows)
             percent = self.spec.waves[number].percent
             if percent:
-                fits &= self._shares(snapshot, rows) < percent
-            waves[fits] = number
+                in_wave &= self._percentiles(snapshot, rows) < percent
+            waves[in_wave] = number
         return rows, waves
 
     def _rows_of(self, snapshot: Snapshot, nodes: set[str]) -> npt.NDArray[np.bool_]:
@@ -204,18 +207,23 @@ class RolloutNodes:
         mask[snapshot.columns.ids.rows_of(nodes)] = True
         return mask
 
-    def _shares(self, snapshot: Snapshot, rows: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
+    def _percentiles(
+        self, snapshot: Snapshot, rows: npt.NDArray[np.int64]
+    ) -> npt.NDArray[np.int64]:
         """Returns a number from 0 to 99 for each node. It stays the same for the whole rollout, at every controller."""
-        if not np.array_equal(rows, self._shared[0]):
+        if not np.array_equal(rows, self._percentile_cache[0]):
             ids, name = snapshot.columns.ids.column(rows).tolist(), zlib.crc32(self._name.encode())
-            self._shared = rows, np.array([zlib.crc32(node_id, name) % 100 for node_id in ids])
-        return self._shared[1]
+            self._percentile_cache = (
+                rows,
+                np.array([zlib.crc32(node_id, name) % 100 for node_id in ids]),
+            )
+        return self._percentile_cache[1]
 
     def _can_begin(
         self, snapshot: Snapshot, rows: npt.NDArray[np.int64], above: Sequence[Level]
     ) -> npt.NDArray[np.bool_]:
         able: npt.NDArray[np.bool_] = np.isin(snapshot.column("mode", rows), _LINKED)
-        able &= ~snapshot.in_stages(LEFT_AS_IT_IS, rows) & self._condition(snapshot, rows)
+        able &= ~snapshot.in_stages(COMMAND_ONLY_STAGES, rows) & self._condition(snapshot, rows)
         able &= ~self._rows_of(snapshot, self._busy)[rows]
         if self.spec.override_constraints:
             able &= not check_levels(above, snapshot.now_ms).reasons

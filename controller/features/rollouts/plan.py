@@ -14,7 +14,7 @@ def obstacles(
     spec: rollout_pb2.RolloutSpec, domains: Sequence[Sequence[rollout_pb2.RolloutWaveCounts]]
 ) -> list[str]:
     """Returns what would stop a rollout. `domains` has the nodes of each domain, by wave."""
-    found = []
+    messages = []
     for number, wave in enumerate(spec.waves):
         nodes = [waves[number].ready + waves[number].deferred for waves in domains]
         if sum(nodes) and not any(waves[number].ready for waves in domains):
@@ -26,10 +26,10 @@ def obstacles(
             )
             missing = why_not_next(wave, best)
         if missing:
-            found.append(f"{name_of(wave, number)}: {missing}")
+            messages.append(f"{name_of(wave, number)}: {missing}")
     if not any(each.ready or each.deferred for waves in domains for each in waves):
-        found.append("no node matches")
-    return found
+        messages.append("no node matches")
+    return messages
 
 
 def shortest_time_s(

@@ -86,7 +86,7 @@ TRANSITIONS: Final[Transitions[State, Trigger]] = {
 #: States in which the updates of further nodes may begin.
 UPDATING: Final = frozenset({State.RUNNING, State.TAIL})
 
-_BY_PERSON: Final = {
+_TRIGGER_BY_ACTION: Final = {
     _Action.ROLLOUT_ACTION_PAUSE: Trigger.PAUSED,
     _Action.ROLLOUT_ACTION_RESUME: Trigger.RESUMED,
     _Action.ROLLOUT_ACTION_ABORT: Trigger.ABORTED,
@@ -108,19 +108,23 @@ def follow_approval(progress: RolloutProgress, missing: str) -> RolloutProgress:
     """Returns the progress of a rollout that has the approval it needs, or lacks it for the reason in `missing`."""
     if missing and progress.state is State.WAITING:
         return replace(progress, reason=missing)
-    return _move(progress, Trigger.APPROVAL_MISSING if missing else Trigger.APPROVED, missing)
+    return _transition(progress, Trigger.APPROVAL_MISSING if missing else Trigger.APPROVED, missing)
 
 
 def act(
     progress: RolloutProgress, action: rollout_pb2.RolloutAction, reason: str
 ) -> RolloutProgress:
     """Returns the progress after an action of a person. An action that does not fit its state has no effect."""
-    return _move(progress, _BY_PERSON[action], reason) if action in _BY_PERSON else progress
+    return (
+        _transition(progress, _TRIGGER_BY_ACTION[action], reason)
+        if action in _TRIGGER_BY_ACTION
+        else progress
+    )
 
 
 def pause_after_change(progress: RolloutProgress) -> RolloutProgress:
     """Returns the progress after the holder has changed: other slots than the known ones may be in use."""
-    return _move(
+    return _transition(
         progress,
         Trigger.HOLDER_CHANGED,
         "another controller decides now, or its log was restored from an earlier copy; domains that are cut off may be "
@@ -137,11 +141,11 @@ def advance(
 ) -> RolloutProgress:
     """Returns the progress that follows from what has become of the nodes. `waves` has one entry more than the spec.
 
-    `silent_domains` is the number of domains below that have not told about this target yet.
+    `silent_domains` is the number of domains below that have not reported on this target yet.
     """
     failed = sum(each.failed + each.silent + each.stuck for each in waves)
     if failed >= max_failures:
-        return _move(
+        return _transition(
             progress,
             Trigger.TOO_MANY_FAILURES,
             f"the updates of {failed} nodes failed, the limit is {max_failures}; declare another target, or a larger "
@@ -149,8 +153,8 @@ def advance(
         )
     if progress.state is State.RUNNING:
         return _release(progress, spec, waves, silent_domains)
-    left = silent_domains > 0 or any(map(_is_open, waves))
-    return _move(progress, Trigger.MORE_TO_DO if left else Trigger.ALL_DONE, "")
+    has_more = silent_domains > 0 or any(map(_is_open, waves))
+    return _transition(progress, Trigger.MORE_TO_DO if has_more else Trigger.ALL_DONE, "")
 
 
 def advise(
@@ -159,12 +163,12 @@ def advise(
     """Tells whether it is safe to go on with a rollout, and why. `run` is the record of the domain that declares it.
     `unreachable` names the domains below that cannot be reached.
     """
-    bad = {
+    problems = {
         name: sum(getattr(wave, name) for wave in run.waves)
         for name in ("failed", "stuck", "silent")
     }
-    if any(bad.values()):
-        text = ", ".join(f"{count} {name}" for name, count in bad.items() if count)
+    if any(problems.values()):
+        text = ", ".join(f"{count} {name}" for name, count in problems.items() if count)
         return advice_pb2.ADVICE_UNSAFE, [f"nodes after their update: {text}"]
     if run.reason:
         return advice_pb2.ADVICE_WAIT, [run.reason]
@@ -193,8 +197,8 @@ def why_not_next(
     if not wave.min_succeeded and (busy := counts.ready + counts.updating + counts.soaking):
         return f"{busy} nodes are not updated yet"
     if not counts.succeeded:
-        away = f"; {counts.deferred} cannot be updated now" if counts.deferred else ""
-        return f"no node is updated, so nothing shows that the target works{away}"
+        deferred_text = f"; {counts.deferred} cannot be updated now" if counts.deferred else ""
+        return f"no node is updated, so nothing shows that the target works{deferred_text}"
     if counts.succeeded_domains < wave.min_domains:
         return f"nodes of {counts.succeeded_domains} of {wave.min_domains} domains are updated"
     return ""
@@ -221,7 +225,7 @@ def _release(
             name = name_of(spec.waves[number], number)
             if _all_failed(waves[number]):
                 reason = f"{name}: all updates failed; declare another target"
-                return _move(progress, Trigger.TOO_MANY_FAILURES, reason)
+                return _transition(progress, Trigger.TOO_MANY_FAILURES, reason)
             return replace(progress, reason=f"{name}: {missing}")
         released += 1
     progress = replace(progress, released_waves=released, reason="")
@@ -229,7 +233,7 @@ def _release(
         return progress
     if not any(each.succeeded for each in waves):
         return replace(progress, reason="no node can be updated at present")
-    return _move(progress, Trigger.PRESENT_DONE, "")
+    return _transition(progress, Trigger.PRESENT_DONE, "")
 
 
 def _all_failed(counts: rollout_pb2.RolloutWaveCounts) -> bool:
@@ -248,6 +252,6 @@ def _is_open(counts: rollout_pb2.RolloutWaveCounts) -> bool:
     )
 
 
-def _move(progress: RolloutProgress, trigger: Trigger, reason: str) -> RolloutProgress:
+def _transition(progress: RolloutProgress, trigger: Trigger, reason: str) -> RolloutProgress:
     transition = TRANSITIONS.get((progress.state, trigger))
     return progress if transition is None else replace(progress, state=transition.to, reason=reason)

@@ -57,14 +57,14 @@ from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import audit_pb2, connectivity_pb2, node_pb2, rollout_pb2
 
-#: Seconds between two looks at a rollout: nodes come and go without any other event.
+#: Seconds between two checks of a rollout: nodes come and go without any other event.
 POLL_INTERVAL_S = 2.0
 
-#: States for which the node's own words are added to the reason.
-_NOT_WELL = (AttemptState.FAILED, AttemptState.STUCK)
+#: States for which the node's own explanation is added to the reason.
+_FAILED_STATES = (AttemptState.FAILED, AttemptState.STUCK)
 
 #: States in which a rollout leaves its nodes to others.
-_NOT_ON = (ProgressState.WAITING, ProgressState.ABORTED)
+_INACTIVE_STATES = (ProgressState.WAITING, ProgressState.ABORTED)
 
 #: Modes in which what a node reports is current.
 _LINKED = (
@@ -122,7 +122,7 @@ class RolloutReconciler(Reconciler[Run | str]):
         """See `Reconciler.reconcile`."""
         if isinstance(key, str):
             return self._reconcile_node(key)
-        rollout = rollout_in(self.state, key, self._cut_off(key.domain))
+        rollout = rollout_in(self.state, key, self._unreachable_children(key.domain))
         if rollout is None or not self.decides(key.domain):
             self._nodes.pop(key, None)
             return None
@@ -130,17 +130,17 @@ class RolloutReconciler(Reconciler[Run | str]):
         snapshot = Snapshot(self.replica.nodes.columns, wall_clock_ms(), {})
         declaration = Declaration(key.owner, key.subject, rollout.spec, rollout.order)
         levels = levels_for(self.state, declaration, key.domain)
-        own = nodes.count(snapshot, levels, self._newer(key, nodes))
+        own = nodes.count(snapshot, levels, self._newer_filters(key, nodes))
         before = key.key_in(key.domain).read(self.state) or facts_pb2.RolloutRun()
         me = Origin(self.me, self.replica.incarnation)
         holder = holder_of(before, self.state, key.domain, me)
         due = next_run(before, holder, rollout, own)
-        begun = [*(own.held if due.is_on else ()), *own.able[: due.may_begin]][:MAX_BEGUN]
-        if due.run == before and not begun:
+        starting = [*(own.held if due.is_on else ()), *own.able[: due.may_begin]][:MAX_BEGUN]
+        if due.run == before and not starting:
             return POLL_INTERVAL_S
-        return partial(self._write, run=key, rollout=declaration, due=due, begun=begun)
+        return partial(self._write, run=key, rollout=declaration, due=due, begun=starting)
 
-    def _newer(self, run: Run, nodes: RolloutNodes) -> list[str]:
+    def _newer_filters(self, run: Run, nodes: RolloutNodes) -> list[str]:
         """Returns the filters of the rollouts whose targets were declared later. A late node gets only the newest."""
         if nodes.spec.HasField("action"):
             return []
@@ -153,11 +153,11 @@ class RolloutReconciler(Reconciler[Run | str]):
         ]
 
     def _competes(self, run: Run, nodes: RolloutNodes) -> bool:
-        top = run.key_in(run.owner).read(self.state)
-        is_on = top is not None and ProgressState(top.state) not in _NOT_ON
-        return is_on and not (nodes.spec.HasField("action") or nodes.spec.undoes)
+        owner_run = run.key_in(run.owner).read(self.state)
+        is_active = owner_run is not None and ProgressState(owner_run.state) not in _INACTIVE_STATES
+        return is_active and not (nodes.spec.HasField("action") or nodes.spec.undoes)
 
-    def _cut_off(self, domain: str) -> Collection[str]:
+    def _unreachable_children(self, domain: str) -> Collection[str]:
         """Returns the domains directly below whose controllers cannot be reached."""
         return freshness_of(self.replica).cut_off(self.state.authority.children_of(domain))
 
@@ -181,20 +181,24 @@ class RolloutReconciler(Reconciler[Run | str]):
         self._audit(proposal, run, due.run)
         if run.key_in(run.domain).read(proposal) != due.run:
             proposal.write(*run.key_in(run.domain), due.run, principal=self.principal)
-        left = begin_updates(proposal, run, rollout, due.run.target, begun, self.me)
-        return partial(self._write, run=run, rollout=rollout, due=due, begun=left) if left else None
+        remaining = begin_updates(proposal, run, rollout, due.run.target, begun, self.me)
+        return (
+            partial(self._write, run=run, rollout=rollout, due=due, begun=remaining)
+            if remaining
+            else None
+        )
 
-    def _audit(self, proposal: Proposal, run: Run, now: facts_pb2.RolloutRun) -> None:
+    def _audit(self, proposal: Proposal, run: Run, current: facts_pb2.RolloutRun) -> None:
         """Records that a rollout has entered another state, or that its next wave begins."""
         before = run.key_in(run.domain).read(proposal) or facts_pb2.RolloutRun()
-        if (now.state, now.released_waves) == (before.state, before.released_waves):
+        if (current.state, current.released_waves) == (before.state, before.released_waves):
             return
         record = audit_pb2.AuditRecord(
             action="rollout.progressed",
             resource=run.name,
-            reason=rollout_pb2.RolloutState.Name(now.state),
-            message=now.reason,
-            details={"released_waves": str(now.released_waves)},
+            reason=rollout_pb2.RolloutState.Name(current.state),
+            message=current.reason,
+            details={"released_waves": str(current.released_waves)},
         )
         self.audit(proposal, run.domain, record)
 
@@ -207,7 +211,7 @@ class RolloutReconciler(Reconciler[Run | str]):
         )
 
     def _requeue_after_s(self, subject: str) -> float | None:
-        """Returns when to look at a node again: time alone can end its attempt."""
+        """Returns the seconds until a node is checked again, or None: time alone can end its attempt."""
         recorded = self._attempt_of(self.state, subject)
         return (
             POLL_INTERVAL_S
@@ -230,7 +234,7 @@ class RolloutReconciler(Reconciler[Run | str]):
             proposal.write(
                 domain, subject, DESIRED_STATE, attempt.before, principal=attempt.rollout
             )
-        if AttemptState(attempt.state) in _NOT_WELL:
+        if AttemptState(attempt.state) in _FAILED_STATES:
             report = ACTUAL_STATE.read(proposal, domain, subject)
             details = why(report or node_pb2.ActualState(), attempt)
             attempt.reason += f": {details}" if details else ""

@@ -48,7 +48,7 @@ class RolloutReports(Part):
         check_domain(self._state, owner)
         self._rollouts.check(spec)
         subject = self._rollouts.kind.subject(check_id(request.rollout_id or "new", "rollout_id"))
-        below = self._state.authority.subtree_of(owner)
+        subtree = self._state.authority.subtree_of(owner)
         await self._replica.nodes.caught_up()
         freshness = freshness_of(self._replica)
         # The plan is for the time after the approval.
@@ -56,14 +56,14 @@ class RolloutReports(Part):
             is_approved=True,
             override_domain=self._replica.authorizer.topmost(OVERRIDING_ROLE, caller, owner),
         )
-        now = facts_pb2.RolloutOrder(target_time=timestamp(freshness.now_ms), revision=revision)
-        planned = Declaration(owner, subject, spec, now)
-        target = declared(spec, now)
-        snapshot = snapshot_of(self._replica, freshness, below)
+        order = facts_pb2.RolloutOrder(target_time=timestamp(freshness.now_ms), revision=revision)
+        planned = Declaration(owner, subject, spec, order)
+        target = declared(spec, order)
+        snapshot = snapshot_of(self._replica, freshness, subtree)
         reply = rollout_pb2.PlanRolloutResponse()
-        counted: list[Sequence[rollout_pb2.RolloutWaveCounts]] = []
+        waves_by_domain: list[Sequence[rollout_pb2.RolloutWaveCounts]] = []
         update_s: list[list[float]] = []
-        for domain in below:
+        for domain in subtree:
             nodes = read_nodes(self._state, Run(domain, owner, subject), spec, target)
             waves = nodes.count(snapshot, levels_for(self._state, planned, domain)).waves
             ready, deferred = (
@@ -71,10 +71,10 @@ class RolloutReports(Part):
             )
             if ready or deferred:
                 reply.domains.add(domain=domain, ready=ready, deferred=deferred)
-            counted.append(waves)
+            waves_by_domain.append(waves)
             update_s.append(nodes.update_s(snapshot))
-        reply.waves.extend(added_up(counted))
-        reply.obstacles.extend(obstacles(spec, counted))
+        reply.waves.extend(added_up(waves_by_domain))
+        reply.obstacles.extend(obstacles(spec, waves_by_domain))
         reply.obstacles.extend(
             f"domains/{each} demands that another person approves it"
             for each in demands_along(self._state, owner, spec)
@@ -94,25 +94,29 @@ class RolloutReports(Part):
         reply = rollout_pb2.ExplainRolloutResponse()
         if run is None:
             return reply
-        below = self._state.authority.subtree_of(owner)
+        subtree = self._state.authority.subtree_of(owner)
         await self._replica.nodes.caught_up()
         freshness = freshness_of(self._replica)
-        cut_off = freshness.cut_off(below)
-        advice, reasons = advise(run, rollout.spec, list(cut_off))
+        unreachable_domains = freshness.cut_off(subtree)
+        advice, reasons = advise(run, rollout.spec, list(unreachable_domains))
         reply.advice = advice
         reply.reasons.extend(reasons)
-        snapshot = snapshot_of(self._replica, freshness, below)
-        found: list[rollout_pb2.RolloutNode] = []
-        for domain in below:
-            part = Run(domain, owner, subject)
-            reply.domains.extend(self._domain(part, rollout.spec, unreachable=domain in cut_off))
-            found.extend(self._not_updated(part, rollout.spec, snapshot))
-        found.sort(key=lambda node: (_PROBLEMS_FIRST.index(node.state), node.wave, node.node))
+        snapshot = snapshot_of(self._replica, freshness, subtree)
+        pending_nodes: list[rollout_pb2.RolloutNode] = []
+        for domain in subtree:
+            domain_run = Run(domain, owner, subject)
+            reply.domains.extend(
+                self._domain(domain_run, rollout.spec, unreachable=domain in unreachable_domains)
+            )
+            pending_nodes.extend(self._not_updated(domain_run, rollout.spec, snapshot))
+        pending_nodes.sort(
+            key=lambda node: (_PROBLEMS_FIRST.index(node.state), node.wave, node.node)
+        )
         size = size_of(request)
-        reply.node_count = len(found)
+        reply.node_count = len(pending_nodes)
         desired = DesiredStates(self._state)
         declaration = declaration_of(self._state, owner, subject)
-        for node in found[:size]:
+        for node in pending_nodes[:size]:
             attempt = attempt_key(node.domain, f"nodes/{node.node}").read(self._state)
             if node.state == "deferred":
                 levels = levels_for(self._state, declaration, node.domain)
@@ -149,11 +153,11 @@ class RolloutReports(Part):
         reported: facts_pb2.RolloutRun | None = run.key_in(run.domain).read(self._state)
         if reported is None or not is_known(self._state, run.domain):
             return
-        is_top, accounts = run.domain == run.owner, reported.above.values()
+        is_owner, accounts = run.domain == run.owner, reported.above.values()
         yield rollout_pb2.RolloutDomain(
             domain=run.domain,
-            parent="" if is_top else self._state.authority.records[run.domain].parent,
-            granted=budget_of(spec) if is_top else added(each.granted for each in accounts),
+            parent="" if is_owner else self._state.authority.records[run.domain].parent,
+            granted=budget_of(spec) if is_owner else added(each.granted for each in accounts),
             returned=added(each.returned for each in accounts),
             used=slots_taken(reported.waves),
             lacking=reported.lacking,

@@ -88,7 +88,7 @@ def holder_of(before: facts_pb2.RolloutRun, state: State, domain: str, origin: O
     controller can decide in several domains.
 
     The last part is the term in which it began. If it comes back after another controller, it is another holder: it
-    may have returned slots of which the domain above has not heard yet.
+    may have returned slots that the domain above does not know of yet.
     """
     controller = f"{domain}/{origin.controller}/{origin.incarnation}/"
     if before.holder.startswith(controller):
@@ -96,32 +96,32 @@ def holder_of(before: facts_pb2.RolloutRun, state: State, domain: str, origin: O
     return f"{controller}{state.authority.records[domain].term}"
 
 
-def rollout_in(state: State, run: Run, cut_off: Collection[str] = ()) -> Rollout | None:
-    """Returns a rollout as one domain sees it, or None if it does not exist. `cut_off` names the domains directly below
-    that cannot be reached.
+def rollout_in(state: State, run: Run, unreachable: Collection[str] = ()) -> Rollout | None:
+    """Returns a rollout as one domain sees it, or None if it does not exist. `unreachable` names the domains directly
+    below that cannot be reached.
     """
     record = state.authority.records.get(run.domain)
-    written = state.winner(Key(run.owner, run.subject, ROLLOUT))
-    if written is None or record is None or not exists(state, run.owner, run.subject):
+    spec_write = state.winner(Key(run.owner, run.subject, ROLLOUT))
+    if spec_write is None or record is None or not exists(state, run.owner, run.subject):
         return None
     rollout = declaration_of(state, run.owner, run.subject)
-    below = state.authority.children_of(run.domain)
-    reported = {child: run.key_in(child).read(state) for child in below}
-    is_top = run.domain == run.owner
-    above = None if is_top else run.key_in(record.parent).read(state)
+    children = state.authority.children_of(run.domain)
+    reported = {child: run.key_in(child).read(state) for child in children}
+    is_owner = run.domain == run.owner
+    above = None if is_owner else run.key_in(record.parent).read(state)
     return Rollout(
         rollout.spec,
         rollout.order,
-        top=None if is_top else run.key_in(run.owner).read(state),
-        above=None if is_top else above or facts_pb2.RolloutRun(),
+        top=None if is_owner else run.key_in(run.owner).read(state),
+        above=None if is_owner else above or facts_pb2.RolloutRun(),
         below=[
-            _as_away(record) if child in cut_off else record
+            _as_deferred(record) if child in unreachable else record
             for child, record in reported.items()
             if record is not None
         ],
-        domains_below=len(below),
+        domains_below=len(children),
         missing_approval=missing_approval(state, rollout, run.domain),
-        missing_approval_below=_missing_approval_below(state, run, rollout) if is_top else "",
+        missing_approval_below=_missing_approval_below(state, run, rollout) if is_owner else "",
     )
 
 
@@ -136,7 +136,7 @@ def _missing_approval_below(state: State, run: Run, rollout: Declaration) -> str
     return ""
 
 
-def _as_away(record: facts_pb2.RolloutRun) -> facts_pb2.RolloutRun:
+def _as_deferred(record: facts_pb2.RolloutRun) -> facts_pb2.RolloutRun:
     """Returns the record of a domain that is cut off: its nodes are away, so that no wave waits for them."""
     for wave in record.waves:
         wave.deferred += wave.ready + wave.updating + wave.soaking
@@ -149,14 +149,16 @@ def next_run(
 ) -> RunDecision:
     """Returns the next record of a domain. `holder` is from `holder_of`."""
     target, above = declared(rollout.spec, rollout.order), rollout.above
-    heard = [run for run in rollout.below if run.target == target]
+    reported = [run for run in rollout.below if run.target == target]
     run = facts_pb2.RolloutRun(holder=holder, target=target)
     if before.holder == holder:
         # Another holder begins without slots: it may not know which ones are in use.
         for name in ("above", "below"):
             getattr(run, name).MergeFrom(getattr(before, name))
-    run.waves.extend(added_up([own.waves, *(each.waves for each in heard)]))
-    run.silent_domains = rollout.domains_below - len(heard) + sum(r.silent_domains for r in heard)
+    run.waves.extend(added_up([own.waves, *(each.waves for each in reported)]))
+    run.silent_domains = (
+        rollout.domains_below - len(reported) + sum(r.silent_domains for r in reported)
+    )
     if above is None:
         progress = _progress(before, holder, rollout, run)
         run.state, run.reason = int(progress.state), progress.reason  # type: ignore[assignment]
@@ -164,22 +166,22 @@ def next_run(
         run.followed_order = rollout.order.number
         if run.state == before.state:
             run.state_time.CopyFrom(before.state_time)
-        top = run
+        owner_run = run
     else:
-        top = rollout.top or facts_pb2.RolloutRun()
-        run.followed_order = top.followed_order
+        owner_run = rollout.top or facts_pb2.RolloutRun()
+        run.followed_order = owner_run.followed_order
     if run.followed_order != before.followed_order:
         write_off(run, rollout)
     free_written_off(run, rollout)
     # An edit can arrive before the record that says that the rollout waits for its approval.
     is_on = (
-        top.target == target
-        and ProgressState(top.state) in UPDATING
+        owner_run.target == target
+        and ProgressState(owner_run.state) in UPDATING
         and not rollout.missing_approval
     )
     # After the budget was reduced, the domains below give back what they have, and get less.
-    is_reduced = above is not None and top.uncovered.unavailable > 0
-    released = own.waves[: top.released_waves] if is_on and not is_reduced else ()
+    is_reduced = above is not None and owner_run.uncovered.unavailable > 0
+    released = own.waves[: owner_run.released_waves] if is_on and not is_reduced else ()
     ready = sum(wave.ready for wave in released)
     return RunDecision(run, settle_slots(run, rollout, own.used, ready), is_on)
 
@@ -214,12 +216,12 @@ def added_up(
 ) -> list[rollout_pb2.RolloutWaveCounts]:
     """Adds up the counts of several domains by wave. The first one says how many waves there are."""
     fields = [field.name for field in rollout_pb2.RolloutWaveCounts.DESCRIPTOR.fields]
-    added = []
+    totals = []
     for number in range(len(domains[0])):
         parts = [waves[number] for waves in domains if number < len(waves)]
-        added.append(
+        totals.append(
             rollout_pb2.RolloutWaveCounts(
                 **{name: sum(getattr(part, name) for part in parts) for name in fields}
             )
         )
-    return added
+    return totals

@@ -35,10 +35,10 @@ from souverix.internal.v1 import facts_pb2
 from souverix.v1 import command_pb2, node_pb2, rollout_pb2
 
 #: Updates that begin in one commit. Each takes a quarter of a millisecond, and calls are not answered meanwhile.
-BEGUN_AT_ONCE = 4
+UPDATES_PER_COMMIT = 4
 
 
-class _Shared(NamedTuple):
+class _UpdateBatch(NamedTuple):
     """What all updates that begin together have in common."""
 
     run: Run
@@ -64,7 +64,7 @@ def begin_updates(
     """
     spec = rollout.spec
     command = _command(run, rollout, proposal.wall_ms, controller)
-    shared = _Shared(
+    shared = _UpdateBatch(
         run,
         spec,
         target,
@@ -73,15 +73,15 @@ def begin_updates(
         policies_along(proposal, run.domain),
         AdmissionPolicy(proposal, 0),
     )
-    now = len(nodes) if spec.HasField("action") else BEGUN_AT_ONCE
-    for node_id, wave in nodes[:now]:
+    batch_size = len(nodes) if spec.HasField("action") else UPDATES_PER_COMMIT
+    for node_id, wave in nodes[:batch_size]:
         if _begin_update(proposal, shared, f"nodes/{node_id}", wave):
             command.nodes.append(node_id)
     if spec.HasField("action") and command.nodes:
         command.target_count = len(command.nodes)
         key = Key(run.domain, subject_of_command(command.command_id), COMMAND)
         proposal.write(*key, command, principal=shared.principal)
-    return nodes[now:]
+    return nodes[batch_size:]
 
 
 def lives_in(facts: Facts, domain: str, subject: str) -> bool:
@@ -107,7 +107,7 @@ def _command(run: Run, rollout: Declaration, now_ms: int, controller: str) -> fa
     )
 
 
-def _begin_update(proposal: Proposal, shared: _Shared, subject: str, wave: int) -> bool:
+def _begin_update(proposal: Proposal, shared: _UpdateBatch, subject: str, wave: int) -> bool:
     """Declares the target for a node, and notes what was there before. Returns False for a node that has changed, and
     is left out.
     """
@@ -117,18 +117,18 @@ def _begin_update(proposal: Proposal, shared: _Shared, subject: str, wave: int) 
     lifecycle = LIFECYCLE.read(proposal, run.domain, subject)
     earlier = attempt_key(run.domain, subject).read(proposal)
     is_busy = earlier is not None and State(earlier.state) in IN_PROGRESS
-    held = earlier if earlier is not None and State(earlier.state) in HELD else None
+    slot_holder = earlier if earlier is not None and State(earlier.state) in HELD else None
     if is_busy or not takes_desired_state(lifecycle):
         return False
     key = Key(run.domain, subject, DESIRED_STATE)
-    present = key.read(proposal) or node_pb2.DesiredState()
+    current = key.read(proposal) or node_pb2.DesiredState()
     desired = node_pb2.DesiredState()
     if spec.undoes:
         if earlier is None or earlier.rollout != spec.undoes:
             return False
         desired.CopyFrom(earlier.before)
     else:
-        desired.CopyFrom(present)
+        desired.CopyFrom(current)
         if spec.target.HasField("configuration"):
             desired.ClearField("configuration")
         desired.MergeFrom(spec.target)
@@ -140,8 +140,8 @@ def _begin_update(proposal: Proposal, shared: _Shared, subject: str, wave: int) 
         state=facts_pb2.ROLLOUT_ATTEMPT_STATE_UPDATING,
         known_report_time=report.report_time,
         known_health=report.runtime.health,
-        known_version=held.known_version if held else report.reported_version,
-        before=held.before if held else present,
+        known_version=slot_holder.known_version if slot_holder else report.reported_version,
+        before=slot_holder.before if slot_holder else current,
         refused_targets=earlier.refused_targets if earlier is not None else (),
     )
     if earlier is not None:
@@ -158,7 +158,7 @@ def _begin_update(proposal: Proposal, shared: _Shared, subject: str, wave: int) 
     mark = proposal.mark()
 
     def declare() -> EffectiveState:
-        if desired != present:
+        if desired != current:
             proposal.write(*key, desired, principal=run.name)
         return effective_state(proposal, run.domain, subject, shared.policies, shared.supply_policy)
 
@@ -169,7 +169,7 @@ def _begin_update(proposal: Proposal, shared: _Shared, subject: str, wave: int) 
         desired.target_version = earlier.known_version
         effective = declare()
     attempt.wanted.CopyFrom(effective.desired if spec.undoes else spec.target)
-    if desired == present and has_target(report, attempt.wanted):
+    if desired == current and has_target(report, attempt.wanted):
         # Nothing changes, so the next report can take minutes.
         attempt.ClearField("known_report_time")
     overruled = why_overruled(effective, desired)
@@ -181,16 +181,16 @@ def _begin_update(proposal: Proposal, shared: _Shared, subject: str, wave: int) 
     return True
 
 
-def why_overruled(effective: EffectiveState, wanted: node_pb2.DesiredState) -> str:
+def why_overruled(effective: EffectiveState, declared_state: node_pb2.DesiredState) -> str:
     """Returns why a node would not get what a rollout declares for it; empty if it gets it."""
     in_force = versions_in(effective.desired)
-    lost = [
+    overruled_fields = [
         str(declared)
-        for declared, version in versions_in(wanted).items()
+        for declared, version in versions_in(declared_state).items()
         if in_force.get(declared) != version
     ]
-    if wanted.config_hash not in ("", effective.desired.config_hash):
-        lost.append("configuration")
-    if not lost:
+    if declared_state.config_hash not in ("", effective.desired.config_hash):
+        overruled_fields.append("configuration")
+    if not overruled_fields:
         return ""
-    return f"{effective.decided_by.get(lost[0], 'the admission policy')} decides {lost[0]}"
+    return f"{effective.decided_by.get(overruled_fields[0], 'the admission policy')} decides {overruled_fields[0]}"

@@ -60,23 +60,23 @@ class SupplyQueries(Part):
         self, request: artifact_pb2.FindAffectedNodesRequest, caller: Caller
     ) -> artifact_pb2.FindAffectedNodesResponse:
         """Finds the nodes that run a component."""
-        purl, range_ = _asked_for(request)
+        purl, range_ = _parse_query(request)
         page = page_of(request)
         domains = Scope(self._replica, request).domains()
         await self._replica.nodes.caught_up()
-        found = await asyncio.to_thread(
+        matches = await asyncio.to_thread(
             self._sboms.store.find, purl.package, range_, maybe=purl.maybe, by_source=purl.is_source
         )
-        result = self._sboms.nodes.evaluate(found, set(domains))
-        fitting = result.affected | result.unknown if request.include_unknown else result.affected
-        rows = self._sboms.nodes.next_rows(fitting, page.after, page.size + 1).tolist()
+        result = self._sboms.nodes.evaluate(matches, set(domains))
+        mask = result.affected | result.unknown if request.include_unknown else result.affected
+        rows = self._sboms.nodes.next_rows(mask, page.after, page.size + 1).tolist()
         reply = artifact_pb2.FindAffectedNodesResponse(
             counts=_counts(result),
             version_scheme=range_.scheme,
             oldest_sbom_time=optional_timestamp(self._sboms.nodes.oldest_ms(result)),
             as_of_time=freshness_of(self._replica).oldest(domains),
         )
-        exposures = (_exposure(self._replica, self._sboms, found, result, row) for row in rows)
+        exposures = (_exposure(self._replica, self._sboms, matches, result, row) for row in rows)
         reply.nodes.extend(takewhile(PageBudget().takes, islice(exposures, page.size)))
         if len(rows) > len(reply.nodes):
             reply.next_page_token = page.token(reply.nodes[-1].node)
@@ -92,16 +92,16 @@ class SupplyQueries(Part):
         columns = self._replica.nodes.columns
         selected = columns.in_domains(set(domains))
         coverages, of_row = _coverages(self._replica, selected)
-        known = np.array([each is not None for each in coverages] or [False])
+        has_version = np.array([each is not None for each in coverages] or [False])
         verified = np.array(
             [each is not None and each.is_verified for each in coverages] or [False]
         )
-        unverified = selected & known[of_row] & ~verified[of_row]
+        unverified = selected & has_version[of_row] & ~verified[of_row]
         reply = artifact_pb2.ListUnverifiedNodesResponse(
             node_count=int(np.count_nonzero(selected)),
             verified_count=int(np.count_nonzero(selected & verified[of_row])),
             unverified_count=int(np.count_nonzero(unverified)),
-            unknown_count=int(np.count_nonzero(selected & ~known[of_row])),
+            unknown_count=int(np.count_nonzero(selected & ~has_version[of_row])),
             as_of_time=freshness_of(self._replica).oldest(domains),
         )
         rows = self._sboms.nodes.next_rows(unverified, page.after, page.size + 1).tolist()
@@ -166,20 +166,20 @@ def _coverages(
     combinations, inverse = np.unique(codes, axis=0, return_inverse=True)
     of_row[selected] = inverse.reshape(-1)
     values = columns.values
-    found: list[Coverage | None] = []
+    coverages: list[Coverage | None] = []
     for domain, component, release in combinations.tolist():
         version = values["release"].values[release][0]
-        found.append(
+        coverages.append(
             supply_policy.coverage(
                 values["domain"].values[domain], version, values["main_component"].values[component]
             )
             if version
             else None
         )
-    return found, of_row
+    return coverages, of_row
 
 
-def _asked_for(request: Any) -> tuple[Purl, VersionRange]:
+def _parse_query(request: Any) -> tuple[Purl, VersionRange]:
     purl = read_purl(request.purl)
     if purl is None:
         raise InvalidField(
@@ -218,25 +218,27 @@ def _counts(result: ExposureRows) -> artifact_pb2.ExposureCounts:
 
 
 def _exposure(
-    replica: Replica, sboms: LiveSboms, found: PackageMatches, result: ExposureRows, row: int
+    replica: Replica, sboms: LiveSboms, matches: PackageMatches, result: ExposureRows, row: int
 ) -> artifact_pb2.NodeExposure:
     columns = replica.nodes.columns
     node = columns.ids.id_of(row)
     domain = columns.values["domain"].values[int(columns.column("domain")[row])]
-    shown = artifact_pb2.NodeExposure(node=node, domain=domain, exposure=_word(result, row))
+    exposure = artifact_pb2.NodeExposure(
+        node=node, domain=domain, exposure=_exposure_of(result, row)
+    )
     document = sboms.nodes.document_of(row)
-    if 0 <= document < found.documents:
-        purls = {match.purl for match in found.held if match.is_in(document)}
-        shown.purls.extend(sorted(purls)[:MAX_PURLS])
-    named = sboms.sbom_of(f"nodes/{node}") if document >= INVALID else None
-    if named is not None:
-        shown.sbom_digest = named.digest
-        if named.observed_ms != NEVER:
-            shown.sbom_time.CopyFrom(timestamp(named.observed_ms))
-    return shown
+    if 0 <= document < matches.documents:
+        purls = {match.purl for match in matches.held if match.is_in(document)}
+        exposure.purls.extend(sorted(purls)[:MAX_PURLS])
+    claim = sboms.sbom_of(f"nodes/{node}") if document >= INVALID else None
+    if claim is not None:
+        exposure.sbom_digest = claim.digest
+        if claim.observed_ms != NEVER:
+            exposure.sbom_time.CopyFrom(timestamp(claim.observed_ms))
+    return exposure
 
 
-def _word(result: ExposureRows, row: int) -> artifact_pb2.Exposure:
+def _exposure_of(result: ExposureRows, row: int) -> artifact_pb2.Exposure:
     for mask, exposure in (
         (result.affected, artifact_pb2.EXPOSURE_AFFECTED),
         (result.no_sbom, artifact_pb2.EXPOSURE_UNKNOWN_NO_SBOM),
@@ -252,10 +254,10 @@ def _word(result: ExposureRows, row: int) -> artifact_pb2.Exposure:
 
 async def _document(sboms: LiveSboms, node_at: NodeAt, digest: str) -> Sbom | None:
     """Returns a document of a node's lineage, or None. An older one is found only if it is a single chunk."""
-    named = sboms.sbom_of(node_at.subject)
-    if named is None or named.digest != digest:
-        named = Named(Reference(digest, (digest,)), NEVER)
-    return await sboms.document(node_at.home.domain, named)
+    claim = sboms.sbom_of(node_at.subject)
+    if claim is None or claim.digest != digest:
+        claim = Named(Reference(digest, (digest,)), NEVER)
+    return await sboms.document(node_at.home.domain, claim)
 
 
 def _changes(old: Sbom, new: Sbom) -> Iterator[artifact_pb2.ComponentChange]:
@@ -270,8 +272,8 @@ def _changes(old: Sbom, new: Sbom) -> Iterator[artifact_pb2.ComponentChange]:
 
 
 def _versions(sbom: Sbom) -> Mapping[Package, list[str]]:
-    found: dict[Package, list[str]] = defaultdict(list)
+    versions: dict[Package, list[str]] = defaultdict(list)
     for component in sbom.components:
-        if component.version not in found[component.package]:
-            found[component.package].append(component.version)
-    return found
+        if component.version not in versions[component.package]:
+            versions[component.package].append(component.version)
+    return versions

@@ -95,8 +95,8 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
         existing = ARTIFACT.read(self._state, domain, subject)
         if existing is not None:
             # Somebody else may have named the digests that stay. Changing a label must not give their content away.
-            fresh = digests_in(request.artifact.spec) - digests_in(existing)
-            await self._grant_to_domain(request, caller, domain, fresh)
+            new_digests = digests_in(request.artifact.spec) - digests_in(existing)
+            await self._grant_to_domain(request, caller, domain, new_digests)
         return await self._verified(await super().update(request, caller))
 
     async def attach_envelope(
@@ -145,10 +145,10 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
 
         This comes before the write, because nodes and the verifier follow the write at once. Raises `ServiceError`.
         """
-        own = self._own_domain
-        is_below = domain != own and self._state.authority.is_within(domain, own)
-        has_it = self._replica.authorizer.allows(Role.OPERATOR, caller, own)
-        if is_below and has_it and not request.validate_only:
+        own_domain = self._own_domain
+        is_below = domain != own_domain and self._state.authority.is_within(domain, own_domain)
+        has_all_content = self._replica.authorizer.allows(Role.OPERATOR, caller, own_domain)
+        if is_below and has_all_content and not request.validate_only:
             await give(self._owners, domain, digests)
 
     async def _verified(self, reply: Any) -> Any:
@@ -199,7 +199,7 @@ class SbomUploads(Part):
         self._in_progress += 1
         try:
             async with asyncio.timeout(UPLOAD_TIMEOUT_S):
-                return await self._take(requests, caller)
+                return await self._receive(requests, caller)
         except TimeoutError as error:
             raise ServiceError(
                 grpc.StatusCode.DEADLINE_EXCEEDED,
@@ -209,7 +209,7 @@ class SbomUploads(Part):
         finally:
             self._in_progress -= 1
 
-    async def _take(
+    async def _receive(
         self, requests: AsyncIterator[Any], caller: Caller
     ) -> artifact_pb2.UploadSbomResponse:
         document, owner = bytearray(), ""
@@ -230,7 +230,7 @@ class SbomUploads(Part):
             raise InvalidWrite(
                 f"the SBOM is refused: {error}", field="data", document_reason=error.reason
             ) from error
-        reference = await self._keep(content)
+        reference = await self._store(content)
         await give(self._blobs.owners.uploaded, owner, [reference.digest])
         return artifact_pb2.UploadSbomResponse(
             sbom=reference,
@@ -249,17 +249,15 @@ class SbomUploads(Part):
         is_needed = record is not None and (
             me in (record.master_of_record, delivering_controller(table, domain))
         )
-        supply_policy = self._replica.authorizer
-        if not (is_needed and supply_policy.allows(Role.OPERATOR, caller, domain)):
+        authorizer = self._replica.authorizer
+        if not (is_needed and authorizer.allows(Role.OPERATOR, caller, domain)):
             action = (
                 "storing an SBOM here, and not at the master-of-record of the artifact's domain,"
             )
-            supply_policy.require(
-                Role.OPERATOR, f"{_UPLOAD} for {action}", caller, self._own_domain
-            )
+            authorizer.require(Role.OPERATOR, f"{_UPLOAD} for {action}", caller, self._own_domain)
         return owner_of_upload(self._replica, domain)
 
-    async def _keep(self, content: bytes) -> observation_pb2.BlobRef:
+    async def _store(self, content: bytes) -> observation_pb2.BlobRef:
         pieces = [
             content[offset : offset + CHUNK_BYTES] for offset in range(0, len(content), CHUNK_BYTES)
         ]

@@ -1,4 +1,4 @@
-"""Gives content the owners that no upload gives it: after a move of a node, and once after an upgrade."""
+"""Assigns owners to content outside of uploads: after a node moves, and once after an upgrade."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from souverix.v1 import artifact_pb2
 _log = logging.getLogger(__name__)
 
 #: Nodes whose inventories are read before other tasks may run.
-NODES_A_SLICE = 500
+NODES_PER_SLICE = 500
 
 
 class ContentOwners:
@@ -40,7 +40,7 @@ class ContentOwners:
 
     async def start(self) -> None:
         """Follows moves from now on, and adopts content without owners once. The log must be replayed."""
-        self._listening.enter_context(self._replica.changes.listen(self._take_note))
+        self._listening.enter_context(self._replica.changes.listen(self._on_commit))
         try:
             for directory, adopt in (
                 (self._blobs.directory, self._adopt_blobs),
@@ -57,7 +57,7 @@ class ContentOwners:
         finally:
             self._owners.complete.set()
 
-    def _take_note(self, applied: Applied) -> None:
+    def _on_commit(self, applied: Applied) -> None:
         """Lets the blobs of a moved node follow it, if a controller that may read them has moved it."""
         state, table = self._state, self._state.authority
         for key in applied.of(INVENTORY):
@@ -91,8 +91,8 @@ class ContentOwners:
         )
         nodes = list(self._state.subjects_everywhere("nodes")) if chunks else []
         reported = set[Owned]()
-        for start in range(0, len(nodes), NODES_A_SLICE):
-            reported.update(self._reported(nodes[start : start + NODES_A_SLICE], chunks))
+        for start in range(0, len(nodes), NODES_PER_SLICE):
+            reported.update(self._reported(nodes[start : start + NODES_PER_SLICE], chunks))
             await asyncio.sleep(0)
         await self._owners.reported.add(reported)
 

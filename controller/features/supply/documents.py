@@ -49,7 +49,7 @@ def read_json(data: bytes, *, max_bytes: int, max_values: int) -> Any:
             text,
             object_pairs_hook=_object,
             parse_constant=_no_number,
-            parse_int=lambda number: int(_short(number)),
+            parse_int=lambda number: int(_check_digits(number)),
             parse_float=_real,
         )
         # Escapes can encode half of a surrogate pair, which is not valid Unicode.
@@ -60,9 +60,9 @@ def read_json(data: bytes, *, max_bytes: int, max_values: int) -> Any:
     except UnicodeError as error:
         raise BadDocument("DOCUMENT_NO_UNICODE", "the text is no Unicode in UTF-8") from error
     except json.JSONDecodeError as error:
-        place = f"line {error.lineno}, column {error.colno}"
+        position = f"line {error.lineno}, column {error.colno}"
         raise BadDocument(
-            "DOCUMENT_NO_JSON", f"no JSON: it cannot be read on at {place}"
+            "DOCUMENT_NO_JSON", f"no JSON: it cannot be read on at {position}"
         ) from error
     except (ValueError, RecursionError) as error:
         raise BadDocument("DOCUMENT_NO_JSON", "no JSON that can be read") from error
@@ -82,8 +82,8 @@ def _check_kind(data: bytes) -> None:
 
 def _measure(data: bytes, max_values: int) -> None:
     depth = values = 0
-    for found in _TOKENS.finditer(data):
-        token = found[0]
+    for match in _TOKENS.finditer(data):
+        token = match[0]
         if token in (b"{", b"["):
             depth += 1
             values += 1
@@ -98,12 +98,12 @@ def _measure(data: bytes, max_values: int) -> None:
 
 
 def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    found = dict(pairs)
-    if len(found) < len(pairs):
+    members = dict(pairs)
+    if len(members) < len(pairs):
         names = [name for name, _ in pairs]
         twice = next(name for name in names if names.count(name) > 1)
         raise BadDocument("DOCUMENT_AMBIGUOUS", f"{twice[:80]!r} stands twice in one object")
-    return found
+    return members
 
 
 def _no_number(text: str) -> NoReturn:
@@ -111,13 +111,13 @@ def _no_number(text: str) -> NoReturn:
 
 
 def _real(text: str) -> float:
-    number = float(_short(text))
+    number = float(_check_digits(text))
     if number in (float("inf"), float("-inf")):
         _no_number(text)
     return number
 
 
-def _short(number: str) -> str:
+def _check_digits(number: str) -> str:
     if len(number) > MAX_DIGITS:
         raise BadDocument("DOCUMENT_NO_JSON", f"a number of {len(number)} characters")
     return number

@@ -1,7 +1,7 @@
 """Reads DSSE envelopes, also those in Sigstore bundles, and the in-toto statements in them. Verifies their signatures.
 
 The signature is verified over the raw payload (DSSE's pre-authentication encoding) before the payload is parsed. Key
-ids are only hints, so each trusted key is tried. `artifact_verdict` decides what a statement means for an artifact.
+ids are only hints, so each trusted key is tried. `verdict.py` decides what a statement means for an artifact.
 
 Verification summaries are statements that somebody has verified an artifact (SLSA VSA v1). A zone that trusts its
 region needs neither the SBOM nor the build's attestations: the summary, signed with the region's key, is enough.
@@ -75,22 +75,22 @@ class Statement(NamedTuple):
 
 def read_envelope(document: bytes) -> Envelope:
     """Parses an envelope in JSON (DSSE v1), or a Sigstore bundle. Raises `BadDocument`."""
-    found = read_json(document, max_bytes=MAX_ENVELOPE_BYTES, max_values=MAX_VALUES)
-    if not isinstance(found, dict):
+    parsed = read_json(document, max_bytes=MAX_ENVELOPE_BYTES, max_values=MAX_VALUES)
+    if not isinstance(parsed, dict):
         raise BadDocument("ENVELOPE_MALFORMED", "an envelope is a JSON object")
     certificates: tuple[bytes, ...] = ()
-    if "dsseEnvelope" in found:
-        certificates = tuple(_certificates(found.get("verificationMaterial")))
-        found = found["dsseEnvelope"]
-        if not isinstance(found, dict):
+    if "dsseEnvelope" in parsed:
+        certificates = tuple(_certificates(parsed.get("verificationMaterial")))
+        parsed = parsed["dsseEnvelope"]
+        if not isinstance(parsed, dict):
             raise BadDocument("ENVELOPE_MALFORMED", "the bundle's dsseEnvelope is no JSON object")
-    elif "messageSignature" in found:
+    elif "messageSignature" in parsed:
         raise BadDocument(
             "ENVELOPE_MALFORMED",
             "this Sigstore bundle has a signature of the payload itself and no statement: it is to be the artifact's "
             "payload signature",
         )
-    payload_type, signatures = found.get("payloadType"), found.get("signatures")
+    payload_type, signatures = parsed.get("payloadType"), parsed.get("signatures")
     if not isinstance(payload_type, str) or not isinstance(signatures, list):
         raise BadDocument("ENVELOPE_MALFORMED", "an envelope has a payloadType and signatures")
     if not 1 <= len(signatures) <= MAX_SIGNATURES:
@@ -98,7 +98,7 @@ def read_envelope(document: bytes) -> Envelope:
     signed = [each.get("sig") if isinstance(each, dict) else None for each in signatures]
     return Envelope(
         payload_type,
-        _decoded(found.get("payload")),
+        _decoded(parsed.get("payload")),
         tuple(_decoded(each) for each in signed),
         certificates,
     )
@@ -142,26 +142,26 @@ def read_statement(envelope: Envelope) -> Statement:
             "STATEMENT_UNKNOWN",
             f"payload type {envelope.payload_type[:80]!r} is not {PAYLOAD_TYPE}",
         )
-    found = read_json(envelope.payload, max_bytes=MAX_ENVELOPE_BYTES, max_values=MAX_VALUES)
-    if not isinstance(found, dict) or found.get("_type") not in STATEMENT_TYPES:
+    parsed = read_json(envelope.payload, max_bytes=MAX_ENVELOPE_BYTES, max_values=MAX_VALUES)
+    if not isinstance(parsed, dict) or parsed.get("_type") not in STATEMENT_TYPES:
         raise BadDocument("STATEMENT_UNKNOWN", "the payload is no in-toto statement, v1 or v0.1")
-    predicate_type, predicate = found.get("predicateType"), found.get("predicate", {})
-    subjects = found.get("subject")
+    predicate_type, predicate = parsed.get("predicateType"), parsed.get("predicate", {})
+    subjects = parsed.get("subject")
     if not isinstance(predicate_type, str) or not isinstance(predicate, dict):
         raise BadDocument("STATEMENT_MALFORMED", "a statement has a predicateType and a predicate")
     if not isinstance(subjects, list) or not 1 <= len(subjects) <= MAX_SUBJECTS:
         raise BadDocument("STATEMENT_MALFORMED", f"a statement has 1 to {MAX_SUBJECTS} subjects")
     is_model = predicate_type == MODEL_TYPE
     digests = [*_digests(subjects), *(_digests_of_files(predicate) if is_model else ())]
-    known = frozenset(each for each in digests if each is not None)
-    return Statement(predicate_type, predicate, known, is_model or None in digests)
+    sha256_digests = frozenset(each for each in digests if each is not None)
+    return Statement(predicate_type, predicate, sha256_digests, is_model or None in digests)
 
 
 def sha256_in(digests: Any) -> str | None:
     """Returns the SHA-256 in a map of digests (in-toto's DigestSet), in lower case, or None if it has none."""
     value = digests.get("sha256") if isinstance(digests, dict) else None
-    found = value.lower() if isinstance(value, str) else ""
-    return found if _SHA256.fullmatch(found) else None
+    digest = value.lower() if isinstance(value, str) else ""
+    return digest if _SHA256.fullmatch(digest) else None
 
 
 def _digests(subjects: Iterable[Any]) -> Iterator[str | None]:
@@ -230,7 +230,7 @@ SUMMARY_TYPE: Final = "https://slsa.dev/verification_summary/v1"
 
 #: SLSA's names for levels, and our names for requirements that SLSA does not have.
 _LEVEL: Final = "SLSA_BUILD_LEVEL_"
-_OURS: Final = {
+_REQUIREMENT_LEVELS: Final = {
     artifact_pb2.REQUIREMENT_SIGNATURE: "SOUVERIX_SIGNATURE",
     artifact_pb2.REQUIREMENT_PROVENANCE: "SOUVERIX_PROVENANCE",
     artifact_pb2.REQUIREMENT_SBOM: "SOUVERIX_SBOM",
@@ -266,7 +266,7 @@ def sign_summary(
     signer: Signer,
 ) -> bytes:
     """Returns the verdict on a verified artifact as a signed summary: a DSSE envelope in JSON."""
-    levels = [_OURS[each] for each in verdict.fulfilled]
+    levels = [_REQUIREMENT_LEVELS[each] for each in verdict.fulfilled]
     levels.append(f"{_LEVEL}{verdict.slsa_build_level}")
     predicate: dict[str, Any] = {
         "verifier": {"id": f"souverix:controllers/{verdict.verifier}"},
@@ -306,7 +306,7 @@ def read_summary(statement: Statement, spec: artifact_pb2.ArtifactSpec) -> Summa
     if predicate.get("resourceUri") not in (resource_uri(spec), spec.purl or None):
         raise BadDocument("RESOURCE_MISMATCH", f"it is not about {resource_uri(spec)}")
     level = max(_levels(levels), default=0)
-    fulfilled = {each for each, word in _OURS.items() if word in levels}
+    fulfilled = {each for each, level_name in _REQUIREMENT_LEVELS.items() if level_name in levels}
     fulfilled.add(artifact_pb2.REQUIREMENT_SIGNATURE)
     if level > 0:
         fulfilled.add(artifact_pb2.REQUIREMENT_PROVENANCE)
@@ -314,7 +314,7 @@ def read_summary(statement: Statement, spec: artifact_pb2.ArtifactSpec) -> Summa
         predicate.get("verificationResult") == "PASSED",
         frozenset(fulfilled),
         level,
-        _end(predicate.get("souverixExpireTime")),
+        _expire_ms(predicate.get("souverixExpireTime")),
         *_policy(predicate.get("policy")),
     )
 
@@ -327,20 +327,20 @@ def _policy(value: Any) -> tuple[str, str]:
 
 
 def _levels(names: Iterable[Any]) -> Iterable[int]:
-    for word in names:
-        if isinstance(word, str) and word.startswith(_LEVEL):
-            number = word[len(_LEVEL) :]
+    for level_name in names:
+        if isinstance(level_name, str) and level_name.startswith(_LEVEL):
+            number = level_name[len(_LEVEL) :]
             if number in ("0", "1", "2", "3", "4"):
                 yield int(number)
 
 
-def _end(text: Any) -> int | None:
+def _expire_ms(text: Any) -> int | None:
     if text is None:
         return None
     try:
-        found = datetime.fromisoformat(text) if isinstance(text, str) else None
+        parsed = datetime.fromisoformat(text) if isinstance(text, str) else None
     except ValueError:
-        found = None
-    if found is None or found.tzinfo is None:
+        parsed = None
+    if parsed is None or parsed.tzinfo is None:
         raise BadDocument("STATEMENT_MALFORMED", "souverixExpireTime is no time of RFC 3339")
-    return int(found.astimezone(UTC).timestamp() * 1000)
+    return int(parsed.astimezone(UTC).timestamp() * 1000)

@@ -36,10 +36,10 @@ class ExposureRows(NamedTuple):
     @property
     def unknown(self) -> npt.NDArray[np.bool_]:
         """Rows for which the answer is unknown."""
-        found: npt.NDArray[np.bool_] = (
+        mask: npt.NDArray[np.bool_] = (
             self.no_sbom | self.not_read | self.invalid | self.unknown_version | self.not_covered
         )
-        return found
+        return mask
 
 
 class NodeDocuments:
@@ -65,7 +65,7 @@ class NodeDocuments:
         """Returns the document number of a row, or one of the values for "no document"."""
         return int(self._document[row]) if row < len(self._document) else NOT_READ
 
-    def evaluate(self, found: PackageMatches, domains: set[str]) -> ExposureRows:
+    def evaluate(self, matches: PackageMatches, domains: set[str]) -> ExposureRows:
         """Returns the result for the nodes of some domains."""
         rows = len(self._columns)
         self._reserve(rows)
@@ -73,12 +73,12 @@ class NodeDocuments:
         document = self._document[:rows]
         read = document >= 0
         # Documents that were added after the index was queried count as not read.
-        late = document >= found.documents
+        late = document >= matches.documents
         indexes = np.where(read & ~late, document, 0)
         current = selected & read & ~late
         affected, unknown, uncovered = (
-            current & of[indexes] if found.documents else np.zeros(rows, np.bool_)
-            for of in (found.affected, found.unknown, found.uncovered)
+            current & of[indexes] if matches.documents else np.zeros(rows, np.bool_)
+            for of in (matches.affected, matches.unknown, matches.uncovered)
         )
         return ExposureRows(
             selected,
@@ -96,19 +96,23 @@ class NodeDocuments:
         observed_ms = self._observed_ms[:rows][result.asked & (self._observed_ms[:rows] > NEVER)]
         return int(observed_ms.min()) if len(observed_ms) else None
 
-    def next_rows(self, fitting: npt.NDArray[np.bool_], after: str, most: int) -> Rows:
-        """Returns the next `most` matching rows after an id, in the order of ids."""
+    def next_rows(self, mask: npt.NDArray[np.bool_], after: str, limit: int) -> Rows:
+        """Returns the next `limit` matching rows after an id, in the order of ids."""
         ids = self._columns.ids
         order = ids.order()
         start = ids.position_after(after) if after else 0
         rest = order[start:]
-        rest = rest[rest < len(fitting)]
-        found: Rows = rest[fitting[rest]][:most].astype(np.int64)
-        return found
+        rest = rest[rest < len(mask)]
+        rows: Rows = rest[mask[rest]][:limit].astype(np.int64)
+        return rows
 
     def _reserve(self, rows: int) -> None:
-        more = rows - len(self._document)
-        if more > 0:
-            more = max(more, int(len(self._document) * GROWTH))
-            self._document = np.concatenate([self._document, np.full(more, NOT_READ, np.int32)])
-            self._observed_ms = np.concatenate([self._observed_ms, np.zeros(more, np.int64)])
+        missing_rows = rows - len(self._document)
+        if missing_rows > 0:
+            missing_rows = max(missing_rows, int(len(self._document) * GROWTH))
+            self._document = np.concatenate(
+                [self._document, np.full(missing_rows, NOT_READ, np.int32)]
+            )
+            self._observed_ms = np.concatenate(
+                [self._observed_ms, np.zeros(missing_rows, np.int64)]
+            )

@@ -44,8 +44,8 @@ def check_artifact_spec(spec: artifact_pb2.ArtifactSpec) -> None:
     """Raises `InvalidWrite`, which names the field."""
     kinds = supply_chain_pb2.ArtifactKind
     if not spec.kind or spec.kind not in kinds.values():
-        known = ", ".join(name for name in kinds.keys()[1:])
-        raise InvalidField("spec.kind", f"is required: one of {known}")
+        kind_names = ", ".join(name for name in kinds.keys()[1:])
+        raise InvalidField("spec.kind", f"is required: one of {kind_names}")
     for field in ("component", "version"):
         if not getattr(spec, field).strip():
             raise InvalidField(f"spec.{field}", "is required")
@@ -108,9 +108,9 @@ def check_envelope(envelope: artifact_pb2.SignedEnvelope, field: str) -> None:
 def check_supply_policy(spec: artifact_pb2.SupplyPolicySpec) -> None:
     """Raises `InvalidWrite`, which names the field."""
     check_size(spec, "spec")
-    known = artifact_pb2.Requirement.values()[1:]
+    valid_requirements = artifact_pb2.Requirement.values()[1:]
     for number, requirement in enumerate(spec.requirements):
-        if requirement not in known:
+        if requirement not in valid_requirements:
             field = f"spec.requirements[{number}]"
             raise InvalidField(field, "is none that this version knows")
     if spec.min_slsa_build_level > MAX_BUILD_LEVEL:

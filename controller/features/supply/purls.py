@@ -32,7 +32,7 @@ MAX_PURL_BYTES: Final = 1024
 MAX_RANGE_BYTES: Final = 1024
 
 #: Size of the cache of parsed package URLs. The nodes of a fleet mostly have the same packages.
-READ_KEPT: Final = 65_536
+PURL_CACHE_SIZE: Final = 65_536
 
 #: Types whose names and namespaces are not case-sensitive. The specification keeps NuGet's names as written, but
 #: compares them without case (types/nuget-definition.json).
@@ -102,31 +102,31 @@ class Purl(NamedTuple):
     maybe: tuple[Package, ...] = ()
 
 
-@functools.lru_cache(READ_KEPT)
+@functools.lru_cache(PURL_CACHE_SIZE)
 def read_purl(text: str) -> Purl | None:
     """Parses a package URL. Returns None if the text is not valid."""
     if not text or len(text) > MAX_PURL_BYTES:
         return None
     try:
-        found = PackageURL.from_string(text)
+        parsed = PackageURL.from_string(text)
     except ValueError:
         return None
-    kind, namespace, name = found.type, found.namespace or "", found.name
-    qualifiers: dict[str, str] = found.qualifiers
+    kind, namespace, name = parsed.type, parsed.namespace or "", parsed.name
+    qualifiers: dict[str, str] = parsed.qualifiers
     if kind in _CASELESS_NAMESPACES:
         namespace = namespace.lower()
     if kind in _CASELESS_NAMES:
         name = name.lower()
-    version = found.version or ""
+    version = parsed.version or ""
     maybe = []
     if kind == "pypi":
         name = re.sub(r"[-_.]+", "-", name)
-    elif kind == "golang" and found.subpath:
+    elif kind == "golang" and parsed.subpath:
         # The module github.com/a/b/v2 is written with the name "v2", or with "v2" as a subpath of b. Other subpaths can
         # also be a package within the module b.
-        if not re.fullmatch(r"v\d+", found.subpath):
+        if not re.fullmatch(r"v\d+", parsed.subpath):
             maybe.append(Package(kind, namespace, name))
-        path = f"{namespace}/{name}/{found.subpath.lower()}"
+        path = f"{namespace}/{name}/{parsed.subpath.lower()}"
         namespace, _, name = path.strip("/").rpartition("/")
     elif kind in DISTRIBUTION_TYPES:
         distro = _DISTRO.fullmatch(qualifiers.get("distro", "").lower())
@@ -172,17 +172,17 @@ def read_range(text: str, package: Package) -> VersionRange:
     if len(text) > MAX_RANGE_BYTES or not text.isascii():
         raise BadRange(f"a range is at most {MAX_RANGE_BYTES} ASCII characters, such as '<1.2.3'")
     scheme = SCHEMES.get(package.type)
-    named, constraints, parse = package.type, text, parse_range
+    scheme_name, constraints, parse = package.type, text, parse_range
     if text.lower().startswith("vers:"):
-        named, _, constraints = text[len("vers:") :].lower().partition("/")
+        scheme_name, _, constraints = text[len("vers:") :].lower().partition("/")
         constraints, parse = text[len(text) - len(constraints) :], parse_constraints
-        if not named or not constraints:
+        if not scheme_name or not constraints:
             raise BadRange(f"{text[:80]!r} is no vers URI, such as 'vers:deb/<1.2.3'")
     if constraints in ("", "*"):
         return every_version(scheme)
-    if named != package.type:
+    if scheme_name != package.type:
         raise BadRange(
-            f"{text[:80]!r} is about {named} versions, and those of {package.purl()} are {package.type} versions"
+            f"{text[:80]!r} is about {scheme_name} versions, and those of {package.purl()} are {package.type} versions"
         )
     if scheme is None:
         return one_version(constraints.removeprefix("="), None)

@@ -141,14 +141,18 @@ def _component(item: Mapping[str, Any]) -> Component | None:
         if item.get("type") in _NO_PACKAGES:
             return None
         package = unidentified(item.get("group", ""), item.get("name", ""))
-        found = Component(package, item.get("version", ""))
+        component = Component(package, item.get("version", ""))
     else:
-        found = Component(purl.package, purl.version or item.get("version", ""))
+        component = Component(purl.package, purl.version or item.get("version", ""))
         if purl.package.type in DISTRIBUTION_TYPES:
-            found = Component(*found[:2], *_source(item, purl, found.version))
-    if not found.package.name or not _is_short(*found.package, found.source):
+            component = Component(*component[:2], *_source(item, purl, component.version))
+    if not component.package.name or not _is_short(*component.package, component.source):
         return None
-    return found if _is_short(found.version, found.source_version) else found._replace(version="")
+    return (
+        component
+        if _is_short(component.version, component.source_version)
+        else component._replace(version="")
+    )
 
 
 def _is_short(*texts: str) -> bool:
@@ -222,10 +226,10 @@ def _composed(document: Mapping[str, Any], types: frozenset[str]) -> frozenset[s
 
 def _properties(item: Mapping[str, Any]) -> dict[str, list[str]]:
     """Returns the property values by name. A name may occur several times."""
-    found: dict[str, list[str]] = {}
+    values: dict[str, list[str]] = {}
     for each in item.get("properties", ()):
-        found.setdefault(each.get("name", ""), []).append(each.get("value", ""))
-    return found
+        values.setdefault(each.get("name", ""), []).append(each.get("value", ""))
+    return values
 
 
 def read_sbom(data: bytes) -> Sbom:
@@ -266,9 +270,9 @@ def _check_lists(document: dict[str, Any]) -> None:
 def _validate(document: dict[str, Any], spec_version: str) -> None:
     error = next(_validator(spec_version).iter_errors(document), None)
     if error is not None:
-        place = "/".join(str(part) for part in error.absolute_path)
+        path = "/".join(str(part) for part in error.absolute_path)
         message = str(error.message)[:200]
-        raise BadDocument("SBOM_INVALID", f"not valid at {place[:120] or 'the top'}: {message}")
+        raise BadDocument("SBOM_INVALID", f"not valid at {path[:120] or 'the top'}: {message}")
 
 
 @functools.cache
@@ -279,8 +283,8 @@ def _validator(spec_version: str) -> Any:
     from jsonschema.exceptions import ValidationError
     from jsonschema.validators import Draft7Validator, extend
 
-    def unique_items(validator: Any, wanted: bool, items: Any, schema: Any) -> Iterator[Any]:
-        if wanted and validator.is_type(items, "array"):
+    def unique_items(validator: Any, is_required: bool, items: Any, schema: Any) -> Iterator[Any]:
+        if is_required and validator.is_type(items, "array"):
             seen = {json.dumps(item, sort_keys=True) for item in items}
             if len(seen) < len(items):
                 yield ValidationError("an item stands twice in the list")

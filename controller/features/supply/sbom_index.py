@@ -46,7 +46,7 @@ _log = logging.getLogger(__name__)
 DOCUMENTS: Final = "documents"
 
 #: Documents added in one transaction of the index.
-LOT: Final = 16
+BATCH_SIZE: Final = 16
 
 #: Seconds between two attempts to read missing documents.
 RETRY_S: Final = 2.0
@@ -59,7 +59,7 @@ TRIED_AT_ONCE: Final = 256
 MAX_WAITING: Final = 100_000
 
 #: Documents kept in memory, by domain and digest. Most nodes share a few documents.
-KNOWN_KEPT: Final = 65_536
+DOCUMENT_CACHE_SIZE: Final = 65_536
 
 
 #: A domain, and a document that one of its nodes names.
@@ -78,9 +78,9 @@ class LiveSboms:
         self._opened: SbomStore | None = None
         self._opening = threading.Lock()
         errors = replica.telemetry.instrument(catalogue.RECONCILE_ERRORS)
-        #: Nodes to look at, and `DOCUMENTS` to read missing documents.
+        #: Nodes to check, and `DOCUMENTS` to read missing documents.
         self._queue: WorkQueue[str] = WorkQueue(type(self).__name__, errors)
-        self._known: OrderedDict[Owned, Document] = OrderedDict()
+        self._documents: OrderedDict[Owned, Document] = OrderedDict()
         #: Missing documents, and the nodes that have them.
         self._waiting: dict[_Claim, set[str]] = {}
 
@@ -103,13 +103,13 @@ class LiveSboms:
         await self._replica.replayed()
         self._requeue_all()
         try:
-            with self._replica.changes.listen(self._take_note):
+            with self._replica.changes.listen(self._on_commit):
                 while True:
                     for key in self._queue.due():
                         with self._queue.attempt(key):
                             await (self._read_some() if key == DOCUMENTS else self._index_node(key))
-                            is_over = key != DOCUMENTS or not self._waiting
-                            self._queue.done(key, None if is_over else RETRY_S)
+                            is_done = key != DOCUMENTS or not self._waiting
+                            self._queue.done(key, None if is_done else RETRY_S)
                     await self._queue.wait()
         finally:
             self.close()
@@ -121,8 +121,8 @@ class LiveSboms:
     async def document(self, domain: str, named: Named) -> Sbom | None:
         """Returns a document's contents, or None if it is not stored here for this domain, or is invalid."""
         content = await self._content((domain, named.reference))
-        found = await asyncio.to_thread(read_named, content, named.digest) if content else None
-        return found if isinstance(found, Sbom) else None
+        parsed = await asyncio.to_thread(read_named, content, named.digest) if content else None
+        return parsed if isinstance(parsed, Sbom) else None
 
     def claim_of(self, subject: str) -> tuple[str, Named | None]:
         """Returns the domain of a node, and the SBOM that its inventory names."""
@@ -142,7 +142,7 @@ class LiveSboms:
     def _subjects(self) -> Iterator[str]:
         return (subject for _, subject in self._replica.state.subjects_everywhere("nodes"))
 
-    def _take_note(self, applied: Applied) -> None:
+    def _on_commit(self, applied: Applied) -> None:
         keys = applied.of(INVENTORY, PLACEMENT, EXISTENCE)
         self._queue.add_all(subject for _, subject, _ in keys if subject.startswith("nodes/"))
 
@@ -171,36 +171,36 @@ class LiveSboms:
 
     async def _indexed(self, owned: Owned) -> Document | None:
         """Returns a document of the index, or None if it is not there, or the domain has not sent it."""
-        if owned not in self._known and not await self._blobs.owners.reported.unproven([owned]):
-            found = await asyncio.to_thread(self.store.known, {owned.digest})
-            if owned.digest in found:
-                self._remember(owned, found[owned.digest])
-        return self._known.get(owned)
+        if owned not in self._documents and not await self._blobs.owners.reported.unproven([owned]):
+            entries = await asyncio.to_thread(self.store.known, {owned.digest})
+            if owned.digest in entries:
+                self._remember(owned, entries[owned.digest])
+        return self._documents.get(owned)
 
     def _remember(self, owned: Owned, document: Document) -> None:
-        self._known[owned] = document
-        if len(self._known) > KNOWN_KEPT:
-            self._known.popitem(last=False)
+        self._documents[owned] = document
+        if len(self._documents) > DOCUMENT_CACHE_SIZE:
+            self._documents.popitem(last=False)
 
     async def _read_some(self) -> None:
         """Reads those missing documents that have arrived."""
-        lot: dict[_Claim, Sbom | str] = {}
+        batch: dict[_Claim, Sbom | str] = {}
         for claim in list(islice(self._waiting, TRIED_AT_ONCE)):
             content = await self._content(claim)
             if content is None:
                 # Moved to the end, so that the others are tried first.
                 self._waiting[claim] = self._waiting.pop(claim)
                 continue
-            found = await asyncio.to_thread(read_named, content, claim[1].digest)
-            if found is None:
+            parsed = await asyncio.to_thread(read_named, content, claim[1].digest)
+            if parsed is None:
                 self._refuse(claim)
                 continue
-            lot[claim] = found
-            if len(lot) >= LOT:
-                await self._index(lot)
-                lot = {}
-        if lot:
-            await self._index(lot)
+            batch[claim] = parsed
+            if len(batch) >= BATCH_SIZE:
+                await self._index(batch)
+                batch = {}
+        if batch:
+            await self._index(batch)
 
     async def _content(self, claim: _Claim) -> bytes | None:
         """Returns a document's bytes, or None while the domain lacks chunks. Returns b"" if they cannot be read."""
@@ -219,10 +219,10 @@ class LiveSboms:
             if row is not None:
                 self.nodes.put(row, INVALID, 0)
 
-    async def _index(self, lot: dict[_Claim, Sbom | str]) -> None:
-        proven = {claim: Owned(claim[0], claim[1].digest) for claim in lot}
+    async def _index(self, batch: dict[_Claim, Sbom | str]) -> None:
+        proven = {claim: Owned(claim[0], claim[1].digest) for claim in batch}
         await self._blobs.owners.reported.add(proven.values())
-        documents = [(proven[claim].digest, found) for claim, found in lot.items()]
+        documents = [(proven[claim].digest, parsed) for claim, parsed in batch.items()]
         added = await asyncio.to_thread(self.store.add, documents)
         for claim, owned in proven.items():
             if owned.digest in added:

@@ -19,7 +19,7 @@ from souverix.v1 import artifact_pb2
 MAX_VERSIONS: Final = 32
 
 #: Nodes that may wait to be written.
-MAX_SEEN: Final = 100_000
+MAX_PENDING: Final = 100_000
 
 
 class _Observed(NamedTuple):
@@ -29,32 +29,32 @@ class _Observed(NamedTuple):
 
 
 class Lineage(Reconciler[str]):
-    """The SBOM histories of the nodes ("nodes/{id}") that this controller decides about. `see_all` has `observe`
-    called.
+    """The SBOM histories of the nodes ("nodes/{id}") that this controller decides about. `requeue_all` must cause a
+    call of `observe` for each node.
     """
 
-    def __init__(self, replica: Replica, see_all: Callable[[], None]) -> None:
+    def __init__(self, replica: Replica, requeue_all: Callable[[], None]) -> None:
         super().__init__(replica)
-        self._see_all = see_all
-        self._seen: dict[str, _Observed] = {}
+        self._requeue_all = requeue_all
+        self._pending: dict[str, _Observed] = {}
 
     def begin(self) -> None:
-        """Has all nodes looked at, to write histories that no master has written."""
-        self._seen.clear()
-        self._see_all()
+        """Requeues all nodes, to write histories that no master has written."""
+        self._pending.clear()
+        self._requeue_all()
 
     def observe(self, subject: str, digest: str, observed_ms: int, document: Document) -> None:
         """Takes the current document of a node. It is written if the recorded one differs."""
-        if self.replica.is_master and len(self._seen) < MAX_SEEN:
-            self._seen[subject] = _Observed(digest, observed_ms, document)
+        if self.replica.is_master and len(self._pending) < MAX_PENDING:
+            self._pending[subject] = _Observed(digest, observed_ms, document)
             self.queue.add(subject)
 
     async def reconcile(self, key: str) -> Outcome:
         """See `Reconciler.reconcile`."""
-        observed = self._seen.get(key)
+        observed = self._pending.get(key)
         if observed is not None and self._due_in(self.state, key, observed) is not None:
             return partial(self._write, subject=key, observed=observed)
-        self._seen.pop(key, None)
+        self._pending.pop(key, None)
         return None
 
     def _due_in(self, facts: Facts, subject: str, observed: _Observed) -> str | None:

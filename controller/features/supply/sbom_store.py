@@ -50,7 +50,7 @@ MAX_FILE_BYTES: Final = 1024 * 1024 * 1024
 CACHE_KIB: Final = 32 * 1024
 
 #: Values in one query. SQLite's own limit is much higher.
-ASKED_AT_ONCE: Final = 500
+MAX_QUERY_VALUES: Final = 500
 
 _TABLES: Final = """
 CREATE TABLE package (
@@ -109,13 +109,13 @@ class VersionMatch(NamedTuple):
 
     def is_in(self, document: int) -> bool:
         """Returns whether a document contains this version."""
-        segment, place = divmod(document, SEGMENT)
+        segment, index_in_segment = divmod(document, SEGMENT)
         members = self.members.get(segment, b"")
         if len(members) == MAP_BYTES:
-            return bool(members[place >> 3] >> (place & 7) & 1)
+            return bool(members[index_in_segment >> 3] >> (index_in_segment & 7) & 1)
         numbers = memoryview(members).cast("H")
-        index = bisect_left(numbers, place)
-        return index < len(numbers) and numbers[index] == place
+        index = bisect_left(numbers, index_in_segment)
+        return index < len(numbers) and numbers[index] == index_in_segment
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,36 +137,37 @@ class SbomStore:
     def __init__(self, path: Path, max_bytes: int = MAX_FILE_BYTES) -> None:
         self._path = path
         self._max_bytes = max_bytes
-        self._turn = threading.Lock()
+        self._lock = threading.Lock()
         self._db = self._open()
         self._packages: dict[Package, int] = {}
         self._components: dict[tuple[int, str, int, str], int] = {}
 
     def close(self) -> None:
         """Closes the file."""
-        with self._turn:
+        with self._lock:
             self._db.close()
 
     @property
     def size_bytes(self) -> int:
         """Size of the file's pages in bytes."""
-        with self._turn:
+        with self._lock:
             return self._size_bytes()
 
     def known(self, digests: Iterable[str]) -> dict[str, Document]:
         """Returns the entries of those digests that are in the index."""
-        wanted = list(dict.fromkeys(digests))
-        found: dict[str, Document] = {}
-        with self._turn:
-            for start in range(0, len(wanted), ASKED_AT_ONCE):
-                some = wanted[start : start + ASKED_AT_ONCE]
-                marks = ",".join("?" * len(some))
+        unique_digests = list(dict.fromkeys(digests))
+        entries: dict[str, Document] = {}
+        with self._lock:
+            for start in range(0, len(unique_digests), MAX_QUERY_VALUES):
+                chunk = unique_digests[start : start + MAX_QUERY_VALUES]
+                placeholders = ",".join("?" * len(chunk))
                 rows = self._db.execute(
-                    f"SELECT digest, id, reason, components, unidentified FROM document WHERE digest IN ({marks})",  # noqa: S608 marks only
-                    some,
+                    f"SELECT digest, id, reason, components, unidentified FROM document"  # noqa: S608 placeholders only
+                    f" WHERE digest IN ({placeholders})",
+                    chunk,
                 )
-                found.update((row[0], Document(*row[1:])) for row in rows)
-        return found
+                entries.update((row[0], Document(*row[1:])) for row in rows)
+        return entries
 
     def add(self, documents: Sequence[tuple[str, Sbom | str]]) -> dict[str, Document]:
         """Adds documents by digest, each with its contents or the reason why it is invalid. Uses one transaction.
@@ -176,22 +177,22 @@ class SbomStore:
         """
         added: dict[str, Document] = {}
         existing = self.known(digest for digest, _ in documents)
-        with self._turn, self._db:
+        with self._lock, self._db:
             if self._size_bytes() >= self._max_bytes:
                 return existing
             number = self._db.execute("SELECT ifnull(max(id), -1) + 1 FROM document").fetchone()[0]
-            filling: dict[int, bytearray] = {}
-            for digest, read in documents:
+            open_bitmaps: dict[int, bytearray] = {}
+            for digest, sbom in documents:
                 if digest in existing or digest in added:
                     continue
                 if number % SEGMENT == 0:
-                    self._write(number - 1, filling)
-                    filling = {}
-                added[digest] = self._insert(number, digest, read)
-                if isinstance(read, Sbom):
-                    self._note(number, _notes(read), filling)
+                    self._write(number - 1, open_bitmaps)
+                    open_bitmaps = {}
+                added[digest] = self._insert(number, digest, sbom)
+                if isinstance(sbom, Sbom):
+                    self._note(number, _notes(sbom), open_bitmaps)
                 number += 1
-            self._write(number - 1, filling)
+            self._write(number - 1, open_bitmaps)
         return existing | added
 
     def find(
@@ -209,7 +210,7 @@ class SbomStore:
         """
         affected: dict[int, VersionMatch] = {}
         unknown: dict[int, VersionMatch] = {}
-        with self._turn:
+        with self._lock:
             count = self._db.execute("SELECT ifnull(max(id), -1) + 1 FROM document").fetchone()[0]
             evaluate = functools.cache(range_.evaluate)
             for row, version, is_certain in self._candidates(package, tuple(maybe), by_source):
@@ -243,7 +244,7 @@ class SbomStore:
 
     def components(self) -> int:
         """Returns the number of component versions in the index."""
-        with self._turn:
+        with self._lock:
             count: int = self._db.execute("SELECT count(*) FROM component").fetchone()[0]
         return count
 
@@ -252,7 +253,7 @@ class SbomStore:
         no writes, the index is in memory until the next start.
         """
         if refusal_at(self._path.parent):
-            return self._made(":memory:")
+            return self._create(":memory:")
         with suppress(sqlite3.DatabaseError), closed_on_error(self._connect(self._path)) as db:
             if db.execute("PRAGMA user_version").fetchone()[0] == LAYOUT:
                 db.execute("SELECT count(*) FROM package").fetchone()
@@ -261,10 +262,10 @@ class SbomStore:
         with suppress(OSError, sqlite3.OperationalError):
             for suffix in ("", "-wal", "-shm"):
                 self._path.with_name(self._path.name + suffix).unlink(missing_ok=True)
-            return self._made(self._path)
-        return self._made(":memory:")
+            return self._create(self._path)
+        return self._create(":memory:")
 
-    def _made(self, where: Path | str) -> sqlite3.Connection:
+    def _create(self, where: Path | str) -> sqlite3.Connection:
         with closed_on_error(self._connect(where)) as db:
             db.executescript(f"{_TABLES} PRAGMA user_version = {LAYOUT};")
         return db
@@ -282,11 +283,11 @@ class SbomStore:
         size: int = self._db.execute("PRAGMA page_size").fetchone()[0]
         return pages * size
 
-    def _insert(self, number: int, digest: str, read: Sbom | str) -> Document:
+    def _insert(self, number: int, digest: str, sbom: Sbom | str) -> Document:
         document = (
-            Document(number, "", read.component_count, read.unidentified_count)
-            if isinstance(read, Sbom)
-            else Document(number, read, 0, 0)
+            Document(number, "", sbom.component_count, sbom.unidentified_count)
+            if isinstance(sbom, Sbom)
+            else Document(number, sbom, 0, 0)
         )
         self._db.execute(
             "INSERT INTO document VALUES (?, ?, ?, ?, ?)", (number, digest, *document[1:])
@@ -294,16 +295,16 @@ class SbomStore:
         return document
 
     def _note(
-        self, number: int, components: Iterable[Component], filling: dict[int, bytearray]
+        self, number: int, components: Iterable[Component], open_bitmaps: dict[int, bytearray]
     ) -> None:
         """Adds a document to the bitmaps of its components, in its segment."""
-        segment, place = divmod(number, SEGMENT)
-        byte, bit = place >> 3, 1 << (place & 7)
+        segment, index_in_segment = divmod(number, SEGMENT)
+        byte, bit = index_in_segment >> 3, 1 << (index_in_segment & 7)
         for component in components:
             id_ = self._component_id(component)
-            bits = filling.get(id_)
+            bits = open_bitmaps.get(id_)
             if bits is None:
-                bits = filling[id_] = self._map_of(id_, segment)
+                bits = open_bitmaps[id_] = self._map_of(id_, segment)
             bits[byte] |= bit
 
     def _component_id(self, component: Component) -> int:
@@ -349,11 +350,11 @@ class SbomStore:
     def _id(self, table: str, condition: str, values: Sequence[object]) -> int:
         """Returns the id of a row, which may be new. `table` and `condition` must be constants of this module."""
         name = table.partition(" ")[0]
-        found = self._db.execute(f"SELECT id FROM {name} WHERE {condition}", values).fetchone()  # noqa: S608
-        if found is not None:
-            return int(found[0])
-        marks = ", ".join("?" * len(values))
-        cursor = self._db.execute(f"INSERT INTO {table} VALUES ({marks})", values)  # noqa: S608
+        row = self._db.execute(f"SELECT id FROM {name} WHERE {condition}", values).fetchone()  # noqa: S608
+        if row is not None:
+            return int(row[0])
+        placeholders = ", ".join("?" * len(values))
+        cursor = self._db.execute(f"INSERT INTO {table} VALUES ({placeholders})", values)  # noqa: S608
         return int(cursor.lastrowid or 0)
 
     def _map_of(self, component: int, segment: int) -> bytearray:
@@ -364,12 +365,12 @@ class SbomStore:
             return bytearray(MAP_BYTES)
         return bytearray(np.packbits(_bits(stored[0]), bitorder="little").tobytes())
 
-    def _write(self, last: int, filling: Mapping[int, bytearray]) -> None:
+    def _write(self, last: int, open_bitmaps: Mapping[int, bytearray]) -> None:
         """Writes the bitmaps of the segment that contains the document `last`."""
         segment = last // SEGMENT
         self._db.executemany(
             "INSERT OR REPLACE INTO posting VALUES (?, ?, ?)",
-            ((component, segment, _packed(bits)) for component, bits in filling.items()),
+            ((component, segment, _packed(bits)) for component, bits in open_bitmaps.items()),
         )
 
     def _members(self, component: int) -> dict[int, bytes]:
@@ -385,13 +386,13 @@ class SbomStore:
         return _documents((self._members(row.id) for row in rows if row.version == note), count)
 
 
-def _notes(read: Sbom) -> Iterator[Component]:
+def _notes(sbom: Sbom) -> Iterator[Component]:
     """Yields the components of a document, and its notes in the form of components without a name."""
-    yield from read.components
-    yield from read.doubtful
-    for type_ in read.covers:
+    yield from sbom.components
+    yield from sbom.doubtful
+    for type_ in sbom.covers:
         yield Component(Package(type_, "", ""), _COVERED)
-    for type_ in read.without_sources:
+    for type_ in sbom.without_sources:
         yield Component(Package(type_, "", ""), _SOURCELESS)
 
 
@@ -406,15 +407,15 @@ def _bits(members: bytes) -> Bits:
 
 def _documents(stored: Iterable[Mapping[int, bytes]], count: int) -> Bits:
     """Returns the documents that contain at least one of some components."""
-    found = np.zeros(count + SEGMENT, np.bool_)
+    mask = np.zeros(count + SEGMENT, np.bool_)
     for members in stored:
-        for segment, some in members.items():
+        for segment, packed in members.items():
             offset = segment * SEGMENT
-            if len(some) == MAP_BYTES:
-                found[offset : offset + SEGMENT] |= _bits(some)
+            if len(packed) == MAP_BYTES:
+                mask[offset : offset + SEGMENT] |= _bits(packed)
             else:
-                found[offset + np.frombuffer(some, np.uint16).astype(np.int64)] = True
-    return found[:count]
+                mask[offset + np.frombuffer(packed, np.uint16).astype(np.int64)] = True
+    return mask[:count]
 
 
 def _packed(bits: bytearray) -> bytes:

@@ -1,4 +1,4 @@
-"""Judges an artifact by its evidence, such as signatures, provenance and SBOM.
+"""Verifies an artifact by its evidence, such as signatures, provenance and SBOM.
 
 Evidence counts if it was signed by a signer whom the domain trusts for this purpose, and if it names this payload by
 its SHA-256. If one piece of evidence contradicts the artifact, the artifact fails, because somebody made a mistake or
@@ -122,38 +122,38 @@ def verify_artifact(
     summary_keys: Sequence[SummaryKey] = (),
     policies: Mapping[str, str] = MappingProxyType({}),
 ) -> Verification:
-    """Judges an artifact.
+    """Verifies an artifact.
 
     `sbom` is the SBOM named in the spec, if it is stored here. `summary_keys` are the keys of the controllers of this
     domain and those above: their verification summaries count like their own verdicts. `policies` maps the policy URIs
     of these domains to trust digests, as far as known: a summary made under another digest is outdated.
     """
-    case = _Evaluation(spec, trust, sbom, now_ms, summary_keys, policies)
-    _verify_sbom(case)
+    evaluation = _Evaluation(spec, trust, sbom, now_ms, summary_keys, policies)
+    _verify_sbom(evaluation)
     for number, signed in enumerate(spec.envelopes):
-        _verify_envelope(case, f"envelopes[{number}]", signed)
+        _verify_envelope(evaluation, f"envelopes[{number}]", signed)
     if spec.HasField("payload_signature"):
-        _verify_payload_signature(case, spec.payload_signature)
-    return _conclude(case)
+        _verify_payload_signature(evaluation, spec.payload_signature)
+    return _conclude(evaluation)
 
 
-def _conclude(case: _Evaluation) -> Verification:
-    trust, spec = case.trust, case.spec
-    missing = sorted(trust.requirements - case.fulfilled)
+def _conclude(evaluation: _Evaluation) -> Verification:
+    trust, spec = evaluation.trust, evaluation.spec
+    missing = sorted(trust.requirements - evaluation.fulfilled)
     if missing:
         names = ", ".join(enum_name(artifact_pb2.Requirement.DESCRIPTOR, m) for m in missing)
         # The text is also shown where nothing is enforced.
         detail = f"it is not VERIFIED in domain {trust.domain} without {names}"
-        case.reject("policy", "REQUIREMENT_MISSING", detail)
-    if case.level < trust.min_slsa_build_level:
-        case.reject(
+        evaluation.reject("policy", "REQUIREMENT_MISSING", detail)
+    if evaluation.level < trust.min_slsa_build_level:
+        evaluation.reject(
             "policy",
             "LEVEL_TOO_LOW",
-            f"SLSA build level {case.level} is proved, VERIFIED needs {trust.min_slsa_build_level}",
+            f"SLSA build level {evaluation.level} is proved, VERIFIED needs {trust.min_slsa_build_level}",
         )
-    if any(finding.reason in CONTRADICTIONS for finding in case.findings):
+    if any(finding.reason in CONTRADICTIONS for finding in evaluation.findings):
         state = artifact_pb2.VERIFICATION_STATE_FAILED
-    elif not missing and case.level >= trust.min_slsa_build_level:
+    elif not missing and evaluation.level >= trust.min_slsa_build_level:
         state = artifact_pb2.VERIFICATION_STATE_VERIFIED
     elif not spec.envelopes and not spec.HasField("payload_signature"):
         state = artifact_pb2.VERIFICATION_STATE_UNSIGNED
@@ -161,64 +161,66 @@ def _conclude(case: _Evaluation) -> Verification:
         state = artifact_pb2.VERIFICATION_STATE_UNVERIFIABLE
     return Verification(
         state,
-        tuple(case.findings),
-        frozenset(case.fulfilled),
-        case.level,
-        min(case.ends, default=None),
+        tuple(evaluation.findings),
+        frozenset(evaluation.fulfilled),
+        evaluation.level,
+        min(evaluation.ends, default=None),
     )
 
 
-def _verify_sbom(case: _Evaluation) -> None:
+def _verify_sbom(evaluation: _Evaluation) -> None:
     """Checks that the SBOM is valid and matches its digest. The envelopes show who signed it."""
-    if not case.spec.HasField("sbom"):
+    if not evaluation.spec.HasField("sbom"):
         return
-    if case.sbom is None:
-        case.reject("sbom", "SBOM_NOT_HELD", "the document is not held by this controller")
-    elif sha256_digest(case.sbom) != case.spec.sbom.digest:
-        case.reject("sbom", "SBOM_MISMATCH", "the document has another digest")
+    if evaluation.sbom is None:
+        evaluation.reject("sbom", "SBOM_NOT_HELD", "the document is not held by this controller")
+    elif sha256_digest(evaluation.sbom) != evaluation.spec.sbom.digest:
+        evaluation.reject("sbom", "SBOM_MISMATCH", "the document has another digest")
     else:
         try:
-            read_sbom(case.sbom)
+            read_sbom(evaluation.sbom)
         except BadDocument as error:
-            case.reject("sbom", error.reason, str(error))
+            evaluation.reject("sbom", error.reason, str(error))
             return
-        case.sbom_is_valid = True
-        case.accept("sbom", "", _Proved(), ())
+        evaluation.sbom_is_valid = True
+        evaluation.accept("sbom", "", _Proved(), ())
 
 
-def _verify_envelope(case: _Evaluation, evidence: str, signed: artifact_pb2.SignedEnvelope) -> None:
+def _verify_envelope(
+    evaluation: _Evaluation, evidence: str, signed: artifact_pb2.SignedEnvelope
+) -> None:
     try:
         envelope = read_envelope(signed.document)
         certificates = signed.certificates or envelope.certificates
-        usable = case.usable_signers
-        signers = _signers_of(case, usable, certificates, partial(signed_by, envelope))
-        controllers = [key for key in case.summary_keys if signed_by(envelope, key.key)]
+        usable = evaluation.usable_signers
+        signers = _signers_of(evaluation, usable, certificates, partial(signed_by, envelope))
+        controllers = [key for key in evaluation.summary_keys if signed_by(envelope, key.key)]
         if not signers and not controllers:
-            message = f"signed by nobody whom domain {case.trust.domain} believes"
-            if not certificates and any(signer.roots for signer in case.trust.signers):
+            message = f"signed by nobody whom domain {evaluation.trust.domain} believes"
+            if not certificates and any(signer.roots for signer in evaluation.trust.signers):
                 message += "; if certificates vouch for its signer, attach it again with them"
-            case.reject(evidence, "SIGNER_UNKNOWN", message)
+            evaluation.reject(evidence, "SIGNER_UNKNOWN", message)
             return
         statement = read_statement(envelope)
     except BadDocument as error:
-        case.reject(evidence, error.reason, str(error))
+        evaluation.reject(evidence, error.reason, str(error))
         return
     name = signers[0].signer.name if signers else controllers[0].controller
-    if case.digest not in statement.subjects and statement.is_vague:
+    if evaluation.digest not in statement.subjects and statement.is_vague:
         detail = (
             "it does not tell the SHA-256 of all that it is about: it may be this payload, or not"
         )
-        case.reject(evidence, "SUBJECT_NOT_COMPARABLE", detail, name)
-    elif case.digest not in statement.subjects:
-        case.reject(evidence, "SUBJECT_MISMATCH", "it is about another payload", name)
+        evaluation.reject(evidence, "SUBJECT_NOT_COMPARABLE", detail, name)
+    elif evaluation.digest not in statement.subjects:
+        evaluation.reject(evidence, "SUBJECT_MISMATCH", "it is about another payload", name)
     elif statement.predicate_type == SUMMARY_TYPE:
-        _verify_summary(case, evidence, statement, signers, controllers)
+        _verify_summary(evaluation, evidence, statement, signers, controllers)
     else:
-        _verify_statement(case, evidence, statement, signers, name)
+        _verify_statement(evaluation, evidence, statement, signers, name)
 
 
 def _signers_of(
-    case: _Evaluation,
+    evaluation: _Evaluation,
     usable: Sequence[Signer],
     certificates: Sequence[bytes],
     signed: Callable[[PublicKey], bool],
@@ -228,46 +230,50 @@ def _signers_of(
     If no trusted key signed directly, raises `BadDocument` if the certificates lead to no trusted root, or if they do,
     but their key did not sign.
     """
-    found = [_Signed(s, s.expire_ms) for s in usable if any(map(signed, s.keys))]
+    trusted_signers = [_Signed(s, s.expire_ms) for s in usable if any(map(signed, s.keys))]
     if not certificates:
-        return found
+        return trusted_signers
     try:
-        led, key = _signers_for_chain(case, usable, certificates)
-        if led and not signed(key):
+        chain_signers, key = _signers_for_chain(evaluation, usable, certificates)
+        if chain_signers and not signed(key):
             message = "its certificates lead to a root that is believed, and its signature is not their key's"
             raise BadDocument("SIGNATURE_BROKEN", message)
     except BadDocument:
         # Certificates can only add trust. Bad ones do not spoil a signature by a trusted key.
-        if found:
-            return found
+        if trusted_signers:
+            return trusted_signers
         raise
-    return found + led
+    return trusted_signers + chain_signers
 
 
 def _signers_for_chain(
-    case: _Evaluation, usable: Sequence[Signer], certificates: Sequence[bytes]
+    evaluation: _Evaluation, usable: Sequence[Signer], certificates: Sequence[bytes]
 ) -> tuple[list[_Signed], Any]:
     """Returns the signers whose roots issued the certificates, and the certified key. Raises `BadChain`."""
-    found: list[_Signed] = []
+    trusted_signers: list[_Signed] = []
     key: PublicKey | None = None
     broken: BadChain | None = None
     for signer in usable:
         for root in signer.roots:
             try:
-                chain = verify_chain(certificates, root, case.now_ms)
+                chain = verify_chain(certificates, root, evaluation.now_ms)
             except BadChain as error:
                 broken = error
                 continue
             key = chain.key
             ends = [end for end in (chain.expire_ms, signer.expire_ms) if end is not None]
-            found.append(_Signed(signer, min(ends)))
-    if not found and broken is not None:
+            trusted_signers.append(_Signed(signer, min(ends)))
+    if not trusted_signers and broken is not None:
         raise BadDocument("CHAIN_BROKEN", str(broken)) from broken
-    return found, key
+    return trusted_signers, key
 
 
 def _verify_statement(
-    case: _Evaluation, evidence: str, statement: Statement, signers: Sequence[_Signed], name: str
+    evaluation: _Evaluation,
+    evidence: str,
+    statement: Statement,
+    signers: Sequence[_Signed],
+    name: str,
 ) -> None:
     use, prove = _reading(statement)
     problems: list[tuple[str, str]] = []
@@ -276,16 +282,16 @@ def _verify_statement(
             problems.append(("USE_NOT_ALLOWED", f"{signed.signer.name} is not believed about that"))
             continue
         try:
-            proved = prove(case, statement, signed.signer)
+            proved = prove(evaluation, statement, signed.signer)
         except BadDocument as error:
             problems.append((error.reason, str(error)))
             continue
-        case.accept(evidence, signed.signer.name, proved, (signed.expire_ms,))
+        evaluation.accept(evidence, signed.signer.name, proved, (signed.expire_ms,))
         return
     reason, message = (
         problems[0] if problems else ("SIGNER_UNKNOWN", "a controller signs summaries only")
     )
-    case.reject(evidence, reason, message, name)
+    evaluation.reject(evidence, reason, message, name)
 
 
 _Proof = Callable[[_Evaluation, Statement, Signer], _Proved]
@@ -300,7 +306,7 @@ def _reading(statement: Statement) -> tuple[int, _Proof]:
     return artifact_pb2.SIGNER_USE_PAYLOAD, _other
 
 
-def _provenance(case: _Evaluation, statement: Statement, signer: Signer) -> _Proved:
+def _provenance(evaluation: _Evaluation, statement: Statement, signer: Signer) -> _Proved:
     predicate = statement.predicate
     run = predicate.get("runDetails")
     builder = (run if isinstance(run, dict) else predicate).get("builder")
@@ -311,17 +317,17 @@ def _provenance(case: _Evaluation, statement: Statement, signer: Signer) -> _Pro
         detail = f"{signer.name} may not speak for builder {builder_id[:120]}"
         raise BadDocument("BUILDER_UNKNOWN", detail)
     proved = {_SIGNATURE, _PROVENANCE}
-    sbom = case.spec.sbom.digest.partition(":")[2]
-    if case.sbom_is_valid and sbom in statement.subjects:
+    sbom = evaluation.spec.sbom.digest.partition(":")[2]
+    if evaluation.sbom_is_valid and sbom in statement.subjects:
         proved.add(_SBOM)
     return _Proved(frozenset(proved), signer.slsa_build_level)
 
 
-def _bom(case: _Evaluation, statement: Statement, signer: Signer) -> _Proved:
-    if not case.sbom_is_valid or case.sbom is None:
+def _bom(evaluation: _Evaluation, statement: Statement, signer: Signer) -> _Proved:
+    if not evaluation.sbom_is_valid or evaluation.sbom is None:
         raise BadDocument("SBOM_NOT_HELD", "it is about an SBOM that the artifact does not have")
     if statement.predicate_type == BOM_TYPE:
-        document = read_json(case.sbom, max_bytes=MAX_SBOM_BYTES, max_values=MAX_SBOM_VALUES)
+        document = read_json(evaluation.sbom, max_bytes=MAX_SBOM_BYTES, max_values=MAX_SBOM_VALUES)
         if statement.predicate != document:
             raise BadDocument("SBOM_MISMATCH", "it holds another SBOM than the artifact has")
         return _Proved(frozenset({_SBOM}))
@@ -330,7 +336,7 @@ def _bom(case: _Evaluation, statement: Statement, signer: Signer) -> _Proved:
         [each for each in listed if isinstance(each, dict)] if isinstance(listed, list) else []
     )
     digests = [sha256_in(each.get("digest")) for each in references]
-    if case.spec.sbom.digest.partition(":")[2] in digests:
+    if evaluation.spec.sbom.digest.partition(":")[2] in digests:
         return _Proved(frozenset({_SBOM}))
     kinds = {str(each.get("mediaType", MEDIA_TYPE)).partition(";")[0] for each in references}
     if None in digests or kinds != {MEDIA_TYPE}:
@@ -339,12 +345,12 @@ def _bom(case: _Evaluation, statement: Statement, signer: Signer) -> _Proved:
     raise BadDocument("SBOM_MISMATCH", "it refers to another SBOM than the artifact has")
 
 
-def _other(case: _Evaluation, statement: Statement, signer: Signer) -> _Proved:
+def _other(evaluation: _Evaluation, statement: Statement, signer: Signer) -> _Proved:
     return _Proved(frozenset({_SIGNATURE}))
 
 
 def _verify_summary(
-    case: _Evaluation,
+    evaluation: _Evaluation,
     evidence: str,
     statement: Statement,
     signers: Sequence[_Signed],
@@ -357,43 +363,51 @@ def _verify_summary(
         name, end = trusted[0].signer.name, trusted[0].expire_ms
     else:
         detail = f"{signers[0].signer.name} is not believed about that"
-        case.reject(evidence, "USE_NOT_ALLOWED", detail, signers[0].signer.name)
+        evaluation.reject(evidence, "USE_NOT_ALLOWED", detail, signers[0].signer.name)
         return
     try:
-        summary = read_summary(statement, case.spec)
+        summary = read_summary(statement, evaluation.spec)
     except BadDocument as error:
-        case.reject(evidence, error.reason, str(error), name)
+        evaluation.reject(evidence, error.reason, str(error), name)
         return
     if not summary.passed:
-        case.reject(evidence, "SUMMARY_FAILED", f"{name} has verified it, and it failed", name)
+        evaluation.reject(
+            evidence, "SUMMARY_FAILED", f"{name} has verified it, and it failed", name
+        )
         return
-    known = case.policies.get(summary.policy_uri)
-    if controllers and known is not None and known != f"sha256:{summary.policy_digest}":
+    current_digest = evaluation.policies.get(summary.policy_uri)
+    if (
+        controllers
+        and current_digest is not None
+        and current_digest != f"sha256:{summary.policy_digest}"
+    ):
         detail = f"{name} believed and demanded other things when it verified it"
-        case.reject(evidence, "SUMMARY_OUTDATED", detail, name)
+        evaluation.reject(evidence, "SUMMARY_OUTDATED", detail, name)
         return
-    if summary.expire_ms is not None and case.now_ms >= summary.expire_ms:
-        case.reject(evidence, "SUMMARY_OUTDATED", "it has ended", name)
+    if summary.expire_ms is not None and evaluation.now_ms >= summary.expire_ms:
+        evaluation.reject(evidence, "SUMMARY_OUTDATED", "it has ended", name)
         return
     proved = _Proved(summary.fulfilled, summary.slsa_build_level)
-    case.accept(evidence, name, proved, (end, summary.expire_ms))
+    evaluation.accept(evidence, name, proved, (end, summary.expire_ms))
 
 
-def _verify_payload_signature(case: _Evaluation, signature: artifact_pb2.PayloadSignature) -> None:
-    evidence, digest = "payload_signature", bytes.fromhex(case.digest)
-    usable = [s for s in case.usable_signers if artifact_pb2.SIGNER_USE_PAYLOAD in s.uses]
+def _verify_payload_signature(
+    evaluation: _Evaluation, signature: artifact_pb2.PayloadSignature
+) -> None:
+    evidence, digest = "payload_signature", bytes.fromhex(evaluation.digest)
+    usable = [s for s in evaluation.usable_signers if artifact_pb2.SIGNER_USE_PAYLOAD in s.uses]
 
     def signed(key: PublicKey) -> bool:
         return verifies(key, signature.signature, digest, Prehashed(hashes.SHA256()))
 
     try:
-        signers = _signers_of(case, usable, signature.certificates, signed)
+        signers = _signers_of(evaluation, usable, signature.certificates, signed)
     except BadDocument as error:
-        case.reject(evidence, error.reason, str(error))
+        evaluation.reject(evidence, error.reason, str(error))
         return
     if signers:
         proved = _Proved(frozenset({_SIGNATURE}))
-        case.accept(evidence, signers[0].signer.name, proved, (signers[0].expire_ms,))
+        evaluation.accept(evidence, signers[0].signer.name, proved, (signers[0].expire_ms,))
     else:
-        message = f"signed by nobody whom domain {case.trust.domain} believes"
-        case.reject(evidence, "SIGNER_UNKNOWN", message)
+        message = f"signed by nobody whom domain {evaluation.trust.domain} believes"
+        evaluation.reject(evidence, "SIGNER_UNKNOWN", message)

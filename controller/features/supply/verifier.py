@@ -38,7 +38,7 @@ from federation.state.state import Applied
 from federation.writes.proposal import Proposal
 from souverix.v1 import artifact_pb2, observation_pb2
 
-#: Longest time between two looks at a verdict that expires, in seconds: the clock may be set.
+#: Longest time between two checks of a verdict that expires, in seconds: the clock may be set.
 LONGEST_WAIT_S = 30.0
 
 
@@ -91,8 +91,8 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
         trust = trust_of(self.state, trust_domain)
         sbom = await self._document(domain, spec.sbom) if spec.HasField("sbom") else None
         above = trust_above(self.state, trust_domain)
-        found = await asyncio.to_thread(verify_artifact, spec, trust, sbom, now_ms, *above)
-        return verdict_of(found, spec, trust.digest, self.me, now_ms)
+        verification = await asyncio.to_thread(verify_artifact, spec, trust, sbom, now_ms, *above)
+        return verdict_of(verification, spec, trust.digest, self.me, now_ms)
 
     async def _verify(self, domain: str, subject: str) -> Outcome:
         """Verifies an artifact. Returns what to write, if the verdict changed."""
@@ -111,10 +111,10 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
     def _write(
         self, proposal: Proposal, domain: str, subject: str, verdict: artifact_pb2.ArtifactVerdict
     ) -> None:
-        present = _artifact(proposal, domain, subject)
-        if present is None or spec_digest(present) != verdict.spec_digest:
+        current = _artifact(proposal, domain, subject)
+        if current is None or spec_digest(current) != verdict.spec_digest:
             return
-        artifact_verdict = recorded_verdict(proposal, domain, subject, present)
+        artifact_verdict = recorded_verdict(proposal, domain, subject, current)
         if artifact_verdict is None or not is_same_verdict(artifact_verdict, verdict):
             key = Key(domain, subject, ARTIFACT_VERDICT)
             proposal.write(*key, verdict, principal=self.principal)

@@ -112,10 +112,10 @@ class VersionRange:
             return InRange.NO
         try:
             key = self._scheme.key(version)
-            found = any(_hold(each, key, self._scheme) for each in ordered)
+            is_in_range = any(_hold(each, key, self._scheme) for each in ordered)
         except (TypeError, ValueError):
             return InRange.UNKNOWN
-        return InRange.YES if found else InRange.NO
+        return InRange.YES if is_in_range else InRange.NO
 
 
 def _ordered(conjunctions: tuple[Conjunction, ...], version: str) -> Iterator[Conjunction]:
@@ -189,11 +189,11 @@ def parse_constraints(text: str, scheme: Scheme) -> VersionRange:
                 f"{str(one)!r} is followed by {str(other)!r}; in VERS lower and upper bounds take turns. "
                 "Leave out the one that the other includes"
             )
-    found: list[Conjunction] = [(c,) for c in rest if c.comparator == "="]
+    conjunctions: list[Conjunction] = [(c,) for c in rest if c.comparator == "="]
     if bounds and bounds[0].comparator in _UPPER:
-        found.append((bounds.pop(0),))
-    found.extend(tuple(bounds[index : index + 2]) for index in range(0, len(bounds), 2))
-    return VersionRange(scheme, tuple((*each, *excluded) for each in found or [()]))
+        conjunctions.append((bounds.pop(0),))
+    conjunctions.extend(tuple(bounds[index : index + 2]) for index in range(0, len(bounds), 2))
+    return VersionRange(scheme, tuple((*each, *excluded) for each in conjunctions or [()]))
 
 
 class _Reader:
@@ -205,10 +205,10 @@ class _Reader:
 
     def vers(self, text: str) -> Constraint:
         """Parses one VERS constraint: an optional comparator, and a version that may be percent-encoded."""
-        found = _CONSTRAINT.fullmatch(text)
-        if found is None or (found[1] or "=") not in _COMPARISONS:
+        match = _CONSTRAINT.fullmatch(text)
+        if match is None or (match[1] or "=") not in _COMPARISONS:
             raise BadRange(f"{text[:80]!r} is no constraint, such as '<1.2.3'")
-        comparator, version = found[1] or "=", unquote(found[2])
+        comparator, version = match[1] or "=", unquote(match[2])
         if self._notation.partial and _is_partial(version) and comparator in ("<", ">="):
             version = _joined(_numbers(version))
         return self._bound(comparator, version)
@@ -216,12 +216,12 @@ class _Reader:
     def intervals(self, text: str) -> Iterator[Conjunction]:
         """Parses intervals, separated by commas: "[1.0,2.0)", "(,1.5]", "[1.2]"."""
         position = 0
-        while found := _INTERVAL.match(text, position):
-            opening, low, comma, high, closing = found.groups()
+        while match := _INTERVAL.match(text, position):
+            opening, low, comma, high, closing = match.groups()
             if not comma:
                 if not low or high or (opening, closing) != ("[", "]"):
                     raise BadRange(
-                        f"{found[0][:80]!r} is no interval, such as '[1.0,2.0)' or '[1.5]'"
+                        f"{match[0][:80]!r} is no interval, such as '[1.0,2.0)' or '[1.5]'"
                     )
                 yield (self._bound("=", low),)
             else:
@@ -231,7 +231,7 @@ class _Reader:
                 if high:
                     bounds.append(self._bound("<=" if closing == "]" else "<", high))
                 yield _possible(tuple(bounds))
-            position = found.end()
+            position = match.end()
             separator = re.compile(r"\s*(,|\|\|)\s*(?=[\[(])").match(text, position)
             if separator is None:
                 break
@@ -248,11 +248,11 @@ class _Reader:
         bounds: list[Constraint] = []
         position = 0
         while True:
-            found = _CONSTRAINT.match(text, position)
-            if found is None:
+            match = _CONSTRAINT.match(text, position)
+            if match is None:
                 raise BadRange(f"{text[position:][:80]!r} is no constraint, such as '<1.2.3'")
-            bounds.extend(self._comparator(found[1] or "", found[2]))
-            position = found.end()
+            bounds.extend(self._comparator(match[1] or "", match[2]))
+            position = match.end()
             if position == len(text):
                 break
             separator = _SEPARATOR.match(text, position)
@@ -333,8 +333,8 @@ def _possible(bounds: Conjunction) -> Conjunction:
 
 
 def _numbers(version: str) -> list[int]:
-    found = _NUMBERS.fullmatch(version)
-    return [int(number) for number in found[1].split(".")] if found is not None else []
+    match = _NUMBERS.fullmatch(version)
+    return [int(number) for number in match[1].split(".")] if match is not None else []
 
 
 def _is_partial(version: str) -> bool:

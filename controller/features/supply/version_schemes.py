@@ -85,10 +85,10 @@ _PRE, _END, _REVISION, _POST, _LETTER, _NUMBER = range(6)
 
 def _apk(version: str) -> tuple[tuple[int, ...], ...]:
     """Orders versions like apk-tools (src/version.c)."""
-    found = _APK.fullmatch(version)
-    if found is None:
+    match = _APK.fullmatch(version)
+    if match is None:
         raise ValueError("no apk version")
-    numbers, letter, suffixes, revision = found.groups()
+    numbers, letter, suffixes, revision = match.groups()
     first, *others = numbers.split(".")
     key: list[tuple[int, ...]] = [(_NUMBER, int(first), 0)]
     for number in others:
@@ -147,10 +147,10 @@ _GO: Final = re.compile(
 
 def _golang(version: str) -> Any:
     """Modules have semantic versions. The language itself has versions such as go1.21 and go1.21rc2."""
-    found = _GO.fullmatch(version)
-    if found is None:
+    match = _GO.fullmatch(version)
+    if match is None:
         raise ValueError("no Go version")
-    major, minor, patch, *early = found.groups()
+    major, minor, patch, *early = match.groups()
     pre_release = next((f"-{word}" for word in early if word), "")
     return _semver(f"{major}.{minor or 0}.{patch or 0}{pre_release}")
 
@@ -164,10 +164,10 @@ _COMPOSER_WORDS: Final = {"patch": "post", "pl": "post", "p": "post", "stable": 
 
 def _composer(version: str) -> Any:
     """Composer's stability suffixes have the same order as Python's, but other names."""
-    found = _COMPOSER.fullmatch(version)
-    if found is None:
+    match = _COMPOSER.fullmatch(version)
+    if match is None:
         raise ValueError("no composer version")
-    numbers, word, count, dev = found.groups()
+    numbers, word, count, dev = match.groups()
     stability = _COMPOSER_WORDS.get((word or "").lower(), word or "")
     return _pypi(numbers + (stability and f".{stability}{count or 0}") + (".dev0" if dev else ""))
 

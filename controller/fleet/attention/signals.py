@@ -28,7 +28,7 @@ class Signals:
 
 
 class BackupSignal(NamedTuple):
-    """The scheduled backups of a replica. Only those count that were restored on trial."""
+    """The scheduled backups of a replica. Only backups that passed a test restore count."""
 
     #: When the newest one was begun, in seconds since the epoch; None if there is none.
     newest_s: float | None

@@ -67,7 +67,7 @@ def configuration_value(config_hash: str) -> str:
 
 
 def with_planned(baseline: Baseline, update: Update) -> Baseline:
-    """Returns the baseline with an update that the node will be sent. The same baseline: nothing is new."""
+    """Returns the baseline with an update that will be sent to the node; unchanged if the update is not new."""
     updates = baseline.updates_of(update.component)
     previous = baseline.previous_of(update.component)
     if not any(_target_of(update)):
@@ -87,8 +87,8 @@ def with_planned(baseline: Baseline, update: Update) -> Baseline:
 
 
 def with_installed(baseline: Baseline, reported: node_pb2.ActualState, now_ms: int) -> Baseline:
-    """Returns the baseline after the updates that the node reports as installed. The same baseline: there is none that
-    was not accepted before.
+    """Returns the baseline after the updates that the node reports as installed; unchanged if all of them were accepted
+    before.
     """
     if any(each.updates and each.updates[0].state in _CHANGING for each in reported.components):
         return baseline
@@ -101,26 +101,26 @@ def _with_installed_of(
     component: str, baseline: Baseline, reported: node_pb2.ActualState, now_ms: int
 ) -> Baseline:
     sent = baseline.updates_of(component)
-    found = [index for index, each in enumerate(sent) if _is_installed(each, reported)]
-    if not found or sent[found[-1]].HasField("accept_time"):
+    installed_indexes = [index for index, each in enumerate(sent) if _is_installed(each, reported)]
+    if not installed_indexes or sent[installed_indexes[-1]].HasField("accept_time"):
         return baseline
     registers, files = dict(baseline.registers), dict(baseline.files)
     # More than one, if the version and the configuration were sent separately.
-    new = [sent[index] for index in found if not sent[index].HasField("accept_time")]
+    new = [sent[index] for index in installed_indexes if not sent[index].HasField("accept_time")]
     for installed in (each.measurements for each in new):
         registers |= {e.register: e.value for e in installed.registers if e.register in registers}
         files |= {each.name: each.digest for each in installed.files if each.name in files}
     if files != baseline.files:
         registers[FILES] = _value_of(files.values())
     newest = Update()
-    newest.CopyFrom(sent[found[-1]])
+    newest.CopyFrom(sent[installed_indexes[-1]])
     newest.accept_time.CopyFrom(timestamp(now_ms))
     others = (each for each in baseline.updates if each.component != component)
     return replace(
         baseline,
         registers=registers,
         files=files,
-        updates=(*others, newest, *sent[found[-1] + 1 :]),
+        updates=(*others, newest, *sent[installed_indexes[-1] + 1 :]),
         previous=_previous(component, baseline, registers, files, reported),
     )
 
@@ -188,15 +188,15 @@ def _previous(
     return (*others, previous)
 
 
-def _completed(update: Update, known: attestation_pb2.ExpectedMeasurements) -> Update:
+def _completed(update: Update, measurements: attestation_pb2.ExpectedMeasurements) -> Update:
     """Returns an update with the known measurements that it does not state itself."""
     planned_update = Update()
     planned_update.CopyFrom(update)
     files = {each.name for each in update.measurements.files}
     registers = {each.register for each in update.measurements.registers}
-    planned_update.measurements.files.extend(e for e in known.files if e.name not in files)
+    planned_update.measurements.files.extend(e for e in measurements.files if e.name not in files)
     planned_update.measurements.registers.extend(
-        e for e in known.registers if e.register not in registers
+        e for e in measurements.registers if e.register not in registers
     )
     return planned_update
 
@@ -211,8 +211,8 @@ def _reported_of(component: str, reported: node_pb2.ActualState) -> tuple[str, s
     """Returns the reported version and configuration hash of a component; of the node itself if it is empty."""
     if not component:
         return reported.reported_version, reported.config_hash
-    found = (each for each in reported.components if each.name == component)
-    return next(((each.version, each.config_hash) for each in found), ("", ""))
+    matching = (each for each in reported.components if each.name == component)
+    return next(((each.version, each.config_hash) for each in matching), ("", ""))
 
 
 #: States of an update in which the component may be neither the old nor the new one.

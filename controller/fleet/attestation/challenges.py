@@ -15,7 +15,7 @@ from souverix.trust.agent_proofs import Attester
 #: How long a challenge is valid, in seconds: enough for a satellite link and a slow host that measures itself.
 CHALLENGE_TTL_S: Final = 30.0
 
-#: Most open challenges, one per node. So many statements can arrive at once; judging one takes well under a
+#: Most open challenges, one per node. So many statements can arrive at once; verifying one takes well under a
 #: millisecond. Other nodes are challenged when an answer arrives or a challenge expires.
 MAX_OUTSTANDING: Final = 1024
 
@@ -40,67 +40,67 @@ class Challenges:
 
     def __init__(self, ttl_s: float = CHALLENGE_TTL_S, most: int = MAX_OUTSTANDING) -> None:
         self._ttl_s = ttl_s
-        self._most = most
-        self._waiting: OrderedDict[str, Challenge] = OrderedDict()
-        self._over: OrderedDict[bytes, str] = OrderedDict()
+        self._capacity = most
+        self._open: OrderedDict[str, Challenge] = OrderedDict()
+        self._closed_reasons: OrderedDict[bytes, str] = OrderedDict()
 
     def __len__(self) -> int:
-        return len(self._waiting)
+        return len(self._open)
 
     @property
     def is_full(self) -> bool:
         """Returns whether no further node can be challenged now."""
-        return len(self._waiting) >= self._most
+        return len(self._open) >= self._capacity
 
     def make(self, challenge: Challenge) -> None:
         """Adds a challenge. It replaces an earlier one of the same node. The caller must check `is_full` first."""
         self.drop(challenge.attester.node)
-        self._waiting[challenge.attester.node] = challenge
+        self._open[challenge.attester.node] = challenge
 
     def take(self, node: str, link: bytes, nonce: bytes, now_s: float) -> Challenge:
         """Returns the challenge that a statement answers, and removes it. Raises `StatementRefused`. A statement for
         another challenge does not affect the open one.
         """
-        waiting = self._waiting.get(node)
-        if waiting is None or waiting.nonce != nonce or waiting.link != link:
-            raise self._unasked(nonce)
-        del self._waiting[node]
-        if now_s - waiting.made_s > self._ttl_s:
+        challenge = self._open.get(node)
+        if challenge is None or challenge.nonce != nonce or challenge.link != link:
+            raise self._refusal(nonce)
+        del self._open[node]
+        if now_s - challenge.made_s > self._ttl_s:
             self._remember(nonce, "LATE")
-            raise self._unasked(nonce)
+            raise self._refusal(nonce)
         self._remember(nonce, "REPLAYED")
-        return waiting
+        return challenge
 
     def drop(self, node: str) -> None:
         """Removes a node's challenge, because its link is gone."""
-        waiting = self._waiting.pop(node, None)
-        if waiting is not None:
-            self._remember(waiting.nonce, "LATE")
+        challenge = self._open.pop(node, None)
+        if challenge is not None:
+            self._remember(challenge.nonce, "LATE")
 
     def unanswered(self, now_s: float) -> list[str]:
         """Removes the expired challenges, and returns their nodes."""
-        ended = []
-        while self._waiting:
-            node, oldest = next(iter(self._waiting.items()))
+        expired_nodes = []
+        while self._open:
+            node, oldest = next(iter(self._open.items()))
             if now_s - oldest.made_s <= self._ttl_s:
                 break
             self.drop(node)
-            ended.append(node)
-        return ended
+            expired_nodes.append(node)
+        return expired_nodes
 
     def ends_s(self) -> float | None:
         """Returns when the oldest challenge expires, or None if there is none."""
-        if not self._waiting:
+        if not self._open:
             return None
-        return next(iter(self._waiting.values())).made_s + self._ttl_s
+        return next(iter(self._open.values())).made_s + self._ttl_s
 
     def clear(self) -> None:
         """Forgets everything. Called when another mastership begins."""
-        self._waiting.clear()
-        self._over.clear()
+        self._open.clear()
+        self._closed_reasons.clear()
 
-    def _unasked(self, nonce: bytes) -> StatementRefused:
-        reason = self._over.get(nonce, "UNSOLICITED")
+    def _refusal(self, nonce: bytes) -> StatementRefused:
+        reason = self._closed_reasons.get(nonce, "UNSOLICITED")
         detail = {
             "REPLAYED": "its challenge was answered before; each is good for one statement",
             "LATE": f"its challenge has ended; each is good for {self._ttl_s:g} s, over one link",
@@ -109,6 +109,6 @@ class Challenges:
         return StatementRefused(reason, detail[reason])
 
     def _remember(self, nonce: bytes, reason: str) -> None:
-        self._over[nonce] = reason
-        while len(self._over) > MAX_REMEMBERED:
-            self._over.popitem(last=False)
+        self._closed_reasons[nonce] = reason
+        while len(self._closed_reasons) > MAX_REMEMBERED:
+            self._closed_reasons.popitem(last=False)

@@ -1,4 +1,5 @@
-"""The attestation policy of a domain, combined from the policies along its path, and how statements are judged by it.
+"""The attestation policy of a domain, combined from the policies along its path, and the appraisal of statements
+against it.
 
 A lower domain can require more, but never less. All rules of all levels must hold, and pinned registers add up. The
 shortest times and the most severe action apply.
@@ -35,7 +36,7 @@ DEFAULT_INTERVAL_MS: Final = 3_600_000
 DEFAULT_AGE_INTERVALS: Final = 3
 
 #: Size of the cache of combined policies, keyed by their events.
-JOINED_KEPT: Final = 1024
+MERGE_CACHE_SIZE: Final = 1024
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +62,7 @@ def expected_in(facts: Facts, domain: str) -> Expected:
     winners = (
         facts.winner(Key(ancestor, f"domains/{ancestor}", ATTESTATION_POLICY)) for ancestor in path
     )
-    return _joined(tuple(winner.raw for winner in winners if winner is not None))
+    return _merged(tuple(winner.raw for winner in winners if winner is not None))
 
 
 def effective_policy(facts: Facts, domain: str) -> attestation_pb2.AttestationPolicySpec:
@@ -78,8 +79,8 @@ def effective_policy(facts: Facts, domain: str) -> attestation_pb2.AttestationPo
     return spec
 
 
-@lru_cache(JOINED_KEPT)
-def _joined(events: tuple[bytes, ...]) -> Expected:
+@lru_cache(MERGE_CACHE_SIZE)
+def _merged(events: tuple[bytes, ...]) -> Expected:
     rules: list[tuple[str, frozenset[str]]] = []
     pinned: set[str] = set()
     intervals, ages = [], []
@@ -118,7 +119,7 @@ MeasuredPart = attestation_pb2.MeasuredPart
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """Evidence for one node. `said` is the statement that was judged, or None if there is none."""
+    """Evidence for one node. `said` is the appraised statement, or None if there is none."""
 
     evidence: Evidence
     said: Measurements | None = None
@@ -191,11 +192,13 @@ def _findings(
 ) -> tuple[Finding, ...]:
     findings: dict[str, Finding] = {}
 
-    def add(name: str, reason: attestation_pb2.FindingReason, wanted: str = "") -> None:
+    def add(name: str, reason: attestation_pb2.FindingReason, expected_value: str = "") -> None:
         measured = (
             measurements.public_key.hex() if name == KEY else measurements.registers.get(name, "")
         )
-        findings[name] = Finding(register=name, reason=reason, measured=measured, expected=wanted)
+        findings[name] = Finding(
+            register=name, reason=reason, measured=measured, expected=expected_value
+        )
 
     if baseline.public_key and baseline.public_key != measurements.public_key:
         add(KEY, _R.FINDING_REASON_OTHER_KEY, baseline.public_key.hex())
@@ -211,6 +214,6 @@ def _findings(
         elif not is_expected(baseline, name, measurements):
             add(name, _R.FINDING_REASON_NOT_AS_PINNED, pinned)
             if name == FILES:
-                wrong = unexpected_files(baseline, measurements.parts_of(FILES)) or ()
-                findings[name].parts.extend(MeasuredPart(name=n, digest=d) for n, d in wrong)
+                mismatches = unexpected_files(baseline, measurements.parts_of(FILES)) or ()
+                findings[name].parts.extend(MeasuredPart(name=n, digest=d) for n, d in mismatches)
     return tuple(findings[name] for name in sorted(findings))

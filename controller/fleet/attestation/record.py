@@ -94,9 +94,9 @@ def next_record(
             entry.initial_time.FromMilliseconds(now_ms)
     # An expiry also changes the state, although it was not recorded.
     has_moved = after is not before or after is not state_in(old) or bool(verdict.updated)
-    is_news = has_moved or _findings_of(entry) != _findings_of(old)
-    entry.renewal = not is_news
-    if is_news:
+    has_changed = has_moved or _findings_of(entry) != _findings_of(old)
+    entry.renewal = not has_changed
+    if has_changed:
         if has_moved:
             entry.previous_state = int(before if after is not before else state_in(old))  # type: ignore[assignment]
             entry.transition_time.FromMilliseconds(now_ms)
@@ -106,8 +106,13 @@ def next_record(
         if verdict.updated:
             entry.reason = "UPDATED"
     is_answer = verdict.said is not None and demand_ms is not None
-    measured_anew = entry.measurements_digest != old.measurements_digest
-    if is_news or is_answer or measured_anew or _is_old(old, verdict, expected, now_ms):
+    has_new_measurements = entry.measurements_digest != old.measurements_digest
+    if (
+        has_changed
+        or is_answer
+        or has_new_measurements
+        or _needs_renewal(old, verdict, expected, now_ms)
+    ):
         return entry
     return None
 
@@ -155,7 +160,7 @@ def format_findings(entry: attestation_pb2.NodeAttestation) -> str:
 _CONCLUSIVE: Final = frozenset({Evidence.HOLDS, Evidence.CONTRADICTS})
 
 
-def _is_old(
+def _needs_renewal(
     old: attestation_pb2.NodeAttestation, verdict: Verdict, expected: Expected, now_ms: int
 ) -> bool:
     """Returns whether a verification must be recorded again: it is old, or its validity became shorter."""
@@ -195,7 +200,7 @@ def _fill_statement(
 
 def _fill_findings(entry: attestation_pb2.NodeAttestation, verdict: Verdict) -> None:
     del entry.findings[:]
-    left = MAX_PARTS_SHOWN
+    remaining = MAX_PARTS_SHOWN
     for finding in verdict.findings:
         message = entry.findings.add()
         message.CopyFrom(finding)
@@ -203,9 +208,9 @@ def _fill_findings(entry: attestation_pb2.NodeAttestation, verdict: Verdict) -> 
         if not parts and verdict.said is not None:
             parts = verdict.said.parts_of(finding.register)
         del message.parts[:]
-        for name, digest in parts[:left]:
+        for name, digest in parts[:remaining]:
             message.parts.add(name=name, digest=digest)
-        left -= len(message.parts)
+        remaining -= len(message.parts)
 
 
 def _findings_of(entry: attestation_pb2.NodeAttestation) -> list[tuple[str, int, str]]:
@@ -278,15 +283,15 @@ def _appraise(
     expected: Expected,
     now_ms: int,
 ) -> Verdict:
-    """Judges a statement, with what the node's updates may have changed."""
+    """Appraises a statement against the baseline, including the node's installed updates."""
     before = baseline_of(facts, domain, subject)
-    present = installed_baseline(facts, domain, subject, now_ms)
-    verdict = appraise(measurements, expected, present)
-    if verdict.evidence is not Evidence.HOLDS or present == before:
+    current = installed_baseline(facts, domain, subject, now_ms)
+    verdict = appraise(measurements, expected, current)
+    if verdict.evidence is not Evidence.HOLDS or current == before:
         return verdict
-    updated = (n for n, v in present.registers.items() if v != before.registers.get(n))
+    updated = (n for n, v in current.registers.items() if v != before.registers.get(n))
     return replace(
-        verdict, new_baseline=verdict.new_baseline or present, updated=tuple(sorted(updated))
+        verdict, new_baseline=verdict.new_baseline or current, updated=tuple(sorted(updated))
     )
 
 
@@ -323,6 +328,6 @@ def open_demand_ms(facts: Facts, domain: str, subject: str) -> int | None:
     if demand is None:
         return None
     recorded = ATTESTATION.read(facts, domain, subject)
-    asked_ms = demand.time.ToMilliseconds()
+    requested_ms = demand.time.ToMilliseconds()
     answered_ms = recorded.demand_time.ToMilliseconds() if recorded is not None else 0
-    return asked_ms if asked_ms > answered_ms else None
+    return requested_ms if requested_ms > answered_ms else None

@@ -42,7 +42,7 @@ REGISTER_PATTERN: Final = re.compile(r"[a-z0-9][a-z0-9._-]{0,63}")
 
 
 class StatementRefused(Exception):
-    """The statement is refused without being judged. `reason` is listed in docs/develop/protocol/signed-messages.md."""
+    """The statement is refused without an appraisal. `reason` is listed in docs/develop/protocol/signed-messages.md."""
 
     def __init__(self, reason: str, message: str) -> None:
         super().__init__(message)
@@ -74,7 +74,7 @@ def read_statement(
 ) -> Measurements:
     """Checks a statement and returns its content. Raises `StatementRefused`.
 
-    The caller must check that the nonce belongs to this speaker.
+    The caller must check that the nonce belongs to this attester.
     """
     _check_form(statement)
     message = statement_message(statement, attester)

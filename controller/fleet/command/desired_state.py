@@ -11,7 +11,7 @@ from controller.fleet.facts import Facts
 from controller.fleet.lifecycle.transitions import takes_desired_state
 from controller.fleet.rollout.attempts import rollout_updating
 from controller.fleet.rollout.demands import emergency_of
-from controller.fleet.supply.admission_policy import AdmissionPolicy, StandingArtifact
+from controller.fleet.supply.admission_policy import AdmissionPolicy, CoveringArtifact
 from controller.fleet.supply.admitted_content import names_software, why_not_admitted
 from controller.fleet.twin.change_rules import (
     Level,
@@ -37,7 +37,7 @@ from souverix.v1 import artifact_pb2, attestation_pb2, command_pb2, domain_pb2, 
 
 PlannedUpdate = attestation_pb2.PlannedUpdate
 
-#: How often to look whether a node meets the conditions that do not depend on the time, such as its battery charge.
+#: How often to check whether a node meets the conditions that do not depend on the time, such as its battery charge.
 RECHECK_MS = 60_000
 
 #: Nothing is sent to the node without a command.
@@ -45,7 +45,7 @@ _NOTHING = command_pb2.ApplyConfig()
 
 
 class MaintainedState(NamedTuple):
-    """What a node should keep to without a command."""
+    """The state that a node maintains by itself, without a command."""
 
     #: Empty: the node is not to change by itself.
     apply: command_pb2.ApplyConfig
@@ -82,13 +82,13 @@ class DesiredStates:
         self._policies: dict[str, list[PolicyAt]] = {}
         self._corrects: dict[str, bool] = {}
         self._levels: dict[str, list[Level]] = {}
-        self._artifacts: dict[tuple[str, str, str], StandingArtifact | None] = {}
+        self._artifacts: dict[tuple[str, str, str], CoveringArtifact | None] = {}
 
     def maintained_state(self, domain: str, node: str, now_ms: int) -> MaintainedState:
-        """Returns what a node should keep to without a command.
+        """Returns the state that a node should maintain without a command.
 
-        A node whose update a rollout has begun gets it also if its domain does not correct drift. While a node must not
-        be changed, it keeps to nothing. It completes what it is putting in force.
+        A node that a rollout is updating gets this state even if its domain does not correct drift. The state is empty
+        while the node must not be changed; the node still completes a change in progress.
         """
         subject = f"nodes/{node}"
         rollout = rollout_updating(self._facts, domain, subject)
@@ -143,11 +143,11 @@ class DesiredStates:
         *,
         has_begun: bool = False,
     ) -> Verdict:
-        above = self._levels.get(domain)
-        if above is None:
-            above = self._levels[domain] = levels_above(self._facts, domain)
+        domain_levels = self._levels.get(domain)
+        if domain_levels is None:
+            domain_levels = self._levels[domain] = levels_above(self._facts, domain)
         return check_change_allowed(
-            self._facts, domain, subject, effective, now_ms, above, has_begun=has_begun
+            self._facts, domain, subject, effective, now_ms, domain_levels, has_begun=has_begun
         )
 
     def _apply(
@@ -167,10 +167,10 @@ class DesiredStates:
         return apply
 
     def _effective(self, domain: str, subject: str) -> EffectiveState:
-        along = self._policies.get(domain)
-        if along is None:
-            along = self._policies[domain] = policies_along(self._facts, domain)
-        return effective_state(self._facts, domain, subject, along, self._supply_policy)
+        policies = self._policies.get(domain)
+        if policies is None:
+            policies = self._policies[domain] = policies_along(self._facts, domain)
+        return effective_state(self._facts, domain, subject, policies, self._supply_policy)
 
     def _fill(
         self,
@@ -183,9 +183,9 @@ class DesiredStates:
         with another one is never in force.
         """
         apply.target_version = spec.target_version
-        found = self._artifact(domain, spec.target_version, component)
-        if found is not None:
-            apply.payload_digest = found[1].digest
+        artifact = self._artifact(domain, spec.target_version, component)
+        if artifact is not None:
+            apply.payload_digest = artifact[1].digest
         if spec.HasField("configuration"):
             apply.document.CopyFrom(spec.configuration)
 
@@ -220,21 +220,21 @@ class DesiredStates:
         apply: command_pb2.ApplyConfig | command_pb2.ApplyComponent,
         component: str,
     ) -> PlannedUpdate:
-        """The artifact of the version states what is measured."""
+        """Returns the update with the measurements that the version's artifact declares."""
         update = PlannedUpdate(version=apply.target_version)
-        found = self._artifact(domain, apply.target_version, component)
-        if found is not None and found[0].state != artifact_pb2.VERIFICATION_STATE_FAILED:
-            coverage, spec, _ = found
+        artifact = self._artifact(domain, apply.target_version, component)
+        if artifact is not None and artifact[0].state != artifact_pb2.VERIFICATION_STATE_FAILED:
+            coverage, spec, _ = artifact
             update.artifact = coverage.artifact
             if spec.HasField("measurements"):
                 update.measurements.CopyFrom(spec.measurements)
         if apply.HasField("document"):
-            # What is no JSON document is refused by the node.
+            # The node rejects a document that is not valid JSON.
             with contextlib.suppress(InvalidWrite):
                 update.config_hash = configuration_hash(apply.document)
         return update
 
-    def _artifact(self, domain: str, version: str, component: str) -> StandingArtifact | None:
+    def _artifact(self, domain: str, version: str, component: str) -> CoveringArtifact | None:
         if not version:
             return None
         key = (domain, version, component)

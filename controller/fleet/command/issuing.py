@@ -53,12 +53,12 @@ def command_id_of(principal: str, request_id: str) -> str:
 def facts_of(
     request: command_pb2.IssueCommandRequest,
     command_id: str,
-    placed: Mapping[str, tuple[str, ...]],
+    nodes_by_domain: Mapping[str, tuple[str, ...]],
     controller: str,
     now_ms: int,
     traceparent: str = "",
 ) -> dict[str, facts_pb2.CommandFact]:
-    """Returns one fact for each domain in `placed`, which maps domains to node ids. Raises `InvalidWrite`.
+    """Returns one fact for each domain in `nodes_by_domain`, which maps domains to node ids. Raises `InvalidWrite`.
     `traceparent` is the trace context that the later steps of the command join; empty if there is none.
     """
     check_action(request.action)
@@ -66,7 +66,7 @@ def facts_of(
     for name in ("reason", "override_constraints"):
         if len(getattr(request, name).encode()) > MAX_REASON_BYTES:
             raise InvalidWrite(f"{name} is longer than {MAX_REASON_BYTES} bytes")
-    total = sum(map(len, placed.values()))
+    total = sum(map(len, nodes_by_domain.values()))
     facts = {
         domain: facts_pb2.CommandFact(
             command_id=command_id,
@@ -81,7 +81,7 @@ def facts_of(
             traceparent=traceparent,
             override_constraints=request.override_constraints,
         )
-        for domain, nodes in placed.items()
+        for domain, nodes in nodes_by_domain.items()
     }
     sizes = [fact.ByteSize() for fact in facts.values()]
     if max(sizes) > MAX_EVENT_BYTES - EVENT_OVERHEAD_BYTES or sum(sizes) > MAX_COMMAND_BYTES:
@@ -96,8 +96,10 @@ def check_action(action: command_pb2.Action) -> None:
     """Rejects an action that no node could carry out. Raises `InvalidWrite`."""
     kind = action.WhichOneof("action")
     if kind is None:
-        known = ", ".join(each for each in action.DESCRIPTOR.fields_by_name if each != INTERNAL)
-        raise InvalidWrite(f"action: exactly one of {known} is to be given")
+        action_names = ", ".join(
+            each for each in action.DESCRIPTOR.fields_by_name if each != INTERNAL
+        )
+        raise InvalidWrite(f"action: exactly one of {action_names} is to be given")
     if kind == INTERNAL:
         raise InvalidWrite(
             "action.complete_step: only a node's controller sends this, while the node is decommissioned"

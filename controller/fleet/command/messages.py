@@ -74,7 +74,7 @@ class CommandForNodes:
 
 
 def changes_node(action: command_pb2.Action) -> bool:
-    """Tells whether an action changes a node. A new kind of action does, until it is known to only read."""
+    """Tells whether an action changes a node. Every kind of action does, except the listed read-only ones."""
     return action.WhichOneof("action") not in ("ping", "refresh_inventory", "collect_logs")
 
 
@@ -219,16 +219,20 @@ def view_of(
     `command_facts`.
     """
     parts = list(command_facts(facts, command_id, also_in))
-    shown = next((write for domain, write in parts if sees(domain)), None)
-    if shown is None:
+    visible = next((write for domain, write in parts if sees(domain)), None)
+    if visible is None:
         return None
     # Another subtree may have given the same id to another command.
-    found = [(domain, w) for domain, w in parts if w.request_digest == shown.request_digest]
+    same_command = [
+        (domain, w) for domain, w in parts if w.request_digest == visible.request_digest
+    ]
     subject = subject_of_command(command_id)
-    fact, principal = shown.body(), shown.principal
-    keys = [Key(domain, subject, COMMAND_CANCEL) for domain, _ in found]
+    fact, principal = visible.body(), visible.principal
+    keys = [Key(domain, subject, COMMAND_CANCEL) for domain, _ in same_command]
     cancels = [write for key in keys if sees(key.domain) and (write := facts.winner(key))]
-    targets = [Target(domain, command_id, node) for domain, w in found for node in w.body().nodes]
+    targets = [
+        Target(domain, command_id, node) for domain, w in same_command for node in w.body().nodes
+    ]
     states = Counter(DeliveryState(delivery_to(facts, each).state) for each in targets)
     states[DeliveryState.PENDING] += fact.target_count - len(targets)
     finished = sum(states[state] for state in TERMINAL)

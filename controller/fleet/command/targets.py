@@ -45,18 +45,18 @@ def resolve(
     """
     if bool(targets.nodes) == bool(targets.domain):
         raise InvalidWrite("targets: exactly one of nodes and domain is to be given")
-    placed = (
+    nodes_by_domain = (
         _nodes_of_list(state, own_domain, targets.nodes)
         if targets.nodes
         else _nodes_of_domain(state, own_domain, targets.domain, targets.include_subtree)
     )
-    check_count(sum(map(len, placed.values())))
-    for domain in placed:
+    check_count(sum(map(len, nodes_by_domain.values())))
+    for domain in nodes_by_domain:
         if delivering_controller(state.authority, domain) is None:
             raise OutOfReach(
                 f"domain {domain} has no controller that could deliver to its nodes", domain=domain
             )
-    return placed
+    return nodes_by_domain
 
 
 def check_count(total: int) -> None:
@@ -68,9 +68,9 @@ def check_count(total: int) -> None:
 
 
 def _nodes_of_list(state: State, own_domain: str, ids: Iterable[str]) -> dict[str, tuple[str, ...]]:
-    placed: dict[str, list[str]] = {}
+    nodes_by_domain: dict[str, list[str]] = {}
     unknown: list[str] = []
-    beyond: list[str] = []
+    out_of_reach: list[str] = []
     for node in sorted(set(ids)):
         subject = f"nodes/{node}"
         home = home_of(state, subject)
@@ -78,21 +78,23 @@ def _nodes_of_list(state: State, own_domain: str, ids: Iterable[str]) -> dict[st
             unknown.append(node)
         elif not state.authority.is_within(home.domain, own_domain):
             controller = delivering_controller(state.authority, home.domain)
-            beyond.append(f"{node} (domain {home.domain}, controller {controller or 'unknown'})")
+            out_of_reach.append(
+                f"{node} (domain {home.domain}, controller {controller or 'unknown'})"
+            )
         else:
-            placed.setdefault(home.domain, []).append(node)
+            nodes_by_domain.setdefault(home.domain, []).append(node)
     if unknown:
         raise NotFound(
             f"unknown here: {some_of(unknown, MAX_IDS_NAMED)}; create them, or ask a controller above that knows them",
             nodes=",".join(unknown[:MAX_IDS_NAMED]),
         )
-    if beyond:
+    if out_of_reach:
         raise OutOfReach(
-            f"not in the subtree of {own_domain}: {some_of(beyond, MAX_IDS_NAMED)}; issue the command there, "
+            f"not in the subtree of {own_domain}: {some_of(out_of_reach, MAX_IDS_NAMED)}; issue the command there, "
             "or at a controller above both",
-            nodes=",".join(beyond[:MAX_IDS_NAMED]),
+            nodes=",".join(out_of_reach[:MAX_IDS_NAMED]),
         )
-    return {domain: tuple(nodes) for domain, nodes in sorted(placed.items())}
+    return {domain: tuple(nodes) for domain, nodes in sorted(nodes_by_domain.items())}
 
 
 def _nodes_of_domain(
@@ -110,25 +112,25 @@ def _nodes_of_domain(
             "controller above both",
             domain=domain,
         )
-    placed = {}
+    nodes_by_domain = {}
     scan = Scan(state)
-    for below in state.authority.subtree_of(domain) if include_subtree else [domain]:
+    for subdomain in state.authority.subtree_of(domain) if include_subtree else [domain]:
         nodes = sorted(
             subject.partition("/")[2]
-            for subject in state.subjects_of(below, "nodes")
-            if _lives_in(scan, below, subject)
+            for subject in state.subjects_of(subdomain, "nodes")
+            if _lives_in(scan, subdomain, subject)
         )
         if nodes:
-            placed[below] = tuple(nodes)
-    if not placed:
+            nodes_by_domain[subdomain] = tuple(nodes)
+    if not nodes_by_domain:
         raise NotFound(f"domain {domain} has no nodes as known here", domain=domain)
-    return placed
+    return nodes_by_domain
 
 
 def _lives_in(scan: Scan, domain: str, subject: str) -> bool:
-    mark = scan.state.table.mark(domain, subject)
-    if mark is not None:
-        if not mark & LIVES_HERE:
+    flags = scan.state.table.mark(domain, subject)
+    if flags is not None:
+        if not flags & LIVES_HERE:
             return False
         if len(scan.state.domains_of_subject[subject]) == 1:
             return True

@@ -25,7 +25,7 @@ from souverix.v1 import enrollment_pb2
 COLLECTION = "enrollments"
 
 #: How long an enrollment may wait for an operator, and then for its machine: a week, and a long weekend.
-WAITS_MS = 14 * 86_400_000
+ENROLLMENT_TTL_MS = 14 * 86_400_000
 
 #: Most enrollments of one domain that wait at once. Each has used a token, so an operator has asked for all of them.
 MAX_PENDING = 1_000
@@ -73,7 +73,7 @@ def admit(
     own_domain: str,
     now_ms: int,
     pending: int,
-    certificate: Certificate,
+    issue_certificate: Certificate,
 ) -> Outcome:
     """Decides about a machine that presents a token. `pending` is the number of enrollments that wait already. Raises
     `EnrollmentRefused`, `QueueFull`.
@@ -88,12 +88,12 @@ def admit(
         )
     earlier: Record | None = ENROLLMENT.read(facts, own_domain, newcomer.subject)
     if token.used_by:
-        return _admit_repeated(token, earlier, newcomer, now_ms, certificate)
+        return _admit_repeated(token, earlier, newcomer, now_ms, issue_certificate)
     tokens.check_open(token, presented, now_ms)
     if not token.spec.node:
         _check_name_is_free(facts, newcomer, earlier, now_ms)
-    waits = token.spec.needs_approval
-    if waits and pending >= MAX_PENDING:
+    needs_approval = token.spec.needs_approval
+    if needs_approval and pending >= MAX_PENDING:
         raise QueueFull(
             f"{pending} machines wait for approval in domain {own_domain} already; decide about them first",
             domain=own_domain,
@@ -107,11 +107,11 @@ def admit(
         key_hash=newcomer.key_hash,
         source=newcomer.source,
         request_time=timestamp(now_ms),
-        expire_time=timestamp(now_ms + WAITS_MS),
-        stage=Stage.PENDING if waits else Stage.ISSUED,  # type: ignore[arg-type]
+        expire_time=timestamp(now_ms + ENROLLMENT_TTL_MS),
+        stage=Stage.PENDING if needs_approval else Stage.ISSUED,  # type: ignore[arg-type]
     )
-    if not waits:
-        record.certificate = certificate(KINDS[token.spec.kind])
+    if not needs_approval:
+        record.certificate = issue_certificate(KINDS[token.spec.kind])
     return Outcome(Stage(record.stage), record, used)
 
 
@@ -120,16 +120,16 @@ def _admit_repeated(
     earlier: Record | None,
     newcomer: Newcomer,
     now_ms: int,
-    certificate: Certificate,
+    issue_certificate: Certificate,
 ) -> Outcome:
     """Decides about a used token. The same key for the same node means that the same machine asks again."""
-    mine = (
+    is_same_machine = (
         earlier is not None
         and token.used_by == newcomer.node
         and earlier.token == newcomer.token.id
         and earlier.key_hash == newcomer.key_hash
     )
-    if not mine or earlier is None:
+    if not is_same_machine or earlier is None:
         raise EnrollmentRefused(
             "JOIN_TOKEN_USED",
             f"the token was used at {token.use_time.ToJsonString()} for node {token.used_by}; if that was not "
@@ -153,7 +153,7 @@ def _admit_repeated(
     if stage is Stage.APPROVED:
         issued = deepcopy(earlier)
         issued.stage = after(stage, Step.FETCH) or stage  # type: ignore[assignment]
-        issued.certificate = certificate(KINDS[earlier.kind])
+        issued.certificate = issue_certificate(KINDS[earlier.kind])
         return Outcome(Stage.ISSUED, issued, None)
     return Outcome(stage, earlier, None)
 
@@ -168,8 +168,11 @@ def _check_name_is_free(
     are valid, too.
     """
     node = f"nodes/{newcomer.node}"
-    waits = earlier is not None and stage_at(earlier, now_ms) not in (Stage.REJECTED, Stage.LAPSED)
-    if waits or domains_of(facts, node):
+    is_in_progress = earlier is not None and stage_at(earlier, now_ms) not in (
+        Stage.REJECTED,
+        Stage.LAPSED,
+    )
+    if is_in_progress or domains_of(facts, node):
         raise EnrollmentRefused(
             "ENROLLMENT_NAME_TAKEN",
             f"the name {newcomer.node} is taken; to enroll a machine as this node, have a token made for it "
@@ -183,15 +186,15 @@ def decided(
 ) -> Record:
     """Returns the enrollment's record after an operator's decision. Raises `WrongState`."""
     stage = stage_at(record, now_ms)
-    to = after(stage, step)
-    if to is None:
+    next_stage = after(stage, step)
+    if next_stage is None:
         raise WrongState(
             f"{name} is {stage.name.lower()}, and cannot be {'approved' if step is Step.APPROVE else 'rejected'} any "
             "more; the machine can come again with a new token",
             subject=name,
         )
     changed = deepcopy(record)
-    changed.stage = to  # type: ignore[assignment]
+    changed.stage = next_stage  # type: ignore[assignment]
     changed.decide_principal, changed.reason = principal, reason
     return changed
 
@@ -234,14 +237,14 @@ class OpenCounts:
             return
         if key.aspect == JOIN_TOKEN:
             token = winner.body_as(JOIN_TOKEN)
-            is_open, ends = not (token.used_by or token.revoked), token.spec.expire_time
+            is_open, expire_time = not (token.used_by or token.revoked), token.spec.expire_time
             expiries = self._tokens.setdefault(key.domain, {})
         else:
             record = winner.body_as(ENROLLMENT)
-            is_open, ends = record.stage == int(Stage.PENDING), record.expire_time
+            is_open, expire_time = record.stage == int(Stage.PENDING), record.expire_time
             expiries = self._pending.setdefault(key.domain, {})
         if is_open:
-            expiries[key.subject] = ends.ToMilliseconds()
+            expiries[key.subject] = expire_time.ToMilliseconds()
         else:
             expiries.pop(key.subject, None)
 

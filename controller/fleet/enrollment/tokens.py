@@ -31,7 +31,7 @@ DEFAULT_LIFE_MS = 86_400_000
 #: Most open tokens of one domain: enough for the machines of a site. More can be made once these are used.
 MAX_OPEN = 10_000
 
-_WRITTEN = re.compile(r"([a-z0-9-]{1,63})\.([a-z0-9-]{1,63})\.([0-9a-f]{64})")
+_TOKEN_PATTERN = re.compile(r"([a-z0-9-]{1,63})\.([a-z0-9-]{1,63})\.([0-9a-f]{64})")
 
 Record = facts_pb2.JoinTokenRecord
 
@@ -61,13 +61,13 @@ def hash_of(secret: bytes) -> bytes:
 
 def read(text: str) -> PresentedToken:
     """Parses the text of a token. Raises `EnrollmentRefused` if it does not have the right form."""
-    found = _WRITTEN.fullmatch(text)
-    if found is None:
+    match = _TOKEN_PATTERN.fullmatch(text)
+    if match is None:
         raise EnrollmentRefused(
             "JOIN_TOKEN_UNKNOWN",
             "the token is not of the form DOMAIN.ID.SECRET; was all of it copied?",
         )
-    domain, token_id, secret = found.groups()
+    domain, token_id, secret = match.groups()
     return PresentedToken(domain, token_id, hash_of(bytes.fromhex(secret)))
 
 
@@ -83,7 +83,9 @@ def state_at(record: Record, now_ms: int) -> enrollment_pb2.JoinTokenState:
 
 
 def known(facts: Facts, presented: PresentedToken, own_domain: str) -> Record:
-    """Returns the record of the presented token, used or not. Raises `EnrollmentRefused`, `EnrollmentRefused`."""
+    """Returns the record of the presented token, used or not. Raises `EnrollmentRefused` if the token is unknown or
+    belongs to another domain.
+    """
     if presented.domain != own_domain:
         raise EnrollmentRefused(
             "JOIN_TOKEN_FOREIGN",
@@ -101,7 +103,7 @@ def known(facts: Facts, presented: PresentedToken, own_domain: str) -> Record:
 
 
 def check_open(record: Record, presented: PresentedToken, now_ms: int) -> None:
-    """Raises `EnrollmentRefused` or `EnrollmentRefused` for such a token. Does not check whether it was used."""
+    """Raises `EnrollmentRefused` if a token is revoked or expired. Does not check whether it was used."""
     subject = resource_name(presented.domain, presented.subject)
     match state_at(record, now_ms):
         case enrollment_pb2.JOIN_TOKEN_STATE_REVOKED:

@@ -1,4 +1,4 @@
-"""How far a node that is decommissioned has come with its checklist."""
+"""Tracks a node's progress through the decommissioning checklist."""
 
 from __future__ import annotations
 

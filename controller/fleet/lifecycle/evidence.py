@@ -49,14 +49,16 @@ CURRENT: Final[frozenset[int]] = frozenset({Mode.LIVE, Mode.DELAYED, Mode.EDGE_C
 #: Modes in which a node would report a change now.
 LINKED: Final[frozenset[int]] = frozenset({Mode.LIVE, Mode.DELAYED})
 
-#: Nodes report only changes. So if a node has been linked for this time, its last report is as good as one that arrived
-#: this time ago. Agents look at their nodes as often, by default.
+#: Nodes report only changes. So the last report of a node that has been linked for this long counts as at most this
+#: old. This is the default interval at which agents poll their nodes.
 REPORTED_WITHIN_MS: Final = 300_000
 
 #: Stages that a node can leave by evidence.
-MOVED_STAGES: Final = frozenset({Stage.PROVISIONING, Stage.ENROLLED, Stage.ACTIVE, Stage.DEGRADED})
+AUTOMATIC_STAGES: Final = frozenset(
+    {Stage.PROVISIONING, Stage.ENROLLED, Stage.ACTIVE, Stage.DEGRADED}
+)
 
-_BAD: Final = frozenset({node_pb2.RUNTIME_HEALTH_DEGRADED, node_pb2.RUNTIME_HEALTH_FAILED})
+_UNHEALTHY: Final = frozenset({node_pb2.RUNTIME_HEALTH_DEGRADED, node_pb2.RUNTIME_HEALTH_FAILED})
 
 #: Health with which a node is activated. A node that does not report its health is accepted.
 _ACCEPTABLE: Final = frozenset({node_pb2.RUNTIME_HEALTH_OK, node_pb2.RUNTIME_HEALTH_UNSPECIFIED})
@@ -116,7 +118,7 @@ def facts_of(
 
     lifecycle = recorded(LIFECYCLE, lifecycle_pb2.LifecycleState())
     stage = stage_of(lifecycle[0])
-    if stage not in MOVED_STAGES:
+    if stage not in AUTOMATIC_STAGES:
         return None
     link = recorded(LINK_STATE, connectivity_pb2.LinkState())
     report = recorded(ACTUAL_STATE, node_pb2.ActualState())
@@ -137,8 +139,8 @@ def facts_of(
 def is_stable(recorded: lifecycle_pb2.LifecycleState, report: node_pb2.ActualState) -> bool:
     """Tells whether evidence cannot change the stage of a node until the node or its link reports something else."""
     stage = stage_of(recorded)
-    return stage not in MOVED_STAGES or (
-        stage is Stage.ACTIVE and report.runtime.health not in _BAD
+    return stage not in AUTOMATIC_STAGES or (
+        stage is Stage.ACTIVE and report.runtime.health not in _UNHEALTHY
     )
 
 
@@ -152,37 +154,37 @@ class PendingTransition(NamedTuple):
 
 def immediate_transitions(facts: NodeFacts, automation: Automation) -> list[TransitionRequest]:
     """Returns the transitions that are due now, in order: enrollment, activation."""
-    moves: list[TransitionRequest] = []
+    requests: list[TransitionRequest] = []
     stage, link = stage_of(facts.recorded), facts.link
     provisioned = facts.provisioned_stamp
     if stage is Stage.PROVISIONING:
         provisioned = facts.recorded_stamp
         is_admitted = facts.link_stamp > provisioned and link.mode in ADMITTED
         if automation.enrollment != AUTOMATIC or not is_admitted:
-            return moves
+            return requests
         reason = f"{Mode(link.mode).name}, {link.reason or 'no reason was recorded'}"[
             :MAX_REASON_CHARS
         ]
-        moves.append(TransitionRequest(Trigger.ENROLL, f"its agent was admitted: {reason}"))
+        requests.append(TransitionRequest(Trigger.ENROLL, f"its agent was admitted: {reason}"))
         stage = Stage.ENROLLED
     if (
         stage is Stage.ENROLLED
         and automation.activation == AUTOMATIC
-        and reports_now(facts, provisioned)
+        and has_current_report(facts, provisioned)
         and facts.report.runtime.health in _ACCEPTABLE
     ):
         version = facts.report.reported_version
-        reason = f"health {_health_word(facts)}"
+        reason = f"health {_format_health(facts)}"
         reason += f", version {version}"[:MAX_REASON_CHARS] if version else ""
-        moves.append(TransitionRequest(Trigger.ACTIVATE, f"its agent reports: {reason}"))
-    return moves
+        requests.append(TransitionRequest(Trigger.ACTIVATE, f"its agent reports: {reason}"))
+    return requests
 
 
 def pending_transition(facts: NodeFacts, automation: Automation) -> PendingTransition | None:
     """Returns the transition that the node's health suggests, or None. Good health only ends a degradation that was
     caused by health. It does not undo a failed update, or a degradation that an operator declared.
     """
-    if automation.health != AUTOMATIC or not reports_now(facts, facts.recorded_stamp):
+    if automation.health != AUTOMATIC or not has_current_report(facts, facts.recorded_stamp):
         return None
     recorded, runtime = facts.recorded, facts.report.runtime
     stage = stage_of(recorded)
@@ -190,18 +192,18 @@ def pending_transition(facts: NodeFacts, automation: Automation) -> PendingTrans
         recorded.decided_by.startswith("controller:")
         and recorded.previous_phase == Stage.ACTIVE.phase
     )
-    if stage is Stage.ACTIVE and runtime.health in _BAD:
+    if stage is Stage.ACTIVE and runtime.health in _UNHEALTHY:
         transition, after_s = Trigger.DEGRADE, automation.degrade_after_s
     elif stage is Stage.DEGRADED and runtime.health == node_pb2.RUNTIME_HEALTH_OK and by_health:
         transition, after_s = Trigger.RECOVER, automation.recover_after_s
     else:
         return None
-    reason = f"health {_health_word(facts)} for {after_s:g} s"
+    reason = f"health {_format_health(facts)} for {after_s:g} s"
     reason += f": {runtime.health_reason[:MAX_REASON_CHARS]}" if runtime.health_reason else ""
     return PendingTransition(transition, after_s, reason)
 
 
-def reports_now(facts: NodeFacts, stamp: int) -> bool:
+def has_current_report(facts: NodeFacts, stamp: int) -> bool:
     """Tells whether there is a report that is newer than `stamp` and describes the present."""
     return facts.link.mode in CURRENT and facts.report_stamp > stamp
 
@@ -212,5 +214,5 @@ def counts_later(facts: NodeFacts) -> bool:
     return is_older and facts.link.mode in LINKED and not is_stable(facts.recorded, facts.report)
 
 
-def _health_word(facts: NodeFacts) -> str:
+def _format_health(facts: NodeFacts) -> str:
     return enum_field_name(facts.report.runtime, "health") or "not told"

@@ -71,7 +71,7 @@ MAINTENANCE: Final = (_S.MAINTENANCE_SCHEDULED, _S.MAINTENANCE_UNSCHEDULED)
 ISOLATED: Final = frozenset({_S.QUARANTINED, _S.DECOMMISSIONING_EMERGENCY, _S.RETIRED})
 
 #: Stages in which a node changes only by command: it is isolated, or people work on it.
-LEFT_AS_IT_IS: Final = frozenset({*ISOLATED, *MAINTENANCE, _S.DECOMMISSIONING_GRACEFUL})
+COMMAND_ONLY_STAGES: Final = frozenset({*ISOLATED, *MAINTENANCE, _S.DECOMMISSIONING_GRACEFUL})
 
 #: All transitions. A transition that has no entry for a stage is refused.
 TRANSITIONS: Final[Transitions[Stage, Trigger]] = {

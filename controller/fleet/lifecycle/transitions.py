@@ -9,8 +9,8 @@ from typing import Final
 
 from controller.fleet.facts import timestamp
 from controller.fleet.lifecycle.stages import (
+    COMMAND_ONLY_STAGES,
     ISOLATED,
-    LEFT_AS_IT_IS,
     MAINTENANCE,
     TRANSITIONS,
     Stage,
@@ -98,7 +98,7 @@ def transit(
         )
     if request.transition in _ENDS_QUARANTINE:
         _check_attested(recorded, request)
-    entered = lifecycle_pb2.LifecycleState(
+    new_state = lifecycle_pb2.LifecycleState(
         phase=transition.to.phase,
         state=transition.to.state,
         last_transition_time=timestamp(now_ms),
@@ -106,21 +106,21 @@ def transit(
         decided_by=request.decided_by,
     )
     if recorded is not None:
-        entered.previous_phase = recorded.phase
-        entered.previous_state = recorded.state
+        new_state.previous_phase = recorded.phase
+        new_state.previous_state = recorded.state
     if request.expire_ms is not None:
-        entered.expire_time.FromMilliseconds(request.expire_ms)
-    entered.exit_condition = request.exit_condition
-    entered.requires_attestation = request.requires_attestation
+        new_state.expire_time.FromMilliseconds(request.expire_ms)
+    new_state.exit_condition = request.exit_condition
+    new_state.requires_attestation = request.requires_attestation
     if request.transition is _T.REPLACE_HARDWARE and request.old_hardware is not None:
-        entered.replaced_hardware.CopyFrom(request.old_hardware)
+        new_state.replaced_hardware.CopyFrom(request.old_hardware)
     if recorded is not None and before is Stage.DECOMMISSIONING_GRACEFUL:
-        _go_through_checklist(entered, recorded, request)
+        _advance_checklist(new_state, recorded, request)
     if recorded is not None and before in (Stage.DECOMMISSIONING_EMERGENCY, Stage.RETIRED):
-        _note_wipe(entered, recorded, request)
+        _note_wipe(new_state, recorded, request)
     elif transition.to is Stage.DECOMMISSIONING_EMERGENCY:
-        entered.wipe_not_confirmed = True
-    return entered
+        new_state.wipe_not_confirmed = True
+    return new_state
 
 
 def expired(
@@ -142,7 +142,7 @@ def takes_command(recorded: lifecycle_pb2.LifecycleState | None, action: str) ->
 
 def takes_desired_state(recorded: lifecycle_pb2.LifecycleState | None) -> bool:
     """Tells whether a node may change by itself to what is desired, without a command."""
-    return stage_of(recorded) not in LEFT_AS_IT_IS
+    return stage_of(recorded) not in COMMAND_ONLY_STAGES
 
 
 def _check_details(request: TransitionRequest, now_ms: int) -> None:
@@ -195,46 +195,46 @@ def _check_attested(
         )
 
 
-def _go_through_checklist(
-    entered: lifecycle_pb2.LifecycleState,
+def _advance_checklist(
+    new_state: lifecycle_pb2.LifecycleState,
     recorded: lifecycle_pb2.LifecycleState,
     request: TransitionRequest,
 ) -> None:
     """Copies the completed steps and adds the new one. Raises `WrongState` if a step is confirmed twice, or if a node
     is retired before all steps are completed.
     """
-    done = list(recorded.completed_steps)
+    completed = list(recorded.completed_steps)
     names = lifecycle_pb2.DecommissionStep
     if request.step:
         if request.step == _WIPED:
             raise WrongState("only a node that is decommissioned in an emergency wipes itself")
-        if request.step in done:
+        if request.step in completed:
             raise WrongState(
                 f"{names.Name(request.step)} is confirmed already", step=names.Name(request.step)
             )
-        done.append(request.step)
-    left = [names.Name(step) for step in CHECKLIST if step not in done]
-    if request.transition is _T.RETIRE and left:
+        completed.append(request.step)
+    open_steps = [names.Name(step) for step in CHECKLIST if step not in completed]
+    if request.transition is _T.RETIRE and open_steps:
         raise WrongState(
-            f"steps are left before it may be retired: {', '.join(left)}; confirm them with "
+            f"steps are left before it may be retired: {', '.join(open_steps)}; confirm them with "
             "CONFIRM_DECOMMISSION_STEP",
             phase="DECOMMISSIONING",
             state=Stage.DECOMMISSIONING_GRACEFUL.name,
-            missing=",".join(left),
+            missing=",".join(open_steps),
         )
-    entered.completed_steps.extend(done)
+    new_state.completed_steps.extend(completed)
 
 
 def _note_wipe(
-    entered: lifecycle_pb2.LifecycleState,
+    new_state: lifecycle_pb2.LifecycleState,
     recorded: lifecycle_pb2.LifecycleState,
     request: TransitionRequest,
 ) -> None:
     """Keeps whether a node must still wipe itself, until this is confirmed. Raises `WrongState` if another step is
     confirmed, or if no wipe is pending.
     """
-    entered.completed_steps.extend(recorded.completed_steps)
-    entered.wipe_not_confirmed = recorded.wipe_not_confirmed
+    new_state.completed_steps.extend(recorded.completed_steps)
+    new_state.wipe_not_confirmed = recorded.wipe_not_confirmed
     if not request.step:
         return
     if request.step != _WIPED or not recorded.wipe_not_confirmed:
@@ -242,5 +242,5 @@ def _note_wipe(
             "after an emergency, only DECOMMISSION_STEP_WIPED is confirmed, once; the checklist is for a graceful "
             "decommissioning"
         )
-    entered.completed_steps.append(_WIPED)
-    entered.wipe_not_confirmed = False
+    new_state.completed_steps.append(_WIPED)
+    new_state.wipe_not_confirmed = False

@@ -65,16 +65,16 @@ def read_entry(facts: Facts, domain: str, subject: str) -> Entry | None:
     winner = facts.winner(key)
     if winner is None or not is_subject(subject):
         return None
-    stated: list[revocation_pb2.RevocationSpec] = [each.body() for each in facts.siblings(key)]
+    specs: list[revocation_pb2.RevocationSpec] = [each.body() for each in facts.siblings(key)]
     times = [_issued_before_s(facts, key, each) for each in facts.siblings(key)]
     by_identity = subject.startswith(f"{COLLECTION}/identity-")
-    ends = [each.expire_time.ToMilliseconds() for each in stated if each.HasField("expire_time")]
+    ends = [each.expire_time.ToMilliseconds() for each in specs if each.HasField("expire_time")]
     spec: revocation_pb2.RevocationSpec = winner.body()
     return Entry(
         domain,
         subject,
         max(times, default=0) if by_identity else None,
-        max(ends) if len(ends) == len(stated) else None,
+        max(ends) if len(ends) == len(specs) else None,
         spec.revoke_time.ToMilliseconds(),
         winner.principal,
         spec.reason,
@@ -104,23 +104,23 @@ class Revocations:
         #: Fingerprints of individually revoked certificates, by domain.
         self._fingerprints: defaultdict[str, set[bytes]] = defaultdict(set)
         #: Subjects of the revocations of an owner's individual certificates, by domain and principal.
-        self._single: defaultdict[tuple[str, str], set[str]] = defaultdict(set)
+        self._subjects_by_owner: defaultdict[tuple[str, str], set[str]] = defaultdict(set)
         #: When entries expire, in milliseconds since the epoch, by domain and subject.
-        self._ends: DeadlineQueue[tuple[str, str]] = DeadlineQueue()
+        self._expiries: DeadlineQueue[tuple[str, str]] = DeadlineQueue()
         #: The latest expiry among the removed entries.
-        self._over_ms = 0
+        self._last_expiry_ms = 0
         #: False until the whole state was read. The state can be restored without a commit being applied.
-        self._is_read = False
+        self._is_loaded = False
 
     def note(self, applied: Applied) -> None:
         """Updates the index after a commit."""
-        if not self._is_read:
+        if not self._is_loaded:
             return
         if applied.of(ADMISSION):
-            self._is_read = False  # The effective times of revocations may have changed.
+            self._is_loaded = False  # The effective times of revocations may have changed.
             return
         for key in applied.of(REVOCATION):
-            self._take(key.domain, key.subject)
+            self._index(key.domain, key.subject)
 
     def find(
         self,
@@ -138,17 +138,17 @@ class Revocations:
         its identity. `began_s` is when the first certificate of this line of renewals was issued, in seconds since the
         epoch. With `ever`, ended revocations count, too: expired certificates can still prove an identity.
         """
-        entry_of = self._stated if ever else self._held
+        entry_of = self._recorded_entry if ever else self._indexed_entry
         if not ever:
-            self._read()
+            self._refresh()
             if not self._entries:
                 return None
             revoked = self._fingerprints.get(domain)
             if revoked is None or revoked.isdisjoint(renewed_from):
                 renewed_from = ()
-        named = [key for certificate in certificates for key in certificate.keys]
-        named += [(domain, subject_of_fingerprint(earlier.hex())) for earlier in renewed_from]
-        for issuer, subject in named:
+        keys = [key for certificate in certificates for key in certificate.keys]
+        keys += [(domain, subject_of_fingerprint(earlier.hex())) for earlier in renewed_from]
+        for issuer, subject in keys:
             entry = entry_of(issuer, subject)
             if entry is not None:
                 return entry
@@ -162,70 +162,72 @@ class Revocations:
 
     def revoked_singly_ms(self, domain: str, principal: str) -> int:
         """Returns when a single certificate of an identity was last revoked (ms since the epoch). 0: never."""
-        self._read()
-        subjects = self._single.get((domain, principal), ())
+        self._refresh()
+        subjects = self._subjects_by_owner.get((domain, principal), ())
         return max((self._entries[domain, each].revoke_ms for each in subjects), default=0)
 
     def held(self, domain: str, subject: str) -> Entry | None:
         """Returns the revocation in force for a subject, or None."""
-        self._read()
-        return self._held(domain, subject)
+        self._refresh()
+        return self._indexed_entry(domain, subject)
 
     def count(self, domain: str) -> int:
         """Returns the number of revocations in force for a domain's certificates."""
-        self._read()
+        self._refresh()
         return self._counts[domain]
 
     def has_room(self, domain: str, subject: str) -> bool:
         """Tells whether the domain may have one more revocation, or has one of this subject already."""
         return self.count(domain) < MAX_IN_FORCE or (domain, subject) in self._entries
 
-    def _held(self, domain: str, subject: str) -> Entry | None:
+    def _indexed_entry(self, domain: str, subject: str) -> Entry | None:
         return self._entries.get((domain, subject))
 
-    def _stated(self, domain: str, subject: str) -> Entry | None:
+    def _recorded_entry(self, domain: str, subject: str) -> Entry | None:
         return read_entry(self._state, domain, subject)
 
-    def _read(self) -> None:
+    def _refresh(self) -> None:
         now_ms = self.now_ms()
-        if not self._is_read or now_ms < self._over_ms:
+        if not self._is_loaded or now_ms < self._last_expiry_ms:
             # If the clock was set back, removed entries may be in force again.
-            self._is_read, self._over_ms = True, 0
+            self._is_loaded, self._last_expiry_ms = True, 0
             for domain, subject in list(self._state.subjects_everywhere(COLLECTION)):
-                self._take(domain, subject)
-        while (over := self._ends.take(now_ms)) is not None:
-            self._over_ms = max(self._over_ms, self._entries[over].expire_ms or 0)
-            self._drop(*over)
+                self._index(domain, subject)
+        while (expired_key := self._expiries.take(now_ms)) is not None:
+            self._last_expiry_ms = max(
+                self._last_expiry_ms, self._entries[expired_key].expire_ms or 0
+            )
+            self._unindex(*expired_key)
 
-    def _take(self, domain: str, subject: str) -> None:
+    def _index(self, domain: str, subject: str) -> None:
         entry = read_entry(self._state, domain, subject)
         if entry is None:
             return
-        self._drop(domain, subject)
+        self._unindex(domain, subject)
         self._entries[domain, subject] = entry
         self._counts[domain] += 1
-        named = fingerprint_in(subject)
-        if named is not None:
-            self._fingerprints[domain].add(named)
+        fingerprint = fingerprint_in(subject)
+        if fingerprint is not None:
+            self._fingerprints[domain].add(fingerprint)
         if entry.principal:
-            self._single[domain, entry.principal].add(subject)
+            self._subjects_by_owner[domain, entry.principal].add(subject)
         if entry.expire_ms is not None:
-            self._ends.put((domain, subject), entry.expire_ms)
+            self._expiries.put((domain, subject), entry.expire_ms)
 
-    def _drop(self, domain: str, subject: str) -> None:
+    def _unindex(self, domain: str, subject: str) -> None:
         entry = self._entries.pop((domain, subject), None)
         if entry is None:
             return
-        self._ends.drop((domain, subject))
+        self._expiries.drop((domain, subject))
         self._counts[domain] -= 1
-        named = fingerprint_in(subject)
-        if named is not None:
-            self._fingerprints[domain].discard(named)
-        single = self._single.get((domain, entry.principal))
+        fingerprint = fingerprint_in(subject)
+        if fingerprint is not None:
+            self._fingerprints[domain].discard(fingerprint)
+        single = self._subjects_by_owner.get((domain, entry.principal))
         if single is not None:
             single.discard(subject)
             if not single:
-                del self._single[domain, entry.principal]
+                del self._subjects_by_owner[domain, entry.principal]
 
 
 #: How many callers are remembered: more than anybody will read. Above it, those that were silent longest are forgotten.
@@ -260,10 +262,10 @@ class RevokedCallers:
     def take(self, domain: str, principal: str, message: str) -> None:
         """Records a refused call."""
         caller, now_ms = (domain, principal), self._now_ms()
-        known = self._callers.get(caller)
-        if known is None or now_ms - known.last_ms > SILENT_AFTER_MS:
-            known = RevokedCaller(domain, principal, now_ms, now_ms, message)
-        self._callers[caller] = replace(known, last_ms=now_ms, message=message)
+        record = self._callers.get(caller)
+        if record is None or now_ms - record.last_ms > SILENT_AFTER_MS:
+            record = RevokedCaller(domain, principal, now_ms, now_ms, message)
+        self._callers[caller] = replace(record, last_ms=now_ms, message=message)
         self._callers.move_to_end(caller)
         if len(self._callers) > MAX_CALLERS:
             self._callers.popitem(last=False)

@@ -63,8 +63,12 @@ def subject_of_fingerprint(fingerprint: str) -> str:
 
 def fingerprint_in(subject: str) -> bytes | None:
     """Returns the fingerprint in a subject, or None if the subject has another form."""
-    named = subject.removeprefix(_BY_FINGERPRINT)
-    return bytes.fromhex(named) if named != subject and _FINGERPRINT.fullmatch(named) else None
+    hex_digits = subject.removeprefix(_BY_FINGERPRINT)
+    return (
+        bytes.fromhex(hex_digits)
+        if hex_digits != subject and _FINGERPRINT.fullmatch(hex_digits)
+        else None
+    )
 
 
 def subject_of(certificates: revocation_pb2.RevokedCertificates) -> str:
@@ -171,7 +175,7 @@ def read_request(
         expire_ms = request.certificate_expire_time.ToMilliseconds()
     match target_field:
         case "certificate":
-            certificate = _read(request.certificate, domain, parent_of)
+            certificate = _parse_certificate(request.certificate, domain, parent_of)
             identity = identity_of(certificate)
             certificates.fingerprint = fingerprint(certificate)
             expire_ms = int(certificate.not_valid_after_utc.timestamp() * 1000)
@@ -234,7 +238,9 @@ def _whole_seconds(identity: revocation_pb2.RevokedIdentity, now_ms: int) -> int
     return -(-before_ms // 1000)
 
 
-def _read(data: bytes, domain: str, parent_of: Callable[[str], str]) -> x509.Certificate:
+def _parse_certificate(
+    data: bytes, domain: str, parent_of: Callable[[str], str]
+) -> x509.Certificate:
     """Returns the certificate. Raises `InvalidWrite` if it was not issued by the domain's authority."""
     try:
         pem = data.lstrip().startswith(b"-----BEGIN")
@@ -266,10 +272,10 @@ ENROLLED = "certificate.enrolled"
 
 def issued_to(state: State, domain: str, fingerprint: str) -> str:
     """Returns the principal named in a certificate of a domain's authority. Empty: unknown."""
-    named = fingerprint.encode()
+    needle = fingerprint.encode()
     for item in reversed(state.audits):
         # There can be a hundred thousand entries. Searching the raw bytes is much faster than decoding them.
-        if item.stream.domain != domain or named not in item.raw:
+        if item.stream.domain != domain or needle not in item.raw:
             continue
         record = item.write.body()
         if record.details.get("fingerprint") != fingerprint:

@@ -1,8 +1,8 @@
 """The update of one node by a rollout: its states, and how the node's reports move it on.
 
-Only what is known of the node after the update began is evidence. Nodes report only changes. So this is what the node
-has reported since, or what it reported before, if it is linked and has had the time to report a change. An update has
-succeeded when the node has the target and was healthy for a while, and not when a command or an installation says so.
+Only what is known of the node after the update began is evidence. Nodes report only changes. So an earlier report also
+counts, if the node is linked and has had time to report a change. An update has succeeded when the node has the target
+and was healthy for a while, and not when a command or an installation says so.
 """
 
 from __future__ import annotations
@@ -107,7 +107,7 @@ HELD: Final = UNAVAILABLE - IN_PROGRESS
 MAY_FAIL: Final = UNAVAILABLE | {State.FAILED}
 
 _FELL_BACK = (node_pb2.UPDATE_STATE_ROLLED_BACK, node_pb2.UPDATE_STATE_FAILED)
-_NOT_KEPT = (node_pb2.UPDATE_STATE_STUCK, node_pb2.UPDATE_STATE_UNDONE)
+_STUCK_OR_UNDONE = (node_pb2.UPDATE_STATE_STUCK, node_pb2.UPDATE_STATE_UNDONE)
 
 _HEALTH = (
     node_pb2.RUNTIME_HEALTH_OK,
@@ -165,7 +165,7 @@ def observe(
         update = _update_in(report, target, attempt)
         if update is not None and update.state in _FELL_BACK:
             return Observation.FELL_BACK
-        if update is not None and update.state in _NOT_KEPT:
+        if update is not None and update.state in _STUCK_OR_UNDONE:
             return Observation.UNHEALTHY
         is_done = update is None or update.state == node_pb2.UPDATE_STATE_SUCCEEDED
         if is_done and has_target(report, target) and report.runtime.health in _HEALTH:
@@ -222,7 +222,7 @@ def is_healthy(
 
 
 def why(report: node_pb2.ActualState, attempt: facts_pb2.RolloutAttempt) -> str:
-    """Returns the node's own words about an update that did not end well; empty if there are none."""
+    """Returns the reason that the node reports for an unsuccessful update; empty if it reports none."""
     update = _update_in(report, attempt.wanted, attempt)
     return update.reason if update is not None else report.runtime.health_reason
 
@@ -240,7 +240,9 @@ def has_target(report: node_pb2.ActualState, target: node_pb2.DesiredState) -> b
     installed = {each.name: each for each in report.components}
     return all(
         name in installed
-        and _fits(_wanted_of(name, target), installed[name].version, installed[name].config_hash)
+        and _matches(
+            _expected_release(name, target), installed[name].version, installed[name].config_hash
+        )
         for name in target.components
     )
 
@@ -268,18 +270,19 @@ def _update_in(
     report: node_pb2.ActualState, target: node_pb2.DesiredState, attempt: facts_pb2.RolloutAttempt
 ) -> node_pb2.ComponentUpdate | None:
     """Returns the newest update to the target that a component made since the attempt began."""
-    known = _instant(attempt.known_report_time)
+    baseline_time = _instant(attempt.known_report_time)
     updates = [
         update
         for component in report.components
-        if any(wanted := _wanted_of(component.name, target))
+        if any(expected := _expected_release(component.name, target))
         for update in component.updates
-        if _instant(update.start_time) > known and _fits(wanted, update.version, update.config_hash)
+        if _instant(update.start_time) > baseline_time
+        and _matches(expected, update.version, update.config_hash)
     ]
     return max(updates, key=lambda update: _instant(update.start_time), default=None)
 
 
-def _wanted_of(component: str, target: node_pb2.DesiredState) -> tuple[str, str]:
+def _expected_release(component: str, target: node_pb2.DesiredState) -> tuple[str, str]:
     """Returns the version and the hash of the configuration that a component should have; empty: any."""
     if component not in target.components:
         return target.target_version, target.config_hash
@@ -288,11 +291,11 @@ def _wanted_of(component: str, target: node_pb2.DesiredState) -> tuple[str, str]
     return spec.target_version, configuration_hash(spec.configuration) if has_document else ""
 
 
-def _fits(wanted: tuple[str, str], version: str, config_hash: str) -> bool:
-    return wanted[0] in ("", version) and wanted[1] in ("", config_hash)
+def _matches(expected: tuple[str, str], version: str, config_hash: str) -> bool:
+    return expected[0] in ("", version) and expected[1] in ("", config_hash)
 
 
 def _is_worse(health: node_pb2.RuntimeHealth, before: node_pb2.RuntimeHealth) -> bool:
     """Tells whether a node is less healthy than before its update. One whose health was not known counts as healthy."""
-    known = _HEALTH.index(before) if before in _HEALTH else 0
-    return _HEALTH.index(health) > known
+    rank_before = _HEALTH.index(before) if before in _HEALTH else 0
+    return _HEALTH.index(health) > rank_before

@@ -1,6 +1,6 @@
 """What domains demand of a rollout before it changes their nodes: an approval, and that they are not frozen.
 
-Each domain checks this for its own nodes, by the facts that it has. So it does not matter which facts arrive first.
+Each domain checks this for its own nodes, by the facts that it has. So the order in which facts arrive does not matter.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class Declaration(NamedTuple):
 
     @property
     def revision(self) -> facts_pb2.RolloutRevision:
-        """Who stands behind its content."""
+        """The revision of its spec, with authors and approval."""
         return revision_of(self.spec, self.order)
 
 

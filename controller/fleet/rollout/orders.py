@@ -1,4 +1,4 @@
-"""What people have said about a rollout: its target, who wrote and approved its content, and whether it shall go on.
+"""Orders for a rollout: its target, the authors and approver of its spec, and whether it may continue.
 
 An approval is for one revision, which is the whole spec. So each edit needs a new one.
 """
@@ -19,8 +19,8 @@ MAX_AUTHORS: Final = 64
 
 
 def declared(spec: rollout_pb2.RolloutSpec, order: facts_pb2.RolloutOrder) -> str:
-    """Returns the target of a rollout with the time of its declaration, so that later ones are greater. Another one
-    begins the rollout again.
+    """Returns the id of a rollout's target: its declaration time and its digest, so that later ids sort higher. A new
+    id restarts the rollout.
     """
     return f"{order.target_time.ToMilliseconds():013}-{target_of(spec)}"
 
@@ -34,23 +34,23 @@ def target_of(spec: rollout_pb2.RolloutSpec) -> str:
 
 
 def strictest_order(facts: Facts, key: Key) -> facts_pb2.RolloutOrder:
-    """Returns what people want of a rollout; empty if nothing was said. Among concurrent orders, the strictest counts:
-    who stops a rollout must be able to rely on it.
+    """Returns the order in force for a rollout; empty if there is none. Among concurrent orders the strictest wins, so
+    that a stop is never lost.
 
     Its revision is that of the spec in force, also if a concurrent edit has won.
     """
     orders: list[facts_pb2.RolloutOrder] = [write.body() for write in facts.siblings(key)]
     order = max(orders, key=lambda order: order.action, default=facts_pb2.RolloutOrder())
     revisions = [each.revision for each in orders if each.HasField("revision")]
-    written = facts.winner(Key(key.domain, key.subject, ROLLOUT))
-    if revisions and written is not None:
-        digest = _digest_of(written.body())
-        # Of its writer, it is only known that they have a role in the rollout's own domain.
+    spec_write = facts.winner(Key(key.domain, key.subject, ROLLOUT))
+    if revisions and spec_write is not None:
+        digest = _digest_of(spec_write.body())
+        # All that is known of the writer is a role in the rollout's own domain.
         unknown = facts_pb2.RolloutRevision(
-            digest=digest, authors=[written.principal], override_domain=key.domain
+            digest=digest, authors=[spec_write.principal], override_domain=key.domain
         )
-        fitting = (each for each in revisions if each.digest == digest)
-        order.revision.CopyFrom(max(fitting, key=lambda each: each.is_approved, default=unknown))
+        matching = (each for each in revisions if each.digest == digest)
+        order.revision.CopyFrom(max(matching, key=lambda each: each.is_approved, default=unknown))
     return order
 
 

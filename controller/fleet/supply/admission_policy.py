@@ -55,7 +55,7 @@ def is_stale(
 
 
 def verdict_of(
-    found: Verification,
+    verification: Verification,
     spec: artifact_pb2.ArtifactSpec,
     digest: str,
     verifier: str,
@@ -63,17 +63,17 @@ def verdict_of(
 ) -> artifact_pb2.ArtifactVerdict:
     """Returns the unsigned verdict of a controller. `digest` is the trust digest that it rests on."""
     verdict = artifact_pb2.ArtifactVerdict(
-        state=found.state,  # type: ignore[arg-type]
-        findings=found.findings,
-        fulfilled=sorted(found.fulfilled),  # type: ignore[arg-type]
-        slsa_build_level=found.slsa_build_level,
+        state=verification.state,  # type: ignore[arg-type]
+        findings=verification.findings,
+        fulfilled=sorted(verification.fulfilled),  # type: ignore[arg-type]
+        slsa_build_level=verification.slsa_build_level,
         spec_digest=spec_digest(spec),
         trust_digest=digest,
         verifier=verifier,
         verify_time=timestamp(now_ms),
     )
-    if found.expire_ms is not None:
-        verdict.expire_time.CopyFrom(timestamp(found.expire_ms))
+    if verification.expire_ms is not None:
+        verdict.expire_time.CopyFrom(timestamp(verification.expire_ms))
     return verdict
 
 
@@ -113,7 +113,7 @@ def main_component(spec: node_pb2.NodeSpec | None, actual: node_pb2.ActualState 
 
 
 #: Size of the cache of decoded artifacts, keyed by the event's bytes. About 300 bytes each.
-REMEMBERED_ARTIFACTS: Final = 65_536
+ARTIFACT_CACHE_SIZE: Final = 65_536
 
 
 class Coverage(NamedTuple):
@@ -133,10 +133,10 @@ class Coverage(NamedTuple):
 
 
 #: An artifact that covers a version, with its state in a domain and its verdict.
-StandingArtifact = tuple[Coverage, artifact_pb2.ArtifactSpec, artifact_pb2.ArtifactVerdict]
+CoveringArtifact = tuple[Coverage, artifact_pb2.ArtifactSpec, artifact_pb2.ArtifactVerdict]
 
 
-class _Named(NamedTuple):
+class _ArtifactIdentity(NamedTuple):
     kind: int
     component: str
     version: str
@@ -167,16 +167,16 @@ class AdmissionPolicy:
         key = (domain, version, component)
         coverage = self._coverages.get(key)
         if coverage is None:
-            found = [
+            coverages = [
                 self._evaluate(domain, owner, subject, spec)
                 for owner, subject, spec in self._artifacts(domain, version, component)
             ]
-            found.sort(key=lambda each: (not each.is_verified, each.artifact))
-            none = Coverage("", 0, f"no artifact stands for version {version}")
-            coverage = self._coverages[key] = found[0] if found else none
+            coverages.sort(key=lambda each: (not each.is_verified, each.artifact))
+            no_coverage = Coverage("", 0, f"no artifact stands for version {version}")
+            coverage = self._coverages[key] = coverages[0] if coverages else no_coverage
         return coverage
 
-    def artifact(self, domain: str, version: str, component: str = "") -> StandingArtifact | None:
+    def artifact(self, domain: str, version: str, component: str = "") -> CoveringArtifact | None:
         """Returns the artifact that covers a version in a domain, with its verdict, or None if there is none.
 
         Products share version numbers. So if the component is not known, the version must name it.
@@ -217,11 +217,11 @@ class AdmissionPolicy:
         """
         for owner, subject, spec in self._artifacts(domain, version, model, firmware=True):
             verdict = ARTIFACT_VERDICT.read(self._facts, owner, subject)
-            counts = self._evaluate(domain, owner, subject, spec).is_verified
+            is_verified = self._evaluate(domain, owner, subject, spec).is_verified
             return (
                 f"domains/{owner}/{subject}",
                 spec,
-                verdict if verdict and counts else artifact_pb2.ArtifactVerdict(),
+                verdict if verdict and is_verified else artifact_pb2.ArtifactVerdict(),
             )
         return None
 
@@ -256,26 +256,28 @@ class AdmissionPolicy:
         if is_stale(self._facts, owner, verdict, self._now_ms, trust_digest(self._policy(owner))):
             return Coverage(name, 0, f"{name} is to be judged anew: its domain's trust has changed")
         state = artifact_pb2.VerificationState.Name(verdict.state)
-        word = state.removeprefix("VERIFICATION_STATE_")
+        state_name = state.removeprefix("VERIFICATION_STATE_")
         if verdict.state != artifact_pb2.VERIFICATION_STATE_VERIFIED:
-            return Coverage(name, verdict.state, f"{name} is {word}")
-        own = self._policy(domain)
-        missing = set(own.requirements) - set(verdict.fulfilled)
-        if missing or verdict.slsa_build_level < own.min_slsa_build_level:
+            return Coverage(name, verdict.state, f"{name} is {state_name}")
+        policy = self._policy(domain)
+        missing = set(policy.requirements) - set(verdict.fulfilled)
+        if missing or verdict.slsa_build_level < policy.min_slsa_build_level:
             unverifiable = artifact_pb2.VERIFICATION_STATE_UNVERIFIABLE
             return Coverage(name, unverifiable, f"{name} is not VERIFIED by the policy of {domain}")
-        return Coverage(name, verdict.state, f"{name} is {word}")
+        return Coverage(name, verdict.state, f"{name} is {state_name}")
 
 
 def _covers_version(write: Write, version: str, component: str, *, firmware: bool) -> bool:
     """Returns whether an artifact covers a version. The version may be written "1.4.7" or "souverix-rempart-1.4.7"."""
-    named = _named_in(write.raw)
+    identity = _identity_in(write.raw)
     if firmware:
-        return named == (supply_chain_pb2.ARTIFACT_KIND_FIRMWARE, component, version)
-    return covers(named, version, component)
+        return identity == (supply_chain_pb2.ARTIFACT_KIND_FIRMWARE, component, version)
+    return covers(identity, version, component)
 
 
-def covers(artifact: artifact_pb2.ArtifactSpec | _Named, version: str, component: str) -> bool:
+def covers(
+    artifact: artifact_pb2.ArtifactSpec | _ArtifactIdentity, version: str, component: str
+) -> bool:
     """Returns whether an artifact can be the content of a version. An empty `component` stands for any."""
     if artifact.kind == supply_chain_pb2.ARTIFACT_KIND_FIRMWARE:
         return False
@@ -284,8 +286,8 @@ def covers(artifact: artifact_pb2.ArtifactSpec | _Named, version: str, component
     return version == artifact.version and component in ("", artifact.component)
 
 
-@lru_cache(REMEMBERED_ARTIFACTS)
-def _named_in(raw: bytes) -> _Named:
+@lru_cache(ARTIFACT_CACHE_SIZE)
+def _identity_in(raw: bytes) -> _ArtifactIdentity:
     """Returns the kind, component and version in an artifact event."""
     spec = event_pb2.Event.FromString(raw).artifact
-    return _Named(spec.kind, spec.component, spec.version)
+    return _ArtifactIdentity(spec.kind, spec.component, spec.version)

@@ -31,15 +31,19 @@ def why_not_admitted(
 
 def _why_not(supply_policy: AdmissionPolicy, domain: str, component: str, part: _Part) -> str:
     version, digest = part.target_version, part.payload_digest
-    is_closed = supply_policy.mode(domain) == ENFORCEMENT_MODE_ENFORCE
-    closed = f"the supply policy of domain {domain} admits only verified software"
+    is_enforced = supply_policy.mode(domain) == ENFORCEMENT_MODE_ENFORCE
+    enforced_text = f"the supply policy of domain {domain} admits only verified software"
     if not version:
-        return f"{closed}: a payload_digest needs a target_version" if digest and is_closed else ""
+        return (
+            f"{enforced_text}: a payload_digest needs a target_version"
+            if digest and is_enforced
+            else ""
+        )
     coverage = supply_policy.coverage(domain, version, component)
     if not coverage.is_verified:
-        return f"{closed}: {coverage.message}" if is_closed else ""
+        return f"{enforced_text}: {coverage.message}" if is_enforced else ""
     contents = supply_policy.verified_digests(domain, version, component)
-    if digest in contents or not (digest or is_closed):
+    if digest in contents or not (digest or is_enforced):
         return ""
     return (
         f"version {version} is verified with another content than the payload_digest: name that of "

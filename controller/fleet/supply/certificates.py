@@ -87,7 +87,7 @@ def accepted_key(key: object) -> PublicKey:
 
 def chain_of(documents: Sequence[bytes]) -> list[supply_chain_pb2.Certificate]:
     """Returns certificates in DER as a twin shows them. Omits unreadable ones."""
-    shown = []
+    messages = []
     for document in documents[:MAX_CHAIN]:
         with contextlib.suppress(CertificateRefused, ValueError):
             certificate = parse_der(document)
@@ -97,8 +97,8 @@ def chain_of(documents: Sequence[bytes]) -> list[supply_chain_pb2.Certificate]:
                 signature=f"{certificate.signature_algorithm_oid.dotted_string}:{certificate.signature.hex()}",
             )
             entry.valid_until_time.FromDatetime(certificate.not_valid_after_utc)
-            shown.append(entry)
-    return shown
+            messages.append(entry)
+    return messages
 
 
 def _check_issued(certificate: x509.Certificate, authority: x509.Certificate, below: int) -> None:

@@ -1,7 +1,8 @@
 """Decides who may have the payload or the SBOM of an artifact.
 
-A digest gives no right, also not in an artifact of one's own. The owners of content have it. A domain below gets it by
-an artifact in a domain that has it: one that contains an owner, or the controller that holds the content.
+Knowing a digest grants no access, and neither does naming it in one's own artifact. The owners of content have access.
+A domain also gets access through an artifact declared in it or above it, if the declaring domain contains an owner or
+the controller that holds the content.
 """
 
 from __future__ import annotations
@@ -36,12 +37,12 @@ def may_have(
 
 
 def _declares(state: State, domain: str, digest: str) -> bool:
-    wanted = digest.encode()
+    needle = digest.encode()
     for subject in state.subjects_of(domain, "artifacts"):
         winner = state.winner(Key(domain, subject, ARTIFACT))
         # The digest appears literally in the event, so only events that contain it need decoding.
         is_named = (
-            winner is not None and wanted in winner.raw and digest in digests_in(winner.body())
+            winner is not None and needle in winner.raw and digest in digests_in(winner.body())
         )
         if is_named and exists(state, domain, subject):
             return True

@@ -28,10 +28,10 @@ from souverix.trust.errors import CertificateRefused
 from souverix.v1 import artifact_pb2
 
 #: Size of the cache of combined policies, keyed by their events. Every write of a desired version needs one.
-JOINED_KEPT: Final = 1024
+MERGE_CACHE_SIZE: Final = 1024
 
 #: Always required. Without a signature, the admission policy would have no meaning.
-LEAST_DEMAND: Final = frozenset({artifact_pb2.REQUIREMENT_SIGNATURE})
+BASE_REQUIREMENTS: Final = frozenset({artifact_pb2.REQUIREMENT_SIGNATURE})
 
 #: Most keys or roots of one signer: the present one and earlier ones. Each is tried with each signature.
 MAX_ANCHORS: Final = 16
@@ -82,24 +82,24 @@ def effective_policy(facts: Facts, domain: str) -> artifact_pb2.SupplyPolicySpec
     winners = (
         facts.winner(Key(ancestor, f"domains/{ancestor}", SUPPLY_POLICY)) for ancestor in path
     )
-    return _joined(tuple(winner.raw for winner in winners if winner is not None))
+    return _merged(tuple(winner.raw for winner in winners if winner is not None))
 
 
-@lru_cache(JOINED_KEPT)
-def _joined(events: tuple[bytes, ...]) -> artifact_pb2.SupplyPolicySpec:
+@lru_cache(MERGE_CACHE_SIZE)
+def _merged(events: tuple[bytes, ...]) -> artifact_pb2.SupplyPolicySpec:
     """Combines the policies in these events, given from the root downwards."""
-    joined = artifact_pb2.SupplyPolicySpec(enforcement=artifact_pb2.ENFORCEMENT_MODE_OFF)
-    demanded = set(LEAST_DEMAND)
+    merged = artifact_pb2.SupplyPolicySpec(enforcement=artifact_pb2.ENFORCEMENT_MODE_OFF)
+    requirements = set(BASE_REQUIREMENTS)
     for event in events:
         spec = event_pb2.Event.FromString(event).supply_policy
-        joined.enforcement = max(joined.enforcement, spec.enforcement)
-        demanded.update(spec.requirements)
-        joined.min_slsa_build_level = max(joined.min_slsa_build_level, spec.min_slsa_build_level)
-        if not joined.closed:
-            joined.signers.extend(spec.signers)
-            joined.closed = spec.closed
-    joined.requirements.extend(sorted(demanded))
-    return joined
+        merged.enforcement = max(merged.enforcement, spec.enforcement)
+        requirements.update(spec.requirements)
+        merged.min_slsa_build_level = max(merged.min_slsa_build_level, spec.min_slsa_build_level)
+        if not merged.closed:
+            merged.signers.extend(spec.signers)
+            merged.closed = spec.closed
+    merged.requirements.extend(sorted(requirements))
+    return merged
 
 
 def trust_digest(policy: artifact_pb2.SupplyPolicySpec) -> str:
@@ -157,7 +157,7 @@ def read_signer(declared: artifact_pb2.TrustedSigner) -> Signer:
 
 def _read_keys(pem: str) -> tuple[PublicKey, ...]:
     # The library reads only the first key of a text, so the text is split.
-    blocks = [found[0] for found in _PEM_BLOCK.finditer(pem)] or [pem]
+    blocks = [match[0] for match in _PEM_BLOCK.finditer(pem)] or [pem]
     try:
         return tuple(accepted_key(load_pem_public_key(each.encode())) for each in blocks)
     except (ValueError, TypeError, UnsupportedAlgorithm) as error:

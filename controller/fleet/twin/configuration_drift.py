@@ -26,7 +26,7 @@ from souverix.v1 import drift_pb2
 #: Size of the cache for hashes, by the document's bytes. The same configuration is often declared for many nodes and
 #: reported by them. Larger documents are not cached, so that the cache stays below 4 MiB.
 HASH_CACHE_SIZE = 1024
-MAX_REMEMBERED_BYTES = 4096
+MAX_CACHED_BYTES = 4096
 
 
 def configuration_hash(document: Struct) -> str:
@@ -35,7 +35,7 @@ def configuration_hash(document: Struct) -> str:
     Raises `InvalidWrite` if the document cannot be written as JSON: it is nested too deep, or it has a number that is
     not finite, an unset value, or invalid Unicode.
     """
-    if document.ByteSize() <= MAX_REMEMBERED_BYTES:
+    if document.ByteSize() <= MAX_CACHED_BYTES:
         return _cached_hash(document.SerializeToString())
     return _hash(document)
 

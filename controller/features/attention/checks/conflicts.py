@@ -98,7 +98,7 @@ class OpenConflicts(Tracker):
 
     def __init__(self, facts: Facts) -> None:
         super().__init__(facts)
-        self._shown: set[Key] = set()
+        self._open_keys: set[Key] = set()
 
     def touched(self, applied: Applied) -> Iterator[str]:
         """See `Tracker.touched`."""
@@ -107,9 +107,9 @@ class OpenConflicts(Tracker):
             recorded = conflicts.recorded.get(key.subject.partition("/")[2])
             if recorded is not None:
                 yield "\0".join(recorded[0])
-        if conflicts.open_keys or self._shown:
+        if conflicts.open_keys or self._open_keys:
             for key in applied.keys:
-                if key in conflicts.open_keys or key in self._shown:
+                if key in conflicts.open_keys or key in self._open_keys:
                     yield "\0".join(key)
 
     def everything(self) -> Iterable[str]:
@@ -121,9 +121,9 @@ class OpenConflicts(Tracker):
         domain, subject, aspect = source.split("\0")
         key = Key(domain, subject, aspect_named(aspect))
         if key in conflicts_in(self.facts).open_keys:
-            self._shown.add(key)
+            self._open_keys.add(key)
         else:
-            self._shown.discard(key)
+            self._open_keys.discard(key)
         return check_conflict(self.facts, key)
 
 

@@ -62,10 +62,10 @@ NODE_CLOCK_OFF = AttentionKind(
 )
 def check_clock(node: CheckedNode) -> Iterator[Condition]:
     """Compares when the last report was made, by the node's clock, with when it took effect."""
-    made_ms, report_ms = optional_ms(node.report, "report_time"), node.drift.report_ms
-    if made_ms is None or report_ms is None:
+    node_time_ms, report_ms = optional_ms(node.report, "report_time"), node.drift.report_ms
+    if node_time_ms is None or report_ms is None:
         return
-    ahead_s = (made_ms - report_ms) / 1000
+    ahead_s = (node_time_ms - report_ms) / 1000
     if not -node.limits.node_clock_behind_s <= ahead_s <= node.limits.node_clock_ahead_s:
         message = f"its clock is far {'ahead of' if ahead_s > 0 else 'behind'} its controller's"
         step = f"get observations {node.id}"

@@ -1,4 +1,4 @@
-"""Ids that were given twice (see `federation.state.names`). Each message names the way out."""
+"""Ids that were given twice (see `federation.state.names`). Each message names the remedy."""
 
 from __future__ import annotations
 
@@ -89,21 +89,21 @@ def _of_domain(
     is_below_link = table.is_within(own_domain, link)
     is_inside = table.is_within(domain, link) and exists(facts, domain, subject)
     controller = next(iter(table.controllers_above(link)), link)
-    way_out = "create a domain with a new id, move the nodes there, and delete this one"
+    remedy = "create a domain with a new id, move the nodes there, and delete this one"
     if is_inside and not is_below_link and not clash.controller:
         message = (
             f"the id {domain} was given twice within {link}, so this domain does not reach {controller}: "
-            f"{way_out}"
+            f"{remedy}"
         )
     elif clash.given_up or (is_below_link and not is_inside):
         return None
     else:
         taken = f"{clash.controller} of its controller" if clash.controller else domain
         if clash.controller:
-            way_out = f"set up a controller with a new id; {way_out}"
+            remedy = f"set up a controller with a new id; {remedy}"
         message = (
             f"the id {taken} has an owner elsewhere, so nothing of this domain travels above {link}, where it works "
-            f"on. At {controller}: {way_out}"
+            f"on. At {controller}: {remedy}"
         )
     return Condition(
         NAME_CLASH,

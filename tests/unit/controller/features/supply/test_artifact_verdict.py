@@ -15,7 +15,7 @@ from controller.features.supply.envelopes import sign_summary
 from controller.features.supply.verdict import verify_artifact
 from controller.fleet.facts import timestamp
 from controller.fleet.supply.certificates import chain_of
-from controller.fleet.supply.trust import LEAST_DEMAND, Trust, read_signer
+from controller.fleet.supply.trust import BASE_REQUIREMENTS, Trust, read_signer
 from controller.fleet.supply.verification import SummaryKey, Verification
 from controller.pki.signing import Ed25519Signer
 from souverix.v1 import artifact_pb2, observation_pb2
@@ -59,7 +59,7 @@ def builder() -> CryptoSigner:
 
 def trust(*signers: artifact_pb2.TrustedSigner, **fields: Any) -> Trust:
     read = tuple(map(read_signer, signers))
-    plain = Trust("zone", read, LEAST_DEMAND, 0, "sha256:t")
+    plain = Trust("zone", read, BASE_REQUIREMENTS, 0, "sha256:t")
     return replace(plain, **fields)
 
 
@@ -146,7 +146,10 @@ def test_verdict_ends_with_the_signer_it_rests_on(builder: CryptoSigner) -> None
 
 def test_demands_beyond_a_signature_must_be_met(builder: CryptoSigner) -> None:
     entry = trusted(builder, *ALL_USES, slsa_build_level=2)
-    demanded = LEAST_DEMAND | {artifact_pb2.REQUIREMENT_PROVENANCE, artifact_pb2.REQUIREMENT_SBOM}
+    demanded = BASE_REQUIREMENTS | {
+        artifact_pb2.REQUIREMENT_PROVENANCE,
+        artifact_pb2.REQUIREMENT_SBOM,
+    }
     strict = trust(entry, requirements=demanded, min_slsa_build_level=3)
 
     found = verify_artifact(spec(enveloped(builder, provenance())), strict, None, NOW_MS)
@@ -387,7 +390,10 @@ def summarised(
 def test_summary_by_a_controller_above_is_enough() -> None:
     region = Ed25519Signer.generate()
     keys = [SummaryKey("region-a-control", Ed25519PublicKey.from_public_bytes(region.public_key))]
-    demanded = LEAST_DEMAND | {artifact_pb2.REQUIREMENT_SBOM, artifact_pb2.REQUIREMENT_PROVENANCE}
+    demanded = BASE_REQUIREMENTS | {
+        artifact_pb2.REQUIREMENT_SBOM,
+        artifact_pb2.REQUIREMENT_PROVENANCE,
+    }
     believed = trust(requirements=demanded, min_slsa_build_level=2)
     artifact = spec(summarised(spec(), region))
 

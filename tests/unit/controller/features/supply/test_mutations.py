@@ -15,7 +15,7 @@ from controller.features.supply.documents import BadDocument
 from controller.features.supply.envelopes import read_envelope
 from controller.features.supply.sbom import read_sbom
 from controller.features.supply.verdict import verify_artifact
-from controller.fleet.supply.trust import LEAST_DEMAND, Trust, read_signer
+from controller.fleet.supply.trust import BASE_REQUIREMENTS, Trust, read_signer
 from souverix.v1 import artifact_pb2
 from tests.unit.controller.features.supply.signers import (
     NOW_MS,
@@ -78,7 +78,7 @@ def test_mutated_envelopes_are_never_verified(is_bundle: bool) -> None:
     chance = random.Random(3)
     signer = CryptoSigner.generate_ed25519()
     believed = (read_signer(trusted(signer, artifact_pb2.SIGNER_USE_PROVENANCE)),)
-    trust = Trust("zone", believed, LEAST_DEMAND, 0, "sha256:t")
+    trust = Trust("zone", believed, BASE_REQUIREMENTS, 0, "sha256:t")
     good = enveloped(signer, provenance())
     if is_bundle:
         leaf = Authority().issue("builder", public_key(signer))
@@ -107,7 +107,7 @@ def test_mutated_certificates_and_signatures_are_never_verified() -> None:
     trust = Trust(
         "zone",
         (read_signer(entry),),
-        LEAST_DEMAND,
+        BASE_REQUIREMENTS,
         0,
         "sha256:t",
     )

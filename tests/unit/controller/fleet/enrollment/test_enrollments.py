@@ -8,8 +8,8 @@ import pytest
 
 from controller.fleet.enrollment import tokens
 from controller.fleet.enrollment.enrollments import (
+    ENROLLMENT_TTL_MS,
     MAX_PENDING,
-    WAITS_MS,
     Newcomer,
     OpenCounts,
     Outcome,
@@ -187,7 +187,7 @@ def test_what_waits_for_too_long_lapses(zone: Zone, approved: bool) -> None:
     zone.comes(token)
     if approved:
         zone.decide(Step.APPROVE)
-    zone.now_ms += WAITS_MS
+    zone.now_ms += ENROLLMENT_TTL_MS
     assert zone.refusal(token) == "ENROLLMENT_LAPSED"
     assert zone.waiting.pending(ROOT, zone.now_ms) == 0
     with pytest.raises(WrongState):

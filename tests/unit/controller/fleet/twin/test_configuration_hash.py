@@ -6,7 +6,7 @@ import pytest
 from google.protobuf.struct_pb2 import Struct
 
 from controller.fleet.twin.configuration_drift import (
-    MAX_REMEMBERED_BYTES,
+    MAX_CACHED_BYTES,
     configuration_hash,
 )
 from federation.errors import InvalidWrite
@@ -51,7 +51,7 @@ def test_document_that_no_json_stands_for_is_refused() -> None:
 
 
 def test_large_and_repeated_documents_are_hashed_as_all_others() -> None:
-    for size in (1, MAX_REMEMBERED_BYTES):
+    for size in (1, MAX_CACHED_BYTES):
         made = struct({"a": "x" * size})
         spelled = '{"a":"' + "x" * size + '"}'
         expected = "sha256:" + hashlib.sha256(spelled.encode()).hexdigest()

@@ -34,7 +34,7 @@ def test_nodes_are_those_composed_anew_after_every_write(seed: int) -> None:
 def test_no_more_nodes_are_kept_than_the_bound(monkeypatch: pytest.MonkeyPatch) -> None:
     compose = Mock(side_effect=fill_written)
     monkeypatch.setattr(node_module, "fill_written", compose)
-    monkeypatch.setattr(node_module, "MAX_KEPT", 3)
+    monkeypatch.setattr(node_module, "NODE_CACHE_SIZE", 3)
     fleet, kept = RandomFleet(1, nodes=12), NodeCache()
     for _ in range(200):
         fleet.step()
