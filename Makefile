@@ -11,6 +11,8 @@ unexport PYTHONDONTWRITEBYTECODE
 PROTOS := $(shell find proto -mindepth 1 -type d -o -name '*.proto')
 SOURCES := controller federation souverix tools tests hatch_build.py
 
+# venv writes this file last, so an environment whose creation was interrupted does not have it.
+VENV := $(BIN)/activate
 RUNNABLE := .venv/.runnable
 INSTALLED := .venv/.installed
 BROWSER_FILES := .tools/.browser-files
@@ -39,15 +41,17 @@ help: ## list all targets
 
 setup: $(INSTALLED) $(GENERATED) ## create .venv with the project (editable) and its development tools
 
-$(INSTALLED): pyproject.toml client/pyproject.toml constraints.txt
-	test -x $(BIN)/python || $(PYTHON) -m venv .venv
+$(VENV):
+	@echo "Creating .venv ..."
+	@$(PYTHON) -m venv .venv
+
+$(INSTALLED): pyproject.toml client/pyproject.toml constraints.txt | $(VENV)
 	$(PIP_INSTALL) -e ./client -e '.[dev]'
 	touch $@ $(GENERATED) $(RUNNABLE)
 
 # Only what the programs need. Python compiles the few modules that they import.
-$(RUNNABLE): pyproject.toml client/pyproject.toml constraints.txt hatch_build.py $(PROTOS)
+$(RUNNABLE): pyproject.toml client/pyproject.toml constraints.txt hatch_build.py $(PROTOS) | $(VENV)
 	@echo "Installing Souverix into .venv ..."
-	@test -x $(BIN)/python || $(PYTHON) -m venv .venv
 	@$(PIP_INSTALL) --no-compile -e ./client -e '.[console]'
 	@$(BIN)/python -c 'import controller.app, souverix.fleetsim.main'
 	@touch $@
