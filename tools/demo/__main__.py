@@ -24,8 +24,10 @@ PROJECT = Path(__file__).resolve().parents[2]
 #: A shell reads this file to find the demo. Its name is fixed, so that the README can give it.
 SHELL_FILE = "build/demo.env"
 
-#: What the fleet is busy with from the start: a policy, drift, a quarantine, and a rollout that takes some minutes.
+#: What the fleet is busy with from the start: policies, a quarantine, and a rollout that takes some minutes.
 PREPARATION = (
+    # By default drift is only reported, and every node would differ from the policies for ever.
+    "souverixctl set domain global --drift-correction correct --yes",
     "souverixctl create policy global/base --node-tag gateway --config log_level=info --yes",
     "souverixctl create policy edge-zone-a1/radio --node-tag gateway --config channel=1 --yes",
     "souverixctl set lifecycle edge-zone-a2-n11 quarantine --reason 'disk errors' --exit-condition 'a new disk'",
@@ -97,7 +99,9 @@ def _shell_file() -> Iterator[IO[str]]:
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            raise click.ClickException("a demo of this clone runs already; stop it first") from None
+            raise click.ClickException(
+                "a demo is already running in this clone; stop it first"
+            ) from None
         file.truncate(0)
         try:
             yield file

@@ -30,7 +30,11 @@ def serve_links(path: Path, links: Mapping[str, LinkProxy]) -> Iterator[None]:
             action, _, domain = self.rfile.readline().decode().strip().partition(" ")
             if link := links.get(domain):
                 (link.cut if action == "cut" else link.heal)()
-            answer = _DONE if link else f"{domain} has no link; choose from {', '.join(links)}"
+            answer = (
+                _DONE
+                if link
+                else f"{domain} is not a domain with a parent; choose from {', '.join(links)}"
+            )
             self.wfile.write(answer.encode())
 
     with socketserver.UnixStreamServer(str(path), Handler) as server:
@@ -56,7 +60,7 @@ def main(path: str, action: str, domain: str) -> None:
             raise click.ClickException(answer)
         click.echo(f"{domain} is cut off from its parent" if action == "cut" else _sync(domain))
     except OSError as error:
-        raise click.ClickException("the demo does not run; start it with `make demo`") from error
+        raise click.ClickException("the demo is not running; start it with `make demo`") from error
     except ClientError as error:
         raise click.ClickException(
             f"the link is back, but {domain} has not synced: {error}"
