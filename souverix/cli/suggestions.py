@@ -23,6 +23,7 @@ _EQUIVALENTS = {
     "status": "federation status",
     "cluster-info": "federation status",
     "api-resources": "get --help",
+    "config view": "config get-contexts -o wide",
     "create backup": "backup create",
     "version": "--version",
     "whoami": "auth whoami",
@@ -49,6 +50,9 @@ def suggest(context: click.Context, rest: Sequence[str]) -> str:
             name = words[-1] if len(words) > length else "NODE"
             return f"Use: souverixctl {ours.replace('NAME', name)}"
     first, second = [*words, ""][:2]
+    kind, _, name = second.partition("/")
+    if name and first in _verbs_for(context, kind):
+        return f"Use: souverixctl {' '.join([first, KINDS[kind][0], name, *words[2:]])}"
     # "list nodes", "rollout list" and "nodes", in this order.
     for verb, kind in ((first, second), (second or "get", first)):
         if (ours := _SYNONYMS.get(verb, verb)) in _verbs_for(context, kind):

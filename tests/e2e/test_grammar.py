@@ -85,6 +85,9 @@ def test_first_guesses_of_somebody_who_knows_kubectl(top: Ctl, tmp_path: Path) -
         ("get events edge-7", "get history edge-7"),
         ("attention --domain global", "get attention"),
         ("node show edge-7", "describe node edge-7"),
+        ("describe nodes/edge-7", "describe node edge-7"),
+        ("label node/edge-7 rack=r12", "label node edge-7 rack=r12"),
+        ("config view", "config get-contexts -o wide"),
     ],
 )
 def test_other_guesses_are_answered_with_our_spelling(top: Ctl, guess: str, ours: str) -> None:
