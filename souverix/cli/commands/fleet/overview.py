@@ -48,17 +48,18 @@ COLUMNS: Columns = {
     "DOMAIN": "id",
     "CONTROLLER": "controller_mode",
     "NODES": "summary.subtree_node_count",
+    "DRIFTING": "summary.drift.drifting_node_count",
+    Minor("OBJECTS"): "summary.drift.drifting_object_count",
+    Minor("SEVERITY"): "summary.drift.severity",
+    "CONFLICTS": "summary.open_conflict_count",
+    "AS OF": "as_of_time",
+    # The wide columns come last, so that a narrow terminal keeps the numbers in the row.
     "CONNECTIVITY": lambda domain: _counts(domain.summary.modes, "mode"),
     Minor("PHASES"): lambda domain: _counts(domain.summary.phases, "phase"),
     Minor("HEALTH"): lambda domain: _counts(
         (each for each in domain.summary.healths if each.health), "health"
     ),
     Minor("VERSIONS"): _versions,
-    "DRIFTING": "summary.drift.drifting_node_count",
-    Minor("OBJECTS"): "summary.drift.drifting_object_count",
-    Minor("SEVERITY"): "summary.drift.severity",
-    "CONFLICTS": "summary.open_conflict_count",
-    "AS OF": "as_of_time",
 }
 
 
