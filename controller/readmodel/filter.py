@@ -98,7 +98,7 @@ def condition_of(comparison: Comparison) -> Filter:
     if resolved is None:
         raise refused(
             comparison.position,
-            f"{'.'.join(comparison.path)[:80]!r} is no field; the fields are {KNOWN}",
+            f"{'.'.join(comparison.path)[:80]!r} is not a field; the fields are {KNOWN}",
         )
     field, key = resolved
     if comparison.operator == ":" and comparison.value == _ANY and not comparison.quoted:

@@ -59,7 +59,7 @@ def parse_order(text: str) -> tuple[OrderField, ...]:
         field = BY_NAME.get(words[0])
         if field is None or field.type in (FieldType.TAGS, FieldType.LABELS, FieldType.HASHED):
             raise InvalidWrite(
-                f"order_by: {words[0][:80]!r} is no field with an order; the fields are {KNOWN} without tags, labels "
+                f"order_by: {words[0][:80]!r} is not a sortable field; the fields are {KNOWN} without tags, labels "
                 "and hardware.serial",
                 field="order_by",
             )

@@ -128,7 +128,7 @@ def test_many_nodes_are_quarantined_and_one_is_released(running: Running) -> Non
     offered = running.operator.read(f"/nodes/{THIRD}")
     assert "Release from quarantine: not while it is active" in offered
     running.operator.do("quarantine", **some)
-    running.waits_for(f"/nodes/{SECOND}", "it may be released when somebody has checked the node")
+    running.waits_for(f"/nodes/{SECOND}", "exit condition: somebody has checked the node")
     running.waits_for(f"/nodes/{THIRD}", "Quarantine: not while it is quarantined")
     running.operator.do("release-from-quarantine", name=f"nodes/{THIRD}")
     running.waits_for(f"/nodes/{THIRD}", "Release from quarantine: not while it is active")

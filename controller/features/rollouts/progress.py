@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
+from souverix.formatting import counted
 from souverix.internal.v1 import facts_pb2
 from souverix.state_machine import Transition, Transitions
 from souverix.v1 import advice_pb2, rollout_pb2
@@ -195,7 +196,7 @@ def why_not_next(
     if counts.succeeded < wave.min_succeeded:
         return f"{counts.succeeded} of {wave.min_succeeded} nodes are updated"
     if not wave.min_succeeded and (busy := counts.ready + counts.updating + counts.soaking):
-        return f"{busy} nodes are not updated yet"
+        return f"{counted(busy, 'node')} not updated yet"
     if not counts.succeeded:
         deferred_text = f"; {counts.deferred} cannot be updated now" if counts.deferred else ""
         return f"no node is updated, so nothing shows that the target works{deferred_text}"

@@ -103,6 +103,6 @@ def _check_path(path: str, message: type[Message], mask: str) -> None:
             field_names = ", ".join(descriptor.fields_by_name) if descriptor is not None else "none"
             raise InvalidField(
                 mask,
-                f"names {path[:80]!r}, which is no field; the fields of {parent_name} are: {field_names}",
+                f"names {path[:80]!r}, which is not a field; the fields of {parent_name} are: {field_names}",
             )
         descriptor, parent_name = None if field.is_repeated else field.message_type, name

@@ -28,7 +28,7 @@ def check_quarantine(node: CheckedNode) -> Iterator[Condition]:
     """Names the reason of a quarantine, and the way out."""
     lifecycle = node.lifecycle
     message = f"in quarantine: {lifecycle.reason or 'no reason was given'}"
-    message += f"; to leave it: {lifecycle.exit_condition}" if lifecycle.exit_condition else ""
+    message += f"; exit condition: {lifecycle.exit_condition}" if lifecycle.exit_condition else ""
     step = f"set lifecycle {node.id} release-from-quarantine --reason TEXT"
     yield node.condition(NODE_QUARANTINED, node.stage_since_ms, message, step, Severity.HIGH)
 

@@ -119,8 +119,9 @@ def _peer_text(peer: controller_pb2.Peer) -> Text:
         text.append(f", seen {age(peer, 'last_seen_time')} ago")
     lag = lag_text(peer.lag) if peer.HasField("lag") else "replication lag unknown"
     text.append(f"; {lag}", style="" if lag == "in sync" else "yellow")
-    limit = _limit_used(peer)
-    return text.append("; limit used: ").append_text(limit) if limit else text
+    if peer.limit_waits or peer.limit_uses:
+        text.append("; limit used: ").append_text(_limit_used(peer))
+    return text
 
 
 def _label(domain: domain_pb2.Domain, peer: controller_pb2.Peer | None) -> Text:

@@ -115,11 +115,12 @@ def show_details(session: Session, reply: rollout_pb2.ExplainRolloutResponse) ->
     if reply.nodes:
         session.output.line()
         show_table(session, NODES, reply.nodes)
-    left = len(reply.domains) - len(busiest), reply.node_count - len(reply.nodes)
-    if any(left):
-        session.output.note(
-            f"{counted(left[0], 'more domain')}, {counted(left[1], 'more node')}: see `rollout explain`"
-        )
+    left = {
+        "domain": len(reply.domains) - len(busiest),
+        "node": reply.node_count - len(reply.nodes),
+    }
+    if more := [counted(number, f"more {noun}") for noun, number in left.items() if number]:
+        session.output.note(f"{', '.join(more)}: see `rollout explain`")
 
 
 def _show_domains(session: Session, domains: Sequence[rollout_pb2.RolloutDomain]) -> None:

@@ -321,7 +321,7 @@ def test_every_field_tells_nodes_apart() -> None:
 @pytest.mark.parametrize(
     ("text", "told"),
     [
-        ("colour = red", "position 1: 'colour' is no field; the fields are "),
+        ("colour = red", "position 1: 'colour' is not a field; the fields are "),
         ("a=1", "the fields are attestation, attested_until, battery, component_type, "),
         ("mode = GREEN", "position 8: expected one of UNSPECIFIED, LIVE, DELAYED, "),
         ("score > much", "position 9: expected a number after >, not 'much'"),
@@ -338,7 +338,7 @@ def test_every_field_tells_nodes_apart() -> None:
         ("labels = site", "labels is a set of named values: it is compared by :"),
         ("version < newest", "expected a version such as 1.4.7"),
         ("mode", 'position 5: expected =, !=, <, <=, >, >= or ":" after mode'),
-        ("spec.colour = 1", "is no field"),
+        ("spec.colour = 1", "is not a field"),
     ],
 )
 def test_refusals_say_where_and_what_was_expected(text: str, told: str) -> None:

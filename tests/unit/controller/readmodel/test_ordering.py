@@ -108,8 +108,8 @@ def test_place_holds_when_its_row_is_gone_and_others_come() -> None:
 @pytest.mark.parametrize(
     ("text", "told"),
     [
-        ("colour", "'colour' is no field with an order"),
-        ("tags", "'tags' is no field with an order"),
+        ("colour", "'colour' is not a sortable field"),
+        ("tags", "'tags' is not a sortable field"),
         ("score down", 'expected a field, or a field and "desc"'),
         ("score,", 'expected a field, or a field and "desc"'),
         ("score,version,region,phase,mode", "more than 4 fields"),

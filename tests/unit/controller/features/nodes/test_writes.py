@@ -147,9 +147,9 @@ async def test_update_changes_what_the_mask_names(root: Controller) -> None:
 @pytest.mark.parametrize(
     ("path", "problem"),
     [
-        ("nope", "'nope', which is no field; the fields of the message are: name, id,"),
-        ("spec.nope", "'spec.nope', which is no field; the fields of spec are: kind,"),
-        ("spec.tags.x", "'spec.tags.x', which is no field; the fields of tags are: none"),
+        ("nope", "'nope', which is not a field; the fields of the message are: name, id,"),
+        ("spec.nope", "'spec.nope', which is not a field; the fields of spec are: kind,"),
+        ("spec.tags.x", "'spec.tags.x', which is not a field; the fields of tags are: none"),
         ("domain", "'domain', which cannot be changed"),
         ("desired_state.config_hash", "which the controller computes"),
     ],

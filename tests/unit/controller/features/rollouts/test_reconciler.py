@@ -87,7 +87,7 @@ async def test_the_next_wave_begins_when_the_canary_is_updated(controller: Contr
     await until(lambda: bool(updating(controller)))
     await controller.clock.advance(seconds=10)
     assert updating(controller) == ["canary"]
-    assert (await rollout(controller)).reason == "canary: 1 nodes are not updated yet"
+    assert (await rollout(controller)).reason == "canary: 1 node not updated yet"
     await update(controller, "canary")
     await until(lambda: len(updating(controller)) == 3)
     records = [item.write.body() for item in controller.replica.state.audits]
