@@ -38,7 +38,8 @@ class Scenario:
     cut_every_s: tuple[float, float] = (30.0, 120.0)
     cut_for_s: tuple[float, float] = (5.0, 40.0)
     slow_share: float = 0.0
-    slow_s: tuple[float, float] = (1.1, 2.5)
+    # The handshake has two frames from the controller. Both are late, and must arrive before the agent gives up.
+    slow_s: tuple[float, float] = (1.1, 1.5)
     unruly_share: float = 0.0
     upgrades: bool = False
     upgrade_after_s: tuple[float, float] = (2.0, 20.0)

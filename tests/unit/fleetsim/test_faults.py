@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from souverix.fleetsim.faults import SCENARIOS, FaultProfile, Misbehaviour, faults_of
+from souverix.node.link.link import HANDSHAKE_TIMEOUT_S
 
 NODES = [f"n{number}" for number in range(1000)]
 
@@ -59,3 +60,9 @@ def test_no_outage_takes_more_than_half_of_the_time() -> None:
     for node in NODES:
         faults = faults_of(SCENARIOS["outages"], 4, node)
         assert not faults.cut_every_s or faults.cut_for_s <= faults.cut_every_s / 2
+
+
+@pytest.mark.parametrize("name", list(SCENARIOS))
+def test_a_slow_node_leaves_a_busy_controller_time_for_the_handshake(name: str) -> None:
+    late_s = max(faults_of(SCENARIOS[name], 1, node).late_s for node in NODES)
+    assert HANDSHAKE_TIMEOUT_S - 2 * late_s >= 2.0, "the challenge and the welcome are both late"
