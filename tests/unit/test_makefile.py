@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.usefixtures("outside")
+
 ROOT = Path(__file__).resolve().parents[2]
 
 
