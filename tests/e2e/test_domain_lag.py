@@ -85,7 +85,7 @@ def _check_console(ctl: Ctl) -> None:
         with httpx.Client(base_url=host, follow_redirects=True, timeout=DEADLINE_S) as browser:
             browser.get(address)
             fleet = _text(browser.get("/").text)
-            assert re.search(r"\d+s\d+ events wait", fleet)
+            assert re.search(r"\d+s\d+ events? pending", fleet)
             page = browser.get(f"/domains/{ZONE}?window=hour").text
             assert "Events that wait here for the domain" in page
             assert re.search(r"<title>[^<]+ UTC: \d+s</title>", page)
