@@ -57,6 +57,6 @@ def test_real_times_pass(request_: Message) -> None:
     ],
 )
 def test_others_are_refused_with_their_place(request_: Message, field: str) -> None:
-    with pytest.raises(InvalidWrite, match=f"^{field} is no ") as refused:
+    with pytest.raises(InvalidWrite, match=f"^{field} is not a ") as refused:
         check_times(request_)
     assert refused.value.metadata["field"] == field
