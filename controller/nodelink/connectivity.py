@@ -15,7 +15,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from controller.fleet.command.targets import delivered_domains
 from controller.fleet.connectivity.spectrum import Mode
-from controller.fleet.connectivity.table import Change, Gone
+from controller.fleet.connectivity.table import Change, Disconnect
 from controller.fleet.facts import exists, home_of, timestamp
 from controller.fleet.twin.node_flags import HAS_LINK, may_be
 from controller.nodelink.connectivity_history import ChangeQueue, PendingChange
@@ -92,7 +92,7 @@ class ConnectivityRecorder:
         ended = link.end_reason
         if ended is None or not ended.is_transition:
             return
-        gone = Gone(ended.reason, ended.evidence)
+        gone = Disconnect(ended.reason, ended.evidence)
         stopped = ended.reason == "agent_stopped"
         self._enqueue(self._table.unlinked(link.node, gone, time.monotonic(), stopped=stopped))
 
@@ -207,7 +207,7 @@ class ConnectivityRecorder:
         interval_s = None
         if recorded.HasField("sync_interval"):
             interval_s = recorded.sync_interval.ToMilliseconds() / 1000
-        self._table.known(
+        self._table.restore(
             node,
             domain,
             Mode(recorded.mode),
@@ -243,10 +243,10 @@ class ConnectivityRecorder:
 
 
 @cache
-def _not_reconnected(grace_s: float) -> Gone:
+def _not_reconnected(grace_s: float) -> Disconnect:
     """Returns why a recorded node has no link. All nodes share the object: a million would take 140 MiB."""
     detail = f"no link within {grace_s:g} s of the change of master"
-    return Gone("not_back_after_change_of_master", detail)
+    return Disconnect("not_back_after_change_of_master", detail)
 
 
 def _relay_of(link: Link) -> str:

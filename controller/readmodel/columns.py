@@ -14,7 +14,7 @@ from typing import Any, Generic, TypeVar
 import numpy as np
 import numpy.typing as npt
 
-from controller.readmodel.drift_cache import ALONE, DIGEST_BYTES, Basis, Comparison, DomainInputs
+from controller.readmodel.drift_cache import DIGEST_BYTES, UNSHARED, Basis, Comparison, DomainInputs
 from controller.readmodel.ids import FIRST_ROWS, GROWTH, IdIndex
 from controller.readmodel.node_summary import COLUMNS, NodeSummary
 from controller.readmodel.totals import Totals
@@ -42,7 +42,7 @@ class Interner(Generic[V]):
             self.values.append(value)
         return code
 
-    def known(self, value: V) -> int | None:
+    def existing_code(self, value: V) -> int | None:
         """Returns the code of a value, or None if it has none."""
         return self._codes.get(value)
 
@@ -232,7 +232,7 @@ class NodeColumns:
         self._columns["unsaved"][rows] = True
         return changed_rows
 
-    def leave(self, node_id: str) -> None:
+    def clear_stale(self, node_id: str) -> None:
         """Keeps a node's row unchanged and no longer marks it as stale."""
         row = self.ids.row_of(node_id)
         if row is not None:
@@ -283,7 +283,7 @@ class NodeColumns:
         """Marks rows to be read or compared again. Nodes that cannot share a comparison are always read."""
         stale = self.column("stale")
         rows = rows & self.column("present")
-        is_unshared = self.column("inputs", np.flatnonzero(rows)) == ALONE
+        is_unshared = self.column("inputs", np.flatnonzero(rows)) == UNSHARED
         stale[rows] = np.maximum(stale[rows], np.where(is_unshared, READ, staleness))
 
     def mark_ended(self, now_ms: int) -> None:

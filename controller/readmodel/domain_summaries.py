@@ -78,7 +78,7 @@ class OldestReports:
         valid_codes = [code for code in codes if code < len(self._oldest)]
         oldest = int(self._oldest[valid_codes].min()) if valid_codes else _NONE
         for domain, since_ms in unreachable_since_ms.items():
-            code = self._columns.values["domain"].known(domain)
+            code = self._columns.values["domain"].existing_code(domain)
             if code is not None and code < len(self._has_linked) and self._has_linked[code]:
                 oldest = min(oldest, since_ms)
         return min(oldest, now_ms) if oldest != _NONE else None
@@ -163,7 +163,7 @@ class DomainSummaries:
     tree: DomainTree
     freshness: Freshness
     #: Summaries of earlier answers. In a fleet of a thousand domains, only a few change between two reads.
-    kept: SummaryCache
+    cache: SummaryCache
     #: Number of open conflicts and of waiting messages by domain.
     conflicts: Mapping[str, int]
     waiting: Mapping[str, int]
@@ -186,13 +186,13 @@ class DomainSummaries:
             conflicts,
             waiting,
         )
-        cached_key, summary = self.kept.get(domain, (None, None))
+        cached_key, summary = self.cache.get(domain, (None, None))
         if summary is None or cached_key != cache_key:
             summary = _summary(self._scope(subtree))
             summary.node_count = self._scope([domain]).sums.nodes
             summary.subtree_domain_count = len(subtree) - 1
             summary.open_conflict_count, summary.backlog_message_count = conflicts, waiting
-            self.kept[domain] = (cache_key, summary)
+            self.cache[domain] = (cache_key, summary)
         return summary
 
     def fill(self, resource: domain_pb2.Domain) -> None:

@@ -39,7 +39,7 @@ DIGEST_BYTES = 16
 _END = b"\1"
 
 #: Inputs of a node that cannot share a comparison, because its drift depends on the time or on measured values.
-ALONE = b""
+UNSHARED = b""
 
 
 class Comparison(NamedTuple):
@@ -79,8 +79,8 @@ class Basis(NamedTuple):
     """What a row was computed from, besides the node's own facts."""
 
     domain_inputs: DomainInputs = DomainInputs()
-    #: Digest of the node's own facts that the comparison uses. `ALONE` if the node cannot share a comparison.
-    inputs: bytes = ALONE
+    #: Digest of the node's own facts that the comparison uses. `UNSHARED` if the node cannot share a comparison.
+    inputs: bytes = UNSHARED
 
 
 def inputs_of(bodies: Bodies) -> bytes:
@@ -88,7 +88,7 @@ def inputs_of(bodies: Bodies) -> bytes:
     that policies name have an effect.
     """
     if bodies.get(DRIFT_WAIVER) is not None:
-        return ALONE
+        return UNSHARED
     desired, actual = bodies.get(DESIRED_STATE), bodies.get(ACTUAL_STATE)
     parts = [b"\0" if desired is None else desired.SerializeToString(deterministic=True)]
     if actual is not None:
@@ -143,7 +143,7 @@ class Comparisons:
 
     def put(self, cache_key: DriftCacheKey, comparison: Comparison) -> None:
         """Caches a comparison, unless it is valid for one node only."""
-        if cache_key.inputs == ALONE:
+        if cache_key.inputs == UNSHARED:
             return
         if len(self._by_key) >= MAX_CACHED_COMPARISONS:
             self._by_key.clear()

@@ -30,7 +30,9 @@ FIELDS: Final = (*_COMPUTED, *(field for column in COLUMNS for field in column.f
 BY_NAME: Final = {name: field for field in FIELDS for name in (field.path, *field.names)}
 
 #: The names shown in error messages: the short name if there is one.
-KNOWN: Final = ", ".join(sorted(field.names[0] if field.names else field.path for field in FIELDS))
+FIELD_NAMES: Final = ", ".join(
+    sorted(field.names[0] if field.names else field.path for field in FIELDS)
+)
 
 
 def field_of(path: tuple[str, ...]) -> tuple[Field, str] | None:

@@ -16,7 +16,7 @@ import numpy.typing as npt
 
 from controller.readmodel.column_types import NEVER, Field, FieldType
 from controller.readmodel.columns import INTERNED, CachedPredicate, Rows
-from controller.readmodel.fields import KNOWN, field_of
+from controller.readmodel.fields import FIELD_NAMES, field_of
 from controller.readmodel.filter_syntax import (
     ORDERINGS,
     Comparison,
@@ -77,7 +77,7 @@ def with_text(column: str, text: str) -> Filter:
     """Matches rows with exactly this text."""
 
     def evaluate(snapshot: Snapshot, rows: Rows) -> Mask:
-        code = snapshot.columns.values[column].known(text)
+        code = snapshot.columns.values[column].existing_code(text)
         # Codes are never negative, so a text that no node has matches nothing.
         mask: Mask = snapshot.column(column, rows) == (-1 if code is None else code)
         return mask
@@ -98,7 +98,7 @@ def condition_of(comparison: Comparison) -> Filter:
     if resolved is None:
         raise refused(
             comparison.position,
-            f"{'.'.join(comparison.path)[:80]!r} is not a field; the fields are {KNOWN}",
+            f"{'.'.join(comparison.path)[:80]!r} is not a field; the fields are {FIELD_NAMES}",
         )
     field, key = resolved
     if comparison.operator == ":" and comparison.value == _ANY and not comparison.quoted:

@@ -15,7 +15,7 @@ from federation.events.merge import Siblings, merge
 from souverix.internal.v1 import event_pb2
 
 
-class Place(NamedTuple):
+class EventRef(NamedTuple):
     """One event: the key it writes, and its number."""
 
     key: Key
@@ -27,23 +27,23 @@ class Place(NamedTuple):
         return StreamId(self.key.domain, self.dot.origin, self.key.aspect.lane)
 
 
-def places_of(key: Key, siblings: Siblings) -> list[Place]:
+def refs_of(key: Key, siblings: Siblings) -> list[EventRef]:
     """Returns the newest events of a key, from which its history is followed back."""
-    return [Place(key, write.dot) for write in siblings]
+    return [EventRef(key, write.dot) for write in siblings]
 
 
-def seen_by(place: Place, event: event_pb2.Event) -> list[Place]:
+def seen_by(ref: EventRef, event: event_pb2.Event) -> list[EventRef]:
     """Returns the events of the same key that an event's writer had last seen, at most one of each origin. For an event
     that was carried over from another domain, returns the original event.
     """
     if event.HasField("moved_from"):
         moved = event.moved_from
-        key = place.key._replace(domain=moved.domain)
-        return [Place(key, _dot(moved.dot))] if moved.HasField("dot") else []
-    found = [Place(place.key, _dot(dot)) for dot in event.context]
+        key = ref.key._replace(domain=moved.domain)
+        return [EventRef(key, _dot(moved.dot))] if moved.HasField("dot") else []
+    predecessors = [EventRef(ref.key, _dot(dot)) for dot in event.context]
     if event.own_seen:
-        found.append(Place(place.key, Dot(place.dot.origin, event.own_seen)))
-    return found
+        predecessors.append(EventRef(ref.key, Dot(ref.dot.origin, event.own_seen)))
+    return predecessors
 
 
 def joined(writes: Iterable[Write]) -> Siblings:

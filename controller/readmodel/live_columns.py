@@ -206,8 +206,8 @@ class LiveColumns:
 
         A node in `unread` may have a row from the domain that it has left.
         """
-        fresh = np.flatnonzero(self.columns.column("stale") == 0)
-        probes = fresh[:: max(1, len(fresh) // PROBES)]
+        current_rows = np.flatnonzero(self.columns.column("stale") == 0)
+        probes = current_rows[:: max(1, len(current_rows) // PROBES)]
         mismatches = self._read(s for s in self.columns.subjects(probes) if s not in unread)
         if mismatches:
             _log.warning(
@@ -223,8 +223,8 @@ class LiveColumns:
         """See `Summaries.unsaved`."""
         return len(self._absent) + int(np.count_nonzero(self.columns.column("unsaved")))
 
-    def leaving(self, limit: int) -> Callable[[], Iterator[tuple[str, str, bytes]]]:
-        """See `Summaries.leaving`. Nodes known in more than one domain are not saved, but read at each start."""
+    def take_unsaved(self, limit: int) -> Callable[[], Iterator[tuple[str, str, bytes]]]:
+        """See `Summaries.take_unsaved`. Nodes known in more than one domain are not saved, but read at each start."""
         rows = np.flatnonzero(self.columns.column("unsaved"))[:limit]
         pairs = zip(self.columns.subjects(rows), self.columns.summaries(rows), strict=True)
         self.columns.saved(rows)
@@ -232,12 +232,12 @@ class LiveColumns:
         for subject in absent:
             del self._absent[subject]
         domains_of, dirty = self._state.domains_of_subject, self._dirty
-        leaving = []
+        to_save = []
         for subject, (summary, basis) in chain(pairs, ((s, (None, Basis())) for s in absent)):
             domains = domains_of.get(subject, ())
             if len(domains) == 1 and subject not in dirty:
-                leaving.append((domains[0], subject, summary, basis))
-        return lambda: ((d, subject, pack(summary, b)) for d, subject, summary, b in leaving)
+                to_save.append((domains[0], subject, summary, basis))
+        return lambda: ((d, subject, pack(summary, b)) for d, subject, summary, b in to_save)
 
     async def caught_up(self) -> ViewFreshness:
         """Reads pending nodes for as long as an answer may wait. Returns the freshness after that."""
@@ -385,7 +385,7 @@ class LiveColumns:
                 )
             except Exception:  # noqa: BLE001 one node that cannot be read must not hide the others
                 _log.exception("failed to summarise a node", extra={"subject": subject})
-                self.columns.leave(node_id)
+                self.columns.clear_stale(node_id)
                 continue
             if self.columns.put(node_id, summary, basis):
                 changed.append(subject)

@@ -45,7 +45,7 @@ from controller.readmodel.column_types import (
     columns_of,
 )
 from controller.readmodel.drift_cache import (
-    ALONE,
+    UNSHARED,
     Basis,
     Comparison,
     Comparisons,
@@ -228,11 +228,11 @@ class Summariser:
     ) -> tuple[NodeSummary, Basis]:
         """Returns the summary of an existing node, and what it was computed from."""
         domain_inputs = self.domain_inputs.of(node_at.home.domain)
-        inputs = ALONE
+        inputs = UNSHARED
 
         def compare(bodies: Bodies) -> tuple[Comparison, int]:
             nonlocal inputs
-            inputs = ALONE if domain_inputs.has_supply_policy else inputs_of(bodies)
+            inputs = UNSHARED if domain_inputs.has_supply_policy else inputs_of(bodies)
             spec = bodies.get(NODE_SPEC)
             cache_key = self.domain_inputs.cache_key(
                 domain_inputs, inputs, sorted(set(spec.tags)) if spec is not None else ()
@@ -243,7 +243,7 @@ class Summariser:
             drift = analyzer.drift_of(node_at)
             comparison = comparison_of(drift)
             if drift.has_limits:
-                inputs = ALONE
+                inputs = UNSHARED
             else:
                 self.comparisons.put(cache_key, comparison)
             return comparison, drift.valid_until_ms

@@ -16,7 +16,7 @@ import numpy.typing as npt
 from controller.fleet.twin.versions import prerelease_key, read_version
 from controller.readmodel.column_types import NEVER, Field, FieldType
 from controller.readmodel.columns import INTERNED
-from controller.readmodel.fields import BY_NAME, KNOWN
+from controller.readmodel.fields import BY_NAME, FIELD_NAMES
 from controller.readmodel.snapshot import Snapshot
 from federation.errors import InvalidWrite
 
@@ -59,8 +59,8 @@ def parse_order(text: str) -> tuple[OrderField, ...]:
         field = BY_NAME.get(words[0])
         if field is None or field.type in (FieldType.TAGS, FieldType.LABELS, FieldType.HASHED):
             raise InvalidWrite(
-                f"order_by: {words[0][:80]!r} is not a sortable field; the fields are {KNOWN} without tags, labels "
-                "and hardware.serial",
+                f"order_by: {words[0][:80]!r} is not a sortable field; the fields are {FIELD_NAMES} without tags, "
+                "labels and hardware.serial",
                 field="order_by",
             )
         if field.column in ("synced_ms", "stale_ms"):

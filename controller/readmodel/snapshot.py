@@ -70,7 +70,7 @@ class Snapshot:
         domains = self.columns.values["domain"]
         since = np.full(len(domains), NEVER, np.int64)
         for domain, at_ms in self._unreachable_domains.items():
-            code = domains.known(domain)
+            code = domains.existing_code(domain)
             if code:
                 since[code] = at_ms
         return since

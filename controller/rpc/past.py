@@ -22,7 +22,7 @@ from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.node import NODE_ASPECTS, find_node
 from controller.readmodel.columns import NodeColumns
-from controller.readmodel.lineage import Place, joined, places_of, seen_by
+from controller.readmodel.lineage import EventRef, joined, refs_of, seen_by
 from controller.readmodel.node_summary import summarise
 from controller.replica.node_rules import freshness_of
 from controller.replica.replica import Replica
@@ -70,7 +70,7 @@ KEPT_COMMITS = 16
 class PastEvent(NamedTuple):
     """One event of the log. `time_ms` is the time at which it was committed here."""
 
-    place: Place
+    ref: EventRef
     write: Write
     event: event_pb2.Event
     offset: int
@@ -97,30 +97,30 @@ class PastReader:
         #: Number of events that other events refer to, but that are no longer in the log.
         self.missing = 0
 
-    def time_ms(self, place: Place) -> int | None:
+    def time_ms(self, ref: EventRef) -> int | None:
         """Returns when an event was committed here, in ms since the epoch, or None if it is not held here."""
-        stream = self._state.streams.get(place.stream)
-        return stream.index.time_ms_of(place.dot.sequence) if stream is not None else None
+        stream = self._state.streams.get(ref.stream)
+        return stream.index.time_ms_of(ref.dot.sequence) if stream is not None else None
 
-    def offset(self, place: Place) -> int | None:
+    def offset(self, ref: EventRef) -> int | None:
         """Returns the offset of the commit that holds an event, or None if it is not held here."""
-        stream = self._state.streams.get(place.stream)
-        return stream.index.offset_of(place.dot.sequence) if stream is not None else None
+        stream = self._state.streams.get(ref.stream)
+        return stream.index.offset_of(ref.dot.sequence) if stream is not None else None
 
-    async def event(self, place: Place) -> PastEvent | None:
+    async def event(self, ref: EventRef) -> PastEvent | None:
         """Returns one event, or None if the log does not reach back to it. Raises `OutOfReach` or `LogError`."""
-        offset, time_ms = self.offset(place), self.time_ms(place)
-        raw = self._ahead.get((place.stream, place.dot.sequence))
+        offset, time_ms = self.offset(ref), self.time_ms(ref)
+        raw = self._ahead.get((ref.stream, ref.dot.sequence))
         if raw is not None and offset is not None and time_ms is not None:
-            return self._decoded(place, raw, offset, time_ms)
+            return self._decoded(ref, raw, offset, time_ms)
         commit = await self._commit(offset) if offset is not None else None
         if commit is None or offset is None or time_ms is None:
             self.missing += 1
             return None
         for run in commit.runs:
-            at = place.dot.sequence - run.first_sequence
-            if 0 <= at < len(run.events) and stream_from_message(run.stream) == place.stream:
-                return self._decoded(place, run.events[at], offset, time_ms)
+            at = ref.dot.sequence - run.first_sequence
+            if 0 <= at < len(run.events) and stream_from_message(run.stream) == ref.stream:
+                return self._decoded(ref, run.events[at], offset, time_ms)
         self.missing += 1
         return None
 
@@ -152,13 +152,13 @@ class PastReader:
                 low = middle + 1
         return low
 
-    def _decoded(self, place: Place, raw: bytes, offset: int, time_ms: int) -> PastEvent | None:
-        write = self._state.decoder.decode(place.stream, place.dot.sequence, raw)
+    def _decoded(self, ref: EventRef, raw: bytes, offset: int, time_ms: int) -> PastEvent | None:
+        write = self._state.decoder.decode(ref.stream, ref.dot.sequence, raw)
         # A place can come from a page token, and the context of an event from a compromised controller.
-        if write is None or (write.subject, write.aspect) != (place.key.subject, place.key.aspect):
+        if write is None or (write.subject, write.aspect) != (ref.key.subject, ref.key.aspect):
             self.missing += 1
             return None
-        return PastEvent(place, write, event_pb2.Event.FromString(raw), offset, time_ms)
+        return PastEvent(ref, write, event_pb2.Event.FromString(raw), offset, time_ms)
 
     async def _commit(self, offset: int) -> event_pb2.Commit | None:
         commit = self._commits.get(offset)
@@ -186,35 +186,35 @@ class Walk:
     Events of domains that the caller does not see count as missing.
     """
 
-    def __init__(self, reader: PastReader, starts: Iterable[Place], sees: Sees) -> None:
+    def __init__(self, reader: PastReader, starts: Iterable[EventRef], sees: Sees) -> None:
         self._reader = reader
         self._sees = sees
-        self._known: set[Place] = set()
-        self._heap: list[tuple[int, Place]] = []
+        self._known: set[EventRef] = set()
+        self._heap: list[tuple[int, EventRef]] = []
         self._push(starts)
 
     @property
-    def left(self) -> list[Place]:
+    def left(self) -> list[EventRef]:
         """Returns the places at which the walk continues."""
-        return [place for _, place in self._heap]
+        return [ref for _, ref in self._heap]
 
     async def events(self) -> AsyncGenerator[PastEvent, None]:
         """Yields events back to the log's start; `left` never includes them. Raises `OutOfReach` or `LogError`."""
         while self._heap:
             found = await self._reader.event(self._heap[0][1])
-            _, place = heapq.heappop(self._heap)
+            _, ref = heapq.heappop(self._heap)
             if found is not None:
-                self._push(seen_by(place, found.event))
+                self._push(seen_by(ref, found.event))
                 yield found
 
-    def _push(self, places: Iterable[Place]) -> None:
-        for place in places:
-            offset = self._reader.offset(place) if self._sees(place.key.domain) else None
+    def _push(self, refs: Iterable[EventRef]) -> None:
+        for ref in refs:
+            offset = self._reader.offset(ref) if self._sees(ref.key.domain) else None
             if offset is None:
                 self._reader.missing += 1
-            elif place not in self._known:
-                self._known.add(place)
-                heapq.heappush(self._heap, (-offset, place))
+            elif ref not in self._known:
+                self._known.add(ref)
+                heapq.heappush(self._heap, (-offset, ref))
 
 
 class PastFacts:
@@ -345,7 +345,7 @@ def _conflicts_at(
     """Returns the conflicts of some keys that had been recorded here by a given time, and which of them were open."""
     conflicts = ConflictLedger()
     for conflict_id, (key, write) in state.conflicts.recorded.items():
-        record = Place(Key(key.domain, write.subject, write.aspect), write.dot)
+        record = EventRef(Key(key.domain, write.subject, write.aspect), write.dot)
         recorded_ms = reader.time_ms(record) if key in siblings else None
         if recorded_ms is not None and recorded_ms <= time_ms:
             conflicts.recorded[conflict_id] = (key, write)
@@ -385,22 +385,22 @@ async def _siblings_at(reader: PastReader, key: Key, time_ms: int) -> Siblings:
     """Returns the concurrent values of a key that had been committed here by a given time."""
     now = reader.present.siblings(key)
     by_dot = {write.dot: write for write in now}
-    left = places_of(key, now)
+    left = refs_of(key, now)
     known = set(left)
     found: list[Write] = []
     while left:
-        place = left.pop()
-        at_ms = reader.time_ms(place)
-        if at_ms is not None and at_ms <= time_ms and place.dot in by_dot:
-            found.append(by_dot[place.dot])
+        ref = left.pop()
+        at_ms = reader.time_ms(ref)
+        if at_ms is not None and at_ms <= time_ms and ref.dot in by_dot:
+            found.append(by_dot[ref.dot])
             continue
-        past = await reader.event(place)
+        past = await reader.event(ref)
         if past is None:
             continue
         if past.time_ms <= time_ms:
             found.append(past.write)
             continue
-        earlier = [p for p in seen_by(place, past.event) if p.key == key and p not in known]
+        earlier = [p for p in seen_by(ref, past.event) if p.key == key and p not in known]
         known.update(earlier)
         left.extend(earlier)
     return joined(found)

@@ -137,7 +137,7 @@ class _Newcomers(InProcess):
         domain: str = DOMAIN,
         secret: bytes | None = None,
     ) -> bytes:
-        token = tokens.written(domain, name, secret or self._secrets[name])
+        token = tokens.format_token(domain, name, secret or self._secrets[name])
         asked = Request(token=token, node=node, request=request or self._request)
         return asked.SerializeToString()
 

@@ -93,7 +93,7 @@ def _update_all(columns: NodeColumns, reports: Reports, spec: rollout_pb2.Rollou
                 known_health=reports[node].runtime.health,
                 wanted=spec.target,
             )
-            for node, wave in own.able[:may_begin]
+            for node, wave in own.startable[:may_begin]
         }
         for node, attempt in attempts.items():
             set_time(attempt.begin_time, now_ms)

@@ -183,7 +183,7 @@ def _ask(
     result = nodes.evaluate(found, {f"zone-{zone}" for zone in question.zones})
     rows = nodes.next_rows(result.affected, "", PAGE)
     return (
-        int(np.count_nonzero(result.asked)),
+        int(np.count_nonzero(result.selected)),
         int(np.count_nonzero(result.affected)),
         [columns.ids.id_of(int(row)) for row in rows],
     )

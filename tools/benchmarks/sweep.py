@@ -10,7 +10,7 @@ import time
 
 from controller.fleet.connectivity.due import OVERDUE_INTERVALS
 from controller.fleet.connectivity.spectrum import Mode, Thresholds
-from controller.fleet.connectivity.table import ConnectivityTable, Gone
+from controller.fleet.connectivity.table import ConnectivityTable, Disconnect
 from tools.benchmarks.fleet import node_name
 
 _LIMITS = Thresholds()
@@ -43,7 +43,9 @@ class Links:
     def _add(self, node: str, chance: random.Random) -> tuple[str, int, float, float, float | None]:
         mode, seen_s = chance.choice(_MODES), -chance.uniform(3600.0, _INTERVAL_S)
         interval_s = _INTERVAL_S if mode is Mode.EDGE_CACHED else None
-        self._table.known(node, "d", mode, seen_s, interval_s, 0.0, Gone("connection_lost", ""))
+        self._table.restore(
+            node, "d", mode, seen_s, interval_s, 0.0, Disconnect("connection_lost", "")
+        )
         return node, int(mode), seen_s, -_LIMITS.autonomous_after_s, interval_s
 
     def sweep_s(self) -> float:

@@ -28,7 +28,7 @@ def candidate_nodes(columns: NodeColumns, limits: Limits, now_ms: int) -> Iterat
 
 def attesting_nodes(columns: NodeColumns, domains: Collection[str]) -> Iterator[str]:
     """Yields the nodes ("nodes/{id}") of some domains that have sent an attestation."""
-    codes = [columns.values["domain"].known(domain) for domain in domains]
+    codes = [columns.values["domain"].existing_code(domain) for domain in domains]
     mask = columns.column("present") & (columns.column("integrity") > 0)
     mask &= np.isin(columns.column("domain"), [code for code in codes if code is not None])
     return columns.subjects(np.flatnonzero(mask))

@@ -36,7 +36,7 @@ class MarkState(enum.IntEnum):
 
 
 #: States of a mark that is in force. OPEN withdraws an earlier mark.
-STANDING: Final = (
+ACTIVE_STATES: Final = (
     attention_pb2.ATTENTION_STATE_ACKNOWLEDGED,
     attention_pb2.ATTENTION_STATE_SNOOZED,
 )
@@ -44,7 +44,7 @@ STANDING: Final = (
 
 def applies_to(mark: attention_pb2.AttentionMark, item: Item) -> bool:
     """Returns whether a mark still counts for an item."""
-    if mark.state not in STANDING:
+    if mark.state not in ACTIVE_STATES:
         return False
     if mark.severity and item.severity > mark.severity:
         return False
@@ -93,7 +93,7 @@ def new_mark(
     now_ms: int,
 ) -> attention_pb2.AttentionMark:
     """Returns a mark that replaces the present one. Raises `WrongState` if there is none to withdraw."""
-    if state == MarkState.OPEN and (previous is None or previous.state not in STANDING):
+    if state == MarkState.OPEN and (previous is None or previous.state not in ACTIVE_STATES):
         raise WrongState(
             f"attention/{item.id} is neither acknowledged nor snoozed; there is nothing to take back",
             subject=f"attention/{item.id}",

@@ -12,7 +12,7 @@ from functools import partial
 from controller.features.attention.catalogue import KINDS
 from controller.features.attention.conditions import Cause
 from controller.features.attention.feed import AttentionFeed
-from controller.features.attention.marks import STANDING, withdrawal
+from controller.features.attention.marks import ACTIVE_STATES, withdrawal
 from controller.replica.reconciler import Outcome, Reconciler
 from controller.replica.replica import Replica
 from federation.events.aspects import ATTENTION_MARK
@@ -46,7 +46,7 @@ class MarkCleaner(Reconciler[Key[attention_pb2.AttentionMark]]):
         """See `Reconciler.reconcile`."""
         mark = key.require(self.state)
         kind = KINDS.get(mark.kind)
-        if mark.state not in STANDING or kind is None or not kind.from_log:
+        if mark.state not in ACTIVE_STATES or kind is None or not kind.from_log:
             return None
         # A kind that is switched off here may still create items at another controller.
         if not self._feed.is_enabled(kind):
@@ -58,5 +58,5 @@ class MarkCleaner(Reconciler[Key[attention_pb2.AttentionMark]]):
 
     def _end(self, proposal: Proposal, key: Key[attention_pb2.AttentionMark]) -> None:
         mark = key.require(proposal)
-        if mark.state in STANDING:
+        if mark.state in ACTIVE_STATES:
             proposal.write(*key, withdrawal(mark), principal=self.principal)

@@ -12,7 +12,7 @@ import grpc
 from controller.auth.caller import Caller
 from controller.errors.exceptions import ServiceError
 from controller.eventlog.errors import HashUnknown, LogCorrupt
-from controller.features.audit.reading import AuditReading, entry_of, place_of
+from controller.features.audit.reading import AuditReading, entry_of, parse_cursor
 from controller.features.audit.verification import Verification
 from controller.readmodel.changes import Subscription
 from controller.replica.replica import Replica
@@ -67,9 +67,9 @@ class AuditService(Part):
         response = audit_pb2.ListAuditEntriesResponse()
         scanned = 0
         budget = PageBudget()
-        last = place_of(page.after) if page.after else None
+        last = parse_cursor(page.after) if page.after else None
         async with aclosing(reading.newest_first(last)) as entries:
-            async for place, entry in entries:
+            async for cursor, entry in entries:
                 matching = entry if entry is not None and _matches(entry.record, request) else None
                 is_full = (
                     len(response.entries) == page.size
@@ -82,7 +82,7 @@ class AuditService(Part):
                     break
                 if matching is not None:
                     response.entries.append(matching)
-                last = place
+                last = cursor
                 scanned += 1
                 if scanned % SLICE_ENTRIES == 0:
                     await asyncio.sleep(0)
@@ -126,10 +126,10 @@ class AuditService(Part):
             if applied is not None:
                 before, token = token, tokens.at(applied.offset + 1)
                 items = [item for item in applied.audits if covers(item.stream.domain)]
-                for left, item in enumerate(items, 1 - len(items)):
+                for offset_from_last, item in enumerate(items, 1 - len(items)):
                     entry = entry_of(item.stream, item.write.sequence, item.write.event())
                     yield audit_pb2.WatchAuditEntriesResponse(
-                        changed=entry, resume_token=before if left else token
+                        changed=entry, resume_token=before if offset_from_last else token
                     )
             if now() >= bookmark:
                 bookmark = now() + BOOKMARK_INTERVAL_S

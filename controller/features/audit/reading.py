@@ -25,7 +25,7 @@ from souverix.internal.v1 import event_pb2
 from souverix.v1 import audit_pb2
 
 
-class Place(NamedTuple):
+class Cursor(NamedTuple):
     """The position of one audit event in the order."""
 
     #: The time at which the event counts as made (`StreamIndex.made_at`).
@@ -39,7 +39,7 @@ class Place(NamedTuple):
         return -self.stamp, self.stream, -self.sequence
 
     def text(self) -> str:
-        """Encodes the place for a page token."""
+        """Encodes the cursor for a page token."""
         origin = self.stream.origin
         return (
             f"{self.stamp}/{self.sequence}/{origin.incarnation}/{origin.controller}"
@@ -47,15 +47,15 @@ class Place(NamedTuple):
         )
 
 
-def place_of(text: str) -> Place:
-    """Decodes a place from a page token. Raises `InvalidWrite`."""
+def parse_cursor(text: str) -> Cursor:
+    """Decodes a cursor from a page token. Raises `InvalidWrite`."""
     parts = text.split("/")
     try:
         stamp, sequence, incarnation = (int(part) for part in parts[:3])
         controller, domain = parts[3:]
     except ValueError as error:
         raise bad_token() from error
-    return Place(stamp, StreamId(domain, Origin(controller, incarnation), Lane.AUDIT), sequence)
+    return Cursor(stamp, StreamId(domain, Origin(controller, incarnation), Lane.AUDIT), sequence)
 
 
 def entry_of(stream: StreamId, sequence: int, event: event_pb2.Event) -> audit_pb2.AuditEntry:
@@ -89,8 +89,10 @@ class AuditReading:
         self._raw_events: dict[tuple[StreamId, int], bytes] = {}
         self._commit: event_pb2.Commit | None = None
 
-    async def newest_first(self, after: Place | None) -> AsyncGenerator[tuple[Place, Entry], None]:
-        """Yields the entries in effect after a place, newest first. Reads only the runs that may hold the next one."""
+    async def newest_first(
+        self, after: Cursor | None
+    ) -> AsyncGenerator[tuple[Cursor, Entry], None]:
+        """Yields the entries in effect after a cursor, newest first. Reads only the runs that may hold the next one."""
         runs: list[tuple[int, StreamId, int]] = []
         for stream, stream_state in self._streams.items():
             run = stream_state.index.run_of(stream_state.applied)
@@ -99,19 +101,19 @@ class AuditReading:
             if stream_state.applied:
                 runs.append((-stream_state.index.made_by(run), stream, run))
         heapq.heapify(runs)
-        entries: list[tuple[tuple[int, StreamId, int], Place, Entry]] = []
+        entries: list[tuple[tuple[int, StreamId, int], Cursor, Entry]] = []
         while runs or entries:
             if not runs or (entries and entries[0][0][0] < runs[0][0]):
-                _, place, entry = heapq.heappop(entries)
-                yield place, entry
+                _, cursor, entry = heapq.heappop(entries)
+                yield cursor, entry
                 continue
             _, stream, run = heapq.heappop(runs)
             if run:
                 earlier = self._streams[stream].index.made_by(run - 1)
                 heapq.heappush(runs, (-earlier, stream, run - 1))
-            async for place, entry in self._run(stream, run):
-                if after is None or place.rank > after.rank:
-                    heapq.heappush(entries, (place.rank, place, entry))
+            async for cursor, entry in self._run(stream, run):
+                if after is None or cursor.rank > after.rank:
+                    heapq.heappush(entries, (cursor.rank, cursor, entry))
 
     async def since(self, offset: int) -> AsyncGenerator[tuple[int, Entry], None]:
         """Yields the entries in effect that were received since a commit, in log order, each with its offset."""
@@ -124,7 +126,7 @@ class AuditReading:
             _, entry = await self._entry(stream, sequence)
             yield commit_offset, entry
 
-    async def _run(self, stream: StreamId, run: int) -> AsyncGenerator[tuple[Place, Entry], None]:
+    async def _run(self, stream: StreamId, run: int) -> AsyncGenerator[tuple[Cursor, Entry], None]:
         """Yields the entries in effect of one run of events."""
         stream_state = self._streams[stream]
         first = stream_state.index.last_of(run - 1) + 1 if run else 1
@@ -132,7 +134,7 @@ class AuditReading:
             first, min(stream_state.index.last_of(run), stream_state.applied) + 1
         ):
             stamp, entry = await self._entry(stream, sequence)
-            yield Place(stream_state.index.made_at(run, stamp), stream, sequence), entry
+            yield Cursor(stream_state.index.made_at(run, stamp), stream, sequence), entry
 
     async def _entry(self, stream: StreamId, sequence: int) -> tuple[int, Entry]:
         """Returns the timestamp and the entry of an event."""

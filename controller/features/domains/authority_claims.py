@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from controller.auth.authorizer import sees_all
 from controller.eventlog.errors import LogError
 from controller.fleet.facts import effective_ms, timestamp
-from controller.readmodel.lineage import places_of
+from controller.readmodel.lineage import refs_of
 from controller.replica.replica import Replica
 from controller.rpc.past import OutOfReach, PastReader, Walk
 from controller.sync.links import PeerView
@@ -81,7 +81,7 @@ def _claim(
 async def _earlier_masters(replica: Replica, domain: str) -> list[str]:
     """Returns the masters named in earlier records, latest first, as far back as the log reaches."""
     key = authority_key(domain)
-    walk = Walk(PastReader(replica), places_of(key, replica.state.siblings(key)), sees_all)
+    walk = Walk(PastReader(replica), refs_of(key, replica.state.siblings(key)), sees_all)
     masters: list[str] = []
     with contextlib.suppress(OutOfReach):
         async for past in walk.events():

@@ -22,7 +22,7 @@ class AvailabilityTally:
 
     start_ms: int
     #: Everything from this time to the end of the period is counted already. Starts at the period's end.
-    left_ms: int
+    counted_from_ms: int
     #: When nobody observed the node: start and end of each time. They do not overlap.
     unobserved: Sequence[tuple[int, int]] = ()
     up_ms: int = 0
@@ -59,6 +59,9 @@ class AvailabilityTally:
     def _consume(self, since_ms: int) -> tuple[int, int]:
         """Returns the part of the period since a time that is not added yet."""
         # Clocks of controllers can differ, so a transition can seem later than the one that followed it.
-        begin_ms, end_ms = max(self.start_ms, min(since_ms, self.left_ms)), self.left_ms
-        self.left_ms = begin_ms
+        begin_ms, end_ms = (
+            max(self.start_ms, min(since_ms, self.counted_from_ms)),
+            self.counted_from_ms,
+        )
+        self.counted_from_ms = begin_ms
         return begin_ms, end_ms

@@ -27,7 +27,7 @@ from controller.fleet.facts import (
     timestamp,
 )
 from controller.fleet.twin.hops import controller_chain
-from controller.readmodel.lineage import Place, seen_by
+from controller.readmodel.lineage import EventRef, seen_by
 from controller.replica.node_rules import freshness_of
 from controller.replica.replica import Replica
 from controller.rpc.past import PastReader
@@ -101,7 +101,7 @@ class _Report:
         #: The nodes whose history is not read to the start of the period, each with its domain.
         self._tallies: dict[str, tuple[str, AvailabilityTally]] = {}
         #: The next event of each of them, with its negative offset: a heap, the newest first.
-        self._earlier: list[tuple[int, Place]] = []
+        self._earlier: list[tuple[int, EventRef]] = []
         self._finished: list[availability_pb2.NodeAvailability] = []
         #: By domain: when its controller had no master, so that nobody observed its nodes.
         self._unobserved: dict[str, list[tuple[int, int]]] = {}
@@ -144,16 +144,16 @@ class _Report:
         write = self._state.winner(key) if key is not None else None
         if key is None or write is None:
             return []
-        place, event, outages = Place(key, write.dot), write.event(), []
+        ref, event, outages = EventRef(key, write.dot), write.event(), []
         while True:
             outage = event.controller_outage
             start_ms = outage.start_time.ToMilliseconds()
             outages.append((start_ms, outage.end_time.ToMilliseconds()))
-            earlier = seen_by(place, event)
+            earlier = seen_by(ref, event)
             if start_ms <= self._start_ms or not earlier:
                 return outages
-            place = earlier[0]
-            past = await self._reader.event(place)
+            ref = earlier[0]
+            past = await self._reader.event(ref)
             if past is None:
                 return outages
             event = past.event
@@ -173,27 +173,27 @@ class _Report:
                 tally = AvailabilityTally(self._start_ms, end_ms, self._unobserved[domain])
                 tally.add_unknown(self._freshness.as_of_ms(domain) or 0)
                 self._tallies[subject] = domain, tally
-                self._add(Place(key, write.dot), write.event())
+                self._add(EventRef(key, write.dot), write.event())
 
     async def _read_earlier(self) -> None:
         for _ in range(min(SLICE_SIZE, len(self._earlier))):
-            _, place = heapq.heappop(self._earlier)
-            past = await self._reader.event(place)
+            _, ref = heapq.heappop(self._earlier)
+            past = await self._reader.event(ref)
             if past is not None:
-                self._add(place, past.event)
+                self._add(ref, past.event)
             else:
-                self._finish(place.key.subject, is_missing=True)
+                self._finish(ref.key.subject, is_missing=True)
 
-    def _add(self, place: Place, event: event_pb2.Event) -> None:
+    def _add(self, ref: EventRef, event: event_pb2.Event) -> None:
         """Adds a transition, and continues with the one before it unless the node is finished."""
-        subject, link = place.key.subject, event.link_state
+        subject, link = ref.key.subject, event.link_state
         since_ms = optional_ms(link, "since") or wall_ms_of(event.stamp)
         # A transition that was carried over from another domain follows once more, as the original.
         previous = 0 if event.HasField("moved_from") else link.previous_mode
         if not self._tallies[subject][1].add(link.mode, previous, since_ms):
             self._finish(subject)
             return
-        earlier = seen_by(place, event)
+        earlier = seen_by(ref, event)
         by_offset = [
             (-offset, each) for each in earlier if (offset := self._reader.offset(each)) is not None
         ]

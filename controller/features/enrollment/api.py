@@ -108,7 +108,7 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
 
         reply = await self.write(request, caller, domain, subject, decide)
         if is_created and self._issuer is not None:
-            reply.secret = tokens.written(domain, token_id, secret)
+            reply.secret = tokens.format_token(domain, token_id, secret)
             reply.root_fingerprint = self._issuer.root_fingerprint()
         return reply
 

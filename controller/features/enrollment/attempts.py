@@ -56,7 +56,7 @@ class Nonces:
         self._key = key
         self._used: OrderedDict[bytes, int] = OrderedDict()
 
-    def give(self, random_bytes: bytes, now_ms: int) -> bytes:
+    def issue(self, random_bytes: bytes, now_ms: int) -> bytes:
         """Returns a new nonce. `random_bytes` is `RANDOM_BYTES` bytes of random data."""
         prefix = now_ms.to_bytes(_TIME_BYTES) + random_bytes
         return prefix + self._mac(prefix)

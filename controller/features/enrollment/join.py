@@ -116,7 +116,7 @@ class JoinService(Part):
         self._replica.journal()  # Only the elected master can use the nonce.
         random_bytes = os.urandom(RANDOM_BYTES)
         return join_pb2.BeginRecoveryResponse(
-            nonce=self._nonces.give(random_bytes, wall_clock_ms())
+            nonce=self._nonces.issue(random_bytes, wall_clock_ms())
         )
 
     async def recover_certificate(

@@ -53,7 +53,7 @@ def _by_row(
     domains = columns.values["domain"]
     by_code = np.full(len(domains), math.inf)
     for domain, each in rules.items():
-        code = domains.known(domain)
+        code = domains.existing_code(domain)
         if code is not None:
             by_code[code] = value(each)
     values: npt.NDArray[np.float64] = by_code[columns.column("domain")]

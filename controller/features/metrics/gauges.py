@@ -134,7 +134,7 @@ class Gauges:
         """Reads the totals that follow the log. The cost depends on the number of domains, not of nodes."""
         columns = self._replica.nodes.columns
         for domain in self._replica.state.authority.records:
-            code = columns.values["domain"].known(domain)
+            code = columns.values["domain"].existing_code(domain)
             sums = columns.totals.of([code]) if code is not None else None
             if sums is not None and sums.nodes:
                 for number, count in enumerate(sums.by("mode")):

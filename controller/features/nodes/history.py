@@ -11,7 +11,7 @@ from controller.auth.caller import Caller
 from controller.fleet.facts import domains_of, effective_ms, home_of, set_time
 from controller.fleet.twin.fields import id_in_name
 from controller.fleet.twin.node import HISTORY_ASPECTS, NODE_ASPECTS
-from controller.readmodel.lineage import Place, places_of
+from controller.readmodel.lineage import EventRef, refs_of
 from controller.replica.node_rules import freshness_of, required_node
 from controller.replica.replica import Replica
 from controller.replica.writes import given_request_id
@@ -55,7 +55,7 @@ class NodeHistory(Part):
                 )
         reader, sees = PastReader(self._replica), self._replica.authorizer.sees(caller)
         starts = (
-            _read_places(page.after, subject)
+            _decode_refs(page.after, subject)
             if page.after
             else _newest(self._state, subject, frozenset(request.aspects or LISTED_ASPECTS))
         )
@@ -68,7 +68,7 @@ class NodeHistory(Part):
                 if past.time_ms < start_ms:
                     break
                 if past.time_ms < end_ms and not _is_minor(past.event, request.min_severity):
-                    message = event_message(self._replica, past.place.key, past.write, past.event)
+                    message = event_message(self._replica, past.ref.key, past.write, past.event)
                     reply.events.append(message)
                     # The page may end after the event that fills it: events are small compared to a page.
                     budget.takes(message)
@@ -78,7 +78,7 @@ class NodeHistory(Part):
         except OutOfReach:
             has_more = True
         if has_more:
-            reply.next_page_token = page.token(_write_places(walk.left))
+            reply.next_page_token = page.token(_encode_refs(walk.left))
         reply.earlier_events_missing = reader.missing > 0
         return reply
 
@@ -87,7 +87,7 @@ def event_message(
     replica: Replica, key: Key, write: Write, event: event_pb2.Event
 ) -> history_pb2.NodeEvent:
     """Returns an event in the form that clients see."""
-    state, place = replica.state, Place(key, write.dot)
+    state, ref = replica.state, EventRef(key, write.dot)
     in_domain = key.subject.startswith("policies/")
     message = history_pb2.NodeEvent(
         resource=f"domains/{key.domain}/{key.subject}" if in_domain else key.subject,
@@ -105,7 +105,7 @@ def event_message(
     )
     set_time(message.write_time, effective_ms(state, key, write))
     reader = PastReader(replica)
-    offset, time_ms = reader.offset(place), reader.time_ms(place)
+    offset, time_ms = reader.offset(ref), reader.time_ms(ref)
     if offset is not None and time_ms is not None:
         message.log_offset = offset
         set_time(message.receive_time, time_ms)
@@ -132,39 +132,39 @@ def _standing(state: State, key: Key, dot: Dot) -> history_pb2.EventStanding:
     return history_pb2.EVENT_STANDING_RIVAL
 
 
-def _newest(state: State, subject: str, aspects: frozenset[str]) -> list[Place]:
+def _newest(state: State, subject: str, aspects: frozenset[str]) -> list[EventRef]:
     """Returns the current events of a node, in every domain it lived in. The search for older events starts there."""
     return [
-        place
+        ref
         for domain in domains_of(state, subject)
         for aspect, siblings in state.table.peek(domain, subject).items()
         if aspect in aspects
-        for place in places_of(Key(domain, subject, aspect), siblings)
+        for ref in refs_of(Key(domain, subject, aspect), siblings)
     ]
 
 
-def _write_places(places: list[Place]) -> str:
-    """Encodes places for a page token. Each name is stored once, because names repeat."""
+def _encode_refs(refs: list[EventRef]) -> str:
+    """Encodes event references for a page token. Each name is stored once, because names repeat."""
     names: dict[str, int] = {}
     encoded = [
         [
-            names.setdefault(place.key.domain, len(names)),
-            LISTED_ASPECTS.index(place.key.aspect),
-            names.setdefault(place.dot.origin.controller, len(names)),
-            place.dot.origin.incarnation,
-            place.dot.sequence,
+            names.setdefault(ref.key.domain, len(names)),
+            LISTED_ASPECTS.index(ref.key.aspect),
+            names.setdefault(ref.dot.origin.controller, len(names)),
+            ref.dot.origin.incarnation,
+            ref.dot.sequence,
         ]
-        for place in places
+        for ref in refs
     ]
     return json.dumps([list(names), encoded], separators=(",", ":"))
 
 
-def _read_places(encoded: str, subject: str) -> list[Place]:
-    """Decodes the places in a page token. Raises `InvalidWrite`."""
+def _decode_refs(encoded: str, subject: str) -> list[EventRef]:
+    """Decodes the event references in a page token. Raises `InvalidWrite`."""
     try:
         names, numbers = json.loads(encoded)
         return [
-            Place(
+            EventRef(
                 Key(str(names[domain]), subject, LISTED_ASPECTS[aspect]),
                 Dot(Origin(str(names[controller]), int(incarnation)), int(sequence)),
             )

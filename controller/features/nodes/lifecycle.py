@@ -126,7 +126,7 @@ class NodeLifecycle(Part):
         principal, _ = certificate_owner(facts, domain, subject)
         began_s = began_ms(self._replica.histories.of(subject, LIFECYCLE)) // 1000
         for issuer in self._replica.state.authority.path_of(domain) or (domain,):
-            entry = self._replica.revocations.held(issuer, subject_of_identity(principal))
+            entry = self._replica.revocations.in_force(issuer, subject_of_identity(principal))
             if entry is not None and (entry.issued_before_s or 0) >= began_s:
                 return
         raise WrongState(

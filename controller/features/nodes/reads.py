@@ -183,7 +183,7 @@ class NodeSelection:
         """Returns the rows of the matching nodes."""
         return snapshot.columns.in_domains(set(self.domains())) & self._filter(snapshot, ALL_ROWS)
 
-    def fits(self, snapshot: Snapshot, row: int) -> bool:
+    def matches(self, snapshot: Snapshot, row: int) -> bool:
         """Tells whether the node in a row matches, in whatever domain it lives."""
         return bool(self._filter(snapshot, np.array([row]))[0])
 
@@ -318,7 +318,7 @@ class _NodeView:
         freshness = freshness_of(self._replica)
         snapshot = snapshot_of(self._replica, freshness, [node_at.home.domain])
         summary = nodes.columns.summary(row) if row is not None else None
-        if row is None or summary is None or not self._query.fits(snapshot, row):
+        if row is None or summary is None or not self._query.matches(snapshot, row):
             return None
         node = compose_node(self._state, node_at, freshness)
         self._query.complete(node, summary, freshness)

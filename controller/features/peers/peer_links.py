@@ -87,7 +87,7 @@ class PeerLinkRecorder:
             recorded = PeerLinkState.DOWN
             heard_ms = max(heard_ms or 0, link.last_heard_time.ToMilliseconds())
         heard_s = None if heard_ms is None else now_s - max(0, wall_clock_ms() - heard_ms) / 1000
-        peer_links.known(hop.far, recorded, heard_s, now_s)
+        peer_links.restore(hop.far, recorded, heard_s, now_s)
 
     def _write(self, proposal: Proposal, changes: list[tuple[Hop, PeerChange]]) -> None:
         for hop, change in changes:

@@ -79,7 +79,7 @@ def settle_slots(
     budget, is_owner = budget_of(rollout.spec), rollout.above is None
     # A node needs a slot in both budgets. Failure slots are requested only for nodes that got an unavailability slot.
     # Otherwise two domains could deadlock, each holding one of the two.
-    wanted, granted = ready, dict[str, int]()
+    demand, granted = ready, dict[str, int]()
     for name in _BUDGETS:
         in_use = getattr(used, name) + sum(getattr(b.uncovered, name) for b in rollout.below)
         if is_owner:
@@ -100,7 +100,7 @@ def settle_slots(
             below.holder: _slots_lacking(run, below, name) + granted.get(below.holder, 0)
             for below in rollout.below
         }
-        settled = settle(ledger, in_use, wanted, lacking)
+        settled = settle(ledger, in_use, demand, lacking)
         setattr(run.lacking, name, settled.lacking)
         setattr(run.uncovered, name, settled.uncovered)
         for accounts, changed in (
@@ -110,12 +110,12 @@ def settle_slots(
             for holder, account in changed.items():
                 setattr(accounts[holder].granted, name, account.granted)
                 setattr(accounts[holder].returned, name, account.returned)
-        wanted = settled.available
+        demand = settled.available
         granted = {
             holder: account.granted - ledger.below.get(holder, Account()).granted
             for holder, account in settled.ledger.below.items()
         }
-    return wanted
+    return demand
 
 
 def _slots_lacking(run: facts_pb2.RolloutRun, below: facts_pb2.RolloutRun, name: str) -> int:

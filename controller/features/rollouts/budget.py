@@ -62,15 +62,15 @@ class Settled(NamedTuple):
     uncovered: int
 
 
-def settle(ledger: Ledger, used: int, wanted: int, lacking: Mapping[str, int]) -> Settled:
+def settle(ledger: Ledger, used: int, demand: int, lacking: Mapping[str, int]) -> Settled:
     """Divides the free slots between the own domain and the holders below, and returns the others.
 
-    `wanted` slots are needed for nodes of the own domain, besides the `used` ones. `lacking` says what each holder
+    `demand` slots are needed for nodes of the own domain, besides the `used` ones. `lacking` says what each holder
     below needs.
     """
     uncovered = max(0, -ledger.free(used))
     free = max(0, ledger.free(used))
-    needs = {"": wanted, **lacking}
+    needs = {"": demand, **lacking}
     shares = divide(free, needs)
     available = shares.pop("")
     below = dict(ledger.below)

@@ -14,7 +14,13 @@ from controller.features.commands.targets import may_be_updated
 from controller.features.rollouts.run import OwnNodes
 from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.lifecycle.stages import COMMAND_ONLY_STAGES
-from controller.fleet.rollout.attempts import HELD, IN_PROGRESS, MAY_FAIL, UNAVAILABLE, State
+from controller.fleet.rollout.attempts import (
+    HOLDING_SLOT,
+    IN_PROGRESS,
+    MAY_FAIL,
+    UNAVAILABLE,
+    State,
+)
 from controller.fleet.rollout.orders import target_of
 from controller.fleet.twin.change_rules import Level, check_levels
 from controller.readmodel.filter import Filter, all_of, compile_filter
@@ -78,7 +84,7 @@ class RolloutNodes:
             wave = min(attempt.wave, len(self._waves))
             entry = self._attempts[node_id] = (wave, state, is_current)
             self._counts[entry] += 1
-            if not is_current and state in HELD:
+            if not is_current and state in HOLDING_SLOT:
                 self._holding_slot.add(node_id)
         elif state in IN_PROGRESS:
             self._busy.add(node_id)

@@ -26,8 +26,8 @@ from controller.fleet.rollout.attempts import (
     limits_of,
     observe,
     observe_command,
+    reported_reason,
     spec_of,
-    why,
 )
 from controller.fleet.rollout.attempts import State as AttemptState
 from controller.fleet.rollout.demands import Declaration, declaration_of, levels_for
@@ -135,10 +135,12 @@ class RolloutReconciler(Reconciler[Run | str]):
         me = Origin(self.me, self.replica.incarnation)
         holder = holder_of(before, self.state, key.domain, me)
         due = next_run(before, holder, rollout, own)
-        starting = [*(own.held if due.is_on else ()), *own.able[: due.may_begin]][:MAX_BEGUN]
+        starting = [*(own.takeovers if due.is_active else ()), *own.startable[: due.may_begin]][
+            :MAX_BEGUN
+        ]
         if due.run == before and not starting:
             return POLL_INTERVAL_S
-        return partial(self._write, run=key, rollout=declaration, due=due, begun=starting)
+        return partial(self._write, run=key, rollout=declaration, due=due, starting=starting)
 
     def _newer_filters(self, run: Run, nodes: RolloutNodes) -> list[str]:
         """Returns the filters of the rollouts whose targets were declared later. A late node gets only the newest."""
@@ -167,7 +169,7 @@ class RolloutReconciler(Reconciler[Run | str]):
         run: Run,
         rollout: Declaration,
         due: RunDecision,
-        begun: Sequence[tuple[str, int]],
+        starting: Sequence[tuple[str, int]],
     ) -> Draft | None:
         """Writes the record of a domain, and begins the updates of some nodes. Returns the draft for the others."""
         # A draft can wait, as for a full disk. After a transfer, it would replace the record of the new master.
@@ -181,9 +183,9 @@ class RolloutReconciler(Reconciler[Run | str]):
         self._audit(proposal, run, due.run)
         if run.key_in(run.domain).read(proposal) != due.run:
             proposal.write(*run.key_in(run.domain), due.run, principal=self.principal)
-        remaining = begin_updates(proposal, run, rollout, due.run.target, begun, self.me)
+        remaining = begin_updates(proposal, run, rollout, due.run.target, starting, self.me)
         return (
-            partial(self._write, run=run, rollout=rollout, due=due, begun=remaining)
+            partial(self._write, run=run, rollout=rollout, due=due, starting=remaining)
             if remaining
             else None
         )
@@ -236,7 +238,7 @@ class RolloutReconciler(Reconciler[Run | str]):
             )
         if AttemptState(attempt.state) in _FAILED_STATES:
             report = ACTUAL_STATE.read(proposal, domain, subject)
-            details = why(report or node_pb2.ActualState(), attempt)
+            details = reported_reason(report or node_pb2.ActualState(), attempt)
             attempt.reason += f": {details}" if details else ""
         proposal.write(*attempt_key(domain, subject), attempt, principal=self.principal)
 

@@ -69,9 +69,9 @@ class OwnNodes(NamedTuple):
     #: Slots that they take.
     used: rollout_pb2.RolloutTokens
     #: The nodes that can begin now, each with its wave, in order of the waves.
-    able: Sequence[tuple[str, int]] = ()
+    startable: Sequence[tuple[str, int]] = ()
     #: Nodes that are held by an earlier target, each with its wave. They can begin without another slot.
-    held: Sequence[tuple[str, int]] = ()
+    takeovers: Sequence[tuple[str, int]] = ()
 
 
 class RunDecision(NamedTuple):
@@ -80,7 +80,7 @@ class RunDecision(NamedTuple):
     run: facts_pb2.RolloutRun
     #: Number of nodes that may begin now, and whether any may.
     may_begin: int
-    is_on: bool
+    is_active: bool
 
 
 def holder_of(before: facts_pb2.RolloutRun, state: State, domain: str, origin: Origin) -> str:
@@ -174,16 +174,16 @@ def next_run(
         write_off(run, rollout)
     free_written_off(run, rollout)
     # An edit can arrive before the record that says that the rollout waits for its approval.
-    is_on = (
+    is_active = (
         owner_run.target == target
         and ProgressState(owner_run.state) in UPDATING
         and not rollout.missing_approval
     )
     # After the budget was reduced, the domains below give back what they have, and get less.
     is_reduced = above is not None and owner_run.uncovered.unavailable > 0
-    released = own.waves[: owner_run.released_waves] if is_on and not is_reduced else ()
+    released = own.waves[: owner_run.released_waves] if is_active and not is_reduced else ()
     ready = sum(wave.ready for wave in released)
-    return RunDecision(run, settle_slots(run, rollout, own.used, ready), is_on)
+    return RunDecision(run, settle_slots(run, rollout, own.used, ready), is_active)
 
 
 def _progress(

@@ -11,7 +11,7 @@ from controller.fleet.command.messages import subject_of_command
 from controller.fleet.facts import Facts, set_time, timestamp
 from controller.fleet.lifecycle.transitions import takes_desired_state
 from controller.fleet.rollout.attempts import (
-    HELD,
+    HOLDING_SLOT,
     IN_PROGRESS,
     State,
     attempt_key,
@@ -117,7 +117,7 @@ def _begin_update(proposal: Proposal, shared: _UpdateBatch, subject: str, wave: 
     lifecycle = LIFECYCLE.read(proposal, run.domain, subject)
     earlier = attempt_key(run.domain, subject).read(proposal)
     is_busy = earlier is not None and State(earlier.state) in IN_PROGRESS
-    slot_holder = earlier if earlier is not None and State(earlier.state) in HELD else None
+    slot_holder = earlier if earlier is not None and State(earlier.state) in HOLDING_SLOT else None
     if is_busy or not takes_desired_state(lifecycle):
         return False
     key = Key(run.domain, subject, DESIRED_STATE)

@@ -22,7 +22,7 @@ from controller.features.supply.purls import (
     read_purl,
     read_range,
 )
-from controller.features.supply.sbom import Named, Reference, Sbom
+from controller.features.supply.sbom import Reference, Sbom, SbomClaim
 from controller.features.supply.sbom_index import LiveSboms
 from controller.features.supply.sbom_store import PackageMatches
 from controller.features.supply.version_ranges import BadRange, VersionRange
@@ -204,9 +204,9 @@ def _counts(result: ExposureRows) -> artifact_pb2.ExposureCounts:
     def count(mask: Any) -> int:
         return int(np.count_nonzero(mask))
 
-    not_affected = result.asked & ~result.affected & ~result.unknown
+    not_affected = result.selected & ~result.affected & ~result.unknown
     return artifact_pb2.ExposureCounts(
-        nodes=count(result.asked),
+        nodes=count(result.selected),
         affected=count(result.affected),
         not_affected=count(not_affected),
         unknown_no_sbom=count(result.no_sbom),
@@ -228,7 +228,7 @@ def _exposure(
     )
     document = sboms.nodes.document_of(row)
     if 0 <= document < matches.documents:
-        purls = {match.purl for match in matches.held if match.is_in(document)}
+        purls = {match.purl for match in matches.versions if match.is_in(document)}
         exposure.purls.extend(sorted(purls)[:MAX_PURLS])
     claim = sboms.sbom_of(f"nodes/{node}") if document >= INVALID else None
     if claim is not None:
@@ -256,7 +256,7 @@ async def _document(sboms: LiveSboms, node_at: NodeAt, digest: str) -> Sbom | No
     """Returns a document of a node's lineage, or None. An older one is found only if it is a single chunk."""
     claim = sboms.sbom_of(node_at.subject)
     if claim is None or claim.digest != digest:
-        claim = Named(Reference(digest, (digest,)), NEVER)
+        claim = SbomClaim(Reference(digest, (digest,)), NEVER)
     return await sboms.document(node_at.home.domain, claim)
 
 

@@ -20,7 +20,7 @@ from controller.features.supply.fields import (
     check_supply_policy,
 )
 from controller.features.supply.sbom import MAX_SBOM_BYTES, MEDIA_TYPE, read_sbom
-from controller.features.supply.uploads import give, owner_of_upload
+from controller.features.supply.uploads import owner_of_upload, record_owner
 from controller.features.supply.verifier import ArtifactVerifier
 from controller.fleet.command.targets import delivering_controller
 from controller.fleet.facts import Facts
@@ -149,7 +149,7 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
         is_below = domain != own_domain and self._state.authority.is_within(domain, own_domain)
         has_all_content = self._replica.authorizer.allows(Role.OPERATOR, caller, own_domain)
         if is_below and has_all_content and not request.validate_only:
-            await give(self._owners, domain, digests)
+            await record_owner(self._owners, domain, digests)
 
     async def _verified(self, reply: Any) -> Any:
         """Adds the verdict to the response of a write. The master-of-record has done so for a forwarded write."""
@@ -231,7 +231,7 @@ class SbomUploads(Part):
                 f"the SBOM is refused: {error}", field="data", document_reason=error.reason
             ) from error
         reference = await self._store(content)
-        await give(self._blobs.owners.uploaded, owner, [reference.digest])
+        await record_owner(self._blobs.owners.uploaded, owner, [reference.digest])
         return artifact_pb2.UploadSbomResponse(
             sbom=reference,
             spec_version=sbom.spec_version,

@@ -220,8 +220,8 @@ def _decoded(text: Any) -> bytes:
     if not isinstance(text, str):
         raise BadDocument("ENVELOPE_MALFORMED", "payload and signatures are base64 texts")
     try:
-        plain = "".join(text.split()).replace("-", "+").replace("_", "/")
-        return base64.b64decode(plain + "=" * (-len(plain) % 4), validate=True)
+        standard = "".join(text.split()).replace("-", "+").replace("_", "/")
+        return base64.b64decode(standard + "=" * (-len(standard) % 4), validate=True)
     except (binascii.Error, ValueError) as error:
         raise BadDocument("ENVELOPE_MALFORMED", "payload or signature is no base64") from error
 

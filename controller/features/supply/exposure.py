@@ -25,7 +25,7 @@ NEVER: Final = 0
 class ExposureRows(NamedTuple):
     """The rows in the query's domains, by result."""
 
-    asked: npt.NDArray[np.bool_]
+    selected: npt.NDArray[np.bool_]
     affected: npt.NDArray[np.bool_]
     no_sbom: npt.NDArray[np.bool_]
     not_read: npt.NDArray[np.bool_]
@@ -92,8 +92,8 @@ class NodeDocuments:
 
     def oldest_ms(self, result: ExposureRows) -> int | None:
         """Returns the oldest observation time (ms) among the queried nodes' SBOMs, or None if there is none."""
-        rows = len(result.asked)
-        observed_ms = self._observed_ms[:rows][result.asked & (self._observed_ms[:rows] > NEVER)]
+        rows = len(result.selected)
+        observed_ms = self._observed_ms[:rows][result.selected & (self._observed_ms[:rows] > NEVER)]
         return int(observed_ms.min()) if len(observed_ms) else None
 
     def next_rows(self, mask: npt.NDArray[np.bool_], after: str, limit: int) -> Rows:

@@ -12,7 +12,7 @@ import grpc
 from controller.auth.caller import Caller
 from controller.auth.methods import METHODS, method_of
 from controller.errors.exceptions import AccessDenied, ServiceError
-from controller.features.supply.uploads import give, owner_of_upload
+from controller.features.supply.uploads import owner_of_upload, record_owner
 from controller.fleet.command.targets import delivered_domains, delivering_controller
 from controller.fleet.facts import home_of
 from controller.replica.replica import Replica
@@ -71,7 +71,7 @@ class PayloadMethods(Part):
                 request = await _next(requests)
 
         await self._payloads.take(first.digest, pieces)
-        await give(self._rights.owners, owner, [first.digest])
+        await record_owner(self._rights.owners, owner, [first.digest])
         return payload_pb2.UploadPayloadResponse(payload=await self._payloads.stat(first.digest))
 
     async def download_payload(

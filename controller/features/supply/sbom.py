@@ -305,7 +305,7 @@ class Reference(NamedTuple):
     chunks: tuple[str, ...]
 
 
-class Named(NamedTuple):
+class SbomClaim(NamedTuple):
     """The SBOM that an inventory names."""
 
     reference: Reference
@@ -317,13 +317,13 @@ class Named(NamedTuple):
         return self.reference.digest
 
 
-def named_by(inventory: observation_pb2.Inventory) -> Named | None:
+def sbom_claim_in(inventory: observation_pb2.Inventory) -> SbomClaim | None:
     """Returns the SBOM that an inventory names, or None."""
     observed = inventory.observe_time.ToMilliseconds() if inventory.HasField("observe_time") else 0
     for value in inventory.blobs:
         if value.name == VALUE_NAME:
             chunks = tuple(chunk.digest for chunk in value.chunks) or (value.digest,)
-            return Named(Reference(value.digest, chunks), observed)
+            return SbomClaim(Reference(value.digest, chunks), observed)
     return None
 
 

@@ -20,11 +20,11 @@ from typing import Final
 from controller.features.supply.exposure import INVALID, NO_SBOM, NOT_READ, NodeDocuments
 from controller.features.supply.sbom import (
     MAX_SBOM_BYTES,
-    Named,
     Reference,
     Sbom,
-    named_by,
+    SbomClaim,
     read_named,
+    sbom_claim_in,
 )
 from controller.features.supply.sbom_lineage import Lineage
 from controller.features.supply.sbom_store import Document, SbomStore
@@ -114,17 +114,17 @@ class LiveSboms:
         finally:
             self.close()
 
-    def sbom_of(self, subject: str) -> Named | None:
+    def sbom_of(self, subject: str) -> SbomClaim | None:
         """Returns the SBOM that a node's inventory names, or None. A cold node stays cold."""
         return self.claim_of(subject)[1]
 
-    async def document(self, domain: str, named: Named) -> Sbom | None:
+    async def document(self, domain: str, named: SbomClaim) -> Sbom | None:
         """Returns a document's contents, or None if it is not stored here for this domain, or is invalid."""
         content = await self._content((domain, named.reference))
         parsed = await asyncio.to_thread(read_named, content, named.digest) if content else None
         return parsed if isinstance(parsed, Sbom) else None
 
-    def claim_of(self, subject: str) -> tuple[str, Named | None]:
+    def claim_of(self, subject: str) -> tuple[str, SbomClaim | None]:
         """Returns the domain of a node, and the SBOM that its inventory names."""
         state = self._replica.state
         if not any(
@@ -134,7 +134,11 @@ class LiveSboms:
         facts = Scan(state)
         home = home_of(facts, subject)
         winner = facts.winner(Key(home.domain, subject, INVENTORY)) if home else None
-        return (home.domain, named_by(winner.body())) if home and winner is not None else ("", None)
+        return (
+            (home.domain, sbom_claim_in(winner.body()))
+            if home and winner is not None
+            else ("", None)
+        )
 
     def _requeue_all(self) -> None:
         self._queue.scan(self._subjects)
@@ -172,7 +176,7 @@ class LiveSboms:
     async def _indexed(self, owned: Owned) -> Document | None:
         """Returns a document of the index, or None if it is not there, or the domain has not sent it."""
         if owned not in self._documents and not await self._blobs.owners.reported.unproven([owned]):
-            entries = await asyncio.to_thread(self.store.known, {owned.digest})
+            entries = await asyncio.to_thread(self.store.lookup, {owned.digest})
             if owned.digest in entries:
                 self._remember(owned, entries[owned.digest])
         return self._documents.get(owned)

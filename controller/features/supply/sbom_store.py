@@ -127,7 +127,7 @@ class PackageMatches:
     unknown: Bits
     #: Documents that do not cover this type of package, so they would not list it.
     uncovered: Bits
-    held: Sequence[VersionMatch]
+    versions: Sequence[VersionMatch]
     documents: int
 
 
@@ -153,7 +153,7 @@ class SbomStore:
         with self._lock:
             return self._size_bytes()
 
-    def known(self, digests: Iterable[str]) -> dict[str, Document]:
+    def lookup(self, digests: Iterable[str]) -> dict[str, Document]:
         """Returns the entries of those digests that are in the index."""
         unique_digests = list(dict.fromkeys(digests))
         entries: dict[str, Document] = {}
@@ -176,7 +176,7 @@ class SbomStore:
         index. Raises `sqlite3.Error`.
         """
         added: dict[str, Document] = {}
-        existing = self.known(digest for digest, _ in documents)
+        existing = self.lookup(digest for digest, _ in documents)
         with self._lock, self._db:
             if self._size_bytes() >= self._max_bytes:
                 return existing

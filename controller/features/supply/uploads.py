@@ -24,7 +24,7 @@ def owner_of_upload(replica: Replica, domain: str) -> str:
     return domain
 
 
-async def give(owners: Owners, domain: str, digests: Iterable[str]) -> None:
+async def record_owner(owners: Owners, domain: str, digests: Iterable[str]) -> None:
     """Records that a domain owns some content. Raises `ServiceError`."""
     try:
         await owners.add(Owned(domain, digest) for digest in digests)

@@ -38,9 +38,9 @@ class Challenge:
 class Challenges:
     """All challenges of one mastership."""
 
-    def __init__(self, ttl_s: float = CHALLENGE_TTL_S, most: int = MAX_OUTSTANDING) -> None:
+    def __init__(self, ttl_s: float = CHALLENGE_TTL_S, capacity: int = MAX_OUTSTANDING) -> None:
         self._ttl_s = ttl_s
-        self._capacity = most
+        self._capacity = capacity
         self._open: OrderedDict[str, Challenge] = OrderedDict()
         self._closed_reasons: OrderedDict[bytes, str] = OrderedDict()
 

@@ -119,10 +119,10 @@ MeasuredPart = attestation_pb2.MeasuredPart
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """Evidence for one node. `said` is the appraised statement, or None if there is none."""
+    """Evidence for one node. `statement` is the appraised statement, or None if there is none."""
 
     evidence: Evidence
-    said: Measurements | None = None
+    statement: Measurements | None = None
     findings: tuple[Finding, ...] = ()
     #: The new baseline, if values were accepted at first use or with an update. None: unchanged.
     new_baseline: Baseline | None = None

@@ -81,8 +81,8 @@ def next_record(
     entry = attestation_pb2.NodeAttestation()
     entry.CopyFrom(old)
     entry.verifier = verifier
-    if verdict.said is not None:
-        _fill_statement(entry, verdict.said, now_ms)
+    if verdict.statement is not None:
+        _fill_statement(entry, verdict.statement, now_ms)
         if demand_ms is not None:
             entry.demand_time.FromMilliseconds(demand_ms)
     if verdict.evidence in _CONCLUSIVE:
@@ -105,7 +105,7 @@ def next_record(
         entry.reason = "OTHER_KEY" if only_key else _REASONS[verdict.evidence]
         if verdict.updated:
             entry.reason = "UPDATED"
-    is_answer = verdict.said is not None and demand_ms is not None
+    is_answer = verdict.statement is not None and demand_ms is not None
     has_new_measurements = entry.measurements_digest != old.measurements_digest
     if (
         has_changed
@@ -205,8 +205,8 @@ def _fill_findings(entry: attestation_pb2.NodeAttestation, verdict: Verdict) -> 
         message = entry.findings.add()
         message.CopyFrom(finding)
         parts = [(part.name, part.digest) for part in finding.parts]
-        if not parts and verdict.said is not None:
-            parts = verdict.said.parts_of(finding.register)
+        if not parts and verdict.statement is not None:
+            parts = verdict.statement.parts_of(finding.register)
         del message.parts[:]
         for name, digest in parts[:remaining]:
             message.parts.add(name=name, digest=digest)
@@ -223,7 +223,7 @@ class Submission:
 
     node: str
     domain: str
-    said: Measurements | Evidence
+    statement: Measurements | Evidence
     #: Time of the operator's request that it answers.
     demand_ms: int | None = None
 
@@ -257,13 +257,13 @@ def decide(facts: Facts, submission: Submission, now_ms: int, verifier: str) -> 
     if home is None or home.domain != domain or not exists(facts, domain, subject):
         return None
     expected = expected_in(facts, domain)
-    if submission.said is Evidence.SILENT and not expected.has_expectations:
+    if submission.statement is Evidence.SILENT and not expected.has_expectations:
         return None
     recorded = ATTESTATION.read(facts, domain, subject)
     verdict = (
-        Verdict(submission.said)
-        if isinstance(submission.said, Evidence)
-        else _appraise(facts, domain, subject, submission.said, expected, now_ms)
+        Verdict(submission.statement)
+        if isinstance(submission.statement, Evidence)
+        else _appraise(facts, domain, subject, submission.statement, expected, now_ms)
     )
     demand_ms = submission.demand_ms
     if recorded is not None and demand_ms is not None:

@@ -97,7 +97,7 @@ class PeerLinks:
     def __init__(self) -> None:
         self._peers: dict[str, _Peer] = {}
 
-    def known(self, peer: str, state: PeerLinkState, heard_s: float | None, now_s: float) -> None:
+    def restore(self, peer: str, state: PeerLinkState, heard_s: float | None, now_s: float) -> None:
         """Adds a peer with its recorded state. `heard_s` is when the peer was last heard before that record."""
         reported_s = heard_s if state is PeerLinkState.DOWN else None
         self._peers[peer] = _Peer(state, heard_s, reported_s, _rate(now_s))

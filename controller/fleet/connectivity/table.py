@@ -64,7 +64,7 @@ class Measured(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Gone:
+class Disconnect:
     """The reason why a node has no link, for its history."""
 
     reason: str
@@ -104,7 +104,7 @@ _COLUMNS: dict[str, tuple[Any, float]] = {
     "domain": (np.int32, 0),
 }
 
-_CONNECTION_LOST = Gone("connection_lost", "")
+_CONNECTION_LOST = Disconnect("connection_lost", "")
 
 
 class ConnectivityTable:
@@ -123,7 +123,7 @@ class ConnectivityTable:
         }
         self._rows: dict[str, int] = {}
         self._nodes: list[str] = []
-        self._disconnects: list[Gone] = []
+        self._disconnects: list[Disconnect] = []
         self._free: list[int] = []
         self._columns: dict[str, npt.NDArray[Any]] = {}
         #: Changes whenever a row may be reused for another node. Row numbers looked up before are then invalid.
@@ -146,7 +146,7 @@ class ConnectivityTable:
         self._domains: dict[str, int] = {"": 0}
         self._columns = {n: np.full(FIRST_ROWS, v, k) for n, (k, v) in _COLUMNS.items()}
 
-    def known(
+    def restore(
         self,
         node: str,
         domain: str,
@@ -154,7 +154,7 @@ class ConnectivityTable:
         last_seen_s: float | None,
         interval_s: float | None,
         return_by_s: float,
-        disconnect: Gone,
+        disconnect: Disconnect,
     ) -> None:
         """Adds a node with its recorded state. The node counts as lost if it has no link by `return_by_s`."""
         row = self._row(node, domain)
@@ -290,7 +290,7 @@ class ConnectivityTable:
         return self._transition(row, Evidence.BACKLOG_REPLAYED, text, now_s)
 
     def unlinked(
-        self, node: str, disconnect: Gone, now_s: float, *, stopped: bool
+        self, node: str, disconnect: Disconnect, now_s: float, *, stopped: bool
     ) -> Change | None:
         """Notes that the link ended. `stopped` is True if the agent announced that it stops."""
         row = self._rows.get(node)

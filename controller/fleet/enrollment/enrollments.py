@@ -79,7 +79,7 @@ def admit(
     `EnrollmentRefused`, `QueueFull`.
     """
     presented = newcomer.token
-    token = tokens.known(facts, presented, own_domain)
+    token = tokens.required_record(facts, presented, own_domain)
     if token.spec.node and token.spec.node != newcomer.node:
         raise EnrollmentRefused(
             "ENROLLMENT_NODE_MISMATCH",

@@ -49,7 +49,7 @@ class PresentedToken(NamedTuple):
         return f"{COLLECTION}/{self.id}"
 
 
-def written(domain: str, token_id: str, secret: bytes) -> str:
+def format_token(domain: str, token_id: str, secret: bytes) -> str:
     """Returns the text of a token."""
     return f"{domain}.{token_id}.{secret.hex()}"
 
@@ -82,7 +82,7 @@ def state_at(record: Record, now_ms: int) -> enrollment_pb2.JoinTokenState:
     return enrollment_pb2.JOIN_TOKEN_STATE_OPEN
 
 
-def known(facts: Facts, presented: PresentedToken, own_domain: str) -> Record:
+def required_record(facts: Facts, presented: PresentedToken, own_domain: str) -> Record:
     """Returns the record of the presented token, used or not. Raises `EnrollmentRefused` if the token is unknown or
     belongs to another domain.
     """

@@ -166,7 +166,7 @@ class Revocations:
         subjects = self._subjects_by_owner.get((domain, principal), ())
         return max((self._entries[domain, each].revoke_ms for each in subjects), default=0)
 
-    def held(self, domain: str, subject: str) -> Entry | None:
+    def in_force(self, domain: str, subject: str) -> Entry | None:
         """Returns the revocation in force for a subject, or None."""
         self._refresh()
         return self._indexed_entry(domain, subject)

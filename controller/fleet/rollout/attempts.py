@@ -101,7 +101,7 @@ UNAVAILABLE: Final = frozenset({State.UPDATING, State.SOAKING, State.SILENT, Sta
 IN_PROGRESS: Final = frozenset({State.UPDATING, State.SOAKING})
 
 #: States in which it keeps its slot until it is repaired or back. Another target can take this slot over.
-HELD: Final = UNAVAILABLE - IN_PROGRESS
+HOLDING_SLOT: Final = UNAVAILABLE - IN_PROGRESS
 
 #: States in which it takes a slot for failed updates. An update that has not ended may fail.
 MAY_FAIL: Final = UNAVAILABLE | {State.FAILED}
@@ -221,7 +221,7 @@ def is_healthy(
     return _is_evidence(report, attempt, now_ms, live_since_ms) and not is_worse
 
 
-def why(report: node_pb2.ActualState, attempt: facts_pb2.RolloutAttempt) -> str:
+def reported_reason(report: node_pb2.ActualState, attempt: facts_pb2.RolloutAttempt) -> str:
     """Returns the reason that the node reports for an unsuccessful update; empty if it reports none."""
     update = _update_in(report, attempt.wanted, attempt)
     return update.reason if update is not None else report.runtime.health_reason

@@ -75,13 +75,13 @@ class Histories:
 
     # Hand-over to the store.
 
-    def leaving(self) -> Transitions:
-        """Returns the transitions added since the last call, to be saved. They are kept until `left` is called."""
+    def take_unsaved(self) -> Transitions:
+        """Returns the transitions added since the last call, to be saved. They are kept until `mark_saved` is called."""
         self._saving, self._unsaved = self._unsaved, {}
         return self._saving
 
-    def left(self) -> None:
-        """Drops the transitions returned by `leaving`, because the store has saved them."""
+    def mark_saved(self) -> None:
+        """Drops the transitions returned by `take_unsaved`, because the store has saved them."""
         self._saving = {}
 
     def _all(self, subject: str) -> Iterable[tuple[str, Write]]:

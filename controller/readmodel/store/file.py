@@ -152,7 +152,7 @@ class Provenance(NamedTuple):
     meaning: str
 
 
-class Cut(NamedTuple):
+class LogPosition(NamedTuple):
     """A position between two commits."""
 
     next_offset: int
@@ -169,7 +169,7 @@ Summaries = Callable[[], Iterator[tuple[str, str, bytes]]]
 class Batch(NamedTuple):
     """The contents of one transaction."""
 
-    cut: Cut
+    position: LogPosition
     rows: Sequence[SubjectRow]
     histories: Transitions
     parts: Parts
@@ -204,17 +204,17 @@ class StoreFile:
         """If this file exists, the store was found damaged."""
         return self.path.with_name(self.path.name + ".damaged")
 
-    def open(self, provenance: Provenance) -> Cut | None:
+    def open(self, provenance: Provenance) -> LogPosition | None:
         """Opens the file. Returns the position in the log that it reflects, or None if it is new or was replaced. A
         file is replaced by an empty one if it was built from something else. Raises `StoreInUse`, `sqlite3.Error`.
         """
         self._connections.lock()
-        cut = None
+        position = None
         with suppress(sqlite3.DatabaseError):
-            cut = self._connect(provenance)
-        if cut is None:
-            self.begin_anew(provenance)
-        return cut
+            position = self._connect(provenance)
+        if position is None:
+            self.recreate(provenance)
+        return position
 
     def discard(self) -> None:
         """Deletes the file and its contents."""
@@ -223,7 +223,7 @@ class StoreFile:
             self.path.with_name(self.path.name + suffix).unlink(missing_ok=True)
         self._damage_marker.unlink(missing_ok=True)
 
-    def begin_anew(self, provenance: Provenance) -> None:
+    def recreate(self, provenance: Provenance) -> None:
         """Replaces the file by an empty one. Raises `OSError`, `sqlite3.Error`."""
         try:
             self.discard()
@@ -361,7 +361,8 @@ class StoreFile:
             for name in batch.parts.dropped:
                 connection.execute("DELETE FROM parts WHERE name = ?", (name,))
             self._put_meta(
-                next_offset=batch.cut.next_offset.to_bytes(8, "big"), log_hash=batch.cut.log_hash
+                next_offset=batch.position.next_offset.to_bytes(8, "big"),
+                log_hash=batch.position.log_hash,
             )
             connection.execute("COMMIT")
         except BaseException:
@@ -429,7 +430,7 @@ class StoreFile:
 
     # The file.
 
-    def _connect(self, provenance: Provenance) -> Cut | None:
+    def _connect(self, provenance: Provenance) -> LogPosition | None:
         if not self.path.exists() or self._damage_marker.exists():
             return None
         self._connections.open()
@@ -438,7 +439,7 @@ class StoreFile:
         meta = self._load_metadata()
         if meta.get("grounds") != repr(tuple(provenance)).encode() or "log_hash" not in meta:
             return None
-        return Cut(int.from_bytes(meta["next_offset"], "big"), meta["log_hash"])
+        return LogPosition(int.from_bytes(meta["next_offset"], "big"), meta["log_hash"])
 
     def _create(self, provenance: Provenance, connect: Callable[[], None]) -> None:
         connect()

@@ -24,7 +24,13 @@ from google.protobuf.message import DecodeError
 from controller.eventlog.errors import HashUnknown
 from controller.fleet.twin.history import Histories
 from controller.readmodel.store.connections import StoreDamaged
-from controller.readmodel.store.file import EVICTABLE_KINDS, Batch, Cut, Provenance, StoreFile
+from controller.readmodel.store.file import (
+    EVICTABLE_KINDS,
+    Batch,
+    LogPosition,
+    Provenance,
+    StoreFile,
+)
 from federation.errors import CorruptStore
 from federation.events.codec import ASPECTS, Write
 from federation.events.identifiers import Aspect
@@ -92,7 +98,7 @@ class Summaries(Protocol):
     def unsaved(self) -> int:
         """Returns the number of summaries that are not stored."""
 
-    def leaving(self, limit: int) -> Callable[[], Iterator[tuple[str, str, bytes]]]:
+    def take_unsaved(self, limit: int) -> Callable[[], Iterator[tuple[str, str, bytes]]]:
         """Takes at most `limit` unsaved summaries as they are between two commits.
 
         Returns a function that a worker thread calls. It yields domain, subject and data. Subjects that changed after
@@ -116,7 +122,7 @@ class Store:
         self._histories = histories
         self._max_hot = max_hot_subjects
         self._recorder = CheckpointRecorder(state)
-        self._cut = Cut(0, b"")
+        self._position = LogPosition(0, b"")
         self._written_offset = 0
         #: The disk accepted no writes at the last attempt.
         self._disk_refuses_writes = False
@@ -152,16 +158,16 @@ class Store:
 
     async def open(
         self, nonce: bytes, hash_before: Callable[[int], Awaitable[bytes]], *, anew: bool = False
-    ) -> Cut | None:
+    ) -> LogPosition | None:
         """Fills the state from the file if the file matches the log. Returns the position to continue from, or None for
         the start. `hash_before` returns the log's hash before an offset. `anew` discards the file. Raises `StoreInUse`.
         """
         began_s = time.monotonic()
         roots = self._state.keys.roots
         provenance = Provenance(nonce, self._state.controller, roots.fingerprint, MEANING)
-        cut = await self._blocking(lambda: self._file.open(provenance))
-        reason = "" if cut is not None else "there is none that fits"
-        if cut is not None and not await _is_in_log(cut, hash_before):
+        position = await self._blocking(lambda: self._file.open(provenance))
+        reason = "" if position is not None else "there is none that fits"
+        if position is not None and not await _is_in_log(position, hash_before):
             reason = "the log does not go on from it"
         if anew:
             reason = "the log is folded anew"
@@ -171,15 +177,15 @@ class Store:
             except (CorruptStore, DecodeError, sqlite3.Error, ValueError) as error:
                 reason = f"it cannot be read: {error}"
         if reason:
-            await self._blocking(lambda: self._file.begin_anew(provenance))
-            cut = None
+            await self._blocking(lambda: self._file.recreate(provenance))
+            position = None
         if self._summaries is not None:
             form = self._summaries.form
             await self._blocking(lambda: self._file.expect_summaries(form))
         self._state.table.attach(self)
         self._histories.attach(self.transitions)
-        if cut is not None:
-            self._cut, self._written_offset = cut, cut.next_offset
+        if position is not None:
+            self._position, self._written_offset = position, position.next_offset
         _log.info(
             "opened the store",
             extra={
@@ -190,7 +196,7 @@ class Store:
             },
         )
         self._task = asyncio.create_task(self._run(), name="store")
-        return cut
+        return position
 
     async def close(self) -> None:
         """Writes all unwritten changes and closes the file."""
@@ -224,7 +230,7 @@ class Store:
             changed[key[:2]] = None
         for key, _ in applied.transitions:
             changed[key[:2]] = None
-        self._cut = Cut(applied.offset + 1, log_hash)
+        self._position = LogPosition(applied.offset + 1, log_hash)
         if len(changed) >= BATCH_SUBJECTS:
             self._wake.set()
 
@@ -307,12 +313,12 @@ class Store:
             self._write_finished.set()
         end_s = time.monotonic() + MAX_CLOSE_S
         while not self._is_caught_up() and await self._write(self._take_batch()):
-            if self._cut.next_offset == self._written_offset and time.monotonic() > end_s:
+            if self._position.next_offset == self._written_offset and time.monotonic() > end_s:
                 return
 
     def _is_caught_up(self) -> bool:
         """Returns whether there is nothing to write."""
-        return self._cut.next_offset == self._written_offset and not self._unsaved()
+        return self._position.next_offset == self._written_offset and not self._unsaved()
 
     def _unsaved(self) -> int:
         return self._summaries.unsaved() if self._summaries is not None else 0
@@ -332,8 +338,8 @@ class Store:
             if data != self._fold_parts.get(name):
                 self._fold_parts[name] = parts.put[f"{FOLD}/{name}"] = data
         source = self._summaries
-        summaries = source.leaving(BATCH_SUMMARIES) if source is not None else lambda: iter(())
-        return Batch(self._cut, rows, self._histories.leaving(), parts, summaries)
+        summaries = source.take_unsaved(BATCH_SUMMARIES) if source is not None else lambda: iter(())
+        return Batch(self._position, rows, self._histories.take_unsaved(), parts, summaries)
 
     async def _write(self, batch: Batch) -> bool:
         """Writes a batch, and tries again while the disk refuses. Returns whether it was written."""
@@ -356,9 +362,9 @@ class Store:
                 self._write_finished.set()
                 return False
         self._disk_refuses_writes = False
-        self._written_offset = batch.cut.next_offset
+        self._written_offset = batch.position.next_offset
         self._writing = frozenset()
-        self._histories.left()
+        self._histories.mark_saved()
         for subject_key, mark in marks.items():
             if subject_key[1].partition("/")[0] in EVICTABLE_KINDS:
                 self._clean[subject_key] = mark
@@ -419,10 +425,10 @@ class Store:
         return await asyncio.get_running_loop().run_in_executor(self._thread, work)
 
 
-async def _is_in_log(cut: Cut, hash_before: Callable[[int], Awaitable[bytes]]) -> bool:
+async def _is_in_log(position: LogPosition, hash_before: Callable[[int], Awaitable[bytes]]) -> bool:
     """Returns whether the log contains the commits that the store was built from."""
     try:
-        return await hash_before(cut.next_offset) == cut.log_hash
+        return await hash_before(position.next_offset) == position.log_hash
     except (IndexError, HashUnknown):
         return False
 

@@ -63,8 +63,8 @@ def check_disk(controller: str, domain: str, disk: DiskSignal, now_ms: int) -> I
         yield Condition(kind, domain, subject, severity, now_ms, message, _STATUS)
     elif disk.free_bytes < min(LOW_SHARE * disk.total_bytes, AMPLE_BYTES):
         # Whole percents, so that small changes do not update the item.
-        left = f"{100 * disk.free_bytes // max(1, disk.total_bytes) + 1} % left"
-        message = f"the disk of its data directory has less than {left}: make room before writes are refused"
+        free_text = f"{100 * disk.free_bytes // max(1, disk.total_bytes) + 1} % left"
+        message = f"the disk of its data directory has less than {free_text}: make room before writes are refused"
         yield Condition(kind, domain, subject, Severity.HIGH, now_ms, message, _STATUS)
     if disk.log_refusal:
         message = f"its event log takes no writes: {disk.log_refusal}"

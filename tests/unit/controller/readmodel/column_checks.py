@@ -18,7 +18,7 @@ def contents(columns: NodeColumns) -> dict[str, NodeSummary | None]:
 def check_totals(columns: NodeColumns) -> None:
     """Sums kept in step are those counted from the rows."""
     for domains in (*((d,) for d in DOMAINS), DOMAINS):
-        codes = [columns.values["domain"].known(domain) for domain in domains]
+        codes = [columns.values["domain"].existing_code(domain) for domain in domains]
         sums = columns.totals.of([code for code in codes if code])
         held = [s for s in contents(columns).values() if s is not None and s.domain in domains]
         assert sums.nodes == len(held)

@@ -311,7 +311,7 @@ def test_every_field_tells_nodes_apart() -> None:
     for field in FIELDS:
         if field.type not in (FieldType.FLAG, FieldType.LABELS):
             assert by_columns(f"{field.path}:*") <= everything
-    assert at.columns.values["governing_policy"].known("base")
+    assert at.columns.values["governing_policy"].existing_code("base")
     assert by_columns("policy = base") < everything
 
 

@@ -52,5 +52,5 @@ def test_unknown_time_is_neither_up_nor_down() -> None:
 def test_no_time_counts_twice_even_if_clocks_differ(transitions: list[tuple[int, Mode]]) -> None:
     counted = tally(*transitions)
     total_ms = counted.up_ms + counted.down_ms + counted.unknown_ms
-    assert total_ms == END - counted.left_ms
+    assert total_ms == END - counted.counted_from_ms
     assert min(counted.up_ms, counted.down_ms, counted.unknown_ms) >= 0

@@ -14,7 +14,7 @@ CHANCE = bytes(8)
 
 def test_a_nonce_counts_for_a_minute_and_once() -> None:
     given = Nonces(b"k" * 32)
-    nonce = given.give(CHANCE, T0_MS)
+    nonce = given.issue(CHANCE, T0_MS)
     given.check(nonce, T0_MS)
     given.check(nonce, T0_MS + LIFE_MS - 1)
     for now_ms in (T0_MS - 1, T0_MS + LIFE_MS):
@@ -27,7 +27,7 @@ def test_a_nonce_counts_for_a_minute_and_once() -> None:
 
 def test_what_was_not_given_here_does_not_count() -> None:
     given = Nonces(b"k" * 32)
-    nonce = given.give(CHANCE, T0_MS)
+    nonce = given.issue(CHANCE, T0_MS)
     later = (T0_MS + LIFE_MS).to_bytes(8) + nonce[8:]
     for wrong in (
         b"",
@@ -35,7 +35,7 @@ def test_what_was_not_given_here_does_not_count() -> None:
         nonce[:-1],
         nonce + b"\0",
         later,
-        Nonces(b"x" * 32).give(CHANCE, T0_MS),
+        Nonces(b"x" * 32).issue(CHANCE, T0_MS),
     ):
         with pytest.raises(EnrollmentRefused):
             given.check(wrong, T0_MS)
@@ -44,7 +44,7 @@ def test_what_was_not_given_here_does_not_count() -> None:
 def test_used_ones_are_forgotten_when_they_are_over(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(attempts, "MAX_USED", 2)
     given = Nonces(b"k" * 32)
-    used = [given.give(bytes([n]) * 8, T0_MS) for n in range(4)]
+    used = [given.issue(bytes([n]) * 8, T0_MS) for n in range(4)]
 
     def remembered() -> list[bytes]:
         found = []

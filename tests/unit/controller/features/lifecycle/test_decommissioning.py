@@ -108,6 +108,6 @@ async def test_certificates_are_revoked_if_the_domain_has_room(
     assert stage(controller) is Stage.DECOMMISSIONING_GRACEFUL
     monkeypatch.setattr(entries, "MAX_IN_FORCE", room)
     await until(lambda: stage(controller) is Stage.RETIRED)
-    revoked = revocations.held(ROOT, "revocations/identity-node-n1")
+    revoked = revocations.in_force(ROOT, "revocations/identity-node-n1")
     assert revoked is not None
     assert revoked.reason == "the node is decommissioned"

@@ -43,7 +43,7 @@ def test_documents_are_found_by_a_range_of_a_component(store: SbomStore) -> None
 def test_a_document_is_taken_in_once(store: SbomStore) -> None:
     first = store.add([("a", sbom((OPENSSL, "1")))])
     again = store.add([("a", sbom((OPENSSL, "1"))), ("a", sbom((OPENSSL, "1")))])
-    assert first == again == store.known(["a", "b"])
+    assert first == again == store.lookup(["a", "b"])
 
 
 def test_versions_that_cannot_be_compared_are_told_apart(store: SbomStore) -> None:
@@ -97,11 +97,11 @@ def test_index_is_kept_and_one_of_another_layout_is_begun_anew(
     first.add([("a", sbom((OPENSSL, "1")))])
     first.close()
     second = SbomStore(path)
-    assert "a" in second.known(["a"])
+    assert "a" in second.lookup(["a"])
     second.close()
     monkeypatch.setattr(tables, "LAYOUT", 99)
     third = SbomStore(path)
-    assert third.known(["a"]) == {}
+    assert third.lookup(["a"]) == {}
     third.close()
 
 
@@ -109,7 +109,7 @@ def test_a_file_that_is_no_index_is_begun_anew(tmp_path: Path) -> None:
     path = tmp_path / "sboms.sqlite"
     path.write_bytes(b"no database at all" * 100)
     store = SbomStore(path)
-    assert store.known(["a"]) == {}
+    assert store.lookup(["a"]) == {}
     store.close()
 
 
@@ -138,7 +138,7 @@ def test_documents_are_found_by_the_source_of_a_component(store: SbomStore) -> N
     for by_source in (False, True):
         found = store.find(OPENSSL, range_, by_source=by_source)
         assert found.affected.tolist() == [True]
-        assert [(each.purl, each.is_in(0)) for each in found.held] == [
+        assert [(each.purl, each.is_in(0)) for each in found.versions] == [
             ("pkg:deb/debian/libssl3@3.0.9%2Bb1", True)
         ]
     assert not store.find(libssl, read_range("", libssl), by_source=True).affected.any()

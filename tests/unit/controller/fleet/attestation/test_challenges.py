@@ -61,7 +61,7 @@ def test_a_new_challenge_voids_the_nodes_earlier_one() -> None:
 
 
 def test_only_so_many_wait_and_are_remembered() -> None:
-    challenges = Challenges(most=2)
+    challenges = Challenges(capacity=2)
     fullness = []
     for node in ("n1", "n2"):
         challenges.make(challenge(node, node.encode()))
@@ -79,7 +79,7 @@ def test_only_so_many_wait_and_are_remembered() -> None:
 
 def test_by_chance_no_nonce_is_ever_taken_twice() -> None:
     chance = random.Random(3)
-    challenges = Challenges(ttl_s=5, most=8)
+    challenges = Challenges(ttl_s=5, capacity=8)
     taken: set[bytes] = set()
     made: list[tuple[str, bytes]] = []
     now_s = 0.0

@@ -42,7 +42,7 @@ def test_numbers_are_the_wires() -> None:
 
 def watched(state: PeerLinkState = UP, heard_s: float | None = 0.0) -> PeerLinks:
     links = PeerLinks()
-    links.known(CHILD, state, heard_s, 0.0)
+    links.restore(CHILD, state, heard_s, 0.0)
     return links
 
 

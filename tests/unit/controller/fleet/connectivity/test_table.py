@@ -18,10 +18,10 @@ from controller.fleet.connectivity.table import (
     SWEEP_BATCH_ROWS,
     Change,
     ConnectivityTable,
-    Gone,
+    Disconnect,
 )
 
-LOST = Gone("connection_lost", "the stream broke")
+LOST = Disconnect("connection_lost", "the stream broke")
 LIMITS = Thresholds(
     delayed_rtt_s=1.0,
     live_rtt_share=0.7,
@@ -121,7 +121,7 @@ def test_silence_beyond_what_a_node_is_trusted_for_makes_it_disconnected() -> No
 
 def test_an_agents_own_word_counts_at_once() -> None:
     table = linked_table()
-    gone = Gone("agent_stopped", "the host is shut down")
+    gone = Disconnect("agent_stopped", "the host is shut down")
     change = table.unlinked("n1", gone, 5.0, stopped=True)
     assert change is not None
     assert (change.mode, change.reason, change.evidence) == (
@@ -233,8 +233,8 @@ def test_a_domain_has_thresholds_of_its_own() -> None:
 
 def test_what_was_recorded_before_goes_on_and_gets_time_to_come_back() -> None:
     table = ConnectivityTable(LIMITS)
-    gone = Gone("not_back_after_change_of_master", "no link since")
-    table.known("n1", "zone", Mode.LIVE, None, None, 30.0, gone)
+    gone = Disconnect("not_back_after_change_of_master", "no link since")
+    table.restore("n1", "zone", Mode.LIVE, None, None, 30.0, gone)
     assert swept(table, 29.0) == []
     (change,) = swept(table, 30.0)
     assert change.reason == "not_back_after_change_of_master"
@@ -242,7 +242,7 @@ def test_what_was_recorded_before_goes_on_and_gets_time_to_come_back() -> None:
 
 def test_an_interval_that_was_recorded_before_counts_on() -> None:
     table = ConnectivityTable(LIMITS)
-    table.known("n1", "zone", Mode.EDGE_CACHED, 0.0, 100.0, 30.0, LOST)
+    table.restore("n1", "zone", Mode.EDGE_CACHED, 0.0, 100.0, 30.0, LOST)
     assert swept(table, 219.0) == []
     (change,) = swept(table, 220.0)
     assert change.reason == "contact_overdue"
@@ -453,7 +453,7 @@ def test_the_sweep_finds_what_a_model_of_one_node_at_a_time_finds(
             take([table.linked(node, "zone", 0, now_s)])
         elif action in ("leave", "stop") and linked:
             model.leave(now_s, action == "stop")
-            gone = Gone("agent_stopped" if action == "stop" else "connection_lost", "")
+            gone = Disconnect("agent_stopped" if action == "stop" else "connection_lost", "")
             take([table.unlinked(node, gone, now_s, stopped=action == "stop")])
         elif action == "hear" and linked:
             model.hear(rtt_s, now_s)
@@ -467,13 +467,13 @@ def test_the_sweep_finds_what_a_model_of_one_node_at_a_time_finds(
 
 def test_a_sweep_in_parts_finds_what_is_due_in_each_while_the_table_grows() -> None:
     table = ConnectivityTable()
-    gone = Gone("connection_lost", "")
+    gone = Disconnect("connection_lost", "")
     for number in range(SWEEP_BATCH_ROWS + 10):
-        table.known(f"n{number}", "zone", Mode.EDGE_CACHED, 0.0, 1e9, 0.0, gone)
+        table.restore(f"n{number}", "zone", Mode.EDGE_CACHED, 0.0, 1e9, 0.0, gone)
     for node in ("n5", f"n{SWEEP_BATCH_ROWS + 5}"):
-        table.known(node, "zone", Mode.LIVE, 0.0, None, 0.0, gone)
+        table.restore(node, "zone", Mode.LIVE, 0.0, None, 0.0, gone)
     parts = table.sweep(1000.0)
     assert [change.node for change in next(parts)] == ["n5"]
-    table.known("late", "zone", Mode.LIVE, 0.0, None, 0.0, gone)
+    table.restore("late", "zone", Mode.LIVE, 0.0, None, 0.0, gone)
     [rest] = parts
     assert [change.node for change in rest] == [f"n{SWEEP_BATCH_ROWS + 5}", "late"]

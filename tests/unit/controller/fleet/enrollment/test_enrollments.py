@@ -57,7 +57,7 @@ class Zone:
                 **spec,
             )
         )
-        presented = tokens.read(tokens.written(ROOT, name, SECRET))
+        presented = tokens.read(tokens.format_token(ROOT, name, SECRET))
         self.write(presented.subject, JOIN_TOKEN, record)
         return presented
 

@@ -60,7 +60,7 @@ def test_of_concurrent_statements_the_latest_time_counts_in_any_order() -> None:
             index = Revocations(controller.state, Clock())
             assert index.find((), "region-a", "node:n1", 199) is not None
             assert index.find((), "region-a", "node:n1", 200) is None
-            entry = index.held("region-a", subject_of_identity("node:n1"))
+            entry = index.in_force("region-a", subject_of_identity("node:n1"))
             assert entry is not None
             assert entry.expire_ms == 2_000_000
 

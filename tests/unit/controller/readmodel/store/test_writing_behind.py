@@ -128,7 +128,7 @@ class Made:
     def unsaved(self) -> int:
         return len(self.left)
 
-    def leaving(self, most: int) -> Callable[[], Iterator[tuple[str, str, bytes]]]:
+    def take_unsaved(self, most: int) -> Callable[[], Iterator[tuple[str, str, bytes]]]:
         some = [(ROOT, subject, self.left.pop(subject)) for subject in list(self.left)[:most]]
         return lambda: iter(some)
 
