@@ -159,20 +159,20 @@ def setup_command(
         if parent is not None:
             _add_child(parent, domain, host, admins, level)
         elif trust_domain is not None:
-            passphrase = passphrase_file.readline().strip() if passphrase_file else _ask()
-            _begin_federation(trust_domain, domain, host, admins, passphrase)
+            passphrase = passphrase_file.readline().strip() if passphrase_file else _prompt_passphrase()
+            _create_federation(trust_domain, domain, host, admins, passphrase)
     except (TrustError, ConfigError, OSError) as error:
         raise click.ClickException(str(error)) from error
     click.echo(f"{domain}/ is for /etc/souverix on {host}")
 
 
-def _ask() -> bytes:
+def _prompt_passphrase() -> bytes:
     prompt = f"New passphrase for the root keys, at least {MIN_PASSPHRASE} characters"
-    asked: str = click.prompt(prompt, hide_input=True, confirmation_prompt=True, err=True)
-    return asked.encode()
+    passphrase: str = click.prompt(prompt, hide_input=True, confirmation_prompt=True, err=True)
+    return passphrase.encode()
 
 
-def _begin_federation(
+def _create_federation(
     trust_domain: str, domain: str, host: str, admins: Sequence[str], passphrase: bytes
 ) -> None:
     """Makes the roots of a federation, and its first controller."""
@@ -202,15 +202,15 @@ def _begin_federation(
 def _add_child(parent: Path, domain: str, host: str, admins: Sequence[str], level: str) -> None:
     """Makes a controller below another one, and adds it to the settings of that one."""
     parent_file = parent / f"{parent.name}.toml"
-    above = load_config(parent_file)
+    parent_config = load_config(parent_file)
     signer = _write_keys(domain, host, read_authority(parent / "ca", None, utc_now()))
     settings = SETTINGS.format(
         domain=domain,
         host=host,
-        root_key=above.trust.root_public_key,
-        backup_key=above.backup.encrypt_to,
+        root_key=parent_config.trust.root_public_key,
+        backup_key=parent_config.backup.encrypt_to,
     )
-    link = PARENT_SETTINGS.format(controller=above.controller.id, address=above.listen.address)
+    link = PARENT_SETTINGS.format(controller=parent_config.controller.id, address=parent_config.listen.address)
     _write_settings(domain, settings + link, admins)
 
     authority = Path(domain, "ca", AUTHORITY_FILE).read_bytes()
@@ -220,7 +220,7 @@ def _add_child(parent: Path, domain: str, host: str, admins: Sequence[str], leve
     )
     write_file(parent_file, parent_file.read_bytes() + child.encode(), private=False)
     click.echo(
-        f"{parent_file} now names it. If {above.controller.id} runs already, copy this file and "
+        f"{parent_file} now names it. If {parent_config.controller.id} runs already, copy this file and "
         f"{parent / f'{domain}-ca.pem'} to its host, and restart it"
     )
 

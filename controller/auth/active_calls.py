@@ -47,9 +47,9 @@ class ActiveCalls(Generic[P]):
 
     @contextlib.asynccontextmanager
     async def track(
-        self, identity: P, not_after: datetime, ended: ClientRefused
+        self, identity: P, not_after: datetime, expiry_error: ClientRefused
     ) -> AsyncIterator[None]:
-        """Lets the block run until `not_after` at most. Raises `ended` then, or the refusal found by `recheck`."""
+        """Lets the block run until `not_after` at most. Raises `expiry_error` then, or the refusal found by `recheck`."""
         remaining_s = (not_after - self._now()).total_seconds()
         call: _ActiveCall[P] | None = None
         try:
@@ -60,7 +60,7 @@ class ActiveCalls(Generic[P]):
         except TimeoutError as error:
             if call is None or not scope.expired():
                 raise
-            raise call.refusal or ended from error
+            raise call.refusal or expiry_error from error
         finally:
             if call is not None:
                 self._calls.discard(call)

@@ -20,14 +20,14 @@ from federation.events.aspects import AUTHORITY, EXISTENCE, GENESIS
 from federation.state.state import Applied, State
 
 #: How many domains the message of a denial names.
-DOMAINS_NAMED = 5
+MAX_DOMAINS_NAMED = 5
 
 
 #: Aspects whose facts decide who may do what, and where.
 GRANTING_ASPECTS = frozenset({ROLE_BINDING.aspect, AUTHORITY, GENESIS})
 
-#: Longest domain id, in characters. A caller may send a longer text in its place; the message is cut to this.
-MAX_ID = 63
+#: Maximum length of a domain id, in characters. Longer input is truncated to this in messages.
+MAX_ID_LENGTH = 63
 
 #: Tells whether a caller may read the data of a domain.
 Sees = Callable[[str], bool]
@@ -71,15 +71,15 @@ class Authorizer:
             return
         rule = METHODS.get(method)
         if rule is None:
-            text = f"the contract names no role for {method.lstrip('/')}: nobody may call it"
-            raise _denied(method, caller.principal, text)
+            message = f"the contract names no role for {method.lstrip('/')}: nobody may call it"
+            raise _denied(method, caller.principal, message)
         if caller.principal.partition(":")[0] in rule.machines:
             return
         if rule.machines and rule.role is Role.ANYBODY:
             if caller.issued_by:
                 kinds = " or ".join(sorted(rule.machines))
-                text = f"{caller.principal} is no {kinds}, which {method.lstrip('/')} is for"
-                raise _denied(method, caller.principal, text)
+                message = f"{caller.principal} is no {kinds}, which {method.lstrip('/')} is for"
+                raise _denied(method, caller.principal, message)
             return
         principal = self.principal_of(caller)
         within = forwarded_from(self._state, caller.via)
@@ -92,9 +92,9 @@ class Authorizer:
             raise denial
 
     def sees(self, caller: Caller) -> Sees:
-        """Returns the test for data that leaves this controller: it must belong to a domain that the caller may read.
+        """Returns a predicate that tells whether the caller may read a domain's data.
 
-        A long-running call can keep the test: it follows changes of permissions.
+        A long-running call can keep the predicate: it follows changes of permissions.
         """
 
         def sees(domain: str) -> bool:
@@ -135,7 +135,7 @@ class Authorizer:
         if not self.enforced:
             return path[0]
         grants, principal = self.grants(), self.principal_of(caller)
-        return next((at for at in path if grants.covers(principal, role, at)), domain)
+        return next((ancestor for ancestor in path if grants.covers(principal, role, ancestor)), domain)
 
     def denial(
         self,
@@ -161,22 +161,22 @@ class Authorizer:
         if not missing and (domains or self.grants().reach(principal, role)):
             return None
         detail = (
-            domain[:MAX_ID]
+            domain[:MAX_ID_LENGTH]
             for domain in missing
             if domain != NOT_KNOWN
             and (domain in stated or self._covers(principal, Role.VIEWER, domain))
         )
         domain = next(detail, "")
-        text = (
+        message = (
             f"{action.lstrip('/')} {self._advice(role, principal, domain, is_anywhere=not missing)}"
         )
-        denial = _denied(action, principal.principal, text, role, domain)
+        denial = _denied(action, principal.principal, message, role, domain)
         if missing and not domain:
             denial.hidden_domain = missing[0]
         return denial
 
     def _advice(self, role: Role, principal: Principal, domain: str, *, is_anywhere: bool) -> str:
-        """Says what is missing, and the next step. `domain` is empty if the refusal names none."""
+        """Returns the missing role and the next step. `domain` is empty if the refusal names none."""
         where = (
             f"over domain {domain}"
             if domain
@@ -185,9 +185,9 @@ class Authorizer:
             else "for what it names"
         )
         needs = f"needs the role {role.label} {where}, and {principal.principal} has {self._format_roles(principal)}"
-        above = self._state.authority.path_of(self._own_domain) or (self._own_domain,)
-        surely_exists = domain in above or (domain and self._covers(principal, Role.VIEWER, domain))
-        # Who has a role elsewhere has more likely mistyped a name.
+        own_path = self._state.authority.path_of(self._own_domain) or (self._own_domain,)
+        surely_exists = domain in own_path or (domain and self._covers(principal, Role.VIEWER, domain))
+        # A caller with a role elsewhere has more likely mistyped a name.
         if not (is_anywhere or surely_exists) and self.grants().of(principal):
             return (
                 f"{needs}; it is not known to this controller, or not yours to see: check the name, or ask a "
@@ -204,7 +204,7 @@ class Authorizer:
         return self.grants().covers(principal, role, domain if is_known else self._own_domain)
 
     def principal_of(self, caller: Caller) -> Principal:
-        """Returns who calls, and the limits of its grants: the subtrees of its issuer and of who forwarded it."""
+        """Returns the caller's principal. Its grants are limited to the subtrees of its issuer and its forwarder."""
         bounds = [caller.issued_by] if caller.issued_by else []
         if caller.via:
             bounds.append(forwarded_from(self._state, caller.via))
@@ -231,8 +231,8 @@ class Authorizer:
         if root in reach:
             return
         if len(reach) > 1 or "include_subtree" not in request.DESCRIPTOR.fields_by_name:
-            text = f"{principal.principal} may not see all domains at once; ask for a domain of: {_abbreviate(reach)}"
-            raise _denied(method, principal.principal, text, role)
+            message = f"{principal.principal} may not see all domains at once; ask for a domain of: {_abbreviate(reach)}"
+            raise _denied(method, principal.principal, message, role)
         request.domain, request.include_subtree = reach[0], True
 
     def _format_roles(self, principal: Principal) -> str:
@@ -241,16 +241,16 @@ class Authorizer:
 
 
 def _abbreviate(names: list[str]) -> str:
-    presented = ", ".join(names[:DOMAINS_NAMED])
+    listed = ", ".join(names[:MAX_DOMAINS_NAMED])
     return (
-        f"{presented} and {len(names) - DOMAINS_NAMED} more"
-        if len(names) > DOMAINS_NAMED
-        else presented
+        f"{listed} and {len(names) - MAX_DOMAINS_NAMED} more"
+        if len(names) > MAX_DOMAINS_NAMED
+        else listed
     )
 
 
 def _denied(
-    action: str, principal: str, text: str, role: Role | None = None, domain: str = ""
+    action: str, principal: str, message: str, role: Role | None = None, domain: str = ""
 ) -> AccessDenied:
     """Returns the refusal. `domain` is where the role is missing; empty: the caller has it nowhere."""
     metadata = {"principal": principal, "method": action.partition(" ")[0].lstrip("/")}
@@ -258,4 +258,4 @@ def _denied(
         metadata["role"] = role.label
     if domain:
         metadata["domain"] = domain
-    return AccessDenied(text, **metadata)
+    return AccessDenied(message, **metadata)

@@ -58,27 +58,27 @@ class Grants:
     ) -> None:
         self._authority = authority
         self._root = root
-        self._of: dict[str, list[Grant]] = {}
+        self._by_member: dict[str, list[Grant]] = {}
         for member, grant in members:
-            self._of.setdefault(member, []).append(grant)
+            self._by_member.setdefault(member, []).append(grant)
 
     def of(self, principal: Principal) -> list[Grant]:
-        """Returns a caller's grants, reduced to the part within the caller's limits. Omits those without one."""
-        found = []
+        """Returns a caller's grants, each narrowed to the caller's bounds. Omits grants outside the bounds."""
+        grants = []
         granted = (
             g
             for member in (principal.principal, *principal.groups)
-            for g in self._of.get(member, ())
+            for g in self._by_member.get(member, ())
         )
         for grant in granted:
             domain: str | None = self._root if grant.role is Role.FLEET_ADMIN else grant.domain
             for bound in principal.bounds:
-                domain = self._lower(domain, bound)
+                domain = self._intersect(domain, bound)
                 if domain is None:
                     break
             else:
-                found.append(Grant(grant.role, domain or self._root, grant.binding))
-        return found
+                grants.append(Grant(grant.role, domain or self._root, grant.binding))
+        return grants
 
     def reach(self, principal: Principal, role: Role) -> list[str]:
         """Returns the topmost domains in which a caller has at least this role, sorted."""
@@ -98,7 +98,7 @@ class Grants:
             for grant in self.of(principal)
         )
 
-    def _lower(self, one: str | None, other: str) -> str | None:
+    def _intersect(self, one: str | None, other: str) -> str | None:
         """Returns the top domain of the part that two subtrees have in common, or None if they have none."""
         if one is None or self._authority.is_within(one, other):
             return one

@@ -64,7 +64,7 @@ def current_identity() -> VerifiedIdentity | None:
 
 
 def current_client() -> ClientIdentity | None:
-    """Returns the call's client certificate, or None without TLS. Raises `ClientRefused` if it shows a token."""
+    """Returns the call's client certificate, or None without TLS. Raises `ClientRefused` if it presents a token."""
     identity = _IDENTITY.get()
     if isinstance(identity, TokenIdentity):
         raise ClientRefused(
@@ -80,12 +80,12 @@ def check_client(kind: Kind, name: str, domain: str) -> None:
     client = current_client()
     if client is None:
         return
-    found = client.identity
-    if (found.kind, found.name, found.domain) != (kind, name, domain):
+    identity = client.identity
+    if (identity.kind, identity.name, identity.domain) != (kind, name, domain):
         raise ClientRefused(
             grpc.StatusCode.PERMISSION_DENIED,
             "IDENTITY_MISMATCH",
-            f"the certificate is of {found.principal} of domain {found.domain}, and the caller says it is "
+            f"the certificate is of {identity.principal} of domain {identity.domain}, and the caller says it is "
             f"{kind}:{name} of domain {domain}",
         )
 
@@ -140,7 +140,7 @@ class CertificateAuthenticator:
         return self._admit(presented[0])
 
     def of_certificate(self, leaf: bytes) -> ClientIdentity:
-        """Returns the client of a PEM certificate; it may not have the private key. Raises `ClientRefused`."""
+        """Returns the identity in a PEM certificate, without proof of the private key. Raises `ClientRefused`."""
         try:
             # Normalised, so that extra text in the PEM does not create further cache entries.
             leaf = to_pem(parse_pem(leaf, limit=1))
@@ -232,7 +232,7 @@ class CertificateAuthenticator:
             leaf,
             certificate.not_valid_before_utc,
             certificate.not_valid_after_utc,
-            tuple(self._rests_on(certificate, issuer)),
+            tuple(self._issued_chain(certificate, issuer)),
             lineage_of(certificate),
         )
 
@@ -242,7 +242,7 @@ class CertificateAuthenticator:
         issuer = issuer_among(leaf, self.authorities_of(client.domain))
         return [leaf, *self._authorities_above(leaf, issuer)]
 
-    def _rests_on(
+    def _issued_chain(
         self, certificate: x509.Certificate, issuer: x509.Certificate | None
     ) -> Iterator[Issued]:
         """Yields the certificates from the client's to the one below the root, each with its issuer's domain."""
@@ -288,7 +288,7 @@ class CertificateAuthenticator:
         self._notify_rechecked()
 
     def note(self, applied: Applied) -> None:
-        """Checks active calls again after changes of authorities; after revocations, without their signatures."""
+        """Rechecks active calls after a change of authorities or revocations. The latter skips signature checks."""
         if applied.of(CERTIFICATE_AUTHORITY):
             self.recheck()
         elif applied.of(REVOCATION):
@@ -324,10 +324,10 @@ def published_authorities(state: State, domain: str) -> list[x509.Certificate]:
     write = state.winner(Key(domain, f"domains/{domain}", CERTIFICATE_AUTHORITY))
     if write is None:
         return []
-    found = []
+    authorities = []
     for der in write.body().certificates:
         with contextlib.suppress(CertificateRefused):
             certificate = parse_der(der)
             if identity_of(certificate).domain == domain:
-                found.append(certificate)
-    return found
+                authorities.append(certificate)
+    return authorities

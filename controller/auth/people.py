@@ -1,6 +1,6 @@
 """Authenticates people at the listener where they need no certificate of their own for the connection.
 
-They show a token: of an OpenID provider, or one that they signed with the key of their certificate.
+They present a token: either from an OpenID provider, or signed with the key of their certificate.
 """
 
 from __future__ import annotations
@@ -60,16 +60,16 @@ class PeopleAuthenticator:
 
     def _of_signed(self, token: str, certificate: bytes) -> ClientIdentity:
         try:
-            end = verify_signed(token, certificate, self._domain, self._now())
+            not_after = verify_signed(token, certificate, self._domain, self._now())
         except (TokenRefused, CertificateRefused) as error:
             raise ClientRefused(
                 grpc.StatusCode.UNAUTHENTICATED, error.reason.value, str(error)
             ) from error
-        found = self._certificates.of_presented(certificate)
-        if found.identity.kind is not Kind.USER:
+        client = self._certificates.of_presented(certificate)
+        if client.identity.kind is not Kind.USER:
             raise ClientRefused(
                 grpc.StatusCode.UNAUTHENTICATED,
                 TokenReason.NAMES_NOBODY.value,
-                f"the token is of {found.principal}, and only users may present tokens",
+                f"the token is of {client.principal}, and only users may present tokens",
             )
-        return replace(found, not_after=min(found.not_after, end))
+        return replace(client, not_after=min(client.not_after, not_after))

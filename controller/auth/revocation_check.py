@@ -21,38 +21,37 @@ class RevocationCheck:
     def check(self, client: ClientIdentity) -> None:
         """Raises `ClientRefused` if a certificate that the client relies on is revoked.
 
-        A revocation normally ends when the revoked certificate expires. For an expired certificate, which may be shown
-        to recover it, ended revocations count as well.
+        A revocation normally ends when the revoked certificate expires. For an expired certificate, which may be presented to recover it, ended revocations count as well.
         """
         identity = client.identity
-        has_ended = client.not_after.timestamp() * 1000 <= self._revocations.now_ms()
+        has_expired = client.not_after.timestamp() * 1000 <= self._revocations.now_ms()
         entry = self._revocations.find(
             client.rests_on,
             identity.domain,
             identity.principal,
             client.began_s,
             client.renewed_from,
-            ever=has_ended,
+            ever=has_expired,
         )
         if entry is not None:
-            itself = any(entry.key in each.keys for each in client.rests_on)
+            is_direct = any(entry.key in each.keys for each in client.rests_on)
             raise ClientRefused(
                 grpc.StatusCode.UNAUTHENTICATED,
                 Reason.REVOKED.value,
                 f"the certificate of {identity.principal} of domain {identity.domain} "
-                f"{format_revocation(entry, renewed=not itself)}",
+                f"{format_revocation(entry, renewed=not is_direct)}",
                 {"revocation": f"domains/{entry.domain}/{entry.subject}"},
             )
 
 
 def format_revocation(entry: Entry, *, renewed: bool) -> str:
-    """Says when, by whom and why. `renewed`: the certificate was renewed from the one that was revoked."""
+    """Formats a revocation's time, author and reason. `renewed`: an ancestor of the certificate was revoked."""
     at = datetime.fromtimestamp(entry.revoke_ms / 1000, UTC)
-    which = "was renewed from one that was revoked" if renewed else "was revoked"
+    verdict = "was renewed from one that was revoked" if renewed else "was revoked"
     if entry.issued_before_s is not None:
         before = datetime.fromtimestamp(entry.issued_before_s, UTC)
-        which = (
+        verdict = (
             f"is older than {before:%Y-%m-%dT%H:%M:%SZ}, or was renewed from one that is, and was revoked with all "
             "such"
         )
-    return f"{which} at {at:%Y-%m-%dT%H:%M:%SZ} by {entry.by}: {entry.reason}"
+    return f"{verdict} at {at:%Y-%m-%dT%H:%M:%SZ} by {entry.by}: {entry.reason}"

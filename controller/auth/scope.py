@@ -169,17 +169,17 @@ def _parent_in(request: Any, state: State, own_domain: str) -> str:
 
 
 def _domains_of_items(items: Any, state: State, own_domain: str, within: str) -> set[str]:
-    found: set[str] = set()
+    domains: set[str] = set()
     for item in items:
         if "update_mask" in item.DESCRIPTOR.fields_by_name:
-            found |= _domains_named(updated(item).name, state, own_domain, within)
+            domains |= _domains_named(updated(item).name, state, own_domain, within)
         else:
-            found.add(item.domain or own_domain)
-    return found or {own_domain}
+            domains.add(item.domain or own_domain)
+    return domains or {own_domain}
 
 
 def _domains_of_targets(targets: Any, state: State, own_domain: str) -> set[str]:
-    found = {targets.domain} if targets.domain else set()
+    domains = {targets.domain} if targets.domain else set()
     for node in targets.nodes:
-        found |= _domains_named(_node_name(node), state, own_domain)
-    return found or {own_domain}
+        domains |= _domains_named(_node_name(node), state, own_domain)
+    return domains or {own_domain}

@@ -48,20 +48,20 @@ def load_config(path: Path) -> ControllerConfig:
 
 def problems(config: ControllerConfig) -> Iterator[str]:
     """Yields a message for each mistake in the configuration. The message names the setting."""
-    own, children, thresholds = config.controller, config.children, config.connectivity
-    yield from _repeated("children", "domain", children, {own.domain: "controller.domain"})
-    yield from _repeated("children", "controller", children, {own.id: "controller.id"})
+    controller, children, thresholds = config.controller, config.children, config.connectivity
+    yield from _repeated("children", "domain", children, {controller.domain: "controller.domain"})
+    yield from _repeated("children", "controller", children, {controller.id: "controller.id"})
     yield from _repeated("connectivity.domains", "domain", thresholds.domains)
     yield from _repeated("history.domains", "domain", config.history.domains)
     yield from _repeated("lifecycle.domains", "domain", config.lifecycle.domains)
     yield from _repeated("webhooks", "name", config.webhooks)
-    for place, limits in (
+    for section_path, limits in (
         ("connectivity", thresholds),
         *((f"connectivity.domains[{i}]", domain) for i, domain in enumerate(thresholds.domains)),
     ):
         if limits.disconnected_after_s < limits.autonomous_after_s:
             yield (
-                f"{place}.disconnected_after_s is below autonomous_after_s: a node is cut off before it is given up"
+                f"{section_path}.disconnected_after_s is below autonomous_after_s: a node is cut off before it is given up"
             )
     max_gib = config.history.max_gib
     if max_gib is not None and config.log.budget_mib > max_gib * 1024 / 2:
@@ -85,12 +85,12 @@ def problems(config: ControllerConfig) -> Iterator[str]:
 
 
 def _repeated(
-    place: str, name: str, sections: Iterable[object], taken: dict[str, str] | None = None
+    section_path: str, name: str, sections: Iterable[object], taken: dict[str, str] | None = None
 ) -> Iterator[str]:
     """Yields a message for each section with a name that is already taken: by a setting, or by an earlier section."""
     taken = dict(taken or {})
     for i, section in enumerate(sections):
-        value, setting = getattr(section, name), f"{place}[{i}].{name}"
+        value, setting = getattr(section, name), f"{section_path}[{i}].{name}"
         if value in taken:
             yield f"{setting} {value!r} is already used by {taken[value]}"
         taken[value] = setting

@@ -58,11 +58,11 @@ class HistorySection(KeptHistory):
 
     def of(self, path: Sequence[str]) -> KeptHistory:
         """Returns the settings for the last domain of a path from the root."""
-        kept: KeptHistory = self
-        for own in (each for domain in path for each in self.domains if each.domain == domain):
-            kept = KeptHistory(
-                own.reports_days or kept.reports_days,
-                own.state_days or kept.state_days,
-                own.hold or kept.hold,
+        retention: KeptHistory = self
+        for override in (each for domain in path for each in self.domains if each.domain == domain):
+            retention = KeptHistory(
+                override.reports_days or retention.reports_days,
+                override.state_days or retention.state_days,
+                override.hold or retention.hold,
             )
-        return kept
+        return retention

@@ -462,8 +462,8 @@ class ControllerConfig:
     @property
     def archive_directory(self) -> Path:
         """Returns the directory of the log's archive."""
-        named = self.log.archive_dir
-        return Path(named) if named else self.controller.data_dir / "archive"
+        configured = self.log.archive_dir
+        return Path(configured) if configured else self.controller.data_dir / "archive"
 
     @property
     def blob_directory(self) -> Path:

@@ -1,1 +1,1 @@
-"""Exceptions that clients are told of, and the gRPC status of each."""
+"""Exceptions that are reported to clients, and the gRPC status of each."""

@@ -1,4 +1,4 @@
-"""Exceptions that clients are told of. `controller/errors/status.py` maps them to gRPC status codes."""
+"""Exceptions that are reported to clients. `controller/errors/status.py` maps them to gRPC status codes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class AccessDenied(FederationError):
 
 
 class DataKept(AccessDenied):
-    """The policy of a domain keeps the data there. The caller must ask from within the domain."""
+    """A data policy forbids this data to leave its domain. The caller must ask from within the domain."""
 
     reason = "DATA_KEPT"
 

@@ -73,8 +73,8 @@ def status_of(error: BaseException) -> status_pb2.Status:
         code = next(code for kind, code in _CORE if isinstance(error, kind))
         return _status(code, error.reason, str(error), error.metadata)
     if isinstance(error, JournalClosed):
-        advised = f"{error}; ask the other addresses of this controller, or retry"
-        return _status(Code.UNAVAILABLE, "NOT_MASTER", advised, {}, DEFAULT_RETRY_MS)
+        message_with_advice = f"{error}; ask the other addresses of this controller, or retry"
+        return _status(Code.UNAVAILABLE, "NOT_MASTER", message_with_advice, {}, DEFAULT_RETRY_MS)
     if isinstance(error, JournalOverloaded):
         return _status(Code.RESOURCE_EXHAUSTED, "OVERLOADED", str(error), {}, DEFAULT_RETRY_MS)
     if isinstance(error, WriteOutcomeUnknown):

@@ -26,11 +26,11 @@ async def run_module(module: str, *arguments: str, stdin: bytes = b"") -> bytes:
         stderr=asyncio.subprocess.PIPE,
     )
     try:
-        printed, errors = await process.communicate(stdin)
+        stdout, stderr = await process.communicate(stdin)
     finally:
         if process.returncode is None:
             process.kill()
             await process.wait()
     if process.returncode:
-        raise ChildFailed(errors.decode(errors="replace").strip().rpartition("\n")[2])
-    return printed
+        raise ChildFailed(stderr.decode(errors="replace").strip().rpartition("\n")[2])
+    return stdout

@@ -27,13 +27,13 @@ class DiskSpace(NamedTuple):
     total_bytes: int
     read_only: bool
 
-    def refusal(self, least_bytes: int = FULL_BYTES) -> str:
-        """Return why the disk takes no writes, with the next step; empty if it does, and has `least_bytes` free."""
+    def refusal(self, min_free_bytes: int = FULL_BYTES) -> str:
+        """Return why the disk takes no writes, with the next step; empty if it does, and has `min_free_bytes` free."""
         if self.read_only:
             return "the file system is read-only: look for errors of the disk, then mount it for writing"
-        if self.free_bytes < least_bytes:
-            left, needed = self.free_bytes // MIB, least_bytes // MIB
-            return f"the disk is full ({left} MiB left, {needed} are needed): make room on it"
+        if self.free_bytes < min_free_bytes:
+            free_mib, needed_mib = self.free_bytes // MIB, min_free_bytes // MIB
+            return f"the disk is full ({free_mib} MiB left, {needed_mib} are needed): make room on it"
         return ""
 
 
@@ -47,10 +47,10 @@ def space_at(path: Path) -> DiskSpace:
     )
 
 
-def refusal_at(path: Path, least_bytes: int = FULL_BYTES) -> str:
+def refusal_at(path: Path, min_free_bytes: int = FULL_BYTES) -> str:
     """Return `DiskSpace.refusal` for the disk of a directory; empty if the disk cannot be checked."""
     try:
-        return space_at(path).refusal(least_bytes)
+        return space_at(path).refusal(min_free_bytes)
     except OSError:
         return ""
 
@@ -82,10 +82,10 @@ def open_to_read(path: Path) -> sqlite3.Connection:
     uri, journal = path.absolute().as_uri(), path.with_name(path.name + "-wal")
     has_journal = journal.exists() and journal.stat().st_size > 0
     # Without a journal, the file is complete by itself. Any other connection would create an index file for a journal.
-    found = _copied_with_journal(uri) if has_journal else _connect(f"{uri}?immutable=1")
-    with closed_on_error(found):
-        found.execute("PRAGMA query_only = ON")
-    return found
+    connection = _copied_with_journal(uri) if has_journal else _connect(f"{uri}?immutable=1")
+    with closed_on_error(connection):
+        connection.execute("PRAGMA query_only = ON")
+    return connection
 
 
 def _copied_with_journal(uri: str) -> sqlite3.Connection:

@@ -47,17 +47,17 @@ HEALTH_PAUSE_S = 0.05
 STOP_TIMEOUT_S = 5.0
 """Time limit for a normal stop. Then etcd is killed, which it survives as well."""
 RESTART_PAUSE_S = 0.1
-LONGEST_RESTART_PAUSE_S = 10.0
+MAX_RESTART_PAUSE_S = 10.0
 """Pauses before restarts double up to this, so that a broken disk does not cause a busy loop."""
 STABLE_AFTER_S = 30.0
 """If etcd ran for this long before it died, the pauses start again with the shortest one."""
 SNAPSHOT_COUNT = 2_000
 """Requests between two snapshots. etcd keeps these and 5,000 more in memory."""
-KEPT_FILES = 2
+RETAINED_FILES = 2
 """Number of old write-ahead log files (64 MB each) and snapshots that etcd keeps beside those in use. A restart after a
 crash reads only those in use. More would serve members that lag behind, and there are none.
 """
-KEPT_REVISIONS = 10_000
+RETAINED_REVISIONS = 10_000
 """Number of revisions that a watch may lag behind before it must read pages instead."""
 QUOTA_BYTES = 8 * 1024**3
 """File size at which etcd refuses writes: the largest that etcd recommends."""
@@ -160,7 +160,7 @@ class EmbeddedEtcd:
             await process.wait()
 
     async def _supervise(self, program: str) -> None:
-        pauses = Pauses(RESTART_PAUSE_S, LONGEST_RESTART_PAUSE_S)
+        backoff = Pauses(RESTART_PAUSE_S, MAX_RESTART_PAUSE_S)
         while True:
             started_s = time.monotonic()
             process = self._process
@@ -169,8 +169,8 @@ class EmbeddedEtcd:
                 self._process = None
                 _log.warning("embedded etcd exited with status %d: %s", status, self._last_output())
             if time.monotonic() - started_s > STABLE_AFTER_S:
-                pauses.reset()
-            await asyncio.sleep(pauses.next_s())
+                backoff.reset()
+            await asyncio.sleep(backoff.next_s())
             try:
                 await self._launch(program)
             except OSError as error:
@@ -218,17 +218,17 @@ class EmbeddedEtcd:
             f"--peer-trusted-ca-file={tls / 'ca.pem'}",
             "--peer-client-cert-auth",
             f"--snapshot-count={SNAPSHOT_COUNT}",
-            f"--max-wals={KEPT_FILES}",
-            f"--max-snapshots={KEPT_FILES}",
+            f"--max-wals={RETAINED_FILES}",
+            f"--max-snapshots={RETAINED_FILES}",
             "--auto-compaction-mode=revision",
-            f"--auto-compaction-retention={KEPT_REVISIONS}",
+            f"--auto-compaction-retention={RETAINED_REVISIONS}",
             f"--quota-backend-bytes={QUOTA_BYTES}",
             "--logger=zap",
             "--log-level=warn",
         ]
 
     async def _until_healthy(self, process: asyncio.subprocess.Process) -> None:
-        healthy = asyncio.create_task(self._ask_for_health())
+        healthy = asyncio.create_task(self._poll_health())
         ended = asyncio.create_task(process.wait())
         try:
             await asyncio.wait(
@@ -244,7 +244,7 @@ class EmbeddedEtcd:
                 task.cancel()
             await asyncio.gather(healthy, ended, return_exceptions=True)
 
-    async def _ask_for_health(self) -> None:
+    async def _poll_health(self) -> None:
         while True:
             with suppress(EtcdError):
                 # The version is checked when the log is opened.
@@ -271,11 +271,11 @@ def _free_ports() -> tuple[int, int]:
 
 def _environment() -> dict[str, str]:
     """Return our environment without the variables that etcd would read as flags."""
-    kept = "ETCD_UNSUPPORTED_ARCH"
+    passed_through = "ETCD_UNSUPPORTED_ARCH"
     return {
         name: value
         for name, value in os.environ.items()
-        if not name.startswith("ETCD_") or name == kept
+        if not name.startswith("ETCD_") or name == passed_through
     }
 
 

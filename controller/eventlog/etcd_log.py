@@ -62,7 +62,7 @@ RESOLVE_TIMEOUT_S = 20.0
 no longer master, and only its successor needs the answer.
 """
 
-OWN_ROOM_BYTES = 66 * 1024 * 1024
+EMBEDDED_MIN_FREE_BYTES = 66 * 1024 * 1024
 """Minimum free disk space for an embedded etcd: it allocates files of 64 MB for its write-ahead log, and exits if it
 cannot.
 """
@@ -109,7 +109,7 @@ class EtcdLog:
 
     async def create(self, head: Head) -> Head:
         """Implements StoredLog.create. Raises `LogCorrupt` if the prefix holds commits but no head."""
-        fresh = encode_head(head)
+        encoded_head = encode_head(head)
         key, commits = self._layout.head, self._layout.commits
         with as_log_errors():
             await self._etcd.open()
@@ -124,12 +124,12 @@ class EtcdLog:
                     "restore the head, or choose an empty prefix"
                 )
             # If the outcome stays unknown, the next call of `open` finds out.
-            written = [put(key, fresh)]
+            written = [put(key, encoded_head)]
             if head.next_offset:
-                written.append(put(self._layout.start, fresh))
+                written.append(put(self._layout.start, encoded_head))
             reply = await self._etcd.txn([created_at(key, 0)], written, [get(key)])
         if reply.succeeded:
-            return decode_head(fresh)
+            return decode_head(encoded_head)
         return decode_head(reply.responses[0].response_range.kvs[0].value)
 
     async def close(self) -> None:
@@ -177,9 +177,9 @@ class EtcdLog:
         Its conditions allow at most one attempt to succeed. Once one attempt is answered, no earlier one can still take
         effect: the head has moved, or the mastership has ended.
         """
-        self._check_room()
-        end_s = time.monotonic() + RESOLVE_TIMEOUT_S
-        pauses = Pauses()
+        self._check_disk_space()
+        deadline_s = time.monotonic() + RESOLVE_TIMEOUT_S
+        backoff = Pauses()
         last_error: EtcdError | None = None
         while True:
             try:
@@ -201,25 +201,25 @@ class EtcdLog:
                     refused = isinstance(error, EtcdRefused)
                     raise (LogRefused if refused else LogUnavailable)(str(error)) from error
                 last_error = error
-            pause_s = pauses.next_s()
-            if time.monotonic() + pause_s >= end_s:
+            pause_s = backoff.next_s()
+            if time.monotonic() + pause_s >= deadline_s:
                 raise OutcomeUnknown(
                     f"no answer for {RESOLVE_TIMEOUT_S:.0f} s, last: {last_error}"
                 ) from last_error
             await asyncio.sleep(pause_s)
 
-    def _check_room(self) -> None:
+    def _check_disk_space(self) -> None:
         directory = self._own_directory
-        if directory is not None and (refusal := refusal_at(directory, OWN_ROOM_BYTES)):
+        if directory is not None and (refusal := refusal_at(directory, EMBEDDED_MIN_FREE_BYTES)):
             raise LogUnavailable(f"{directory}: {refusal}")
 
     async def _is_committed(self, written: pb.PutRequest) -> bool | None:
         """Return whether a write that etcd answered with an error is stored all the same; None if unknown."""
         try:
-            found = (await self._etcd.range(written.key)).kvs
+            kvs = (await self._etcd.range(written.key)).kvs
         except EtcdError:
             return None
-        return bool(found) and found[0].value == written.value
+        return bool(kvs) and kvs[0].value == written.value
 
     async def read(self, first_offset: int, max_bytes: int) -> list[CommitAt]:
         """Implements Log.read."""
@@ -254,7 +254,7 @@ class EtcdLog:
 
     async def trim(self, mastership: Mastership, expected: Head, start: Head) -> None:
         """Implements StoredLog.trim. Raises `HeadMoved` if the log does not start at `expected`."""
-        key, fresh = self._layout.start, encode_head(start)
+        key, encoded_head = self._layout.start, encode_head(start)
         untrimmed = expected.next_offset == 0
         compare = [
             created_at(self._layout.mastership, mastership.token),
@@ -262,15 +262,15 @@ class EtcdLog:
         ]
         dropped = delete_range(self._layout.commits, self._layout.commit(start.next_offset))
         failure = [get(key), get(self._layout.mastership)]
-        reply = await self._propose_until_answered(compare, [put(key, fresh), dropped], failure)
+        reply = await self._propose_until_answered(compare, [put(key, encoded_head), dropped], failure)
         if reply.succeeded:
             return
-        heads, master = (response.response_range.kvs for response in reply.responses)
-        if heads and heads[0].value == fresh:
+        kvs, master = (response.response_range.kvs for response in reply.responses)
+        if kvs and kvs[0].value == encoded_head:
             return
         _check_mastership(master, mastership)
-        found = decode_head(heads[0].value).next_offset if heads else 0
-        raise HeadMoved(f"the log starts at {found}, not at {expected.next_offset}")
+        start_offset = decode_head(kvs[0].value).next_offset if kvs else 0
+        raise HeadMoved(f"the log starts at {start_offset}, not at {expected.next_offset}")
 
     async def reclaim(self) -> Reclaimed:
         """Implements StoredLog.reclaim. Makes the file smaller only if the etcd is embedded.
@@ -279,7 +279,7 @@ class EtcdLog:
         its size. Only a rewrite (defragmentation) makes it smaller, and the member answers no calls meanwhile. The time
         depends on the space in use: 0.7 s were measured with 130 MB in use, 5.3 s with 1.7 GB.
         """
-        self._check_room()
+        self._check_disk_space()
         with as_log_errors():
             start = (await self._etcd.range(self._layout.start)).kvs
             if not start:
@@ -313,7 +313,7 @@ class EtcdLog:
 
     async def note_archived(self, replica: str, offset: int) -> None:
         """Implements StoredLog.note_archived."""
-        self._check_room()
+        self._check_disk_space()
         with as_log_errors():
             await self._etcd.put(self._layout.archived + replica.encode(), b"%d" % offset)
 
@@ -326,7 +326,7 @@ class EtcdLog:
 
     async def keep(self, mastership: Mastership, name: str, record: bytes) -> None:
         """Implements Log.keep."""
-        self._check_room()
+        self._check_disk_space()
         master = self._layout.mastership
         with as_log_errors():
             reply = await self._etcd.txn(
@@ -363,19 +363,19 @@ def _check_refusal(
     reply: pb.TxnResponse, mastership: Mastership, expected: Head, stored: bytes
 ) -> None:
     """Return if the commit is stored because an earlier attempt succeeded. Otherwise raise the reason."""
-    heads, master, head = (response.response_range.kvs for response in reply.responses)
-    if heads and heads[0].value == stored:
+    kvs, master, head = (response.response_range.kvs for response in reply.responses)
+    if kvs and kvs[0].value == stored:
         return
     _check_mastership(master, mastership)
     if not head:
         raise LogCorrupt("the log's head is gone")
-    found = decode_head(head[0].value)
-    if found.nonce != expected.nonce:
+    actual = decode_head(head[0].value)
+    if actual.nonce != expected.nonce:
         raise LogCorrupt("this is another log than the one opened: its nonce differs")
-    raise HeadMoved(f"the log ends at {found.next_offset}, not at {expected.next_offset}")
+    raise HeadMoved(f"the log ends at {actual.next_offset}, not at {expected.next_offset}")
 
 
 def _check_mastership(master: Sequence[pb.KeyValue], mastership: Mastership) -> None:
     if not master or master[0].create_revision != mastership.token:
-        now = f"{master[0].value.decode()} is" if master else "nobody is"
-        raise Fenced(f"mastership {mastership.token} has ended; {now} master now")
+        holder = f"{master[0].value.decode()} is" if master else "nobody is"
+        raise Fenced(f"mastership {mastership.token} has ended; {holder} master now")

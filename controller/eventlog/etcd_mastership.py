@@ -46,25 +46,25 @@ class EtcdMastershipLease:
 
 async def campaign(etcd: Etcd, key: bytes, candidate: str, ttl_s: float) -> EtcdMastershipLease:
     """Wait until `key` belongs to this candidate. Raises EtcdRefused; outages only cause a wait."""
-    pauses = Pauses()
+    backoff = Pauses()
     while True:
         try:
             present = await etcd.range(key)
             if not present.kvs:
-                elected = await _try(etcd, key, candidate, ttl_s)
+                elected = await _try_to_acquire(etcd, key, candidate, ttl_s)
                 if elected is not None:
                     return elected
             else:
                 await _wait_until_vacant(etcd, key, present.header.revision, ttl_s)
-            pauses.reset()
+            backoff.reset()
         except EtcdRefused:
             raise
         except EtcdError as error:
             _log.info("campaign for %s failed: %s; retrying", key.decode(), error)
-            await asyncio.sleep(pauses.next_s())
+            await asyncio.sleep(backoff.next_s())
 
 
-async def _try(etcd: Etcd, key: bytes, candidate: str, ttl_s: float) -> EtcdMastershipLease | None:
+async def _try_to_acquire(etcd: Etcd, key: bytes, candidate: str, ttl_s: float) -> EtcdMastershipLease | None:
     lease = await etcd.grant(math.ceil(ttl_s))
     try:
         token = await _claim(etcd, key, candidate, lease)
@@ -97,7 +97,7 @@ async def _claim(etcd: Etcd, key: bytes, candidate: str, lease: Lease) -> int | 
     raise EtcdUnavailable("the lease expired before the claim was confirmed")
 
 
-async def _wait_until_vacant(etcd: Etcd, key: bytes, revision: int, limit_s: float) -> None:
+async def _wait_until_vacant(etcd: Etcd, key: bytes, revision: int, timeout_s: float) -> None:
     """Wait until the key is deleted, the history is compacted, or the time is over. The caller reads the key again.
 
     The wait has a limit, because a watch of etcd 3.4.23 that starts at the compacted revision misses a delete there,
@@ -105,7 +105,7 @@ async def _wait_until_vacant(etcd: Etcd, key: bytes, revision: int, limit_s: flo
     """
     with suppress(Compacted, TimeoutError):
         async with (
-            asyncio.timeout(limit_s),
+            asyncio.timeout(timeout_s),
             aclosing(etcd.watch(key, start_revision=revision + 1)) as watch,
         ):
             async for changes in watch:

@@ -30,7 +30,7 @@ PAGE_BYTES = 4 * MAX_COMMIT_BYTES
 """Target size of a page: larger pages gain no throughput, and two are held at a time."""
 FIRST_PAGE_COMMITS = 16
 """Number of commits in the first page, when their sizes are not known yet."""
-MOST_PAGE_COMMITS = 256
+MAX_UNSIZED_PAGE_COMMITS = 256
 """Maximum number of commits in a page while their sizes are not known, because etcd limits a range only by its number
 of keys. If the largest commits follow small ones, the server prepares this many MiB. We then refuse the answer by its
 announced size, and request less.
@@ -44,7 +44,7 @@ PAGE_GROWTH = 2
 at once.
 """
 
-MOST_FITTING = 4096
+MAX_PAGE_COMMITS = 4096
 """Maximum number of commits in one page. A larger page of small commits saves nothing compared with its round trip."""
 
 
@@ -70,13 +70,13 @@ class CommitSizes:
 
     def fitting(self, first_offset: int, max_bytes: int) -> int:
         """Return how many commits from an offset on fit into `max_bytes`, at least one; 0 if unknown."""
-        at = first_offset - self._first
-        if not 0 <= at < len(self._sizes):
+        index = first_offset - self._first
+        if not 0 <= index < len(self._sizes):
             return 0
-        count = left = 0
-        for size in self._sizes[at : at + MOST_FITTING]:
-            left += size
-            if left > max_bytes:
+        count = total_bytes = 0
+        for size in self._sizes[index : index + MAX_PAGE_COMMITS]:
+            total_bytes += size
+            if total_bytes > max_bytes:
                 break
             count += 1
         return max(1, count)
@@ -92,7 +92,7 @@ class CommitReader:
         self._page_commits = FIRST_PAGE_COMMITS
         self._sizes = CommitSizes()
         #: The next page, fetched ahead while a caller reads continuously.
-        self._ahead: asyncio.Task[pb.RangeResponse] | None = None
+        self._prefetch: asyncio.Task[pb.RangeResponse] | None = None
         self._read_until = 0
 
     def appended(self, offset: int, size: int) -> None:
@@ -134,7 +134,7 @@ class CommitReader:
                 return page
             if page.kvs:
                 largest = max(len(kv.value) for kv in page.kvs)
-                fitting = min(max_bytes // largest, limit * PAGE_GROWTH, MOST_PAGE_COMMITS)
+                fitting = min(max_bytes // largest, limit * PAGE_GROWTH, MAX_UNSIZED_PAGE_COMMITS)
                 self._page_commits = max(1, fitting)
             return page
 
@@ -143,38 +143,38 @@ class CommitReader:
 
         If the caller continues where the last page ended, or a little later, the next page is fetched ahead.
         """
-        kvs = await self._fetched(first_offset) or (await self.page(first_offset, max_bytes)).kvs
+        kvs = await self._prefetched(first_offset) or (await self.page(first_offset, max_bytes)).kvs
         chain = Chain(first_offset)
         commits: list[CommitAt] = []
-        left = max_bytes
+        remaining_bytes = max_bytes
         for kv in kvs:
             commit = chain.take(self._layout.offset_of(kv.key), kv.value)
-            left -= len(commit[1])
-            if commits and left < 0:
+            remaining_bytes -= len(commit[1])
+            if commits and remaining_bytes < 0:
                 break
             commits.append(commit)
             self._sizes.note(commit[0], len(commit[1]))
-        reads_on = 0 <= first_offset - self._read_until <= NEAR_COMMITS
+        is_sequential = 0 <= first_offset - self._read_until <= NEAR_COMMITS
         self._read_until = chain.next_offset
-        if reads_on and commits:
+        if is_sequential and commits:
             await self.close()
-            self._ahead = asyncio.create_task(self.page(chain.next_offset, max_bytes))
+            self._prefetch = asyncio.create_task(self.page(chain.next_offset, max_bytes))
         return commits
 
     async def close(self) -> None:
         """Cancel the fetch of the next page."""
-        ahead, self._ahead = self._ahead, None
-        if ahead is not None:
-            ahead.cancel()
-            await asyncio.gather(ahead, return_exceptions=True)
+        prefetch, self._prefetch = self._prefetch, None
+        if prefetch is not None:
+            prefetch.cancel()
+            await asyncio.gather(prefetch, return_exceptions=True)
 
-    async def _fetched(self, first_offset: int) -> Sequence[pb.KeyValue]:
+    async def _prefetched(self, first_offset: int) -> Sequence[pb.KeyValue]:
         """Return commits from an offset if they were fetched ahead; empty if not, or if the fetch failed."""
-        ahead, self._ahead = self._ahead, None
-        if ahead is None:
+        prefetch, self._prefetch = self._prefetch, None
+        if prefetch is None:
             return ()
         try:
-            kvs = (await ahead).kvs
+            kvs = (await prefetch).kvs
         except (EtcdError, Trimmed):
             return ()
         if not kvs:
@@ -185,14 +185,14 @@ class CommitReader:
     async def follow(self, first_offset: int) -> AsyncGenerator[list[CommitAt], None]:
         """Implements Log.follow. Raises `LogRefused` if etcd refuses the request."""
         chain = Chain(first_offset)
-        pauses = Pauses()
+        backoff = Pauses()
         while True:
             try:
                 revision = 0
                 async with aclosing(self._to_the_end(chain.next_offset)) as pages:
                     async for page in pages:
                         revision = page.header.revision
-                        pauses.reset()
+                        backoff.reset()
                         if page.kvs:
                             yield [self._verified(chain, kv) for kv in page.kvs]
                 changes_from = self._etcd.watch(
@@ -205,7 +205,7 @@ class CommitReader:
                             yield commits
             except (Compacted, EtcdUnavailable):
                 # In both cases, continue at the next offset; no revision is needed.
-                await asyncio.sleep(pauses.next_s())
+                await asyncio.sleep(backoff.next_s())
             except EtcdRefused as error:
                 raise LogRefused(str(error)) from error
 

@@ -69,9 +69,9 @@ class Mastership:
 
 def hash_after(previous: bytes, commit: bytes) -> bytes:
     """Return the chain's hash after `commit`, given the hash before it."""
-    running = hashlib.sha256(previous)
-    running.update(commit)
-    return running.digest()
+    hasher = hashlib.sha256(previous)
+    hasher.update(commit)
+    return hasher.digest()
 
 
 class MastershipLease(Protocol):
@@ -199,7 +199,7 @@ class StoredLog(Log, Protocol):
         """Return the store's disk usage; for a shared store, that of all its users. Raises LogUnavailable."""
 
     async def note_archived(self, replica: str, offset: int) -> None:
-        """Tell all that this replica has archived the log up to `offset`. Raises LogUnavailable, LogRefused."""
+        """Publish that this replica has archived the log up to `offset`. Raises LogUnavailable, LogRefused."""
 
     async def archived(self) -> dict[str, int]:
         """Return the offset up to which each replica has archived the log, as reported. Raises LogUnavailable."""

@@ -116,8 +116,8 @@ def create_or_check(
 def space(connection: sqlite3.Connection) -> Space:
     """Return the size of the file, and its free space."""
     page_bytes, pages, free = (
-        connection.execute(f"PRAGMA {what}").fetchone()[0]
-        for what in ("page_size", "page_count", "freelist_count")
+        connection.execute(f"PRAGMA {pragma}").fetchone()[0]
+        for pragma in ("page_size", "page_count", "freelist_count")
     )
     return Space(page_bytes * pages, page_bytes * free)
 

@@ -116,9 +116,9 @@ class SqliteLog:
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="sqlite-log")
         self._opened: sqlite3.Connection | None = None
         #: Whether the file was opened on a disk that takes no writes.
-        self._reads_only = False
+        self._is_read_only = False
         #: Token and candidate of the last election, until they are written to the file.
-        self._unwritten: tuple[int, str] | None = None
+        self._pending_election: tuple[int, str] | None = None
         self._closed = False
         self._appended = asyncio.Event()
         self._leases: list[SqliteMastershipLease] = []
@@ -254,7 +254,7 @@ class SqliteLog:
             os.close(lock)
             raise
         lease = SqliteMastershipLease(lock, Mastership(token))
-        self._leases = [opened for opened in self._leases if opened.valid] + [lease]
+        self._leases = [earlier for earlier in self._leases if earlier.valid] + [lease]
         return lease
 
     async def current_master(self) -> str | None:
@@ -264,13 +264,13 @@ class SqliteLog:
     async def _run(self, work: Callable[[], T]) -> T:
         """Run blocking work in the log's own thread, after all earlier work."""
 
-        def answer() -> T:
+        def run_translating_errors() -> T:
             try:
-                if self._reads_only:
+                if self._is_read_only:
                     self._check_disk_space()
                 return work()
             except sqlite3.Error as error:
-                if self._reads_only:
+                if self._is_read_only:
                     raise LogUnavailable(f"{self._path}: its disk is not writable") from error
                 raise as_log_error(self._path, error) from error
             except OSError as error:
@@ -278,7 +278,7 @@ class SqliteLog:
 
         if self._closed:
             raise LogUnavailable(f"{self._path} is closed")
-        return await asyncio.get_running_loop().run_in_executor(self._thread, answer)
+        return await asyncio.get_running_loop().run_in_executor(self._thread, run_translating_errors)
 
     @property
     def _connection(self) -> sqlite3.Connection:
@@ -313,7 +313,7 @@ class SqliteLog:
                 head,
                 head if fresh.next_offset else None,
             )
-        self._opened, self._reads_only = connection, False
+        self._opened, self._is_read_only = connection, False
 
     def _connect_to_read(self, refusal: sqlite3.Error) -> None:
         """Open a log whose disk takes no writes. Raises `refusal` if there is no log to read."""
@@ -322,7 +322,7 @@ class SqliteLog:
                 self._identity = connection.execute("SELECT identity FROM log").fetchone()[0]
         except sqlite3.OperationalError:
             raise refusal from None
-        self._opened, self._reads_only = connection, True
+        self._opened, self._is_read_only = connection, True
 
     def _check_disk_space(self) -> None:
         """Reopen the file normally once its disk takes writes: another process may write to it from then on."""
@@ -371,8 +371,8 @@ class SqliteLog:
         within a transaction.
         """
         (token,) = self._connection.execute("SELECT token FROM log").fetchone()
-        if self._unwritten is not None and token < mastership.token == self._unwritten[0]:
-            self._connection.execute("UPDATE log SET token = ?, candidate = ?", self._unwritten)
+        if self._pending_election is not None and token < mastership.token == self._pending_election[0]:
+            self._connection.execute("UPDATE log SET token = ?, candidate = ?", self._pending_election)
         elif token != mastership.token:
             raise Fenced(f"mastership {mastership.token} has ended; {token} is the last one")
 
@@ -384,19 +384,19 @@ class SqliteLog:
 
     def _read(self, chain: Chain, max_bytes: int) -> list[CommitAt]:
         commits: list[CommitAt] = []
-        left = max_bytes
+        remaining_bytes = max_bytes
         rows = self._connection.execute(
             "SELECT log_offset, stored FROM commits WHERE log_offset >= ? ORDER BY log_offset",
             (chain.next_offset,),
         )
         with closing(rows):
             for offset, stored in rows:
-                if commits and len(stored) > left:
+                if commits and len(stored) > remaining_bytes:
                     break
                 if not commits and offset != chain.next_offset:
                     self._refuse_trimmed(chain.next_offset)
                 commits.append(chain.take(offset, stored))
-                left -= len(stored)
+                remaining_bytes -= len(stored)
         if not commits:
             self._refuse_trimmed(chain.next_offset)
         return commits
@@ -413,13 +413,13 @@ class SqliteLog:
     def _trim(self, mastership: Mastership, expected: Head, start: Head) -> None:
         connection = self._connection
         with transaction(connection):
-            found = self._start()
-            if found == start:
+            actual = self._start()
+            if actual == start:
                 return
             self._check_mastership(mastership)
-            if found != expected:
+            if actual != expected:
                 raise HeadMoved(
-                    f"the log starts at {found.next_offset}, not at {expected.next_offset}"
+                    f"the log starts at {actual.next_offset}, not at {expected.next_offset}"
                 )
             connection.execute("UPDATE log SET start = ?", (encode_head(start),))
             connection.execute("DELETE FROM commits WHERE log_offset < ?", (start.next_offset,))
@@ -472,8 +472,8 @@ class SqliteLog:
     def _elect(self, candidate: str) -> int:
         """Return the token of the next mastership. The caller must hold the lock."""
         (last,) = self._connection.execute("SELECT token FROM log").fetchone()
-        token: int = max(last, self._unwritten[0] if self._unwritten else 0) + 1
-        self._unwritten = (token, candidate)
+        token: int = max(last, self._pending_election[0] if self._pending_election else 0) + 1
+        self._pending_election = (token, candidate)
         with suppress(sqlite3.OperationalError), transaction(self._connection):
             self._check_mastership(Mastership(token))
         return token

@@ -61,39 +61,39 @@ def authority_files(config: ControllerConfig) -> Iterator[AuthorityFile]:
             yield AuthorityFile(child.domain, Path(child.certificate_authority))
 
 
-def place_of(domain: str, own: str, reloaded: ReloadedCredentials, state: State) -> Place:
-    """Returns the required position of a domain's authority, for the controller of the domain `own`."""
+def place_of(domain: str, own_domain: str, reloaded: ReloadedCredentials, state: State) -> Place:
+    """Returns the required position of a domain's authority, for the controller of the domain `own_domain`."""
     credentials = reloaded.current
     known = [*credentials.roots, *credentials.authorities]
-    for above in state.authority.path_of(own) or ():
-        known += published_authorities(state, above)
-    path = credentials.path if domain == own else (*credentials.path, domain)
+    for ancestor in state.authority.path_of(own_domain) or ():
+        known += published_authorities(state, ancestor)
+    path = credentials.path if domain == own_domain else (*credentials.path, domain)
     return Place(path, credentials.roots, known)
 
 
 def read_authorities(file: AuthorityFile, place: Place | None) -> tuple[bytes, ...]:
-    """Returns the certificates in a file, verified if there is a place for them. Raises `ConfigError`."""
+    """Returns a file's certificates in DER, verified against `place` unless it is None. Raises `ConfigError`."""
     try:
-        every = parse_pem(read_bounded(file.path, MAX_PEM_BYTES), MAX_AUTHORITIES * MAX_CHAIN)
-        found = [c for c in every if identity_of(c).domain == file.domain]
-        for certificate in found:
+        in_file = parse_pem(read_bounded(file.path, MAX_PEM_BYTES), MAX_AUTHORITIES * MAX_CHAIN)
+        authorities = [c for c in in_file if identity_of(c).domain == file.domain]
+        for certificate in authorities:
             if place is not None:
-                _check_place(certificate, place, every)
+                _check_place(certificate, place, in_file)
     except TrustError as error:
         raise ConfigError(f"certificate_authority {file.path} of {file.domain}: {error}") from error
-    if not 0 < len(found) <= MAX_AUTHORITIES:
+    if not 0 < len(authorities) <= MAX_AUTHORITIES:
         raise ConfigError(
-            f"certificate_authority {file.path} holds {len(found)} certificates of the authority of {file.domain}; "
+            f"certificate_authority {file.path} holds {len(authorities)} certificates of the authority of {file.domain}; "
             f"1 to {MAX_AUTHORITIES} are expected"
         )
-    return tuple(to_der(certificate) for certificate in found)
+    return tuple(to_der(certificate) for certificate in authorities)
 
 
 def _check_place(
-    certificate: x509.Certificate, place: Place, beside: Iterable[x509.Certificate]
+    certificate: x509.Certificate, place: Place, in_file: Iterable[x509.Certificate]
 ) -> None:
     """Raises `CertificateRefused` unless the authority's chain leads to a root along the required path."""
-    chain = [certificate, *issuers_above(certificate, [*place.known, *beside])]
+    chain = [certificate, *issuers_above(certificate, [*place.known, *in_file])]
     verify_authorities(chain, place.roots, utc_now())
     if path_of(chain) != place.path:
         raise CertificateRefused(

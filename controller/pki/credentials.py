@@ -15,7 +15,10 @@ from souverix.trust.tokens import ReloadedTokenKeys
 
 
 def read_credentials(config: ControllerConfig) -> ReloadedCredentials | None:
-    """Returns this controller's certificates, or None without TLS. Raises `ConfigError`, also if they name another."""
+    """Returns this controller's certificates, or None without TLS.
+
+    Raises `ConfigError` if they are unusable, or name another controller.
+    """
     if config.tls is None:
         return None
     try:
@@ -23,10 +26,10 @@ def read_credentials(config: ControllerConfig) -> ReloadedCredentials | None:
         identity = credentials.current.identity
     except (FilesUnusable, CertificateRefused) as error:
         raise ConfigError(f"tls: {error}") from error
-    who = config.controller
-    if (identity.kind, identity.name, identity.domain) != (Kind.CONTROLLER, who.id, who.domain):
+    controller = config.controller
+    if (identity.kind, identity.name, identity.domain) != (Kind.CONTROLLER, controller.id, controller.domain):
         raise ConfigError(
-            f"tls: the certificate is of {identity}, and this is controller {who.id} of domain {who.domain}"
+            f"tls: the certificate is of {identity}, and this is controller {controller.id} of domain {controller.domain}"
         )
     return credentials
 

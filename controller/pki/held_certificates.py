@@ -42,7 +42,7 @@ class HeldCertificates:
         self._renewal = renewal
 
     def current(self) -> list[HeldCertificate]:
-        """Returns the present certificates; of one that is being replaced, only the one that is valid for longer."""
+        """Returns the current certificates. During a replacement, it returns only the one that expires later."""
         if self._authenticator is None:
             return []
         return [
@@ -52,12 +52,12 @@ class HeldCertificates:
         ]
 
     def _own(self, credentials: ReloadedCredentials) -> Iterator[HeldCertificate]:
-        own = self._config.controller
+        controller = self._config.controller
         inspect = f"souverixctl pki inspect {shlex.quote(str(credentials.files.certificate))}"
         leaf = credentials.current.leaf
         yield HeldCertificate(
-            own.domain,
-            f"controllers/{own.id}",
+            controller.domain,
+            f"controllers/{controller.id}",
             leaf.not_valid_before_utc,
             leaf.not_valid_after_utc,
             inspect,
@@ -80,12 +80,12 @@ class HeldCertificates:
     ) -> Iterator[HeldCertificate]:
         for child in self._config.children:
             if child.certificate_authority:
-                step = f"souverixctl pki inspect {shlex.quote(child.certificate_authority)}"
+                next_step = f"souverixctl pki inspect {shlex.quote(child.certificate_authority)}"
                 published = authenticator.published_authorities(child.domain)
                 for certificate in sorted(published, key=lambda each: each.not_valid_after_utc)[
                     -1:
                 ]:
-                    yield _authority(certificate, step)
+                    yield _authority(certificate, next_step)
 
 
 def _linked(authenticator: CertificateAuthenticator) -> Iterator[HeldCertificate]:

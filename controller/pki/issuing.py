@@ -49,18 +49,18 @@ class Issuer:
     def authority(self) -> Authority:
         """Returns the authority, as it is in the files now. Raises `AuthorityNotHeld` if they cannot be used."""
         try:
-            found = self._files.current(self.now())
+            authority = self._files.current(self.now())
         except (FilesUnusable, KeyUnreadable) as error:
             raise AuthorityNotHeld(
                 f"the authority of {self.own_domain} cannot be used: {error}",
                 domain=self.own_domain,
             ) from error
-        if found.identity.domain != self.own_domain or found.identity.is_root:
+        if authority.identity.domain != self.own_domain or authority.identity.is_root:
             raise AuthorityNotHeld(
-                f"{self._files.directory} holds {found.identity}, and this controller is of domain {self.own_domain}",
+                f"{self._files.directory} holds {authority.identity}, and this controller is of domain {self.own_domain}",
                 domain=self.own_domain,
             )
-        return found
+        return authority
 
     def root_fingerprint(self) -> str:
         """Returns the fingerprint of the root certificate. Raises `AuthorityNotHeld`."""
@@ -99,16 +99,16 @@ class Issuer:
         Does not check whether others know the authority: see `check_published`. Raises `AuthorityNotHeld`,
         `CertificateRefused`, `NameInvalid`.
         """
-        present, authority = self._authenticator.credentials.current.leaf, self.authority()
-        made = dns_name_of(authority.path, authority.identity.trust_domain)
-        dns = [name for name in dns_names_of(present) if name not in (made, nodes_name_of(made))]
+        current, authority = self._authenticator.credentials.current.leaf, self.authority()
+        controller_name = dns_name_of(authority.path, authority.identity.trust_domain)
+        dns = [name for name in dns_names_of(current) if name not in (controller_name, nodes_name_of(controller_name))]
         leaf = authority.issue(
             public_key,
             Kind.CONTROLLER,
-            identity_of(present).name,
+            identity_of(current).name,
             self.now(),
-            servers=ServerNames(dns, ip_addresses_of(present)),
-            renewed_from=present,
+            servers=ServerNames(dns, ip_addresses_of(current)),
+            renewed_from=current,
         )
         return (leaf, *authority.intermediates)
 
@@ -126,9 +126,9 @@ class Issuer:
         Other controllers would refuse the certificates it issues. If the log declares none at all, there is nothing to
         wait for.
         """
-        stated = self._authenticator.published_authorities(self.own_domain)
+        published = self._authenticator.published_authorities(self.own_domain)
         own_key = self.authority().certificate.public_key()
-        if stated and own_key not in [each.public_key() for each in stated]:
+        if published and own_key not in [each.public_key() for each in published]:
             raise AuthorityNotHeld(
                 f"{self._files.directory} holds an authority of {self.own_domain} that is not stated yet; this "
                 "controller goes on by its present certificate until it is",

@@ -39,16 +39,16 @@ def read_root_chain(trust: TrustSection) -> tuple[signing_key_pb2.RootSuccession
 
 def check_roots(state: State, config: ControllerConfig) -> None:
     """Raises `ConfigError` if the log is based on another root than the configured one: no write would be valid."""
-    own = config.controller.domain
-    path = state.authority.path_of(own)
+    own_domain = config.controller.domain
+    path = state.authority.path_of(own_domain)
     if path is None:
-        if state.siblings(Key(own, f"domains/{own}", GENESIS)) or is_genesis_waiting(state):
+        if state.siblings(Key(own_domain, f"domains/{own_domain}", GENESIS)) or is_genesis_waiting(state):
             raise ConfigError(
                 f"trust.root_public_key did not sign the genesis in this controller's log: {_ADVICE}"
             )
         return
-    stated = state.winner(succession_key(path[0]))
-    if stated is not None and state.keys.roots.objection(stated.body()) is not None:
+    succession = state.winner(succession_key(path[0]))
+    if succession is not None and state.keys.roots.objection(succession.body()) is not None:
         raise ConfigError(
             "trust.root_chain names other roots than the log does: one of the two was signed by a stolen root key. "
             "Find out which before this controller goes on"

@@ -63,12 +63,12 @@ class SigningKeys:
         """Reads the key files again. Raises `OSError`, `KeyUnreadable`."""
         if self._path is None:
             return
-        found = [
+        keys = [
             (Ed25519Signer.load(path), path)
             for path in (_next_key_path(self._path), self._path)
             if path.exists()
         ]
-        self._others = [(key, path) for key, path in found if key.key_id != self._current.key_id]
+        self._others = [(key, path) for key, path in keys if key.key_id != self._current.key_id]
 
     def prepare(self) -> Ed25519Signer:
         """Returns the next key, and creates it if there is none. Raises `OSError`, `KeyUnreadable`, `WrongState`."""

@@ -35,7 +35,7 @@ class Arrivals:
         receipts = [receipt for receipt in _receipts_in(reply) if receipt.positions]
         if not receipts:
             return response
-        positions = _furthest(receipts)
+        positions = _highest_sequences(receipts)
         # Keep back a tenth of the caller's time, so that the response still arrives.
         timeout_s = MAX_WAIT_S if remaining_s is None else min(MAX_WAIT_S, remaining_s * 0.9)
         if await self._wait(positions, timeout_s):
@@ -50,11 +50,11 @@ class Arrivals:
             return True
         arrived = asyncio.Event()
 
-        def look(_: Applied) -> None:
+        def on_applied(_: Applied) -> None:
             if self._are_applied(positions):
                 arrived.set()
 
-        with self._changes.listen(look):
+        with self._changes.listen(on_applied):
             try:
                 async with asyncio.timeout(timeout_s):
                     await arrived.wait()
@@ -72,8 +72,8 @@ class Arrivals:
 
 def _response_type(method: str) -> type[Message]:
     service, _, name = method.lstrip("/").rpartition("/")
-    described = descriptor_pool.Default().FindServiceByName(service).FindMethodByName(name)
-    kind: type[Message] = message_factory.GetMessageClass(described.output_type)
+    descriptor = descriptor_pool.Default().FindServiceByName(service).FindMethodByName(name)
+    kind: type[Message] = message_factory.GetMessageClass(descriptor.output_type)
     return kind
 
 
@@ -87,13 +87,13 @@ def _receipts_in(reply: Message) -> Iterator[receipt_pb2.WriteReceipt]:
             yield result.receipt
 
 
-def _furthest(receipts: list[receipt_pb2.WriteReceipt]) -> dict[StreamId, int]:
+def _highest_sequences(receipts: list[receipt_pb2.WriteReceipt]) -> dict[StreamId, int]:
     """Returns the highest sequence number that the receipts name for each stream."""
-    found: dict[StreamId, int] = {}
+    highest: dict[StreamId, int] = {}
     for receipt in receipts:
         origin = Origin(receipt.controller, receipt.incarnation)
         for position in receipt.positions:
             if position.lane in LANES:
                 stream = StreamId(position.domain, origin, Lane(position.lane))
-                found[stream] = max(found.get(stream, 0), position.sequence)
-    return found
+                highest[stream] = max(highest.get(stream, 0), position.sequence)
+    return highest

@@ -130,8 +130,8 @@ class BlobStore:
 
     def digests(self) -> list[str]:
         """Returns the digests of all chunks. Blocks."""
-        found = (f"sha256:{path.name}" for path in self.directory.glob("??/*"))
-        return sorted(filter(DIGEST_PATTERN.fullmatch, found))
+        digests = (f"sha256:{path.name}" for path in self.directory.glob("??/*"))
+        return sorted(filter(DIGEST_PATTERN.fullmatch, digests))
 
     def size_bytes(self) -> int:
         """Returns the total size, with the few files that interrupted writes left behind. Blocks."""

@@ -1,6 +1,6 @@
 """Decides whether a configured child may have the ids that the configuration gives it.
 
-An id that is taken is no reason to stay down: a subtree can take one at any time. Only that child is refused.
+A taken id does not stop the controller, because a subtree can take one at any time. Only that child is refused.
 """
 
 from __future__ import annotations
@@ -14,15 +14,15 @@ from federation.sync.name_claims import serves_another
 
 
 def refused_children(config: ControllerConfig, state: State) -> dict[str, str]:
-    """Returns the configured children that get neither a key nor any event: controller -> why, and the way out."""
-    own = config.controller.domain
-    if state.authority.path_of(own) is None:
+    """Returns the children whose key and events are refused: controller id -> reason and remedy."""
+    own_domain = config.controller.domain
+    if state.authority.path_of(own_domain) is None:
         return {}
     return {
-        child.controller: f"{why}; set {child.controller} up again with a new id, and change [[children]] of "
+        child.controller: f"{reason}; set {child.controller} up again with a new id, and change [[children]] of "
         f"{config.controller.id}"
         for child in config.children
-        if (why := _why_refused(state, own, child))
+        if (reason := _why_refused(state, own_domain, child))
     }
 
 

@@ -31,14 +31,14 @@ RETRY_S = 15.0
 #: Share of the budget to which the store is trimmed once it exceeds the budget. Trimming less often costs less, because
 #: each time the history is compacted and the file rewritten. Replicas can follow the remaining commits without reading
 #: files.
-KEPT_SHARE = 0.5
+TRIM_TARGET_SHARE = 0.5
 
 #: Maximum size of the store, in budgets, up to which commits are kept for replicas that have not archived them. Beyond
 #: it, these replicas need copies of the archive files.
-MAX_HELD_BUDGETS = 4
+MAX_RETAINED_BUDGETS = 4
 
 #: Size of the commits not yet archived, in budgets, above which archiving no longer pauses for other work.
-MAX_LATE_BUDGETS = 1
+MAX_BACKLOG_BUDGETS = 1
 
 
 class Compaction:
@@ -48,14 +48,14 @@ class Compaction:
         self._replica = replica
         self._log = log
         self._budget_bytes = budget_bytes
-        self._late_bytes = MAX_LATE_BUDGETS * budget_bytes
+        self._max_backlog_bytes = MAX_BACKLOG_BUDGETS * budget_bytes
         self._time_slices = TimeSlices()
         #: Value of `applied_bytes` up to which all full segments are archived.
         self._archived_bytes = -SEGMENT_BYTES
         self._published_to = -1
-        self._left_behind: frozenset[str] = frozenset()
+        self._lagging_replicas: frozenset[str] = frozenset()
         #: Trimmed space may not have been returned to the system yet, for example by an earlier process.
-        self._to_reclaim = True
+        self._needs_reclaim = True
 
     async def run(self) -> None:
         """Compacts the log regularly, until cancelled."""
@@ -90,7 +90,7 @@ class Compaction:
             began_s = time.monotonic()
             while (segment := await log.archive_next()) is not None:
                 self._archived_bytes += segment.commit_bytes
-                if replica.applied_bytes - self._archived_bytes <= self._late_bytes:
+                if replica.applied_bytes - self._archived_bytes <= self._max_backlog_bytes:
                     await self._time_slices.rest(time.monotonic() - began_s)
                 began_s = time.monotonic()
             self._archived_bytes = applied_bytes
@@ -101,46 +101,46 @@ class Compaction:
     async def _trim(self) -> None:
         log = self._log
         mastership = Mastership(self._replica.journal().fencing_token)
-        kept = log.in_both()
-        size = sum(segment.commit_bytes for segment in kept)
-        trimmed = 0
-        if size > self._budget_bytes:
-            safe = await self._safe_offset(size)
-            for segment in kept:
-                if size <= KEPT_SHARE * self._budget_bytes or segment.end > safe:
+        segments = log.in_both()
+        size_bytes = sum(segment.commit_bytes for segment in segments)
+        trimmed_bytes = 0
+        if size_bytes > self._budget_bytes:
+            safe_offset = await self._safe_offset(size_bytes)
+            for segment in segments:
+                if size_bytes <= TRIM_TARGET_SHARE * self._budget_bytes or segment.end > safe_offset:
                     break
                 began_s = time.monotonic()
                 await log.trim(mastership, segment)
-                self._to_reclaim = True
-                size -= segment.commit_bytes
-                trimmed += segment.commit_bytes
+                self._needs_reclaim = True
+                size_bytes -= segment.commit_bytes
+                trimmed_bytes += segment.commit_bytes
                 await self._time_slices.rest(time.monotonic() - began_s)
-        if self._to_reclaim:
+        if self._needs_reclaim:
             reclaimed = await log.store.reclaim()
-            self._to_reclaim = False
-            if trimmed or reclaimed.freed_bytes:
+            self._needs_reclaim = False
+            if trimmed_bytes or reclaimed.freed_bytes:
                 _log.info(
                     "compacted the event log",
                     extra={
                         "start": log.start,
-                        "moved_bytes": trimmed,
+                        "moved_bytes": trimmed_bytes,
                         "freed_bytes": reclaimed.freed_bytes,
                         "stalled_s": round(reclaimed.stalled_s, 3),
                     },
                 )
 
-    async def _safe_offset(self, size: int) -> int:
+    async def _safe_offset(self, size_bytes: int) -> int:
         """Returns the offset before which the store's copy is no longer needed."""
-        own = self._replica.config.controller.replica
-        safe = min(self._replica.store.durable_to, self._log.archived_to)
+        own_replica = self._replica.config.controller.replica
+        safe_offset = min(self._replica.store.durable_to, self._log.archived_to)
         others = await self._log.store.archived()
-        behind = {replica: to for replica, to in others.items() if replica != own and to < safe}
-        if size <= MAX_HELD_BUDGETS * self._budget_bytes:
-            return min([safe, *behind.values()])
-        if behind.keys() - self._left_behind:
+        behind = {replica: offset for replica, offset in others.items() if replica != own_replica and offset < safe_offset}
+        if size_bytes <= MAX_RETAINED_BUDGETS * self._budget_bytes:
+            return min([safe_offset, *behind.values()])
+        if behind.keys() - self._lagging_replicas:
             _log.warning(
                 "compacting past replicas that have not archived the log",
                 extra={"replicas": sorted(behind)},
             )
-        self._left_behind = frozenset(behind)
-        return safe
+        self._lagging_replicas = frozenset(behind)
+        return safe_offset

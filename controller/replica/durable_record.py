@@ -1,4 +1,4 @@
-"""A small record beside the log that a master leaves to the next one, such as how far an export has come."""
+"""A small record beside the log that survives a fail-over, such as the position of an export."""
 
 from __future__ import annotations
 

@@ -227,14 +227,14 @@ class Journal:
         Without this, a busy event loop comes back to the journal after every second call. The journal would then
         commit, sign and wait for the disk for two writes at a time.
         """
-        enough = IDLE_ITERATIONS if self._last_batch_size > 1 else IDLE_ITERATIONS_ALONE
-        quiet = 0
-        end_s = self._loop.time() + MAX_ARRIVALS_S
-        while self._loop.time() < end_s:
+        idle_limit = IDLE_ITERATIONS if self._last_batch_size > 1 else IDLE_ITERATIONS_ALONE
+        idle_iterations = 0
+        deadline_s = self._loop.time() + MAX_ARRIVALS_S
+        while self._loop.time() < deadline_s:
             waiting = len(self._waiting)
             await asyncio.sleep(0)
-            quiet = quiet + 1 if len(self._waiting) == waiting else 0
-            if quiet == enough or len(self._waiting) >= MAX_REQUESTS_PER_COMMIT:
+            idle_iterations = idle_iterations + 1 if len(self._waiting) == waiting else 0
+            if idle_iterations == idle_limit or len(self._waiting) >= MAX_REQUESTS_PER_COMMIT:
                 return
 
     async def _commit_next(self) -> None:
@@ -255,7 +255,7 @@ class Journal:
             self._answer_in_flight(None)
             return
         built = proposal.build(os.urandom(16), self._replica, self.fencing_token)
-        traces = (gathered.waiting.trace for gathered in self._in_flight)
+        traces = (result.waiting.trace for result in self._in_flight)
         try:
             with self._telemetry.append(len(self._in_flight), len(built.data), traces):
                 self.head = await self._log.append(self._mastership, self.head, built.data)
@@ -287,7 +287,7 @@ class Journal:
 
         Other tasks run in between, so that a large commit does not delay them. The state does not change meanwhile.
         """
-        gathered = self._in_flight
+        results = self._in_flight
         slice_end_s = self._loop.time() + SLICE_S
         for _ in range(min(len(self._waiting), MAX_REQUESTS_PER_COMMIT)):
             if self._loop.time() > slice_end_s:
@@ -295,65 +295,65 @@ class Journal:
                 slice_end_s = self._loop.time() + SLICE_S
             if proposal.full or not self._waiting:
                 break
-            waiting = self._waiting.popleft()
-            if waiting.done.done():
+            request = self._waiting.popleft()
+            if request.done.done():
                 continue
             mark = proposal.mark()
-            alone = proposal.empty
+            is_first = proposal.empty
             try:
-                value = waiting.decide(proposal)
+                value = request.decide(proposal)
             except Exception as error:  # noqa: BLE001 whatever a request raises belongs to its caller
                 proposal.revert(mark)
-                if alone:
-                    _refuse(waiting, error)
+                if is_first:
+                    _refuse(request, error)
                 else:
-                    gathered.append(_Result(waiting, refusal=error))
+                    results.append(_Result(request, refusal=error))
                 continue
             drafted = proposal.mark() != mark
             if drafted and proposal.size > MAX_PROPOSED_BYTES:
                 size = proposal.size
                 proposal.revert(mark)
-                if not alone:
-                    self._waiting.appendleft(waiting)
+                if not is_first:
+                    self._waiting.appendleft(request)
                     break
                 _refuse(
-                    waiting, CommitTooLarge(f"{size} bytes exceed one commit; split the request")
+                    request, CommitTooLarge(f"{size} bytes exceed one commit; split the request")
                 )
-            elif alone and not drafted:
-                _answer(waiting, Committed(value, None))
+            elif is_first and not drafted:
+                _answer(request, Committed(value, None))
             else:
-                gathered.append(_Result(waiting, value, drafted))
+                results.append(_Result(request, value, drafted))
 
     def _answer_in_flight(self, offset: int | None) -> None:
-        for gathered in self._in_flight:
-            if gathered.refusal is not None:
-                _refuse(gathered.waiting, gathered.refusal)
+        for result in self._in_flight:
+            if result.refusal is not None:
+                _refuse(result.waiting, result.refusal)
             else:
-                at = offset if gathered.drafted else None
-                _answer(gathered.waiting, Committed(gathered.value, at))
+                commit_offset = offset if result.drafted else None
+                _answer(result.waiting, Committed(result.value, commit_offset))
         self._in_flight = []
 
     def _refuse_in_flight(self, error: Exception) -> None:
-        for gathered in self._in_flight:
-            _refuse(gathered.waiting, error)
+        for result in self._in_flight:
+            _refuse(result.waiting, error)
         self._in_flight = []
 
     def _fail(self, error: JournalError) -> None:
         if self._closed is None:
             self._closed = error
             self._wake.set()
-        for waiting in self._waiting:
-            _refuse(waiting, error)
+        for request in self._waiting:
+            _refuse(request, error)
         self._waiting.clear()
         if not self.failed.done():
             self.failed.set_result(error)
 
 
-def _answer(waiting: _Request, committed: Committed[Any]) -> None:
-    if not waiting.done.done():
-        waiting.done.set_result(committed)
+def _answer(request: _Request, committed: Committed[Any]) -> None:
+    if not request.done.done():
+        request.done.set_result(committed)
 
 
-def _refuse(waiting: _Request, error: Exception) -> None:
-    if not waiting.done.done():
-        waiting.done.set_exception(error)
+def _refuse(request: _Request, error: Exception) -> None:
+    if not request.done.done():
+        request.done.set_exception(error)

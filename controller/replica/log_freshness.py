@@ -23,7 +23,7 @@ _log = logging.getLogger(__name__)
 #: Interval in seconds between two requests for the log's end. The answers of a standby are at most about this old.
 POLL_INTERVAL_S = 1.0
 
-#: Age in seconds after which a replica's copy is called old. An etcd that elects a leader, or replaces a member,
+#: Age in seconds after which a replica's copy counts as stale. An etcd that elects a leader, or replaces a member,
 #: recovers sooner.
 STALE_AFTER_S = 10.0
 
@@ -59,11 +59,11 @@ class LogFreshness:
         """Returns once this replica holds everything that was in the log at the time of the call. Raises `LogError`."""
         requested_s = time.monotonic()
         head = await self._log.head()
-        read = asyncio.Event()
-        with self._changes.listen(lambda _: read.set()):
+        progressed = asyncio.Event()
+        with self._changes.listen(lambda _: progressed.set()):
             while self._state.next_offset < head.next_offset:
-                read.clear()
-                await read.wait()
+                progressed.clear()
+                await progressed.wait()
         self._in_sync_s = max(self._in_sync_s, requested_s)
 
     async def run(self) -> None:
@@ -87,7 +87,7 @@ class LogFreshness:
 
     @contextlib.asynccontextmanager
     async def unless_stale(self) -> AsyncIterator[None]:
-        """Raises `ReplicaStale` in the block if the replica's copy becomes old meanwhile."""
+        """Raises `ReplicaStale` in the block if the replica's copy becomes stale meanwhile."""
         try:
             async with asyncio.timeout(None) as scope:
                 self._scopes.add(scope)

@@ -60,8 +60,8 @@ def freshness_of(replica: Replica) -> Freshness:
 
 def required_node(facts: Facts, subject: str, within: str = "") -> NodeAt:
     """Returns the node; `within` is as for `home_of`. Raises `NotFound`, which names its domain if that is known."""
-    at = find_node(facts, subject, within)
-    if at is None:
+    node = find_node(facts, subject, within)
+    if node is None:
         home = home_of(facts, subject, within)
         metadata = {"subject": subject}
         where = "is not known here"
@@ -75,26 +75,27 @@ def required_node(facts: Facts, subject: str, within: str = "") -> NodeAt:
                 else f"lives in domain {home.domain}, of which nothing is known here"
             )
         raise NotFound(f"{subject} {where}", **metadata)
-    return at
+    return node
 
 
 def domain_to_write(state: State, subject: str, caller: Caller) -> str:
-    """Returns the domain of the node that a write names. A forwarded one means the node in the subtree that it comes
-    from. Raises `NotFound`.
+    """Returns the domain of the node that a write names. Raises `NotFound`.
+
+    For a forwarded write, it looks the node up in the forwarder's subtree.
     """
     return required_node(state, subject, forwarded_from(state, caller.via)).home.domain
 
 
 def node_in(facts: Facts, subject: str, domain: str) -> NodeAt:
     """Returns the node if it still lives in the domain to which the write was sent. Raises `NotFound`, `WrongState`."""
-    at = required_node(facts, subject, domain)
-    if at.home.domain != domain:
+    node = required_node(facts, subject, domain)
+    if node.home.domain != domain:
         raise WrongState(
-            f"{subject} was moved to domain {at.home.domain} just now; repeat the request",
+            f"{subject} was moved to domain {node.home.domain} just now; repeat the request",
             subject=subject,
-            domain=at.home.domain,
+            domain=node.home.domain,
         )
-    return at
+    return node
 
 
 def check_etag(expected: str, current: str, subject: str) -> None:
@@ -126,7 +127,7 @@ def permissions_to_change(change: node_pb2.DesiredState, mask: FieldMask) -> Per
 
 
 def check_autonomy(draft: WriteContext, permissions: Sequence[Permission]) -> None:
-    """Raises `AuthorityError` if an unconfirmed write lacks a permission. The first was checked with its place."""
+    """Raises `AuthorityError` if an unconfirmed write lacks a permission. Routing has checked the first one."""
     if not draft.unconfirmed:
         return
     identity = draft.proposal.identity

@@ -18,26 +18,26 @@ from souverix.trust.durable_files import sync_directory, write_durably
 
 T = TypeVar("T")
 
-#: One thread: a question sees every record that was begun before it.
+#: A single thread, so that a query sees every record whose write was started before it.
 _THREAD = ThreadPoolExecutor(1, "owners")
 
 _ADOPTED = "adopted"
 
 
 class Owned(NamedTuple):
-    """Content, as one domain has it."""
+    """A domain's claim to the content with a digest."""
 
     domain: str
     digest: str
 
     @property
     def is_valid(self) -> bool:
-        """Tells whether both parts are well-formed. Others are never recorded."""
+        """Whether domain and digest are well-formed. Invalid claims are never recorded."""
         return is_valid_id(self.domain) and is_digest(self.digest)
 
 
 class Owners:
-    """The records of one kind of content. Questions wait for `complete`. All methods raise `OSError`."""
+    """The records of one kind of content. Queries wait for `complete`. All methods raise `OSError`."""
 
     def __init__(self, directory: Path, complete: asyncio.Event) -> None:
         self._directory = directory
@@ -48,7 +48,7 @@ class Owners:
         await asyncio.get_running_loop().run_in_executor(_THREAD, self._add, list(owned))
 
     def share(self, owned: Iterable[Owned], domain: str) -> Future[None]:
-        """Begins to record one more owner of what is really owned so. Later questions see the result."""
+        """Starts to record `domain` as a further owner, for each claim that has a record. Later queries see it."""
         claimed = list(owned)
         return _THREAD.submit(
             lambda: self._add(Owned(domain, each.digest) for each in claimed if self._has(each))
@@ -64,20 +64,20 @@ class Owners:
     async def unproven(self, claimed: Iterable[Owned]) -> set[Owned]:
         """Returns the claims for which there is no record."""
         claims = list(claimed)
-        return await self._ask(lambda: {each for each in claims if not self._has(each)})
+        return await self._query(lambda: {each for each in claims if not self._has(each)})
 
     async def all(self) -> list[Owned]:
         """Returns all records."""
         return await self._find("??/*")
 
     async def _find(self, pattern: str) -> list[Owned]:
-        names = await self._ask(lambda: [path.name for path in self._directory.glob(pattern)])
+        names = await self._query(lambda: [path.name for path in self._directory.glob(pattern)])
         parts = (name.partition(".") for name in sorted(names))
         return [Owned(domain, f"sha256:{digits}") for digits, _, domain in parts]
 
-    async def _ask(self, question: Callable[[], T]) -> T:
+    async def _query(self, query: Callable[[], T]) -> T:
         await self._complete.wait()
-        return await asyncio.get_running_loop().run_in_executor(_THREAD, question)
+        return await asyncio.get_running_loop().run_in_executor(_THREAD, query)
 
     def _has(self, owned: Owned) -> bool:
         return owned.is_valid and self._path(owned).exists()
@@ -86,9 +86,9 @@ class Owners:
         changed = set[Path]()
         for each in owned:
             if each.is_valid and not (path := self._path(each)).exists():
-                for above in reversed([at for at in path.parents if not at.exists()]):
-                    above.mkdir(mode=0o700, exist_ok=True)
-                    changed.add(above.parent)
+                for parent in reversed([at for at in path.parents if not at.exists()]):
+                    parent.mkdir(mode=0o700, exist_ok=True)
+                    changed.add(parent.parent)
                 path.touch(mode=0o600)
                 changed.add(path.parent)
         for directory in changed:
@@ -103,7 +103,7 @@ class Ownership:
     """The owners of all content of one replica. All methods raise `OSError`."""
 
     def __init__(self, directory: Path) -> None:
-        #: Not set while the content of a release without owners is adopted.
+        #: Cleared while content from a release that recorded no owners is being adopted.
         self.complete = asyncio.Event()
         self.complete.set()
         #: Blobs and their chunks, by the domains whose nodes have sent them.
@@ -122,22 +122,22 @@ class Ownership:
         return "".join(lines).encode()
 
     async def load(self, dumped: bytes) -> None:
-        """Adds the records of a backup. Leaves out lines that are none."""
+        """Adds the records of a backup. Skips malformed lines."""
         rows = [line.split() for line in dumped.decode(errors="replace").splitlines()]
         for kind, owners in self._kinds.items():
             await owners.add(Owned(*row[1:]) for row in rows if len(row) == 3 and row[0] == kind)
 
 
 def is_adopted(directory: Path) -> bool:
-    """Tells whether the content in a directory has been given its owners, if it is from before they were recorded.
+    """Returns whether the content in a directory that predates ownership records has been assigned owners.
 
-    Each directory has its own mark: replicas may share their blobs, but not their payloads. Blocks. Raises `OSError`.
+    Each directory has its own marker: replicas may share their blobs, but not their payloads. Blocks. Raises `OSError`.
     """
     return (directory / _ADOPTED).exists()
 
 
 def set_adopted(directory: Path, adopted: bool) -> None:
-    """Sets what `is_adopted` tells. Blocks. Raises `OSError`."""
+    """Sets or clears the marker that `is_adopted` reads. Blocks. Raises `OSError`."""
     if adopted:
         directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         write_durably(directory / _ADOPTED, b"", private=True)

@@ -30,10 +30,10 @@ from souverix.v1 import audit_pb2
 
 K = TypeVar("K")
 
-#: Drafts what is due for one key. May run several times. Returns the draft of the rest, for another commit, or None.
+#: Drafts the events for one key. May run several times. Returns the remaining work for another commit, or None.
 Draft = Callable[[Proposal], "Draft | None"]
 
-#: What to write; or in how many seconds to requeue the key; or None: once a commit touches the key.
+#: The write to make; or the seconds after which to requeue the key; or None to wait until a commit touches the key.
 Outcome = Draft | float | None
 
 #: Keys written in one commit. All its events take effect at once, and calls are not answered meanwhile.
@@ -46,8 +46,9 @@ class Reconciler(ABC, Generic[K]):
     #: Shortest time between two commits, in seconds, unless many keys are to be written.
     pause_s = 0.05
 
-    #: Whether to wait until the controller has back what it wrote before its log was lost (`replica/recovery.py`).
-    #: Before that, it must not end anything by itself, because it may have decided otherwise.
+    #: Whether to wait until the controller has recovered what it wrote before a loss of its log
+    #: (`replica/recovery.py`). Until then it must not end anything on its own: it may have decided otherwise before the
+    #: loss.
     needs_recovery = False
 
     def __init__(self, replica: Replica) -> None:
@@ -80,41 +81,42 @@ class Reconciler(ABC, Generic[K]):
 
     async def run(self, journal: Journal) -> None:
         """Reconciles until cancelled, which is when the mastership ends."""
-        # The links do not tell when the past is known, so this polls.
+        # The links do not signal the end of the recovery, so this polls.
         while self.needs_recovery and not self.replica.steady_clock.has_recovered():  # noqa: ASYNC110
             await asyncio.sleep(POLL_INTERVAL_S)
-        drafts: dict[K, Draft] = {}
+        pending: dict[K, Draft] = {}
         next_commit_s = 0.0
         self.queue.clear()
         with self.replica.changes.listen(self.note):
             self.begin()
             while True:
                 for key in self.queue.due():
-                    drafts.pop(key, None)
+                    pending.pop(key, None)
                     with self.queue.attempt(key):
                         outcome = await self.reconcile(key)
                         if callable(outcome):
-                            drafts[key] = outcome
+                            pending[key] = outcome
                         else:
                             self.queue.done(key, outcome)
                 commit_is_due = not self.queue.has_due and time.monotonic() >= next_commit_s
-                if drafts and (commit_is_due or len(drafts) >= KEYS_PER_COMMIT):
-                    await self._commit(journal, drafts)
+                if pending and (commit_is_due or len(pending) >= KEYS_PER_COMMIT):
+                    await self._commit(journal, pending)
                     next_commit_s = time.monotonic() + self.pause_s
                 elif self.queue.has_due:
                     await asyncio.sleep(0)
                 else:
-                    await self.queue.wait(self.pause_s, 0.0 if drafts else None)
+                    await self.queue.wait(self.pause_s, 0.0 if pending else None)
 
-    async def _commit(self, journal: Journal, drafts: dict[K, Draft]) -> None:
-        """Commits some of the drafts, and removes them. The journal writes them together. Each is a request of its own,
-        so that calls are answered in between.
+    async def _commit(self, journal: Journal, pending: dict[K, Draft]) -> None:
+        """Commits up to `KEYS_PER_COMMIT` pending writes, and removes them from `pending`.
+
+        The journal commits them together. Each is a request of its own, so that calls are answered in between.
         """
-        some = {key: drafts.pop(key) for key in list(drafts)[:KEYS_PER_COMMIT]}
-        await asyncio.gather(*(self._commit_one(journal, *each) for each in some.items()))
+        batch = {key: pending.pop(key) for key in list(pending)[:KEYS_PER_COMMIT]}
+        await asyncio.gather(*(self._commit_one(journal, *each) for each in batch.items()))
 
-    async def _commit_one(self, journal: Journal, key: K, draft: Draft) -> None:
-        rest: Draft | None = draft
+    async def _commit_one(self, journal: Journal, key: K, write: Draft) -> None:
+        rest: Draft | None = write
         try:
             while rest is not None:
                 rest = await commit(journal, rest)

@@ -23,10 +23,10 @@ class Recovery:
 
     def __init__(
         self,
-        has_given_back: Callable[[], bool | None],
+        has_returned_streams: Callable[[], bool | None],
         now_s: Callable[[], float] = lambda: time.monotonic(),
     ) -> None:
-        self._has_given_back = has_given_back
+        self._has_returned_streams = has_returned_streams
         self._now_s = now_s
         self._unlinked_since_s: float | None = None
         self._is_complete = False
@@ -34,9 +34,9 @@ class Recovery:
     def is_complete(self) -> bool:
         """Returns whether the past is recovered, as far as this can be found out. Once true, it stays true."""
         if not self._is_complete:
-            given_back = self._has_given_back()
-            if given_back is not None:
-                self._unlinked_since_s, self._is_complete = None, given_back
+            has_returned = self._has_returned_streams()
+            if has_returned is not None:
+                self._unlinked_since_s, self._is_complete = None, has_returned
             elif self._unlinked_since_s is None:
                 self._unlinked_since_s = self._now_s()
             else:

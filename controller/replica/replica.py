@@ -1,4 +1,4 @@
-"""One replica of a controller: its state, its life, and its part in the election of the master.
+"""One replica of a controller: its state, its lifecycle, and its part in the election of the master.
 
 A replica opens its log, checks that it is the log it knows, replays it, and follows it. Meanwhile it campaigns for the
 mastership. It writes only while it is master.
@@ -219,15 +219,15 @@ class Replica:
         """
         without_truncated = self.state.validity.truncations.filter_commit
         if self._recent and first_offset >= self._recent[0][0].offset:
-            found, size = [], 0
-            for commit, bytes_ in islice(
+            recent, size = [], 0
+            for commit, commit_bytes in islice(
                 self._recent, first_offset - self._recent[0][0].offset, None
             ):
-                found.append(without_truncated(commit))
-                size += bytes_
+                recent.append(without_truncated(commit))
+                size += commit_bytes
                 if size >= max_bytes:
                     break
-            return found
+            return recent
         if first_offset >= self.state.next_offset:
             return []
         commits = await self.log.read(first_offset, max_bytes)
@@ -236,7 +236,7 @@ class Replica:
             commits = [each for each in commits if each[0] in control]
         return [without_truncated(event_pb2.Commit.FromString(data)) for _, data in commits]
 
-    # The replica's life.
+    # Lifecycle.
 
     async def run(self) -> None:
         """Runs the replica until it is cancelled.

@@ -38,16 +38,17 @@ _log = logging.getLogger(__name__)
 INTERVAL_S = 300.0
 
 #: Number of segments that are shortened together, some 64 MiB of commits.
-SEGMENTS_AT_ONCE = 16
+SEGMENTS_PER_JOB = 16
 
-#: How often a segment is shortened before all its events are old. Then it has been together with 4,096 others.
+#: Maximum number of times a segment is shortened before all its events are old. By then, it has been merged with 4,096
+#: others.
 EARLY_LEVELS = 3
 
 #: Share of the log's limit from which on less history is kept than configured.
-TIGHT_SHARE = 0.8
+DISK_PRESSURE_SHARE = 0.8
 
 #: Shares of the configured times that are tried in turn when space is tight: for reports, and for everything else.
-_SHORTER = ((1 / 4, 1), (1 / 16, 1), (0, 1), (0, 1 / 4), (0, 1 / 16), (0, 0))
+_RETENTION_STEPS = ((1 / 4, 1), (1 / 16, 1), (0, 1), (0, 1 / 4), (0, 1 / 16), (0, 0))
 
 _DAY_MS = 86_400_000
 
@@ -66,7 +67,7 @@ class Retention:
         self._log = log
         self._history = history
         self._copies = _copies(history.copies) if history.copies else None
-        #: Segments from which all history was removed to make room. To shorten them again would be in vain.
+        #: Segments whose whole history was removed to free space. Shortening them again would gain nothing.
         self._without_history: set[Segment] = set()
         self._clock: PacedClock | None = None
 
@@ -81,8 +82,9 @@ class Retention:
             await asyncio.sleep(INTERVAL_S)
 
     async def run_once(self, now_ms: int, boot_ms: int) -> None:
-        """Does all that is due at a time in milliseconds since the epoch and since the machine started, unless another
-        replica with the same archive is doing it. Raises `OSError` and `LogError`.
+        """Runs one pass, unless another replica with the same archive is running one.
+
+        `now_ms` counts from the epoch, `boot_ms` from the start of the machine. Raises `OSError` and `LogError`.
         """
         for each in self._unknown_domains():
             _log.log(
@@ -96,18 +98,18 @@ class Retention:
         paced_ms = await self._paced_ms(now_ms, boot_ms)
         lock = await asyncio.to_thread(self._log.directory.lock)
         with lock or nullcontext():
-            # Others may have removed what is on hold here. Then the replaced files are the only ones that have it.
+            # Another replica may have removed events that are on hold here. Then only the replaced files have them.
             await self._log.drop_replaced(only=() if self._history.has_hold else None)
             if lock is not None:
                 await self.copy_all()
                 await self._remove_released(paced_ms)
                 while await self.shorten_next(paced_ms):
                     pass
-                # The paced time may be so late that no room could be made.
+                # The paced clock may lag so far that no space could be freed.
                 await self.make_room(now_ms)
 
     async def _paced_ms(self, now_ms: int, boot_ms: int) -> int:
-        """Returns the time by which history ages. It starts in the archive: the clock may be wrong at the start."""
+        """Returns the time by which history ages. It starts from the archive, since the wall clock may be wrong."""
         if self._clock is None:
             segments = self._log.only_archived() or self._log.segments[:1]
             self._clock = PacedClock(await self._last_ms(segments[-1]), boot_ms)
@@ -136,9 +138,9 @@ class Retention:
                 await self._shorten(parts, cutoffs)
                 return True
         finished_to = (await self._progress()).finished_to
-        parts = [each for each in segments if each.end > finished_to][:SEGMENTS_AT_ONCE]
-        # What is still too young at the last time would stay for ever.
-        if len(parts) < SEGMENTS_AT_ONCE or await self._last_ms(parts[-1]) >= min(
+        parts = [each for each in segments if each.end > finished_to][:SEGMENTS_PER_JOB]
+        # Events that are too young in this last pass would stay forever.
+        if len(parts) < SEGMENTS_PER_JOB or await self._last_ms(parts[-1]) >= min(
             times_ms, default=0
         ):
             return False
@@ -148,16 +150,16 @@ class Retention:
 
     async def _remove_released(self, now_ms: int) -> None:
         """Shortens all shortened segments again, if they have old events of a domain whose hold was lifted."""
-        cutoffs, held = self._cutoffs(now_ms), (await self._progress()).held
-        if cutoffs.keys().isdisjoint(held):
+        cutoffs, on_hold = self._cutoffs(now_ms), (await self._progress()).held
+        if cutoffs.keys().isdisjoint(on_hold):
             return
         segments = self._log.only_archived()
-        for first in range(0, len(segments), SEGMENTS_AT_ONCE):
-            parts = segments[first : first + SEGMENTS_AT_ONCE]
+        for first in range(0, len(segments), SEGMENTS_PER_JOB):
+            parts = segments[first : first + SEGMENTS_PER_JOB]
             if any(part.level for part in parts):
                 await self._shorten(parts, cutoffs)
         # Nothing counts as finished: the domain may keep its history for longer than the others.
-        await self._save_progress(Progress(held=[each for each in held if each not in cutoffs]))
+        await self._save_progress(Progress(held=[each for each in on_hold if each not in cutoffs]))
 
     async def _progress(self) -> Progress:
         return await asyncio.to_thread(
@@ -168,18 +170,18 @@ class Retention:
         await asyncio.to_thread(progress.write, self._log.directory.path, self._replica.log_nonce)
 
     async def make_room(self, now_ms: int) -> None:
-        """Keeps less history than configured, as little less as possible, if the log nears its limit.
+        """Shortens the retention step by step while the log is near its disk limit.
 
         Raises `OSError` and `LogError`.
         """
         if not self._cutoffs(now_ms):
             return
-        for share_of_reports, share_of_state in _SHORTER:
+        for share_of_reports, share_of_state in _RETENTION_STEPS:
             segments = self._log.only_archived()
-            for first in range(0, len(segments), SEGMENTS_AT_ONCE):
-                if (await self._log.storage()).used_share < TIGHT_SHARE:
+            for first in range(0, len(segments), SEGMENTS_PER_JOB):
+                if (await self._log.storage()).used_share < DISK_PRESSURE_SHARE:
                     return
-                parts = segments[first : first + SEGMENTS_AT_ONCE]
+                parts = segments[first : first + SEGMENTS_PER_JOB]
                 if not self._without_history.issuperset(parts):
                     cutoffs = self._cutoffs(now_ms, share_of_reports, share_of_state)
                     await self._shorten(parts, cutoffs)
@@ -195,11 +197,11 @@ class Retention:
         state = self._replica.state
         return {
             domain: Cutoff(
-                now_ms - int(kept.reports_days * share_of_reports * _DAY_MS),
-                now_ms - int(kept.state_days * share_of_state * _DAY_MS),
+                now_ms - int(retention.reports_days * share_of_reports * _DAY_MS),
+                now_ms - int(retention.state_days * share_of_state * _DAY_MS),
             )
             for domain in {stream.domain for stream in state.streams}
-            if not (kept := history_of(self._history, state, domain)).hold
+            if not (retention := history_of(self._history, state, domain)).hold
         }
 
     def _unknown_domains(self) -> list[DomainHistorySection]:
@@ -217,9 +219,9 @@ class Retention:
         state, directory = self._replica.state, self._log.directory
         own_domain = self._replica.config.controller.domain
         progress = await self._progress()
-        held = {stream.domain for stream in state.streams}.difference(cutoffs, progress.held)
-        if held:
-            await self._save_progress(replace(progress, held=[*progress.held, *held]))
+        on_hold = {stream.domain for stream in state.streams}.difference(cutoffs, progress.held)
+        if on_hold:
+            await self._save_progress(replace(progress, held=[*progress.held, *on_hold]))
         job = Job(
             str(directory.path),
             [directory.file_of(part).name for part in parts],
@@ -238,29 +240,29 @@ class Retention:
         )
 
 
-def _copies(place: str) -> Copies:
+def _copies(location: str) -> Copies:
     try:
         from controller.eventlog.archive.copies import Copies  # its dependency is optional
 
-        return Copies(place)
+        return Copies(location)
     except ImportError as error:
         raise ConfigError(
             f"history.copies is set, and {error.name} is not installed: run pip install '.[archive]'"
         ) from error
     except (ValueError, OSError) as error:
-        raise ConfigError(f"history.copies {place!r} cannot be used: {error}") from error
+        raise ConfigError(f"history.copies {location!r} cannot be used: {error}") from error
 
 
 def _candidates(segments: Sequence[Segment]) -> list[Sequence[Segment]]:
-    """Returns the first neighbours of each level that can be shortened together."""
-    found: dict[int, Sequence[Segment]] = {}
+    """Returns, for each level, the first run of adjacent segments that can be shortened together."""
+    by_level: dict[int, Sequence[Segment]] = {}
     begin = 0
-    for at, segment in enumerate(segments):
+    for index, segment in enumerate(segments):
         if segment.level != segments[begin].level:
-            begin = at
-        is_full = at - begin + 1 == SEGMENTS_AT_ONCE
+            begin = index
+        is_full = index - begin + 1 == SEGMENTS_PER_JOB
         if is_full:
             if segment.level < EARLY_LEVELS:
-                found.setdefault(segment.level, segments[begin : at + 1])
-            begin = at + 1
-    return list(found.values())
+                by_level.setdefault(segment.level, segments[begin : index + 1])
+            begin = index + 1
+    return list(by_level.values())

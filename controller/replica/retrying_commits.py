@@ -35,7 +35,7 @@ _log = logging.getLogger(__name__)
 #: Pause in seconds before the next try. It is as long as a typical short outage, and puts little load on the log.
 RETRY_S = 0.5
 
-#: Share of the log's disk limit from which on reports wait. Nodes keep them.
+#: Share of the log's disk limit at which reports are paused. Nodes buffer them meanwhile.
 REPORTS_SHARE = 0.95
 
 #: Pause in seconds before the next check for space. Only the removal of old events makes some.
@@ -50,7 +50,7 @@ MAX_SUBMISSION_BYTES = 256 * 1024
 MAX_SUBMISSION_FACTS = 500
 
 #: Maximum number of commits to append again at once. If each holds one event, they fit into one new commit.
-COMMITS_AT_ONCE = 256
+REAPPEND_BATCH_COMMITS = 256
 
 
 async def commit(journal: Journal, decide: Callable[[Proposal], T]) -> T:
@@ -71,9 +71,9 @@ async def commit(journal: Journal, decide: Callable[[Proposal], T]) -> T:
 
 async def wait_for_log_space(storage: Callable[[], LogStorage | None]) -> None:
     """Waits while the log has no room for reports, because the rest of its disk space is kept for other writes."""
-    while (used := storage()) is not None and used.used_share >= REPORTS_SHARE:
+    while (usage := storage()) is not None and usage.used_share >= REPORTS_SHARE:
         _log.warning(
-            "node reports paused: event log nearly full", extra={"used": round(used.used_share, 2)}
+            "node reports paused: event log nearly full", extra={"used": round(usage.used_share, 2)}
         )
         await asyncio.sleep(NO_ROOM_RETRY_S)
 
@@ -95,7 +95,7 @@ async def reappend_all(state: State, log: Log, journal: Journal) -> bool:
     Nothing else may be written to the journal before. Returns False if the mastership was lost meanwhile; the next
     master then continues.
     """
-    while offsets := state.reappending.next(COMMITS_AT_ONCE):
+    while offsets := state.reappending.next(REAPPEND_BATCH_COMMITS):
         try:
             commits = [
                 event_pb2.Commit.FromString((await log.read(offset, 1))[0][1]) for offset in offsets

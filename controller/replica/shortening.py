@@ -35,7 +35,7 @@ REPORTED_ASPECTS = frozenset(
 
 @dataclass(frozen=True, slots=True)
 class Cutoff:
-    """Times in milliseconds since the epoch. What was replaced before is removed."""
+    """Times in milliseconds since the epoch. Values that were superseded before them are removed."""
 
     reports_ms: int
     state_ms: int
@@ -65,10 +65,7 @@ class Job:
 
 
 def run_job(job: Job) -> int:
-    """Writes the shortened segments, and returns how many events they lack that were there before.
-
-    Raises `OSError` and `LogCorrupt`.
-    """
+    """Writes the shortened segments, and returns the number of removed events. Raises `OSError` and `LogCorrupt`."""
     directory = ArchiveDirectory(Path(job.directory))
     segments = [directory.at(name) for name in job.segments]
     streams = {
@@ -86,8 +83,8 @@ def run_job(job: Job) -> int:
         for commit in reversed(directory.read(segment).commits):
             superseded.scan(event_pb2.Commit.FromString(commit))
     for parts, commits in _joined(directory, segments, superseded.events):
-        left = [(each.offset, each.SerializeToString()) for each in shorten(commits, {})]
-        directory.write(shortened_segment(parts, left), left)
+        remaining = [(each.offset, each.SerializeToString()) for each in shorten(commits, {})]
+        directory.write(shortened_segment(parts, remaining), remaining)
     return sum(map(len, superseded.events.values()))
 
 
@@ -96,20 +93,20 @@ def _joined(
     segments: Sequence[Segment],
     superseded: Mapping[StreamId, set[int]],
 ) -> Iterator[tuple[list[Segment], list[event_pb2.Commit]]]:
-    """Yields the commits that are left, as many as fit into one segment, with the segments from which they come."""
+    """Yields the remaining commits in groups that fit into one segment, each with its source segments."""
     parts: list[Segment] = []
     commits: list[event_pb2.Commit] = []
     size = 0
     for segment in segments:
         read = map(event_pb2.Commit.FromString, directory.read(segment).commits)
-        left = shorten(read, superseded)
-        left_size = sum(commit.ByteSize() for commit in left)
-        if parts and size + left_size > SEGMENT_BYTES:
+        remaining = shorten(read, superseded)
+        remaining_bytes = sum(commit.ByteSize() for commit in remaining)
+        if parts and size + remaining_bytes > SEGMENT_BYTES:
             yield parts, commits
             parts, commits, size = [], [], 0
         parts.append(segment)
-        commits += left
-        size += left_size
+        commits += remaining
+        size += remaining_bytes
     yield parts, commits
 
 

@@ -78,8 +78,8 @@ class WriteContext(NamedTuple):
     request_id: str = ""
     #: Digest of the request's method and content; empty without a request_id.
     request_digest: bytes = b""
-    #: Checks the drafts so far by the rules of their kinds, as it is done after the decision. A batch calls it after
-    #: each item, so that items are refused singly. None: the write is no client's.
+    #: Checks the drafts so far against the rules of their kinds. A batch calls it after each item, so that items are
+    #: refused one by one. None: the write does not come from a client.
     check_rules: Callable[[WriteContext], None] | None = None
 
     def write(self, domain: str, subject: str, aspect: Aspect[B], body: B) -> Write[B]:
@@ -185,19 +185,19 @@ class Writer:
                 lambda proposal: self._decide_in(span.context, call, journal, proposal),
                 span.context,
             )
-        decided = committed.value
-        if decided.forward_to:
+        decision = committed.value
+        if decision.forward_to:
             try:
-                return Forwarded(await self._forward_and_wait(call, decided.forward_to))
+                return Forwarded(await self._forward_and_wait(call, decision.forward_to))
             except NoRoute:
                 # No controller made the write. Decide again, as if the link to the next controller were down.
-                beyond = (*call.unreachable_masters, decided.forward_to)
-                return await self.execute(call._replace(unreachable_masters=beyond))
+                unreachable = (*call.unreachable_masters, decision.forward_to)
+                return await self.execute(call._replace(unreachable_masters=unreachable))
         offset = committed.offset
-        if decided.repeated:
-            decided, offset = self._original_outcome(call)
-        await self._wait_durable(call, decided.positions)
-        return Executed(self._receipt(call, journal, decided, offset, levels))
+        if decision.repeated:
+            decision, offset = self._original_outcome(call)
+        await self._wait_durable(call, decision.positions)
+        return Executed(self._receipt(call, journal, decision, offset, levels))
 
     def _decide_in(
         self, trace: str, call: WriteCall, journal: Journal, proposal: Proposal
@@ -223,7 +223,7 @@ class Writer:
             return await self._arrivals.wait_for_write(call.method, response, remaining_s)
 
     async def _forward(self, call: WriteCall, master: str) -> bytes:
-        """Forwards the write to the master-of-record. As long as it may have been made there, it is not made here."""
+        """Forwards the write to the master-of-record, and records this, so that it is not also executed here."""
         request = (call.caller.principal, call.request_id)
         self._forwarded.sending(request, master)
         try:
@@ -289,12 +289,12 @@ class Writer:
     def _route(self, call: WriteCall, permission: Permission, journal: Journal) -> WriteDecision:
         table = self._state.authority
         record = table.records.get(call.domain)
-        me = journal.identity.controller
+        controller = journal.identity.controller
         master = record.master_of_record if record is not None else ""
-        link_up = master not in ("", me, *call.unreachable_masters) and self._forwarder.link_up(
+        link_up = master not in ("", controller, *call.unreachable_masters) and self._forwarder.link_up(
             master
         )
-        return table.decide_write(me, self._own_domain, call.domain, permission, link_up=link_up)
+        return table.decide_write(controller, self._own_domain, call.domain, permission, link_up=link_up)
 
     def _check_not_forwarded(self, call: WriteCall) -> None:
         """Raises `AuthorityError` if the write was forwarded and its outcome is unknown: it could be executed twice."""
@@ -337,9 +337,9 @@ class Writer:
     async def _wait_durable(self, call: WriteCall, positions: Sequence[Position]) -> None:
         if not call.durable_at or call.durable_at == self._own_domain or not positions:
             return
-        remaining = call.caller.remaining_s
+        remaining_s = call.caller.remaining_s
         # Keep back a tenth of the caller's time, so that the receipt still arrives before the deadline.
-        timeout_s = DEFAULT_DURABILITY_WAIT_S if remaining is None else max(0.0, remaining * 0.9)
+        timeout_s = DEFAULT_DURABILITY_WAIT_S if remaining_s is None else max(0.0, remaining_s * 0.9)
         with self._telemetry.span(
             "write.durability", attributes={"souverix.durable_at": call.durable_at}
         ):
@@ -349,22 +349,22 @@ class Writer:
         self,
         call: WriteCall,
         journal: Journal,
-        decided: _Decision,
+        decision: _Decision,
         offset: int | None,
         levels: Sequence[str],
     ) -> receipt_pb2.WriteReceipt:
-        receipt = receipt_pb2.WriteReceipt(unconfirmed=decided.unconfirmed)
-        if call.validate_only and not decided.repeated:
+        receipt = receipt_pb2.WriteReceipt(unconfirmed=decision.unconfirmed)
+        if call.validate_only and not decision.repeated:
             return receipt
         receipt.domain = call.domain
         receipt.controller = journal.identity.controller
-        receipt.repeated_request = decided.repeated
-        if decided.positions:
-            receipt.controller, receipt.incarnation = decided.positions[0][0].origin
-            fill_positions(receipt, decided.positions)
+        receipt.repeated_request = decision.repeated
+        if decision.positions:
+            receipt.controller, receipt.incarnation = decision.positions[0][0].origin
+            fill_positions(receipt, decision.positions)
             receipt.durable_at.append(self._own_domain)
             receipt.durable_at.extend(
-                self._durability.domains_holding(decided.positions, levels[1:])
+                self._durability.domains_holding(decision.positions, levels[1:])
             )
         if offset is not None and receipt.controller == journal.identity.controller:
             receipt.commit_offset = offset
@@ -396,7 +396,7 @@ def given_request_id(request_id: str) -> str:
 def check_repeat(earlier: bytes, request_id: str, digest: bytes) -> None:
     """Raises `RequestIdReused` if the request id was used before for a request with another digest.
 
-    The refusal tells nothing of that request: a namesake of the caller may have made it in another domain.
+    The refusal reveals nothing about that request: a caller of the same name may have made it in another domain.
     """
     if earlier != digest:
         raise RequestIdReused(
@@ -406,14 +406,14 @@ def check_repeat(earlier: bytes, request_id: str, digest: bytes) -> None:
         )
 
 
-def audit_override(draft: WriteContext, domain: str, resource: str, why: str) -> None:
-    """Names in the audit log why a client has nodes changed although their constraints or a freeze forbid it."""
+def audit_override(draft: WriteContext, domain: str, resource: str, reason: str) -> None:
+    """Audits a client's `reason` for changing nodes in spite of their constraints or a freeze."""
     record = audit_pb2.AuditRecord(
         principal=draft.principal,
         action="constraints.overridden",
         resource=resource,
         outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
-        message=why,
+        message=reason,
         request_id=draft.request_id,
     )
     write_audit(draft.proposal, record, domain=domain)

@@ -39,9 +39,9 @@ class BlobDownloads(Part):
         check_digest(request.digest, "digest")
         check_reader(self._replica, caller, BLOBS)
         sees = self._replica.authorizer.sees(caller)
-        domain, reference, is_held = await self._find(request.digest, sees)
-        if not is_held:
-            raise self._not_held(request.digest, domain)
+        domain, reference, is_available = await self._find(request.digest, sees)
+        if not is_available:
+            raise self._not_found(request.digest, domain)
         chunks = chunks_in(reference) if reference is not None else [request.digest]
         size = reference.size_bytes if reference is not None else 0
         if reference is not None and request.offset > size:
@@ -52,7 +52,7 @@ class BlobDownloads(Part):
             try:
                 data = await self._blobs.get(digest)
             except ChunkMissing as error:
-                raise self._not_held(request.digest, domain) from error
+                raise self._not_found(request.digest, domain) from error
             piece = data[max(0, request.offset - position) :]
             if piece or not sent:
                 sent = True
@@ -69,23 +69,23 @@ class BlobDownloads(Part):
         """Returns the domain and the reference of an inventory that names a blob, and whether the caller may have the
         blob. Without such an inventory, the blob can only be a single chunk.
         """
-        named_in = ""
+        referring_domain = ""
         for domain, reference in _references_to(self._state, digest, sees):
             if not await self._blobs.lacking(Owned(domain, d) for d in chunks_in(reference)):
                 return domain, reference, True
-            named_in = domain
+            referring_domain = domain
         reporters = await self._blobs.owners.reported.of(digest)
         uploaders = await self._blobs.owners.uploaded.of(digest)
-        # What no domain has reported belongs to the controller's own.
-        return named_in, None, any(map(sees, (reporters or {self._own_domain}) | uploaders))
+        # Content that no domain has reported belongs to the controller's own domain.
+        return referring_domain, None, any(map(sees, (reporters or {self._own_domain}) | uploaders))
 
-    def _not_held(self, digest: str, domain: str) -> NotFound:
-        """Returns the refusal for a blob that an inventory of `domain` names, or none that the caller sees."""
-        if keeper := restricting_domain(self._state, BLOBS, domain, self._own_domain):
+    def _not_found(self, digest: str, domain: str) -> NotFound:
+        """Returns the error for an unavailable blob. `domain` has an inventory that names it; empty if none is visible."""
+        if restricting := restricting_domain(self._state, BLOBS, domain, self._own_domain):
             return NotFound(
-                f"{digest} is kept in {keeper} by its data policy; ask the controller of {keeper}",
+                f"{digest} is kept in {restricting} by its data policy; ask the controller of {restricting}",
                 digest=digest,
-                domain=keeper,
+                domain=restricting,
             )
         return NotFound(
             f"{digest} is not held here for a domain that you may read, or not whole; ask the controller of the node "
@@ -108,12 +108,18 @@ def _references_to(
     """Returns the references that list the chunks of a blob: at most one of each domain that the caller sees."""
     wanted, sees = digest.encode(), cache(sees)
     scan = Scan(state)
-    found: dict[str, observation_pb2.BlobRef] = {}
+    references: dict[str, observation_pb2.BlobRef] = {}
     for domain, subject in state.subjects_everywhere("nodes"):
-        if domain in found or not sees(domain) or not may_be(state, domain, subject, HAS_BLOBS):
+        if (
+            domain in references
+            or not sees(domain)
+            or not may_be(state, domain, subject, HAS_BLOBS)
+        ):
             continue
         for write in scan.siblings(Key(domain, subject, INVENTORY)):
             # The digest appears literally in the event, so only events that contain it need decoding.
             if wanted in write.raw:
-                found.update((domain, each) for each in write.body().blobs if each.digest == digest)
-    return list(found.items())
+                references.update(
+                    (domain, each) for each in write.body().blobs if each.digest == digest
+                )
+    return list(references.items())

@@ -56,7 +56,7 @@ REFUSALS_PER_S = 5.0
 REFUSALS_BURST = 20
 
 #: Maximum length of a refusal's text, in characters: the text may quote what the caller sent.
-MAX_TEXT = 1024
+MAX_TEXT_LENGTH = 1024
 
 #: Prefixes of methods that only read. Their refusals are not audited, unless the caller
 #: itself was refused or lacks the permission.
@@ -194,8 +194,8 @@ def _resource_of(request: Any) -> str:
         return ""
     if request.DESCRIPTOR.name.startswith("Update"):
         request = updated(request)
-    named = (getattr(request, field, "") for field in ("name", "node"))
-    return next((each for each in named if isinstance(each, str) and each), "")
+    names = (getattr(request, field, "") for field in ("name", "node"))
+    return next((each for each in names if isinstance(each, str) and each), "")
 
 
 def kind_of_call(request_streaming: bool, response_streaming: bool) -> str:
@@ -228,19 +228,19 @@ class RefusalAudit:
             action=method.lstrip("/"),
             resource=(
                 metadata.get("subject") or _resource_of(request) or metadata.get("domain", "")
-            )[:MAX_TEXT],
+            )[:MAX_TEXT_LENGTH],
             source=caller.source,
             issued_by=caller.issued_by,
             outcome=(
                 audit_pb2.AUDIT_OUTCOME_DENIED if denied else audit_pb2.AUDIT_OUTCOME_REJECTED
             ),
             reason=str(error.reason),
-            message=str(error)[:MAX_TEXT],
+            message=str(error)[:MAX_TEXT_LENGTH],
             suppressed_count=self._suppressed,
         )
         self._suppressed = 0
-        hidden = error.hidden_domain if isinstance(error, AccessDenied) else ""
-        domain = hidden or metadata.get("domain") or self._replica.config.controller.domain
+        hidden_domain = error.hidden_domain if isinstance(error, AccessDenied) else ""
+        domain = hidden_domain or metadata.get("domain") or self._replica.config.controller.domain
         try:
             await self._replica.journal().submit(lambda p: write_audit(p, record, domain=domain))
         except (JournalError, LogError, FederationError):
@@ -256,8 +256,8 @@ async def _answer(
     """Answers a call with a stream of responses."""
     _check_parsed(request)
     permission.renew()
-    given = _parsed(request) if isinstance(request, AsyncIterator) else request
-    responses = inner(given, context)
+    argument = _parsed(request) if isinstance(request, AsyncIterator) else request
+    responses = inner(argument, context)
     if not isinstance(responses, AsyncGenerator):
         await responses  # The handler writes to the context itself, as the health service does.
         return
@@ -414,10 +414,10 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
         self._telemetry.refused(getattr(error, "reason", "") or type(error).__name__)
         if status_of(error).code == code_pb2.INTERNAL:
             _log.exception("RPC failed", extra={"method": method}, exc_info=error)
-        reading = method.rpartition("/")[2].startswith(READ_PREFIXES)
+        is_read = method.rpartition("/")[2].startswith(READ_PREFIXES)
         refusal = refusal_in(error)
         if refusal is not None and (
-            not reading or isinstance(refusal, (ClientRefused, AccessDenied))
+            not is_read or isinstance(refusal, (ClientRefused, AccessDenied))
         ):
             # The request may be refused before its caller is identified, and the principal may be malformed
             # too.

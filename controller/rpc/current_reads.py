@@ -59,7 +59,7 @@ CONFIRM_TIMEOUT_S = 3.0
 PENDING_TIMEOUT_S = 3.0
 
 #: Maximum number of unreachable domains named in a refusal.
-DOMAINS_NAMED = 5
+MAX_DOMAINS_NAMED = 5
 
 
 #: Reads that compare facts with the policies along a domain's path. All other reads return what was
@@ -98,7 +98,7 @@ COUNTING_METHODS: Final = frozenset(
     }
 )
 
-#: Fields of nodes that depend on policies. A read of other fields only does not.
+#: Node fields that depend on policies. A read that asks only for other fields does not depend on them.
 EVALUATED_FIELDS: Final = frozenset(
     {"*", "drift", "effective_desired_state", "governing_policy", "supply_chain"}
 )
@@ -175,9 +175,9 @@ class CurrentReads:
 
     async def _check_pending(self) -> None:
         """Waits until lists and counts include all changes of nodes. Refuses the read if this takes too long."""
-        end_s = time.monotonic() + PENDING_TIMEOUT_S
+        deadline_s = time.monotonic() + PENDING_TIMEOUT_S
         while pending := (await self._replica.nodes.caught_up()).pending:
-            if time.monotonic() >= end_s:
+            if time.monotonic() >= deadline_s:
                 raise ServiceError(
                     grpc.StatusCode.UNAVAILABLE,
                     "NOT_CURRENT",
@@ -223,14 +223,14 @@ def _not_current(reason: str, domains: list[str], message: str) -> ServiceError:
 
 
 def _abbreviate(domains: list[str]) -> str:
-    more = len(domains) - DOMAINS_NAMED
-    return ", ".join(domains[:DOMAINS_NAMED]) + (f" and {more} more" if more > 0 else "")
+    more = len(domains) - MAX_DOMAINS_NAMED
+    return ", ".join(domains[:MAX_DOMAINS_NAMED]) + (f" and {more} more" if more > 0 else "")
 
 
 def _has_as_of_time(method: str) -> bool:
     """Tells whether a method's response has the field `as_of_time`."""
-    found = descriptor_pool.Default().FindMethodByName(method[1:].replace("/", "."))
-    return "as_of_time" in found.output_type.fields_by_name
+    descriptor = descriptor_pool.Default().FindMethodByName(method[1:].replace("/", "."))
+    return "as_of_time" in descriptor.output_type.fields_by_name
 
 
 def _format_time(time_ms: int) -> str:
@@ -246,12 +246,12 @@ def _is_read(request: Any) -> bool:
 
 def domains_asked(scope: ScopeRule, request: Any, state: State, own_domain: str) -> set[str]:
     """Returns the domains that a read covers. Empty if the answer is not about domains."""
-    found = domains_of(scope, request, state, own_domain)
-    if not found and scope is ScopeRule.LISTED:
-        found = set(state.authority.records)
+    domains = domains_of(scope, request, state, own_domain)
+    if not domains and scope is ScopeRule.LISTED:
+        domains = set(state.authority.records)
     if getattr(request, "include_subtree", False):
-        found = {below for domain in found for below in state.authority.subtree_of(domain)}
-    return found
+        domains = {below for domain in domains for below in state.authority.subtree_of(domain)}
+    return domains
 
 
 def domains_above(method: str, request: Any, requested: set[str], state: State) -> set[str]:

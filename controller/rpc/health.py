@@ -29,7 +29,7 @@ ANSWER_TIMEOUT_S = 10.0
 
 
 def is_serving(address: str, tls: ClientTls | None, service: str = "") -> bool:
-    """Asks the replica that listens at an address for its health, or for that of one service.
+    """Returns whether the replica at `address`, or one of its services, reports SERVING.
 
     Raises `grpc.RpcError` if it does not answer.
     """
@@ -59,7 +59,7 @@ class HealthStatus:
         health_pb2_grpc.add_HealthServicer_to_server(self._servicer, server)
 
     async def begin_replay(self) -> None:
-        """Reports that the process lives, and does not serve yet. Other listeners are closed until it serves."""
+        """Reports that the process is alive but not ready. The other listeners stay closed until it is ready."""
         await self._servicer.set(LIVENESS, health_pb2.HealthCheckResponse.SERVING)
         await self._servicer.set("", health_pb2.HealthCheckResponse.NOT_SERVING)
 

@@ -20,9 +20,9 @@ OPTIONS = [
 
 
 class HealthListener:
-    """It opens before the log is replayed, because a long replay is no reason to restart the process.
+    """The health port, or nothing if `address` is empty.
 
-    Without an address, there is no listener.
+    It opens before the log is replayed, because a long replay is no reason to restart the process.
     """
 
     def __init__(self, freshness: LogFreshness, address: str) -> None:
@@ -32,7 +32,7 @@ class HealthListener:
         self.status.add_to(self._server)
 
     async def open(self) -> None:
-        """Reports that the process lives, and does not serve yet. Raises `OSError`."""
+        """Opens the port, and reports that the process is alive but not ready. Raises `OSError`."""
         await self.status.begin_replay()
         if self._address:
             await listen(self._server, "listen.health_address", self._address)

@@ -1,4 +1,4 @@
-"""What a feature installs itself into: the components that features share, and the tasks of one replica.
+"""The host of features: the components that they share, and the tasks of one replica.
 
 The host has what no controller can do without: the replica, authentication, the listeners, the streams of agents and
 relays, and the stores of content. Each package in `controller/features/` adds the rest in its `install(host)`.
@@ -166,7 +166,7 @@ class Host:
         component: T = self._components[kind]
         return component
 
-    # For whoever assembled it.
+    # Lifecycle.
 
     def start(self) -> None:
         """Starts the replica and the components. The ports open once the log is replayed."""

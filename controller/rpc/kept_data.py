@@ -1,4 +1,4 @@
-"""Holds callers to the data policies of domains (`DomainSpec.kept_data`)."""
+"""Enforces the data policies of domains (`DomainSpec.kept_data`) on callers."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ def check_reader(replica: Replica, caller: Caller, kind: data_policy_pb2.DataKin
 
     Callers without a certificate or token are not refused: they only exist on loopback.
     """
-    own, issuer = replica.config.controller.domain, caller.issued_by
-    keeper = restricting_domain(replica.state, kind, own, issuer) if issuer else ""
-    if keeper:
+    own_domain, issuer = replica.config.controller.domain, caller.issued_by
+    restricting = restricting_domain(replica.state, kind, own_domain, issuer) if issuer else ""
+    if restricting:
         label = enum_name(data_policy_pb2.DataKind.DESCRIPTOR, kind).lower()
         raise DataKept(
-            f"{label} are kept in {keeper} by its data policy, and {caller.principal} belongs to {issuer}: use a "
-            f"certificate or token of {keeper}",
+            f"{label} are kept in {restricting} by its data policy, and {caller.principal} belongs to {issuer}: use a "
+            f"certificate or token of {restricting}",
             principal=caller.principal,
-            domain=keeper,
+            domain=restricting,
         )
 
 
@@ -32,9 +32,9 @@ def leave_out_kept(state: State, node: node_pb2.Node, caller: Caller) -> None:
     """Removes the observations of a node from the reply to a forwarded write, if they must not reach its client."""
     for controller in caller.via:
         reader = state.authority.domain_served_by(controller) or ""
-        keeper = restricting_domain(state, OBSERVATIONS, node.domain, reader)
-        if keeper:
+        restricting = restricting_domain(state, OBSERVATIONS, node.domain, reader)
+        if restricting:
             for field in ("inventory", "observations", "supply_chain"):
                 node.ClearField(field)
-            node.kept_data.add(kind=OBSERVATIONS, domain=keeper)
+            node.kept_data.add(kind=OBSERVATIONS, domain=restricting)
             return

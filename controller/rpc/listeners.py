@@ -83,17 +83,17 @@ class Listeners:
     async def open(self) -> None:
         """Opens the other ports. Raises `OSError` if one cannot be bound."""
         self._add_health_and_reflection()
-        at, credentials = self._addresses, self._credentials
+        addresses, credentials = self._addresses, self._credentials
         tls = ListenerTls(credentials).credentials() if credentials else None
-        self.port = await listen(self._main, "listen.address", at.address, tls)
+        self.port = await listen(self._main, "listen.address", addresses.address, tls)
         if self._people is not None and credentials is not None:
             tls = ListenerTls(credentials, require_certificates=False).credentials()
-            await listen(self._people, "listen.people_address", at.people_address, tls)
+            await listen(self._people, "listen.people_address", addresses.people_address, tls)
         await self._health.begin()
-        if at.admin_address:
+        if addresses.admin_address:
             self._admin = grpc.aio.server(options=[("grpc.so_reuseport", 0)])
             channelz.add_channelz_servicer(self._admin)
-            await listen(self._admin, "listen.admin_address", at.admin_address)
+            await listen(self._admin, "listen.admin_address", addresses.admin_address)
 
     async def report_ready(self) -> None:
         """Reports at the port for health checks that the replica serves."""

@@ -59,22 +59,22 @@ class Page:
 class PageBudget:
     """Counts the bytes of one page."""
 
-    __slots__ = ("_taken",)
+    __slots__ = ("_used_bytes",)
 
     def __init__(self) -> None:
-        self._taken = 0
+        self._used_bytes = 0
 
     @property
     def is_full(self) -> bool:
         """Tells whether the page is full."""
-        return self._taken >= MAX_PAGE_BYTES
+        return self._used_bytes >= MAX_PAGE_BYTES
 
     def takes(self, message: Message) -> bool:
         """Adds a message to the page if it fits. The first message always fits."""
         size = message.ByteSize()
-        if self._taken and self._taken + size > MAX_PAGE_BYTES:
+        if self._used_bytes and self._used_bytes + size > MAX_PAGE_BYTES:
             return False
-        self._taken += size
+        self._used_bytes += size
         return True
 
 
@@ -100,18 +100,18 @@ def page_of(request: Any) -> Page:
 
 
 def listed(
-    request: Message, items: Iterable[str], show: Callable[[str], Message | None], **fields: Any
+    request: Message, items: Iterable[str], to_message: Callable[[str], Message | None], **fields: Any
 ) -> Any:
     """Returns the response to a list request. Its first field holds the items of the page; `fields` are the others.
 
-    `items` must be in order, and are their own sort keys. `show` converts an item to a message, or returns None if the
+    `items` must be in order, and are their own sort keys. `to_message` converts an item to a message, or returns None if the
     list leaves it out. It is called only until the page is full. Raises `InvalidWrite`.
     """
     page, budget, last = page_of(request), PageBudget(), ""
     reply = response_to(request, **fields)
     entries = getattr(reply, reply.DESCRIPTOR.fields_by_number[1].name)
     for item in items:
-        message = show(item) if item > page.after else None
+        message = to_message(item) if item > page.after else None
         if message is None:
             continue
         if len(entries) == page.size or not budget.takes(message):
@@ -134,20 +134,20 @@ def query_digest(request: Message, *, scope: bytes = b"") -> str:
 
 
 def encode_token(query: str, position: object) -> str:
-    """Returns an opaque token for a place in the answer to a query."""
+    """Returns an opaque token for a position in the answer to a query."""
     data = json.dumps([TOKEN_VERSION, query, position]).encode()
     return base64.urlsafe_b64encode(data).decode().rstrip("=")
 
 
 def read_token(token: str, field: str, kind: type[T]) -> tuple[str, T]:
-    """Returns the query and the place in a token. Raises `InvalidWrite` if the token was not made here."""
+    """Returns the query and the position in a token. Raises `InvalidWrite` if the token was not made here."""
     if len(token) <= MAX_TOKEN_BYTES:
         try:
             data = base64.b64decode(token + "=" * (-len(token) % 4), b"-_", validate=True)
             match json.loads(data):
-                case [version, str(query), place] if version == TOKEN_VERSION:
-                    if isinstance(place, kind):
-                        return query, place
+                case [version, str(query), position] if version == TOKEN_VERSION:
+                    if isinstance(position, kind):
+                        return query, position
         except (binascii.Error, ValueError) as error:
             raise bad_token(field) from error
     raise bad_token(field)

@@ -64,7 +64,7 @@ KEYS_PER_SLICE = 64
 
 #: Number of commits cached while an answer is made. Events that were written together are in the same
 #: commit.
-KEPT_COMMITS = 16
+MAX_CACHED_COMMITS = 16
 
 
 class PastEvent(NamedTuple):
@@ -118,9 +118,9 @@ class PastReader:
             self.missing += 1
             return None
         for run in commit.runs:
-            at = ref.dot.sequence - run.first_sequence
-            if 0 <= at < len(run.events) and stream_from_message(run.stream) == ref.stream:
-                return self._decoded(ref, run.events[at], offset, time_ms)
+            index = ref.dot.sequence - run.first_sequence
+            if 0 <= index < len(run.events) and stream_from_message(run.stream) == ref.stream:
+                return self._decoded(ref, run.events[index], offset, time_ms)
         self.missing += 1
         return None
 
@@ -145,8 +145,8 @@ class PastReader:
         low, high = 0, self._state.next_offset
         while low < high:
             middle = (low + high) // 2
-            found = await self._replica.read_commits(middle, 1)
-            if found and found[0].time_ms > time_ms:
+            commits = await self._replica.read_commits(middle, 1)
+            if commits and commits[0].time_ms > time_ms:
                 high = middle
             else:
                 low = middle + 1
@@ -169,15 +169,15 @@ class PastReader:
             self._commits_read >= MAX_COMMITS_READ or self._bytes >= MAX_READ_BYTES
         ):
             raise OutOfReach
-        found = await self._replica.read_commits(offset, 1)
-        if not found or found[0].offset != offset:
+        commits = await self._replica.read_commits(offset, 1)
+        if not commits or commits[0].offset != offset:
             return None
         self._commits_read += 1
-        self._bytes += found[0].ByteSize()
-        self._commits[offset] = found[0]
-        if len(self._commits) > KEPT_COMMITS:
+        self._bytes += commits[0].ByteSize()
+        self._commits[offset] = commits[0]
+        if len(self._commits) > MAX_CACHED_COMMITS:
             self._commits.popitem(last=False)
-        return found[0]
+        return commits[0]
 
 
 class Walk:
@@ -201,11 +201,11 @@ class Walk:
     async def events(self) -> AsyncGenerator[PastEvent, None]:
         """Yields events back to the log's start; `left` never includes them. Raises `OutOfReach` or `LogError`."""
         while self._heap:
-            found = await self._reader.event(self._heap[0][1])
+            event = await self._reader.event(self._heap[0][1])
             _, ref = heapq.heappop(self._heap)
-            if found is not None:
-                self._push(seen_by(ref, found.event))
-                yield found
+            if event is not None:
+                self._push(seen_by(ref, event.event))
+                yield event
 
     def _push(self, refs: Iterable[EventRef]) -> None:
         for ref in refs:
@@ -254,16 +254,16 @@ async def facts_at(
     """
     state = replica.state
     domains = {d for subject in subjects for d in domains_of(state, subject)}
-    above = _with_those_above(state, domains)
+    above = _with_ancestors(state, domains)
     label = subjects[0] if len(subjects) == 1 else f"one of {len(subjects)} nodes"
-    keys = _keys_behind(state, subjects, above)
+    keys = _node_and_policy_keys(state, subjects, above)
     return await _facts_of(replica, keys, above, time_ms, label, ahead=ahead)
 
 
 async def domains_at(replica: Replica, domains: Sequence[str], time_ms: int) -> PastFacts:
     """Returns what was known here at a past time about some domains. Raises `ServiceError` or `LogError`."""
     # A domain inherits rules of those above it.
-    above = _with_those_above(replica.state, domains)
+    above = _with_ancestors(replica.state, domains)
     keys = [
         Key(domain, f"domains/{domain}", aspect) for domain in above for aspect in DOMAIN_ASPECTS
     ]
@@ -276,23 +276,24 @@ async def conflicts_at(replica: Replica, covers: Callable[[str], bool], time_ms:
     """
     recorded = replica.state.conflicts.recorded.values()
     keys = dict.fromkeys(key for key, _ in recorded if covers(key.domain))
-    await _require_begun(replica, time_ms)
+    await _require_log_covers(replica, time_ms)
     domains = {key.domain for key in keys}
     return await _facts_of(replica, keys, domains, time_ms, "a resource with a conflict")
 
 
 async def everything_at(replica: Replica, domains: Sequence[str], time_ms: int) -> PastFacts:
-    """Returns all that was known here at a past time about some domains: their nodes, and all else of them, of those
-    above and of those directly below. Raises `ServiceError` or `LogError`.
+    """Returns the facts known here at a past time about some domains, their ancestors and their children.
+
+    Nodes are included only for `domains` themselves. Raises `ServiceError` or `LogError`.
     """
     state, inside = replica.state, set(domains)
-    await _require_begun(replica, time_ms)
-    around = _with_those_above(state, domains)
-    around += [c for d in domains for c in state.authority.children_of(d) if c not in inside]
+    await _require_log_covers(replica, time_ms)
+    related = _with_ancestors(state, domains)
+    related += [c for d in domains for c in state.authority.children_of(d) if c not in inside]
     subjects = [
         (domain, subject)
         for (domain, kind), subjects in state.table.subjects.items()
-        if domain in (inside if kind == "nodes" else around)
+        if domain in (inside if kind == "nodes" else related)
         for subject in subjects
     ]
     if sum(subject.startswith("nodes/") for _, subject in subjects) > MAX_PAST_NODES:
@@ -304,7 +305,7 @@ async def everything_at(replica: Replica, domains: Sequence[str], time_ms: int) 
         for domain, subject in subjects
         for aspect in state.table.peek(domain, subject)
     )
-    return await _facts_of(replica, keys, around, time_ms, "one of these domains", ahead=True)
+    return await _facts_of(replica, keys, related, time_ms, "one of these domains", ahead=True)
 
 
 async def _facts_of(
@@ -353,16 +354,18 @@ def _conflicts_at(
     return conflicts
 
 
-async def _require_begun(replica: Replica, time_ms: int) -> None:
+async def _require_log_covers(replica: Replica, time_ms: int) -> None:
     """Raises `ServiceError` if the log begins later. An empty list would say that there were no problems."""
     first = await replica.read_commits(0, 1)
     if not first or first[0].time_ms > time_ms:
         raise _too_far("the log of this controller begins later")
 
 
-def _with_those_above(state: State, domains: Iterable[str]) -> list[str]:
-    """Returns some domains, and all on the paths to them."""
-    return list(dict.fromkeys(at for d in domains for at in state.authority.path_of(d) or (d,)))
+def _with_ancestors(state: State, domains: Iterable[str]) -> list[str]:
+    """Returns the domains and all their ancestors."""
+    return list(
+        dict.fromkeys(ancestor for d in domains for ancestor in state.authority.path_of(d) or (d,))
+    )
 
 
 async def _authority_at(
@@ -383,30 +386,30 @@ async def _authority_at(
 
 async def _siblings_at(reader: PastReader, key: Key, time_ms: int) -> Siblings:
     """Returns the concurrent values of a key that had been committed here by a given time."""
-    now = reader.present.siblings(key)
-    by_dot = {write.dot: write for write in now}
-    left = refs_of(key, now)
-    known = set(left)
-    found: list[Write] = []
-    while left:
-        ref = left.pop()
+    current = reader.present.siblings(key)
+    by_dot = {write.dot: write for write in current}
+    pending = refs_of(key, current)
+    visited = set(pending)
+    writes: list[Write] = []
+    while pending:
+        ref = pending.pop()
         at_ms = reader.time_ms(ref)
         if at_ms is not None and at_ms <= time_ms and ref.dot in by_dot:
-            found.append(by_dot[ref.dot])
+            writes.append(by_dot[ref.dot])
             continue
         past = await reader.event(ref)
         if past is None:
             continue
         if past.time_ms <= time_ms:
-            found.append(past.write)
+            writes.append(past.write)
             continue
-        earlier = [p for p in seen_by(ref, past.event) if p.key == key and p not in known]
-        known.update(earlier)
-        left.extend(earlier)
-    return joined(found)
+        earlier = [p for p in seen_by(ref, past.event) if p.key == key and p not in visited]
+        visited.update(earlier)
+        pending.extend(earlier)
+    return joined(writes)
 
 
-def _keys_behind(state: State, subjects: Iterable[str], above: Iterable[str]) -> list[Key]:
+def _node_and_policy_keys(state: State, subjects: Iterable[str], above: Iterable[str]) -> list[Key]:
     """Returns the keys of nodes, in every domain they lived in, and those of the policies of some domains."""
     keys = [
         Key(domain, subject, aspect)
@@ -436,11 +439,11 @@ def _too_far(message: str) -> ServiceError:
     )
 
 
-def _too_wide(most: str) -> ServiceError:
+def _too_wide(limit: str) -> ServiceError:
     return ServiceError(
         grpc.StatusCode.OUT_OF_RANGE,
         "PAST_TOO_WIDE",
-        f"more than {most} may have been in these domains then; ask for a domain below them, or for single nodes by "
+        f"more than {limit} may have been in these domains then; ask for a domain below them, or for single nodes by "
         "GetNode",
     )
 
@@ -464,7 +467,7 @@ async def columns_at(
     facts = await facts_at(replica, subjects, time_ms, ahead=True)
     columns, analyzer = NodeColumns(), DriftAnalyzer(facts, time_ms)
     for subject in subjects:
-        at = find_node(facts, subject)
-        if at is not None:
-            columns.put(at.node_id, summarise(facts, analyzer, at))
+        node = find_node(facts, subject)
+        if node is not None:
+            columns.put(node.node_id, summarise(facts, analyzer, node))
     return facts, columns

@@ -15,8 +15,8 @@ from controller.errors.exceptions import ServiceError
 from federation.errors import InvalidField
 from federation.events.invalid_values import is_valid_duration, is_valid_timestamp
 
-#: The package of the calls of people and programs. Agents and controllers first tell each other what they understand.
-_FOR_CLIENTS = "souverix.v1"
+#: The proto package that clients call. Agents and controllers negotiate their capabilities instead.
+_CLIENT_PACKAGE = "souverix.v1"
 
 _TIMESTAMP = "google.protobuf.Timestamp"
 _DURATION = "google.protobuf.Duration"
@@ -30,14 +30,14 @@ _COLLECTION_OF: Final = {field: name for name, fields in _REFERENCES.items() for
 
 
 def check_known(request: Message) -> None:
-    """Raises `ServiceError` if a request of a client has fields that this controller does not know.
+    """Raises `ServiceError` if a client's request has fields that this controller does not know.
 
-    They say what the call must do. Without them, a trial would be a change, and a question about the past one about the
-    present. Unknown fields of a resource in the request are data: they are stored and passed on.
+    Ignoring them could turn a dry run into a change, or a query of the past into one of the present. Unknown fields of
+    a resource in the request are data: they are stored and passed on.
     """
     unknown = UnknownFieldSet(request)
-    if unknown and request.DESCRIPTOR.file.package == _FOR_CLIENTS:
-        numbers = ", ".join(str(unknown[at].field_number) for at in range(len(unknown)))
+    if unknown and request.DESCRIPTOR.file.package == _CLIENT_PACKAGE:
+        numbers = ", ".join(str(unknown[index].field_number) for index in range(len(unknown)))
         raise ServiceError(
             grpc.StatusCode.UNIMPLEMENTED,
             "FIELDS_UNKNOWN",
@@ -80,16 +80,16 @@ def _timed_fields(kind: Descriptor) -> dict[str, str]:
 
 def _holds_times(kind: Descriptor) -> bool:
     """Tells whether messages of a type are times or may contain some, other than in maps."""
-    seen, left = {kind.full_name}, [kind]
-    while left:
-        at = left.pop()
-        if at.full_name in (_TIMESTAMP, _DURATION):
+    seen, pending = {kind.full_name}, [kind]
+    while pending:
+        descriptor = pending.pop()
+        if descriptor.full_name in (_TIMESTAMP, _DURATION):
             return True
-        for field in () if at.GetOptions().map_entry else at.fields:
+        for field in () if descriptor.GetOptions().map_entry else descriptor.fields:
             inner = field.message_type
             if inner is not None and inner.full_name not in seen:
                 seen.add(inner.full_name)
-                left.append(inner)
+                pending.append(inner)
     return False
 
 
@@ -123,23 +123,23 @@ def _check_enums(message: Message, fields: tuple[_EnumField, ...]) -> None:
             elif message.HasField(name):
                 _check_enums(getattr(message, name), below)
             continue
-        given = getattr(message, name)
-        for number in given if is_repeated else (given,):
+        value = getattr(message, name)
+        for number in value if is_repeated else (value,):
             if number not in values:
-                known = ", ".join(f"{known} ({word})" for known, word in values.items())
+                known = ", ".join(f"{known} ({value_name})" for known, value_name in values.items())
                 raise InvalidField(path, f"is {number}, but must be one of {known}")
 
 
 @cache
-def _enum_fields(kind: Descriptor, above: str = "") -> tuple[_EnumField, ...]:
+def _enum_fields(kind: Descriptor, prefix: str = "") -> tuple[_EnumField, ...]:
     """Returns the fields of a type that are or hold enums, other than in maps. Of a resource, it returns only those
     that clients write.
     """
     names = kind.fields_by_name
     is_resource = "name" in names and "etag" in names and "request_id" not in names
-    found = []
+    enum_fields = []
     for field in kind.fields:
-        path, inner = f"{above}{field.name}", field.message_type
+        path, inner = f"{prefix}{field.name}", field.message_type
         if is_resource and field.name not in ("spec", "desired_state"):
             continue
         values: dict[int, str] = {}
@@ -152,8 +152,8 @@ def _enum_fields(kind: Descriptor, above: str = "") -> tuple[_EnumField, ...]:
                 () if inner.file.package == "google.protobuf" else _enum_fields(inner, f"{path}.")
             )
         if values or below:
-            found.append(_EnumField(field.name, field.is_repeated, path, values, below))
-    return tuple(found)
+            enum_fields.append(_EnumField(field.name, field.is_repeated, path, values, below))
+    return tuple(enum_fields)
 
 
 def take_names(message: Any, *, and_below: bool = True) -> None:

@@ -53,15 +53,15 @@ class ResourceMethods(Part, Generic[M]):
 
     def handler(self, method: str) -> Handler | None:
         """Returns the handler of a standard method, such as "CreatePolicy", or of one that the subclass adds."""
-        own = super().handler(method)
+        handler = super().handler(method)
         noun = self.kind.message.DESCRIPTOR.name
         plural = f"{noun[:-1]}ies" if noun.endswith("y") else f"{noun}s"
         for verb in ("Create", "Get", "Update", "Delete"):
-            if own is None and method == verb + noun:
+            if handler is None and method == verb + noun:
                 return getattr(self, verb.lower(), None)
-        if own is None and method in (f"List{plural}", f"Watch{plural}"):
+        if handler is None and method in (f"List{plural}", f"Watch{plural}"):
             return getattr(self, method.removesuffix(plural).lower(), None)
-        return own
+        return handler
 
     # What a subclass may add.
 
@@ -91,7 +91,7 @@ class ResourceMethods(Part, Generic[M]):
         subject = self.kind.subject(check_id(getattr(request, field), field))
         if not request.HasField("spec"):
             raise InvalidField("spec", "is required: it is the whole value")
-        self._accept(request.spec)
+        self._validate(request.spec)
 
         def decide(draft: WriteContext) -> None:
             check_domain(draft.proposal, domain)
@@ -112,7 +112,7 @@ class ResourceMethods(Part, Generic[M]):
 
         def apply(draft: WriteContext, old: Any) -> Any:
             new = apply_update_mask(mask, old, changed.spec)
-            self._accept(new)
+            self._validate(new)
             return new
 
         return await self.replace(request, caller, changed, apply)
@@ -124,17 +124,17 @@ class ResourceMethods(Part, Generic[M]):
         check_text(reason, "reason")
 
         def decide(draft: WriteContext) -> None:
-            self._present(draft.proposal, domain, subject, request.etag)
+            self._current_value(draft.proposal, domain, subject, request.etag)
             now = timestamp(draft.proposal.wall_ms)
-            gone = facts_pb2.Existence(exists=False, reason=reason, time=now)
-            draft.write(domain, subject, EXISTENCE, gone)
+            existence = facts_pb2.Existence(exists=False, reason=reason, time=now)
+            draft.write(domain, subject, EXISTENCE, existence)
 
         return await self.write(request, caller, domain, subject, decide)
 
     async def get(self, request: Any, caller: Caller) -> Any:
         """Returns one resource."""
-        reply, found = response_to(request), self.required(request.name)
-        getattr(reply, self._field_of(reply)).CopyFrom(found)
+        reply, resource = response_to(request), self.required(request.name)
+        getattr(reply, self._field_of(reply)).CopyFrom(resource)
         return reply
 
     async def list(self, request: Any, caller: Caller) -> Any:
@@ -154,18 +154,18 @@ class ResourceMethods(Part, Generic[M]):
 
     def read(self, facts: Facts, domain: str, subject: str) -> M | None:
         """Returns a resource with all its fields, or None if it does not exist here."""
-        found: M | None = self.kind.read(facts, domain, subject)
-        if found is not None:
-            self.complete(found, facts, subject)
-        return found
+        resource: M | None = self.kind.read(facts, domain, subject)
+        if resource is not None:
+            self.complete(resource, facts, subject)
+        return resource
 
     def required(self, name: str) -> M:
         """Returns the resource with this name. Raises `InvalidWrite`, `NotFound`."""
         domain, subject = self.kind.named(name)
-        found = self.read(self._state, domain, subject)
-        if found is None:
+        resource = self.read(self._state, domain, subject)
+        if resource is None:
             raise self.kind.missing(domain, subject)
-        return found
+        return resource
 
     async def replace(
         self, request: Any, caller: Caller, named: Any, change: Callable[[WriteContext, Any], Any]
@@ -177,7 +177,7 @@ class ResourceMethods(Part, Generic[M]):
         domain, subject = self.kind.named(named.name)
 
         def decide(draft: WriteContext) -> None:
-            present = self._present(draft.proposal, domain, subject, named.etag)
+            present = self._current_value(draft.proposal, domain, subject, named.etag)
             draft.write(domain, subject, self.kind.aspect, change(draft, present))
 
         return await self.write(request, caller, domain, subject, decide)
@@ -195,10 +195,10 @@ class ResourceMethods(Part, Generic[M]):
 
         def show(facts: Facts, reply: Any) -> None:
             field = self._field_of(reply)
-            found = self.read(facts, domain, subject) if field else None
+            resource = self.read(facts, domain, subject) if field else None
             # After a repeated request, the resource may be deleted.
-            if found is not None:
-                getattr(reply, field).CopyFrom(found)
+            if resource is not None:
+                getattr(reply, field).CopyFrom(resource)
 
         if permissions is None:
             permissions = self.permissions
@@ -207,12 +207,12 @@ class ResourceMethods(Part, Generic[M]):
             self._replica, request, caller, domain, name, decide, show, permissions=permissions
         )
 
-    def _accept(self, spec: Any) -> None:
+    def _validate(self, spec: Any) -> None:
         """Checks a spec, with the labels that each kind of resource can have. Raises `InvalidWrite`."""
         check_labels(getattr(spec, "labels", {}), "spec")
         self.check(spec)
 
-    def _present(self, facts: Facts, domain: str, subject: str, etag: str) -> Any:
+    def _current_value(self, facts: Facts, domain: str, subject: str, etag: str) -> Any:
         """Returns the present value. Raises `NotFound`, `EtagMismatch`."""
         if not self.kind.exists(facts, domain, subject):
             raise self.kind.missing(domain, subject)
@@ -251,15 +251,15 @@ class _View(Generic[M]):
 
     def keys(self, item: str) -> list[Key]:
         """Returns the keys that hold a resource."""
-        return self._methods.kind.keys(*_at(item))
+        return self._methods.kind.keys(*_split_name(item))
 
     def show(self, item: str) -> M | None:
         """Returns the resource, or None if it does not exist or does not match."""
-        found = self._methods.read(self._state, *_at(item))
-        return found if found is None or self._methods.matches(self._request, found) else None
+        resource = self._methods.read(self._state, *_split_name(item))
+        return resource if resource is None or self._methods.matches(self._request, resource) else None
 
 
-def _at(name: str) -> tuple[str, str]:
-    """Returns domain and subject for a name that was made here, which may be one that requests cannot use."""
+def _split_name(name: str) -> tuple[str, str]:
+    """Splits a resource name into domain and subject, without the validation that names in requests get."""
     _, domain, subject = name.split("/", 2)
     return domain, subject

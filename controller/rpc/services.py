@@ -50,11 +50,11 @@ class Services:
         handlers = {}
         (service,) = file.services_by_name.values()
         for method in service.methods:
-            found = next(filter(None, (part.handler(method.name) for part in parts)), None)
-            if found is None:
+            handler = next(filter(None, (part.handler(method.name) for part in parts)), None)
+            if handler is None:
                 raise NotImplementedError(f"{service.full_name}/{method.name} has no handler")
-            self._methods[f"/{service.full_name}/{method.name}"] = (method, found)
-            handlers[method.name] = _rpc_handler(method, found)
+            self._methods[f"/{service.full_name}/{method.name}"] = (method, handler)
+            handlers[method.name] = _rpc_handler(method, handler)
         for server in to:
             server.add_generic_rpc_handlers(
                 [grpc.method_handlers_generic_handler(service.full_name, handlers)]
@@ -102,7 +102,7 @@ def _rpc_handler(method: MethodDescriptor, handler: Any) -> grpc.RpcMethodHandle
 
 
 def _encoded(response: Message | bytes) -> bytes:
-    """Returns the wire form of a response. One that many callers get may have it already."""
+    """Serialises a response, unless it is serialised already, as responses shared by many callers may be."""
     return response if isinstance(response, bytes) else response.SerializeToString()
 
 
@@ -127,14 +127,14 @@ class LocalCalls:
 
         Refusals are audited here, because the forwarding controllers do not know the reason.
         """
-        found = self._services.write(method)
-        if found is None:
+        write = self._services.write(method)
+        if write is None:
             raise ServiceError(
                 grpc.StatusCode.UNIMPLEMENTED,
                 "METHOD_UNKNOWN",
                 f"{method} is not known to this controller; the controllers' versions differ",
             )
-        request_type, handler = found
+        request_type, handler = write
         try:
             parsed = request_type.FromString(request)
         except DecodeError as error:

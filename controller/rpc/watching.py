@@ -88,15 +88,15 @@ class Watch(Generic[R]):
         changes: Changes,
         view: View[R],
         request: Message,
-        log: bytes,
+        log_nonce: bytes,
         poll: Callable[[], Awaitable[Iterable[str]]] | None = None,
     ) -> None:
         self._poll = poll
         self._state = state
         self._changes = changes
         self._view = view
-        self._tokens = ResumeTokens(state, request, log)
-        self._shown: set[str] = set()
+        self._tokens = ResumeTokens(state, request, log_nonce)
+        self._sent: set[str] = set()
         self._hidden: set[str] = set()
         self._resumed = False
 
@@ -111,7 +111,7 @@ class Watch(Generic[R]):
                 for item in self._view.items():
                     resource = self._view.show(item)
                     if resource is not None:
-                        self._shown.add(item)
+                        self._sent.add(item)
                         yield Step("", item, resource)
             else:
                 self._resumed = True
@@ -127,12 +127,12 @@ class Watch(Generic[R]):
         self, subscription: Subscription, token: str, max_age_s: float
     ) -> AsyncGenerator[Step[R], None]:
         now = asyncio.get_running_loop().time
-        end = now() + max_age_s
-        bookmark = now() + BOOKMARK_INTERVAL_S
-        poll = now() if self._poll is not None else end
-        while now() < end:
+        deadline_s = now() + max_age_s
+        next_bookmark_s = now() + BOOKMARK_INTERVAL_S
+        next_poll_s = now() if self._poll is not None else deadline_s
+        while now() < deadline_s:
             try:
-                applied = await subscription.next(max(0.0, min(bookmark, poll, end) - now()))
+                applied = await subscription.next(max(0.0, min(next_bookmark_s, next_poll_s, deadline_s) - now()))
             except SlowWatcher:
                 yield Step(token)
                 raise
@@ -142,30 +142,30 @@ class Watch(Generic[R]):
                     if step is not None:
                         yield step
                 token = self._tokens.at(applied.offset + 1)
-            if self._poll is not None and now() >= poll:
+            if self._poll is not None and now() >= next_poll_s:
                 for item in await self._poll():
                     step = self._step(item, token)
                     if step is not None:
                         yield step
-                        bookmark = now()  # It tells that these changes are complete.
-                poll = now() + POLL_INTERVAL_S
-            if now() >= bookmark:
-                bookmark = now() + BOOKMARK_INTERVAL_S
+                        next_bookmark_s = now()  # It tells that these changes are complete.
+                next_poll_s = now() + POLL_INTERVAL_S
+            if now() >= next_bookmark_s:
+                next_bookmark_s = now() + BOOKMARK_INTERVAL_S
                 yield Step(token)
         yield Step(token)
 
     def _step(self, item: str, token: str) -> Step[R] | None:
         resource = self._view.show(item)
         if resource is not None:
-            self._shown.add(item)
+            self._sent.add(item)
             self._hidden.discard(item)
             return Step(token, item, resource)
         # A resumed watch does not know which items it showed before. So it reports each invisible item as
         # removed once.
-        was_shown = item in self._shown or (self._resumed and item not in self._hidden)
-        self._shown.discard(item)
+        was_sent = item in self._sent or (self._resumed and item not in self._hidden)
+        self._sent.discard(item)
         self._hidden.add(item)
-        return Step(token, item) if was_shown else None
+        return Step(token, item) if was_sent else None
 
     def _changed_since(self, offset: int) -> list[str]:
         return [
@@ -192,10 +192,10 @@ class ResumeTokens:
     """Resume tokens of one watch. A token is an offset in the log, bound to the log (by its nonce) and to the query."""
 
     def __init__(
-        self, state: State, request: Message, log: bytes, lanes: Collection[Lane] = tuple(Lane)
+        self, state: State, request: Message, log_nonce: bytes, lanes: Collection[Lane] = tuple(Lane)
     ) -> None:
         self._state = state
-        self._query = query_digest(request, scope=log)
+        self._query = query_digest(request, scope=log_nonce)
         self._lanes = lanes
 
     def at(self, offset: int | None = None) -> str:
@@ -213,9 +213,9 @@ class ResumeTokens:
 
 
 def place_in(token: str, query: str, kind: type[T], known: Container[T] | None = None) -> T:
-    """Returns the place that a resume token holds.
+    """Returns the position in a resume token.
 
-    `query` is the digest of the watch, `known` are the places that can be resumed from; None: any. Raises
+    `query` is the digest of the watch. `known` holds the positions that can be resumed from; None: any. Raises
     `InvalidWrite` or `ServiceError`.
     """
     token_query, position = read_token(token, "resume_token", kind)

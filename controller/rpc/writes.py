@@ -111,7 +111,10 @@ async def write_as_parent(
 
 
 def generated_id(caller: Caller, request_id: str, digits: int, *more: object) -> str:
-    """Returns a hexadecimal id: random, but the same if a request is repeated. `more` tells a request's ids apart."""
+    """Returns an id of `digits` hex digits: derived from the `request_id`, or random without one.
+
+    `more` distinguishes several ids of one request.
+    """
     if not request_id:
         return secrets.token_hex(digits // 2)
     preimage = "\0".join(map(str, (caller.principal, request_id, *more)))

@@ -55,7 +55,7 @@ MAX_AWAITED = 65_536
 RETRY_S = 5.0
 
 #: Number of nodes whose inventories are compared with the store at once, so that other work can run in between.
-NODES_COMPARED_AT_ONCE = 500
+NODES_PER_BATCH = 500
 
 
 @dataclass(slots=True)
@@ -107,7 +107,7 @@ class BlobExchange:
         for run in runs:
             domain = run.stream.domain
             if run.stream.lane == int(Lane.TELEMETRY) and not (
-                self._kept_from_here(domain) or self._is_foreign(driver, domain)
+                self._is_restricted(domain) or self._is_foreign(driver, domain)
             ):
                 named.update(named_by(run))
         requests = self._requests.get(driver)
@@ -131,16 +131,16 @@ class BlobExchange:
 
     async def _compare(self, driver: SessionDriver) -> None:
         state, requests = self._replica.state, self._requests[driver]
-        below = driver.session.peer_domain
-        domains = state.authority.subtree_of(below) if driver.is_child else ()
+        peer_domain = driver.session.peer_domain
+        domains = state.authority.subtree_of(peer_domain) if driver.is_child else ()
         for domain in domains:
-            if self._kept_from_here(domain):
+            if self._is_restricted(domain):
                 continue
             subjects = list(state.subjects_of(domain, "nodes"))
-            for at in range(0, len(subjects), NODES_COMPARED_AT_ONCE):
+            for start in range(0, len(subjects), NODES_PER_BATCH):
                 named = {}
                 scan = Scan(state)
-                for subject in subjects[at : at + NODES_COMPARED_AT_ONCE]:
+                for subject in subjects[start : start + NODES_PER_BATCH]:
                     if not may_be(state, domain, subject, HAS_BLOBS):
                         continue
                     for write in scan.siblings(Key(domain, subject, INVENTORY)):
@@ -155,7 +155,7 @@ class BlobExchange:
                 await asyncio.sleep(0)
         requests.compared = True
         driver.values_compared()
-        for owned in [each for each in self._waiters if not self._may_still_come(each)]:
+        for owned in [each for each in self._waiters if not self._may_still_arrive(each)]:
             self._notify_waiters(sync_pb2.Chunk(**owned._asdict(), missing=True))
 
     async def _look_up(
@@ -185,8 +185,10 @@ class BlobExchange:
             del requests.queued[owned]
         requests.in_flight.update(batch)
         if driver in self._requests:
-            for domain, same in groupby(batch, attrgetter("domain")):
-                want = sync_pb2.WantChunks(domain=domain, digests=[each.digest for each in same])
+            for domain, chunks_of_domain in groupby(batch, attrgetter("domain")):
+                want = sync_pb2.WantChunks(
+                    domain=domain, digests=[each.digest for each in chunks_of_domain]
+                )
                 driver.send(sync_pb2.Frame(want_chunks=want))
 
     def _has_used_limit(self, driver: SessionDriver) -> bool:
@@ -212,7 +214,7 @@ class BlobExchange:
         requests.expected.discard(owned)
         for waiting in list(self._requests):
             waiting.value_settled(owned)
-        if stored or not self._may_still_come(owned):
+        if stored or not self._may_still_arrive(owned):
             self._notify_waiters(chunk)
 
     async def _store(self, driver: SessionDriver, chunk: sync_pb2.Chunk) -> bool:
@@ -234,8 +236,8 @@ class BlobExchange:
         return True
 
     async def _answer(self, driver: SessionDriver, domain: str, chunks: Sequence[Owned]) -> None:
-        if chunks and (keeper := self._keeper_from(driver, domain)):
-            await self._refuse(driver, chunks, keeper)
+        if chunks and (restricting := self._restricting_domain(driver, domain)):
+            await self._refuse(driver, chunks, restricting)
             return
         is_foreign = self._is_foreign(driver, domain)
         for owned in chunks:
@@ -253,39 +255,43 @@ class BlobExchange:
         is_known = self._replica.state.authority.path_of(domain) is not None
         return driver.is_child and is_known and not driver.session.shares(domain)
 
-    def _keeper_from(self, driver: SessionDriver, domain: str) -> str:
-        """Returns the domain that keeps the blobs of a domain from the parent, or an empty string."""
+    def _restricting_domain(self, driver: SessionDriver, domain: str) -> str:
+        """Returns the domain whose data policy withholds a domain's blobs from the parent, or an empty string."""
         if driver.is_child:
             return ""
         state, reader = self._replica.state, driver.session.peer_domain
-        own = self._replica.config.controller.domain
-        return restricting_domain(state, BLOBS, own, reader) or restricting_domain(
+        own_domain = self._replica.config.controller.domain
+        return restricting_domain(state, BLOBS, own_domain, reader) or restricting_domain(
             state, BLOBS, domain, reader
         )
 
-    def _kept_from_here(self, domain: str) -> bool:
-        """Returns whether the blobs of a domain are kept from this controller, so that it must not request them."""
-        own = self._replica.config.controller.domain
-        return bool(restricting_domain(self._replica.state, BLOBS, domain, own))
+    def _is_restricted(self, domain: str) -> bool:
+        """Returns whether a data policy withholds a domain's blobs from this controller."""
+        own_domain = self._replica.config.controller.domain
+        return bool(restricting_domain(self._replica.state, BLOBS, domain, own_domain))
 
-    async def _refuse(self, driver: SessionDriver, chunks: Sequence[Owned], keeper: str) -> None:
+    async def _refuse(
+        self, driver: SessionDriver, chunks: Sequence[Owned], restricting: str
+    ) -> None:
         """Refuses chunks. The parent requested them before it knew the policy, or in spite of it."""
         for owned in chunks:
-            kept = sync_pb2.Chunk(**owned._asdict(), missing=True, kept_by=keeper)
-            driver.send(sync_pb2.Frame(chunk=kept))
-        detail = f"blobs are kept in {keeper} by its data policy: {len(chunks)} requested chunks"
-        await self._note_refusal(driver, "WantChunks", DataKept(detail, domain=keeper))
+            refusal = sync_pb2.Chunk(**owned._asdict(), missing=True, kept_by=restricting)
+            driver.send(sync_pb2.Frame(chunk=refusal))
+        detail = (
+            f"blobs are kept in {restricting} by its data policy: {len(chunks)} requested chunks"
+        )
+        await self._note_refusal(driver, "WantChunks", DataKept(detail, domain=restricting))
 
     def _add_waiter(self, driver: SessionDriver, owned: Owned) -> bool:
         """Records that a parent waits for a chunk, unless it will not come, or too many are waited for."""
         has_capacity = owned in self._waiters or len(self._waiters) < MAX_AWAITED
-        if driver not in self._requests or not has_capacity or not self._may_still_come(owned):
+        if driver not in self._requests or not has_capacity or not self._may_still_arrive(owned):
             return False
         self._waiters.setdefault(owned, set()).add(driver)
         return True
 
     def _remove_waiter(self, driver: SessionDriver, owned: Owned) -> bool:
-        """Removes this record. Returns False if it is already gone."""
+        """Removes a parent's wait for a chunk. Returns False if there was none."""
         waiting = self._waiters.get(owned, set())
         if driver not in waiting:
             return False
@@ -297,12 +303,12 @@ class BlobExchange:
     def _notify_waiters(self, chunk: sync_pb2.Chunk) -> None:
         owned = Owned(chunk.domain, chunk.digest)
         for waiting in self._waiters.pop(owned, ()):
-            if keeper := self._keeper_from(waiting, chunk.domain):
-                self._spawn(self._refuse(waiting, [owned], keeper))
+            if restricting := self._restricting_domain(waiting, chunk.domain):
+                self._spawn(self._refuse(waiting, [owned], restricting))
             else:
                 waiting.send(sync_pb2.Frame(chunk=chunk))
 
-    def _may_still_come(self, owned: Owned) -> bool:
+    def _may_still_arrive(self, owned: Owned) -> bool:
         """Returns whether a child may still deliver a chunk, now or after it has reconnected."""
         if any(owned in requests.expected for requests in self._requests.values()):
             return True

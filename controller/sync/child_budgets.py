@@ -65,8 +65,8 @@ class ChildBudgets:
     def _budget(self, controller: str, used: Mapping[Measure, float], since_ms: int) -> ChildBudget:
         config = self._replica.config
         domains = {child.controller: child.domain for child in config.children}
-        own, child = config.controller.domain, domains.get(controller, "")
-        return ChildBudget(partial(limit_of, self._replica.state, own, child), used, since_ms)
+        own_domain, child = config.controller.domain, domains.get(controller, "")
+        return ChildBudget(partial(limit_of, self._replica.state, own_domain, child), used, since_ms)
 
     def _encoded(self) -> bytes:
         now_ms = monotonic_ms()
@@ -78,7 +78,7 @@ class ChildBudgets:
         ).encode()
 
     def _restore(self) -> None:
-        """Continues with what the last process noted. Its limits have been refilled in the time since."""
+        """Restores the usage that the previous process stored. The limits have refilled since then."""
         try:
             stored = json.loads(self._file.read_bytes())
             since_ms = monotonic_ms() - max(0, wall_ms() - stored["time_ms"])

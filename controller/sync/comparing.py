@@ -1,6 +1,6 @@
 """Compares streams with a peer that holds another version of them, and acts on the result.
 
-`federation/sync/fork_search.py` finds the point where the versions part. This module reads the log for it, and
+`federation/sync/fork_search.py` finds the point where the versions diverge. This module reads the log for it, and
 exchanges its questions and answers with the peer.
 """
 
@@ -78,17 +78,17 @@ class StreamComparison:
         """
         state = self._replica.state
         if frame.HasField("find_fork"):
-            found = await self._run(fork_search.answer(state, frame.find_fork))
-            self._send(sync_pb2.Frame(fork_found=found))
+            fork = await self._run(fork_search.answer(state, frame.find_fork))
+            self._send(sync_pb2.Frame(fork_found=fork))
         elif frame.HasField("show_run"):
             stream = stream_from_message(frame.show_run.after.stream)
-            self._check_kept(stream)
+            self._check_data_policy(stream)
             if self._session.peer_role is PeerRole.CHILD and not self._session.scope.is_sent(
                 stream
             ):
                 raise PeerError(f"{stream} is not for this child to see")
-            shown = await self._run(fork_search.show(state, frame.show_run))
-            self._send(sync_pb2.Frame(run_shown=shown))
+            run_reply = await self._run(fork_search.show(state, frame.show_run))
+            self._send(sync_pb2.Frame(run_shown=run_reply))
         elif frame.HasField("truncate"):
             if self._session.peer_role is not PeerRole.PARENT:
                 raise PeerError("a child may not have its parent's streams truncated")
@@ -105,33 +105,33 @@ class StreamComparison:
             answered = frame.HasField("fork_found")
             self._answer.set_result(frame.fork_found if answered else frame.run_shown)
 
-    def _check_kept(self, stream: StreamId) -> None:
+    def _check_data_policy(self, stream: StreamId) -> None:
         if stream.lane is not Lane.TELEMETRY:
             return
         state, reader = self._replica.state, self._session.peer_domain
-        if keeper := restricting_domain(state, OBSERVATIONS, stream.domain, reader):
+        if restricting := restricting_domain(state, OBSERVATIONS, stream.domain, reader):
             raise DataKept(
-                f"observations of {stream.domain} are kept in {keeper} by its data policy",
-                domain=keeper,
+                f"observations of {stream.domain} are kept in {restricting} by its data policy",
+                domain=restricting,
             )
 
     async def _run(self, search: Generator[Any, Any, Any]) -> Any:
         reply: Any = None
         try:
             while True:
-                wanted = search.send(reply)
-                if isinstance(wanted, int):
-                    [reply] = await self._replica.read_commits(wanted, 1)
+                request = search.send(reply)
+                if isinstance(request, int):
+                    [reply] = await self._replica.read_commits(request, 1)
                     continue
-                if isinstance(wanted, event_pb2.Run):
-                    keep = partial(adopt, run=wanted, peer=self._session.peer)
+                if isinstance(request, event_pb2.Run):
+                    keep = partial(adopt, run=request, peer=self._session.peer)
                     reply = (await self._journal.submit(keep)).value
                     continue
                 self._answer = asyncio.get_running_loop().create_future()
-                if isinstance(wanted, sync_pb2.FindFork):
-                    self._send(sync_pb2.Frame(find_fork=wanted))
+                if isinstance(request, sync_pb2.FindFork):
+                    self._send(sync_pb2.Frame(find_fork=request))
                 else:
-                    self._send(sync_pb2.Frame(show_run=wanted))
+                    self._send(sync_pb2.Frame(show_run=request))
                 reply = await self._answer
         except StopIteration as done:
             return done.value

@@ -31,14 +31,14 @@ from souverix.v1 import authority_pb2
 
 _log = logging.getLogger(__name__)
 
-#: Interval in seconds of periodic and opportunistic sessions, unless the strategy sets another one (seed 4: 15m).
+#: Interval in seconds of periodic and opportunistic sessions, unless the strategy sets another one (15 minutes).
 DEFAULT_FREQUENCY_S = 900.0
 
 #: A session that lasted longer, in seconds, was stable. When it ends, the back-off starts from the beginning.
 STABLE_AFTER_S = 10.0
 
 #: Maximum pause in seconds between two attempts to reach the parent on a periodic or opportunistic link.
-PROBE_S = 15.0
+MAX_PROBE_INTERVAL_S = 15.0
 
 #: Maximum size of a message on the link: one frame of joined runs and its envelope, with a reserve.
 MAX_MESSAGE_BYTES = 4 * 1024 * 1024
@@ -135,7 +135,7 @@ class Dialer:
                 authority_pb2.SYNC_MODE_OPPORTUNISTIC,
                 authority_pb2.SYNC_MODE_PERIODIC,
             ):
-                delay_ms = min(delay_ms, int(PROBE_S * 1000))
+                delay_ms = min(delay_ms, int(MAX_PROBE_INTERVAL_S * 1000))
             self._links.attempt_failed(self._parent.controller, ended.message, wall_ms() + delay_ms)
             await self._pause(delay_ms / 1000)
 
@@ -255,14 +255,14 @@ class Dialer:
     def _backlog_events(self) -> int:
         """Returns an upper estimate of the events of the own subtree that are not yet durable at the parent."""
         state, durability = self._replica.state, self._replica.durability
-        own = self._replica.config.controller.domain
-        path = state.authority.path_of(own)
+        own_domain = self._replica.config.controller.domain
+        path = state.authority.path_of(own_domain)
         parent = path[-2] if path and len(path) > 1 else ""
         return sum(
             max(0, stream_state.received - durability.reached(parent, stream))
             for stream, stream_state in state.streams.items()
-            if state.authority.is_within(stream.domain, own)
-            and not is_declined(state, own, stream.domain)
+            if state.authority.is_within(stream.domain, own_domain)
+            and not is_declined(state, own_domain, stream.domain)
         )
 
     async def _pause(self, pause_s: float) -> None:

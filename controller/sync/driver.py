@@ -56,7 +56,7 @@ READ_BYTES = 1024 * 1024
 #: Time after which the peer should connect again when streams were repaired, because the repaired side replays its log.
 COMPARE_AGAIN_MS = 1_000
 
-#: Frames with which two sides find out where their versions of a stream part.
+#: Frames with which two sides find where their versions of a stream diverge.
 COMPARING_FRAMES = frozenset({"find_fork", "fork_found", "truncate", "show_run", "run_shown"})
 
 #: Interval in seconds at which a session checks its timers. Heartbeats and silence are measured in seconds.
@@ -325,10 +325,10 @@ class SessionDriver:
         """
         scope = self.session.scope
         self._links.arriving(self, [r for r in effect.runs if scope.may_hold(r.stream.domain)])
-        examined = [self._verifier.verify_run(run) for run in effect.runs]
+        verified = [self._verifier.verify_run(run) for run in effect.runs]
 
         def receive(proposal: Proposal) -> list[Receipt]:
-            return [receive_on_link(proposal, scope, each.run, each) for each in examined]
+            return [receive_on_link(proposal, scope, each.run, each) for each in verified]
 
         try:
             with self._trace.ingest(effect.runs, effect.size) as span:
@@ -369,11 +369,11 @@ class SessionDriver:
     async def _compare(self, effect: Compare) -> None:
         """Compares the streams of which the peer holds another version, and continues the session if it may."""
         try:
-            in_order = await self._comparison.compare(effect)
+            may_continue = await self._comparison.compare(effect)
         except (PeerError, JournalError, LogError, InvalidWrite) as error:
             self._fail(f"failed to compare streams: {error}", COMPARE_AGAIN_MS)
             return
-        if in_order:
+        if may_continue:
             self._execute(self.session.compared(monotonic_ms(), self._clock()))
             self._announce_in_sync()
 
@@ -387,7 +387,7 @@ class SessionDriver:
             self._fail(f"failed to compare streams: {error}", COMPARE_AGAIN_MS)
 
     def _on_applied(self, applied: Applied) -> None:
-        # The description of a domain can keep its observations, or no longer.
+        # A domain's spec holds its data policy, which decides whether observations are sent.
         if applied.authority_changed or applied.of(DOMAIN_SPEC):
             self._tree_changed = True
         self._schedule_wake()
@@ -420,7 +420,7 @@ class SessionDriver:
             self.outgoing.close()
 
     def _clock(self) -> int:
-        """Returns the clock that the peer is told. Children follow it; the parent checks it."""
+        """Returns the clock reading that is sent to the peer. Children follow it; the parent checks it."""
         now_ms = self._replica.steady_clock.shown_ms() if self.is_child else wall_ms()
         return self._journal.clock.read(now_ms)
 

@@ -33,8 +33,8 @@ MAX_FORWARDS = 4096
 MAX_FORWARD_BYTES = 3 * 1024 * 1024 + 512 * 1024
 
 #: Maximum length of a method's name and of a domain's id in messages about refused writes.
-MAX_METHOD = 128
-MAX_ID = 63
+MAX_METHOD_LENGTH = 128
+MAX_ID_LENGTH = 63
 
 #: Time in seconds to wait for the outcome of a forwarded write when the caller set no deadline.
 FORWARD_TIMEOUT_S = 10.0
@@ -92,13 +92,13 @@ class Forwards:
         `ServiceError` if the write could not be sent or its outcome is unknown. The write is never executed here
         instead.
         """
-        own = self._replica.config.controller.id
+        own_controller = self._replica.config.controller.id
         driver = self._next_hop(controller)
         if driver is None:
-            raise NoRoute(controller, own)
+            raise NoRoute(controller, own_controller)
         if len(self._waiting) >= MAX_FORWARDS:
             raise _overloaded()
-        if len(caller.via) >= MAX_HOPS or own in caller.via:
+        if len(caller.via) >= MAX_HOPS or own_controller in caller.via:
             raise ServiceError(
                 grpc.StatusCode.FAILED_PRECONDITION,
                 "FORWARD_LOOP",
@@ -128,7 +128,7 @@ class Forwards:
                     principal=caller.principal,
                     issued_by=caller.issued_by,
                     groups=caller.groups,
-                    via=[*caller.via, own],
+                    via=[*caller.via, own_controller],
                     timeout_ms=int(timeout_s * 1000),
                     traceparent=current(),
                 )
@@ -215,9 +215,9 @@ class Forwards:
             raise _overloaded()
         refusal = self._invalid_claim(driver, forward)
         if refusal is not None:
-            # Name no user in the audit log only because an untrusted peer names one.
+            # Audit the peer, not the user that it claims: the claim is not trusted.
             peer = Caller(caller.source, caller.source)
-            await self._local.note_refusal(forward.method[:MAX_METHOD], peer, refusal)
+            await self._local.note_refusal(forward.method[:MAX_METHOD_LENGTH], peer, refusal)
             raise refusal
 
     def _invalid_claim(
@@ -255,11 +255,11 @@ class Forwards:
         if driver.is_child and (
             is_unauthenticated or (issuer and not table.is_within(issuer, first_hop))
         ):
-            who = f"domain {issuer[:MAX_ID]}" if issuer else "nobody"
+            issuer_name = f"domain {issuer[:MAX_ID_LENGTH]}" if issuer else "nobody"
             return ServiceError(
                 grpc.StatusCode.PERMISSION_DENIED,
                 "FORWARD_UNTRUE",
-                f"{forward.via[0]} passed on a write of {forward.principal}, for whom {who} "
+                f"{forward.via[0]} passed on a write of {forward.principal}, for whom {issuer_name} "
                 f"vouches; upwards it may speak for people of {first_hop} and below: call the controller that is "
                 "above it itself",
             )

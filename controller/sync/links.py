@@ -180,7 +180,7 @@ class Links:
             loop.call_later(DRAIN_TIMEOUT_S, earlier.close, reason, message)
 
     async def wait_until_drained(self, driver: SessionDriver) -> None:
-        """Returns when a replaced session is no longer in use, or after CHANGE_OVER_S seconds."""
+        """Returns when a replaced session is no longer in use, or after `DRAIN_TIMEOUT_S`."""
         for _ in range(int(DRAIN_TIMEOUT_S / QUIET_S)):
             # Frames that the other side sent before it learned of the new session may still arrive.
             await asyncio.sleep(QUIET_S)
@@ -245,7 +245,7 @@ class Links:
     def latest_clock_ms(self) -> int | None:
         """Returns the latest time of our clock and those of linked peers, or None if no peer has sent its time."""
         clocks_ms = [
-            at for driver in self.syncing().values() if (at := driver.peer_clock_ms) is not None
+            clock_ms for driver in self.syncing().values() if (clock_ms := driver.peer_clock_ms) is not None
         ]
         return max(wall_ms(), *clocks_ms) if clocks_ms else None
 
@@ -290,12 +290,12 @@ class Links:
         if replica.config.parent is None:
             return
         loop = asyncio.get_running_loop()
-        end = loop.time() + timeout_s
+        deadline_s = loop.time() + timeout_s
         start_in_sync_ms = self._in_sync_ms(replica.config.parent.controller)
         dial_at_s = loop.time()
-        while (now := loop.time()) < end:
-            if self.parent is None and now >= dial_at_s:
-                dial_at_s = now + REDIAL_INTERVAL_S
+        while (now_s := loop.time()) < deadline_s:
+            if self.parent is None and now_s >= dial_at_s:
+                dial_at_s = now_s + REDIAL_INTERVAL_S
                 self.dial_now()
             view = self.peers()[0]
             yield view
@@ -374,16 +374,16 @@ class Links:
         within `report_delay_s` seconds. The time is in monotonic seconds; None: never in this process.
         """
         domain = self._replica.state.authority.domain_served_by(controller)
-        spans = [
-            span
-            for peer, remembered in self._in_sync_periods.items()
+        periods = [
+            period
+            for peer, earlier in self._in_sync_periods.items()
             if self._leads_to(peer, domain)
-            for span in remembered
+            for period in earlier
         ]
         driver = self._next_hop(controller)
         if driver is not None and driver.in_sync_period is not None:
-            spans.append(driver.in_sync_period)
-        return known_until_s(spans, report_delay_s)
+            periods.append(driver.in_sync_period)
+        return known_until_s(periods, report_delay_s)
 
     async def forward(self, controller: str, method: str, request: bytes, caller: Caller) -> bytes:
         """Forwards a write to another controller (see `Forwards.forward`)."""
@@ -392,11 +392,11 @@ class Links:
     def _next_hop(self, controller: str) -> SessionDriver | None:
         replica = self._replica
         table = replica.state.authority
-        own = replica.config.controller.domain
+        own_domain = replica.config.controller.domain
         domain = table.domain_served_by(controller)
         if domain is None:
             return None
-        if not table.is_within(domain, own):
+        if not table.is_within(domain, own_domain):
             driver = self.parent
         else:
             driver = next(

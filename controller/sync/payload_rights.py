@@ -15,8 +15,8 @@ from souverix.v1 import payload_pb2
 #: Asks the parent for the owners of a payload. Raises `PayloadError`.
 AskParent = Callable[[str], Awaitable[payload_pb2.GetPayloadOwnersResponse]]
 
-#: Payloads about which the parent is asked at once. Each question opens a connection.
-MAX_QUESTIONS = 16
+#: Maximum number of concurrent queries to the parent. Each opens a connection.
+MAX_QUERIES = 16
 
 
 class PayloadRights:
@@ -29,7 +29,7 @@ class PayloadRights:
         self._state = replica.state
         self._own_domain = replica.config.controller.domain
         self._ask_parent = ask_parent
-        self._questions: dict[str, asyncio.Task[str]] = {}
+        self._queries: dict[str, asyncio.Task[str]] = {}
 
     async def allows(self, readers: Collection[str], digest: str) -> bool:
         """Tells whether one of some domains may have a payload, by what is known here. Raises `OSError`."""
@@ -64,17 +64,17 @@ class PayloadRights:
         """Records the owners that the controllers above know. Returns why some may be missing, or an empty text."""
         if self._ask_parent is None:
             return ""
-        question = self._questions.get(digest)
-        if question is None:
-            if len(self._questions) >= MAX_QUESTIONS:
-                return f"the parent is asked about {MAX_QUESTIONS} payloads, as many as possible"
-            question = asyncio.create_task(self._ask(self._ask_parent, digest))
-            self._questions[digest] = question
-        return await asyncio.shield(question)
+        query = self._queries.get(digest)
+        if query is None:
+            if len(self._queries) >= MAX_QUERIES:
+                return f"the parent is asked about {MAX_QUERIES} payloads, as many as possible"
+            query = asyncio.create_task(self._ask(self._ask_parent, digest))
+            self._queries[digest] = query
+        return await asyncio.shield(query)
 
     async def stop(self) -> None:
-        """Ends the questions to the parent."""
-        await cancel_and_wait(*self._questions.values())
+        """Cancels the queries to the parent."""
+        await cancel_and_wait(*self._queries.values())
 
     async def _ask(self, ask_parent: AskParent, digest: str) -> str:
         try:
@@ -83,5 +83,5 @@ class PayloadRights:
         except (PayloadError, OSError) as error:
             return str(error)
         finally:
-            del self._questions[digest]
+            del self._queries[digest]
         return reply.problem

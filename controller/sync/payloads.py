@@ -43,7 +43,7 @@ class PayloadsOfParent:
         All replicas are asked: each knows the uploads that it has taken.
         """
         self._check_may_connect()
-        answers = await asyncio.gather(*(self._ask(at, digest) for at in self._addresses()))
+        answers = await asyncio.gather(*(self._ask(address, digest) for address in self._addresses()))
         return payload_pb2.GetPayloadOwnersResponse(
             domains=sorted({domain for answer in answers for domain in answer.domains}),
             problem=next((answer.problem for answer in answers if answer.problem), ""),
@@ -70,8 +70,8 @@ class PayloadsOfParent:
     def _addresses(self) -> list[str]:
         """The replica of the open session first: if all children ask the same one, it fetches a payload only once."""
         session = self._links.parent
-        used = session.address if session is not None else ""
-        return sorted(self._parent.addresses, key=lambda address: address != used)
+        session_address = session.address if session is not None else ""
+        return sorted(self._parent.addresses, key=lambda address: address != session_address)
 
     def _tls(self) -> ClientTls | None:
         reloaded = self._replica.credentials

@@ -122,17 +122,17 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
         running = asyncio.create_task(self._run(driver, frames, replay_limit))
         loop, call = asyncio.get_running_loop(), asyncio.current_task()
 
-        def lost(_: Any) -> None:
+        def on_call_done(_: Any) -> None:
             # If the call is lost while a frame is being sent, this generator stays at its `yield` and is never closed.
             running.cancel()
 
-        def over(_: asyncio.Task[None]) -> None:
+        def on_session_end(_: asyncio.Task[None]) -> None:
             # A peer that no longer reads would keep the call open for as long as it stays connected.
             if call is not None:
                 loop.call_later(GOODBYE_TIMEOUT_S, call.cancel)
 
-        context.add_done_callback(lost)
-        running.add_done_callback(over)
+        context.add_done_callback(on_call_done)
+        running.add_done_callback(on_session_end)
         try:
             while (frame := await driver.outgoing.get()) is not None:
                 yield sync_pb2.ConnectResponse(frame=frame)
@@ -145,14 +145,14 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
         client = current_client()
         if client is None:
             return children
-        named = client.identity
-        if named.kind is not Kind.CONTROLLER or children.get(named.name) != named.domain:
+        identity = client.identity
+        if identity.kind is not Kind.CONTROLLER or children.get(identity.name) != identity.domain:
             raise ClientRefused(
                 grpc.StatusCode.PERMISSION_DENIED,
                 "IDENTITY_MISMATCH",
-                f"{named.principal} of domain {named.domain} is not a child of {self._replica.config.controller.id}",
+                f"{identity.principal} of domain {identity.domain} is not a child of {self._replica.config.controller.id}",
             )
-        return {named.name: named.domain}
+        return {identity.name: identity.domain}
 
     async def _run(
         self,

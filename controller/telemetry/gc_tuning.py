@@ -49,23 +49,23 @@ class GcTuner:
     """Adapts the thresholds of the process to the size of its commits."""
 
     def __init__(self) -> None:
-        self._before = gc.get_threshold()
+        self._saved_thresholds = gc.get_threshold()
         self._end: asyncio.TimerHandle | None = None
 
-    def committed(self, size: int) -> None:
+    def committed(self, size_bytes: int) -> None:
         """Notes the size of a commit, in bytes."""
-        if size < BULK_COMMIT_BYTES:
+        if size_bytes < BULK_COMMIT_BYTES:
             return
         if self._end is None:
-            self._before = gc.get_threshold()
+            self._saved_thresholds = gc.get_threshold()
             gc.set_threshold(*IN_BULK)
         else:
             self._end.cancel()
-        self._end = asyncio.get_running_loop().call_later(BULK_LASTS_S, self._settle)
+        self._end = asyncio.get_running_loop().call_later(BULK_LASTS_S, self._restore_thresholds)
 
-    def _settle(self) -> None:
+    def _restore_thresholds(self) -> None:
         self._end = None
-        gc.set_threshold(*self._before)
+        gc.set_threshold(*self._saved_thresholds)
 
 
 #: One instance for the process, like the thresholds: several replicas can run in one process, one after the other.

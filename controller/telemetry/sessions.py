@@ -21,7 +21,7 @@ class SessionTrace:
     def __init__(self, telemetry: Telemetry) -> None:
         self._telemetry = telemetry
         #: The trace context of the first span.
-        self._top = ""
+        self._root_context = ""
         self._span = NO_SPAN
         self._phase = Phase.CLOSED
         self._ingest_spans = TokenBucket(
@@ -37,10 +37,10 @@ class SessionTrace:
             self._phase = session.phase
             self._span = self._telemetry.span(
                 f"sync.{session.phase.value}",
-                parent=self._top,
+                parent=self._root_context,
                 attributes={"souverix.peer": session.peer},
             )
-            self._top = self._top or self._span.context
+            self._root_context = self._root_context or self._span.context
 
     def over(self) -> None:
         """Ends the trace. Called however the session ended."""
@@ -49,7 +49,7 @@ class SessionTrace:
 
     def ingest(self, runs: Sequence[event_pb2.Run], size_bytes: int) -> Span:
         """Returns the span for the time in which a received batch becomes durable here."""
-        if not self._top or not self._ingest_spans.take(time.monotonic()):
+        if not self._root_context or not self._ingest_spans.take(time.monotonic()):
             return NO_SPAN
         attributes = {"souverix.sync.runs": len(runs), "souverix.sync.size": size_bytes}
-        return self._telemetry.span("sync.ingest", parent=self._top, attributes=attributes)
+        return self._telemetry.span("sync.ingest", parent=self._root_context, attributes=attributes)

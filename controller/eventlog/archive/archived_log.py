@@ -41,7 +41,7 @@ from controller.eventlog.port import (
 )
 
 #: Number of segments kept decompressed, some 5 MiB each: one for a sequential reader, and some for random reads.
-KEPT_CONTENTS = 4
+MAX_CACHED_SEGMENTS = 4
 
 #: Target size of a page of the tail; a segment at most.
 PAGE_BYTES = SEGMENT_BYTES
@@ -78,7 +78,7 @@ class LogStorage:
 
 
 async def gather(log: Log, first: int, end: float = math.inf) -> tuple[list[CommitAt], bool]:
-    """Return the commits of the segment from an offset on, up to `end`, and whether they fill it."""
+    """Read the commits of one segment from offset `first` up to `end`. Return them, and whether they fill it."""
     commits: list[CommitAt] = []
     size = 0
     while size < SEGMENT_BYTES and len(commits) < SEGMENT_COMMITS:
@@ -102,9 +102,9 @@ class ArchivedLog:
         #: What `storage` returned last; None before its first call.
         self.last_storage: LogStorage | None = None
         self._is_full = False
-        #: Number and content of the segments when the size of their files was last read, and that size.
-        self._sized = (0, 0, 0)
-        self._draft_bytes = 0
+        #: Cached disk usage: segment count, uncompressed bytes, and file bytes at the last measurement.
+        self._size_cache = (0, 0, 0)
+        self._temporary_bytes = 0
         #: Holds the newer part.
         self.store = log
         self._start = Head(0, b"", b"")
@@ -163,10 +163,10 @@ class ArchivedLog:
             except Trimmed:
                 self._start = await self.store.start()
         content = await self._content(offset)
-        at = offset - content.segment.first
-        if at >= len(content.hashes):
+        index = offset - content.segment.first
+        if index >= len(content.hashes):
             raise HashUnknown(f"old events were removed around commit {offset}")
-        return content.hashes[at]
+        return content.hashes[index]
 
     async def follow(self, first_offset: int) -> AsyncGenerator[list[CommitAt], None]:
         """Implements Log.follow."""
@@ -208,7 +208,7 @@ class ArchivedLog:
         """Return the disk usage. From now on, appends are refused if the limit is reached. Raises OSError, LogError."""
         segments = list(self._segments)
         commit_bytes = sum(segment.commit_bytes for segment in segments)
-        if self._sized[:2] != (len(segments), commit_bytes):
+        if self._size_cache[:2] != (len(segments), commit_bytes):
             try:
                 size_bytes = await asyncio.to_thread(self.directory.size_of, segments)
             except FileNotFoundError:
@@ -217,18 +217,18 @@ class ArchivedLog:
                 if self._segments == segments:
                     raise
                 return await self.storage()
-            self._sized = len(segments), commit_bytes, size_bytes
-        found = LogStorage(
+            self._size_cache = len(segments), commit_bytes, size_bytes
+        usage = LogStorage(
             start=self.start,
             archived_to=self.archived_to,
             segments=len(segments),
-            archive_bytes=self._sized[2] + self._draft_bytes,
+            archive_bytes=self._size_cache[2] + self._temporary_bytes,
             archived_commit_bytes=commit_bytes,
             store=await self.store.space(),
             limit_bytes=self._limit_bytes,
         )
-        self.last_storage, self._is_full = found, found.used_share >= 1
-        return found
+        self.last_storage, self._is_full = usage, usage.used_share >= 1
+        return usage
 
     # Moving commits into the archive.
 
@@ -288,7 +288,7 @@ class ArchivedLog:
         self._start = start
 
     async def note_archived(self, replica: str) -> None:
-        """Tell all replicas how far this replica's archive reaches. Raises LogUnavailable, LogRefused."""
+        """Publish the offset up to which this replica has archived. Raises LogUnavailable, LogRefused."""
         await self.store.note_archived(replica, self.archived_to)
 
     async def drop_replaced(self, only: Container[Segment] | None = None) -> int:
@@ -297,28 +297,28 @@ class ArchivedLog:
         With `only`, no others are deleted. Raises OSError, LogError.
         """
         await self._refresh()
-        found = await asyncio.to_thread(self.directory.segments, self._start.nonce)
+        on_disk = await asyncio.to_thread(self.directory.segments, self._start.nonce)
         replaced = [
             segment
-            for segment in found
+            for segment in on_disk
             if self._is_replaced(segment) and (only is None or segment in only)
         ]
         await asyncio.to_thread(self.directory.delete, replaced)
         return len(replaced)
 
     async def drop_drafts(self) -> None:
-        """Delete abandoned drafts of files. The others count as used space until the next call. Raises OSError."""
-        self._draft_bytes = await asyncio.to_thread(self.directory.delete_drafts)
+        """Delete abandoned temporary files. The rest count as used space until the next call. Raises OSError."""
+        self._temporary_bytes = await asyncio.to_thread(self.directory.delete_drafts)
 
     def _is_replaced(self, segment: Segment) -> bool:
-        used = self._holding(segment.first)
+        used = self._segment_at(segment.first)
         return used is not None and used.level > segment.level and segment.end <= used.end
 
     # Reading segments.
 
     async def file_at(self, offset: int) -> tuple[Segment, bytes] | None:
         """Return the file that holds an offset, verified; None if there is none. Raises OSError, LogError."""
-        segment = self._holding(offset)
+        segment = self._segment_at(offset)
         if segment is None:
             return None
         try:
@@ -326,7 +326,7 @@ class ArchivedLog:
         except (OSError, LogCorrupt):
             # A shortened segment may have taken its place just now.
             await self._refresh()
-            if self._holding(offset) == segment:
+            if self._segment_at(offset) == segment:
                 raise
             return await self.file_at(offset)
 
@@ -336,39 +336,39 @@ class ArchivedLog:
             return await self._read_content(offset)
         except (LogUnavailable, LogCorrupt):
             # Another replica with the same directory may have replaced the file just now.
-            known = self._holding(offset)
+            known = self._segment_at(offset)
             await self._refresh()
-            if self._holding(offset) == known:
+            if self._segment_at(offset) == known:
                 raise
             return await self._read_content(offset)
 
     async def _read_content(self, offset: int) -> SegmentContent:
-        found = self._holding(offset)
-        if found is None and time.monotonic() - self._refreshed_s > REFRESH_INTERVAL_S:
+        segment = self._segment_at(offset)
+        if segment is None and time.monotonic() - self._refreshed_s > REFRESH_INTERVAL_S:
             await self._refresh()
-            found = self._holding(offset)
-        if found is None:
+            segment = self._segment_at(offset)
+        if segment is None:
             raise LogCorrupt(
                 f"commits before {self._start.next_offset} were moved to the archive, and {self.directory.path} does "
                 f"not hold commit {offset}; copy the missing *.segment files there from the archive of another "
                 "replica, or from a backup"
             )
-        content = self._contents.get(found.first)
-        if content is None or content.segment != found:
+        content = self._contents.get(segment.first)
+        if content is None or content.segment != segment:
             try:
-                content = await asyncio.to_thread(self.directory.read, found)
+                content = await asyncio.to_thread(self.directory.read, segment)
             except OSError as error:
-                raise LogUnavailable(f"{self.directory.file_of(found)}: {error}") from error
-            self._contents[found.first] = content
-            while len(self._contents) > KEPT_CONTENTS:
+                raise LogUnavailable(f"{self.directory.file_of(segment)}: {error}") from error
+            self._contents[segment.first] = content
+            while len(self._contents) > MAX_CACHED_SEGMENTS:
                 self._contents.popitem(last=False)
-        self._contents.move_to_end(found.first)
+        self._contents.move_to_end(segment.first)
         return content
 
-    def _holding(self, offset: int) -> Segment | None:
-        at = self._index(offset)
-        if at < len(self._segments) and self._segments[at].first <= offset:
-            return self._segments[at]
+    def _segment_at(self, offset: int) -> Segment | None:
+        index = self._index(offset)
+        if index < len(self._segments) and self._segments[index].first <= offset:
+            return self._segments[index]
         return None
 
     def _index(self, offset: int) -> int:
@@ -379,29 +379,29 @@ class ArchivedLog:
         """Find the segments that belong to the log: from the newest that the store continues, back to the oldest."""
         self._refreshed_s = time.monotonic()
         try:
-            found = await asyncio.to_thread(self.directory.segments, self._start.nonce)
+            on_disk = await asyncio.to_thread(self.directory.segments, self._start.nonce)
         except OSError as error:
             raise LogUnavailable(f"{self.directory.path}: {error}") from error
-        joined: list[Segment] = []
+        chain: list[Segment] = []
         try:
-            newest = await self._newest(found)
+            newest = await self._newest(on_disk)
         except Trimmed:
             # Only the master trims, and rarely: one retry is enough.
             self._start = await self.store.start()
-            newest = await self._newest(found)
-        found.sort(key=lambda segment: segment.level)
-        # Of several with the same end, the one that was shortened most often counts.
-        by_end = {(segment.end, segment.hash_after): segment for segment in found}
+            newest = await self._newest(on_disk)
+        on_disk.sort(key=lambda segment: segment.level)
+        # Among segments with the same end, the one with the highest level wins.
+        by_end = {(segment.end, segment.hash_after): segment for segment in on_disk}
         while newest is not None:
-            joined.append(newest)
+            chain.append(newest)
             newest = by_end.get((newest.first, newest.hash_before))
-        self._segments = joined[::-1]
+        self._segments = chain[::-1]
 
-    async def _newest(self, found: Sequence[Segment]) -> Segment | None:
+    async def _newest(self, on_disk: Sequence[Segment]) -> Segment | None:
         head = await self.store.head()
         start = self._start
         for segment in sorted(
-            found, key=lambda segment: (segment.end, segment.level), reverse=True
+            on_disk, key=lambda segment: (segment.end, segment.level), reverse=True
         ):
             if not start.next_offset <= segment.end <= head.next_offset:
                 continue

@@ -19,28 +19,28 @@ from controller.eventlog.errors import LogUnavailable
 
 
 class Copies:
-    """The copies at one place: a path, or an address such as s3://bucket/prefix.
+    """The copies at one location: a path, or a URL such as s3://bucket/prefix.
 
-    Raises ValueError for another one, and OSError if a directory cannot be reached.
+    Raises ValueError for an unsupported URL, and OSError if a directory cannot be reached.
     """
 
-    def __init__(self, place: str) -> None:
-        self.place = place
+    def __init__(self, location: str) -> None:
+        self.place = location
         # The library's errors would not tell a directory that is not mounted from a wrong address.
-        if "://" not in place:
-            Path(place).mkdir(parents=True, exist_ok=True)
-            place = Path(place).absolute().as_uri()
-        elif place.startswith("file://"):
-            Path(unquote(urlsplit(place).path)).stat()
+        if "://" not in location:
+            Path(location).mkdir(parents=True, exist_ok=True)
+            location = Path(location).absolute().as_uri()
+        elif location.startswith("file://"):
+            Path(unquote(urlsplit(location).path)).stat()
         try:
-            self._store: ObjectStore = from_url(place)
+            self._store: ObjectStore = from_url(location)
         except BaseError as error:
             raise ValueError(_first_line(error)) from error
-        #: Names of the files there, as far as they were looked up.
+        #: Names of the files known to exist at the location.
         self._known: set[str] = set()
 
     async def add(self, directory: ArchiveDirectory, segment: Segment) -> bool:
-        """Verifies and copies a segment, unless its copy exists. Returns whether it did. Raises OSError, LogError."""
+        """Verifies and copies a segment. Returns False if its copy exists already. Raises OSError, LogError."""
         file = directory.file_of(segment)
         try:
             if not self._known:

@@ -31,7 +31,7 @@ from souverix.trust.durable_files import sync_directory, temporary_files_in, wri
 SUFFIX = ".segment"
 LOCK_FILE = ".shortening.lock"
 
-#: Age in seconds from which nobody writes a draft any more. A younger one may belong to another replica.
+#: Age in seconds at which a temporary file counts as abandoned. A younger one may belong to another replica.
 ABANDONED_AFTER_S = 3600.0
 
 
@@ -59,9 +59,9 @@ class ArchiveDirectory:
 
     def segments(self, nonce: bytes) -> list[Segment]:
         """Return all segments of a log in this directory, unordered. Ignores other files. Raises OSError."""
-        found: list[Segment] = []
+        segments: list[Segment] = []
         if not self.path.exists():
-            return found
+            return segments
         for path in self.path.iterdir():
             if path.suffix != SUFFIX:
                 continue
@@ -72,8 +72,8 @@ class ArchiveDirectory:
             except LogCorrupt:
                 continue
             if segment.nonce == nonce and self.file_of(segment) == path:
-                found.append(segment)
-        return found
+                segments.append(segment)
+        return segments
 
     def size_of(self, segments: Iterable[Segment]) -> int:
         """Return the disk usage of segments in bytes. Raises OSError."""
@@ -81,7 +81,7 @@ class ArchiveDirectory:
 
     def write(self, segment: Segment, commits: Sequence[CommitAt]) -> None:
         """Write a segment durably and verify it. After OSError or LogCorrupt, it may not be stored."""
-        self._make()
+        self._create_directory()
         path = self.file_of(segment)
         write_durably(path, encode_segment(segment, commits))
         if self.read(segment).commits != [commit for _, commit in commits]:
@@ -111,7 +111,7 @@ class ArchiveDirectory:
     def add(self, data: bytes) -> None:
         """Store a file of another archive durably, once it is verified. Raises OSError, LogCorrupt."""
         segment = decode_segment(data).segment
-        self._make()
+        self._create_directory()
         write_durably(self.file_of(segment), data)
 
     def lock(self) -> BinaryIO | None:
@@ -120,7 +120,7 @@ class ArchiveDirectory:
         Segments that two replicas have joined could overlap, and would not make one log. Returns None while another
         replica has the lock. Raises OSError.
         """
-        self._make()
+        self._create_directory()
         with ExitStack() as stack:
             file = stack.enter_context((self.path / LOCK_FILE).open("ab"))
             try:
@@ -136,18 +136,18 @@ class ArchiveDirectory:
             self.file_of(segment).unlink(missing_ok=True)
 
     def delete_drafts(self) -> int:
-        """Delete the drafts that killed processes have left. Return the bytes of the younger ones. Raises OSError."""
-        left_bytes = 0
-        for draft in temporary_files_in(self.path):
+        """Delete temporary files left by killed processes. Return the bytes of those that remain. Raises OSError."""
+        remaining_bytes = 0
+        for path in temporary_files_in(self.path):
             with suppress(FileNotFoundError):  # Its writer has finished.
-                status = draft.stat()
+                status = path.stat()
                 if time.time() - status.st_mtime > ABANDONED_AFTER_S:
-                    draft.unlink()
+                    path.unlink()
                 else:
-                    left_bytes += status.st_size
-        return left_bytes
+                    remaining_bytes += status.st_size
+        return remaining_bytes
 
-    def _make(self) -> None:
+    def _create_directory(self) -> None:
         missing = [self.path, *self.path.parents]
         missing = missing[: next(i for i, path in enumerate(missing) if path.exists())]
         self.path.mkdir(parents=True, exist_ok=True, mode=0o700)

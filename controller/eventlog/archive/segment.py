@@ -54,7 +54,7 @@ MAX_FILE_BYTES = HEADER_BYTES + _MAX_CONTENT_BYTES + _MAX_CONTENT_BYTES // 256 +
 
 @dataclass(frozen=True, slots=True)
 class Segment:
-    """The place of consecutive commits in a log."""
+    """Describes consecutive commits of a log: their offsets, and the chain's hashes before and after them."""
 
     nonce: bytes
     first: int
@@ -81,18 +81,18 @@ class SegmentContent:
 
     def from_offset(self, offset: int, max_bytes: int) -> list[CommitAt]:
         """Return commits from an offset in this segment on, of at most `max_bytes` together, but at least one."""
-        found: list[CommitAt] = []
-        left = max_bytes
-        for at in range(offset - self.segment.first, len(self.commits)):
-            left -= len(self.commits[at])
-            if found and left < 0:
+        commits: list[CommitAt] = []
+        remaining_bytes = max_bytes
+        for index in range(offset - self.segment.first, len(self.commits)):
+            remaining_bytes -= len(self.commits[index])
+            if commits and remaining_bytes < 0:
                 break
-            found.append((self.segment.first + at, self.commits[at]))
-        return found
+            commits.append((self.segment.first + index, self.commits[index]))
+        return commits
 
 
 def shortened_segment(parts: Sequence[Segment], commits: Sequence[CommitAt]) -> Segment:
-    """Return the place of consecutive segments that become one, with the commits that are left."""
+    """Return the segment that replaces the consecutive `parts`. `commits` are those that remain."""
     first, last = parts[0], parts[-1]
     size = sum(len(commit) for _, commit in commits)
     # Only a segment of a higher level replaces another one.
@@ -103,12 +103,12 @@ def shortened_segment(parts: Sequence[Segment], commits: Sequence[CommitAt]) -> 
 
 
 def segment_of(nonce: bytes, hash_before: bytes, commits: Sequence[CommitAt]) -> Segment:
-    """Return the place of consecutive commits; there must be at least one."""
-    running = hash_before
+    """Return the segment for consecutive commits; there must be at least one."""
+    chain_hash = hash_before
     for _, commit in commits:
-        running = hash_after(running, commit)
+        chain_hash = hash_after(chain_hash, commit)
     size = sum(len(commit) for _, commit in commits)
-    return Segment(nonce, commits[0][0], commits[-1][0] + 1, hash_before, running, size)
+    return Segment(nonce, commits[0][0], commits[-1][0] + 1, hash_before, chain_hash, size)
 
 
 def encode_segment(segment: Segment, commits: Sequence[CommitAt]) -> bytes:
@@ -126,8 +126,8 @@ def encode_segment(segment: Segment, commits: Sequence[CommitAt]) -> bytes:
     )
     if segment.level:
         header += _SHORTENED.pack(segment.level, hashlib.sha256(content).digest())
-    packed = zstandard.ZstdCompressor(level=LEVEL, write_checksum=True).compress(content)
-    return header + packed
+    compressed = zstandard.ZstdCompressor(level=LEVEL, write_checksum=True).compress(content)
+    return header + compressed
 
 
 def decode_header(data: bytes) -> Segment:
@@ -145,31 +145,31 @@ def decode_header(data: bytes) -> Segment:
 def decode_segment(data: bytes) -> SegmentContent:
     """Return the verified commits of a file. Raises LogCorrupt."""
     segment = decode_header(data)
-    packed = data[LONGEST_HEADER_BYTES if segment.level else HEADER_BYTES :]
+    compressed = data[LONGEST_HEADER_BYTES if segment.level else HEADER_BYTES :]
     try:
-        if not 0 <= zstandard.frame_content_size(packed) <= _MAX_CONTENT_BYTES:
+        if not 0 <= zstandard.frame_content_size(compressed) <= _MAX_CONTENT_BYTES:
             raise LogCorrupt("it is larger than any segment")
-        content = zstandard.ZstdDecompressor().decompress(packed)
+        content = zstandard.ZstdDecompressor().decompress(compressed)
     except zstandard.ZstdError as error:
         raise LogCorrupt(f"it cannot be decompressed: {error}") from error
     count = segment.end - segment.first
-    at = count * _SIZE.size
-    if len(content) != at + segment.commit_bytes:
+    position = count * _SIZE.size
+    if len(content) != position + segment.commit_bytes:
         raise LogCorrupt("it is cut short")
     commits: list[bytes] = []
     hashes: list[bytes] = []
-    running = segment.hash_before
-    for (size,) in _SIZE.iter_unpack(content[:at]):
-        commit = content[at : at + size]
-        at += size
+    chain_hash = segment.hash_before
+    for (size,) in _SIZE.iter_unpack(content[:position]):
+        commit = content[position : position + size]
+        position += size
         commits.append(commit)
-        hashes.append(running)
-        running = hash_after(running, commit)
+        hashes.append(chain_hash)
+        chain_hash = hash_after(chain_hash, commit)
     if segment.level:
         digest = _SHORTENED.unpack_from(data, HEADER_BYTES)[1]
-        if hashlib.sha256(content).digest() != digest or at != len(content):
+        if hashlib.sha256(content).digest() != digest or position != len(content):
             raise LogCorrupt("its content is not what was written")
         return SegmentContent(segment, commits, hashes[:1])
-    if running != segment.hash_after or at != len(content):
+    if chain_hash != segment.hash_after or position != len(content):
         raise LogCorrupt("its commits do not match the expected hash")
     return SegmentContent(segment, commits, hashes)

@@ -47,7 +47,7 @@ MAX_MESSAGE_BYTES = 16 * 1024 * 1024
 """Largest message in either direction. etcd limits requests, and the watch events it sends, to about 1.5 MiB. A range
 may be four times as large as the 4 MiB that its reader expected.
 """
-RETIREMENT_S = 5.0
+CHANNEL_GRACE_S = 5.0
 """Time for calls in flight on a channel that is being replaced: longer than any single attempt."""
 
 _FIRST_LOSSY = (3, 5, 0)
@@ -115,7 +115,7 @@ class Connection:
         self._logging_in = asyncio.Lock()
         self._token: str | None = None
         self._cluster_id: int | None = None
-        self._retirements: set[asyncio.Task[None]] = set()
+        self._closing_channels: set[asyncio.Task[None]] = set()
         self._failures: dict[str, str] = {}
 
     @property
@@ -137,21 +137,21 @@ class Connection:
 
         Raises EtcdUnavailable, AccessRefused, LossyVersion, EtcdRefused.
         """
-        end_s = time.monotonic() + CALL_TIMEOUT_S
-        member = await self.member(end_s)
+        deadline_s = time.monotonic() + CALL_TIMEOUT_S
+        member = await self.member(deadline_s)
         others = [address for address in self._addresses if address != member.address]
         await asyncio.gather(*(self._check_in_background(address) for address in others))
         if self._access.password is not None:
-            await self._log_in(None, end_s)
+            await self._log_in(None, deadline_s)
 
     async def close(self) -> None:
         """Close all channels. Calls still in flight are cancelled, so end their tasks first."""
         if self._member is not None:
             await self._member.channel.close()
             self._member = None
-        for retirement in self._retirements:
-            retirement.cancel()
-        await asyncio.gather(*self._retirements, return_exceptions=True)
+        for closing in self._closing_channels:
+            closing.cancel()
+        await asyncio.gather(*self._closing_channels, return_exceptions=True)
 
     async def call(
         self, method: Method[T], request: Any, *, write: bool, try_timeout_s: float = TRY_TIMEOUT_S
@@ -162,69 +162,69 @@ class Connection:
         member. Raises OutcomeUnknown if the answer to a write is missing, EtcdUnavailable if nothing was sent or a read
         got no answer, and the other errors of `translate`.
         """
-        end_s = time.monotonic() + max(CALL_TIMEOUT_S, try_timeout_s)
-        pauses = Pauses()
+        deadline_s = time.monotonic() + max(CALL_TIMEOUT_S, try_timeout_s)
+        backoff = Pauses()
         logins = 0
         while True:
-            member = await self.member(end_s)
+            member = await self.member(deadline_s)
             metadata, token = self.metadata, self._token
-            try_s = max(0.0, min(try_timeout_s, end_s - time.monotonic()))
+            attempt_s = max(0.0, min(try_timeout_s, deadline_s - time.monotonic()))
             try:
-                return await method(member)(request, timeout=try_s, metadata=metadata)
+                return await method(member)(request, timeout=attempt_s, metadata=metadata)
             except AioRpcError as error:
                 failure = translate(error)
                 if isinstance(failure, TokenStale):
                     logins += 1
-                    await self.renew_token(token, failure, logins, end_s)
+                    await self.renew_token(token, failure, logins, deadline_s)
                     continue
                 if not isinstance(failure, NotProposed | AnswerMissing):
                     raise failure from error
                 self.distrust(member)
                 if write and isinstance(failure, AnswerMissing):
                     raise OutcomeUnknown(f"{member.address}: {failure}") from error
-                pause_s = pauses.next_s()
-                if time.monotonic() + pause_s >= end_s:
+                pause_s = backoff.next_s()
+                if time.monotonic() + pause_s >= deadline_s:
                     raise EtcdUnavailable(f"{member.address}: {failure}") from error
                 await asyncio.sleep(pause_s)
 
-    async def member(self, end_s: float) -> Member:
-        """Return a connected member. Waits for one until `end_s` (time.monotonic).
+    async def member(self, deadline_s: float) -> Member:
+        """Return a connected member. Waits for one until `deadline_s` (time.monotonic).
 
         Raises EtcdUnavailable, which lists what each endpoint answered.
         """
         if self._member is not None and _is_ready(self._member):
             return self._member
         try:
-            async with asyncio.timeout(max(0.0, end_s - time.monotonic())), self._connecting:
+            async with asyncio.timeout(max(0.0, deadline_s - time.monotonic())), self._connecting:
                 if self._member is not None and not _is_ready(self._member):
-                    self._retire(self._member)
+                    self._close_later(self._member)
                     self._member = None
                 if self._member is None:
                     self._member = await self._connect()
                 return self._member
         except TimeoutError as error:
-            text = "; ".join(f"{address}: {said}" for address, said in self._failures.items())
+            text = "; ".join(f"{address}: {failure}" for address, failure in self._failures.items())
             raise EtcdUnavailable(f"no etcd member answers ({text or 'none in time'})") from error
 
     def distrust(self, member: Member) -> None:
         """Use another member from now on, because this one did not answer."""
         if member is self._member:
-            self._retire(member)
+            self._close_later(member)
             self._member = None
 
     async def renew_token(
-        self, used: str | None, failure: EtcdError, logins: int, end_s: float
+        self, stale_token: str | None, failure: EtcdError, logins: int, deadline_s: float
     ) -> None:
-        """Log in again after etcd refused the token `used`. Raises AccessRefused if that does not help."""
+        """Log in again after etcd refused the token `stale_token`. Raises AccessRefused if that does not help."""
         if self._access.password is None:
             raise AccessRefused(f"{failure}; give an etcd user and password") from failure
         if logins > 1:
             raise AccessRefused(f"{failure}, with a token just issued") from failure
-        await self._log_in(used, end_s)
+        await self._log_in(stale_token, deadline_s)
 
     async def _connect(self) -> Member:
         """Try the endpoints in turn until one works. The caller limits the time."""
-        pauses = Pauses()
+        backoff = Pauses()
         while True:
             for _ in self._addresses:
                 member = self._open_channel(self._addresses[self._next_address])
@@ -234,14 +234,14 @@ class Connection:
                     await self._check(member)
                 except (NotProposed, AnswerMissing) as error:
                     self._failures[member.address] = str(error)
-                    self._retire(member)
+                    self._close_later(member)
                 except BaseException:
-                    self._retire(member)
+                    self._close_later(member)
                     raise
                 else:
                     self._failures.clear()
                     return member
-            await asyncio.sleep(pauses.next_s())
+            await asyncio.sleep(backoff.next_s())
 
     def _open_channel(self, address: str) -> Member:
         tls = self._access.tls
@@ -286,25 +286,25 @@ class Connection:
         try:
             await self._check(member)
         except (NotProposed, AnswerMissing):
-            # It is out of reach now, and will be checked again before it is used.
+            # The member is unreachable now. It is checked again before it is used.
             return
         finally:
-            self._retire(member)
+            self._close_later(member)
 
-    def _retire(self, member: Member) -> None:
+    def _close_later(self, member: Member) -> None:
         # Closing at once would cancel calls in flight, and with them the tasks that wait for them.
-        task = asyncio.ensure_future(member.channel.close(RETIREMENT_S))
-        self._retirements.add(task)
-        task.add_done_callback(self._retirements.discard)
+        task = asyncio.ensure_future(member.channel.close(CHANNEL_GRACE_S))
+        self._closing_channels.add(task)
+        task.add_done_callback(self._closing_channels.discard)
 
-    async def _log_in(self, used: str | None, end_s: float) -> None:
+    async def _log_in(self, stale_token: str | None, deadline_s: float) -> None:
         password = self._access.password
         async with self._logging_in:
-            if password is None or self._token != used:
+            if password is None or self._token != stale_token:
                 return
             request = pb.AuthenticateRequest(name=password.user, password=password.password)
             while True:
-                member = await self.member(end_s)
+                member = await self.member(deadline_s)
                 try:
                     reply = await member.auth.Authenticate(request, timeout=TRY_TIMEOUT_S)
                 except AioRpcError as error:
@@ -314,7 +314,7 @@ class Connection:
                             f"etcd does not let user {password.user!r} in: {failure}"
                         ) from error
                     self.distrust(member)
-                    if time.monotonic() >= end_s:
+                    if time.monotonic() >= deadline_s:
                         raise EtcdUnavailable(f"{member.address}: {failure}") from error
                 else:
                     self._token = reply.token

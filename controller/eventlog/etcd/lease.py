@@ -30,8 +30,9 @@ from souverix.etcdrpc import etcdrpc_pb2 as pb
 PINGS_PER_TTL = 3
 """Pings per time to live: two may fail before the lease is in danger."""
 TRIES_PER_PING = 2
-"""One attempt may take this fraction of the ping interval. Then the next one begins at another member, so that a hung
-member leaves enough time. At most six pings are in progress.
+"""Attempts per ping interval. Each goes to another member, so that a hung member leaves enough time.
+
+At most six pings are in progress.
 """
 
 _log = logging.getLogger(__name__)
@@ -53,7 +54,7 @@ class Lease:
         self.ttl_s = ttl_s
         self._valid_until_s = sent_s + ttl_s
         self._lost = asyncio.Event()
-        self._keeper: asyncio.Task[None] | None = None
+        self._keep_alive_task: asyncio.Task[None] | None = None
         self._in_flight: set[asyncio.Task[None]] = set()
 
     @property
@@ -65,7 +66,7 @@ class Lease:
 
     def keep_alive(self) -> None:
         """Start to renew the lease, until it is lost or released."""
-        self._keeper = asyncio.create_task(self._keep(), name=f"etcd lease {self.lease_id:x}")
+        self._keep_alive_task = asyncio.create_task(self._keep_alive_loop(), name=f"etcd lease {self.lease_id:x}")
 
     async def lost(self) -> None:
         """Wait until the lease is no longer valid."""
@@ -74,11 +75,11 @@ class Lease:
     async def let_go(self) -> None:
         """Treat the lease as lost and stop renewing it. It expires by itself."""
         self._lost.set()
-        if self._keeper is not None:
-            self._keeper.cancel()
+        if self._keep_alive_task is not None:
+            self._keep_alive_task.cancel()
             with contextlib.suppress(asyncio.CancelledError):
-                await self._keeper
-            self._keeper = None
+                await self._keep_alive_task
+            self._keep_alive_task = None
 
     async def revoke(self) -> None:
         """Stop renewing the lease and tell the server, so that the keys bound to it are deleted now.
@@ -89,45 +90,45 @@ class Lease:
         request = pb.LeaseRevokeRequest(ID=self.lease_id)
         await self._connection.call(lambda member: member.lease.LeaseRevoke, request, write=False)
 
-    async def _keep(self) -> None:
+    async def _keep_alive_loop(self) -> None:
         interval_s = self.ttl_s / PINGS_PER_TTL
-        try_s = interval_s / TRIES_PER_PING
-        pauses = Pauses(longest_s=try_s)
+        attempt_s = interval_s / TRIES_PER_PING
+        backoff = Pauses(longest_s=attempt_s)
         try:
             while self.valid:
                 pause_s = interval_s
                 try:
-                    await self._ping(min(try_s, self._left_s()))
-                    pauses.reset()
+                    await self._ping(min(attempt_s, self._remaining_s()))
+                    backoff.reset()
                 except EtcdError as error:
                     _log.info("failed to renew lease %x: %s; retrying", self.lease_id, error)
-                    pause_s = pauses.next_s()
+                    pause_s = backoff.next_s()
                 with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self._lost.wait(), min(pause_s, self._left_s()))
+                    await asyncio.wait_for(self._lost.wait(), min(pause_s, self._remaining_s()))
         finally:
             self._lost.set()
             for renewal in self._in_flight:
                 renewal.cancel()
 
-    async def _ping(self, try_s: float) -> None:
-        """Renew the lease at one member. Raises EtcdError, also if there is no answer within `try_s` seconds. A later
+    async def _ping(self, attempt_s: float) -> None:
+        """Renew the lease at one member. Raises EtcdError, also if there is no answer within `attempt_s` seconds. A later
         answer still counts.
         """
-        end_s = time.monotonic() + try_s
-        member = await self._connection.member(end_s)
+        deadline_s = time.monotonic() + attempt_s
+        member = await self._connection.member(deadline_s)
         renewal = asyncio.create_task(self._renew(member))
         self._in_flight.add(renewal)
-        renewal.add_done_callback(self._answered)
-        done, _ = await asyncio.wait((renewal,), timeout=max(0.0, end_s - time.monotonic()))
+        renewal.add_done_callback(self._on_renewal_done)
+        done, _ = await asyncio.wait((renewal,), timeout=max(0.0, deadline_s - time.monotonic()))
         if not done:
             self._connection.distrust(member)
-            raise AnswerMissing(f"{member.address} gave no answer within {try_s:.2f} s")
+            raise AnswerMissing(f"{member.address} gave no answer within {attempt_s:.2f} s")
         renewal.result()
 
-    def _answered(self, renewal: asyncio.Task[None]) -> None:
+    def _on_renewal_done(self, renewal: asyncio.Task[None]) -> None:
         self._in_flight.discard(renewal)
-        if not renewal.cancelled() and isinstance(late := renewal.exception(), EtcdError):
-            _log.debug("keep-alive of lease %x failed: %s", self.lease_id, late)
+        if not renewal.cancelled() and isinstance(error := renewal.exception(), EtcdError):
+            _log.debug("keep-alive of lease %x failed: %s", self.lease_id, error)
 
     async def _renew(self, member: Member) -> None:
         metadata = self._connection.metadata
@@ -143,9 +144,9 @@ class Lease:
         except aio.AioRpcError as error:
             failure = translate(error)
             if isinstance(failure, TokenStale | AccessRefused):
-                used = dict(metadata).get("token")
-                end_s = time.monotonic() + self._left_s()
-                await self._connection.renew_token(used, failure, 1, end_s)
+                stale_token = dict(metadata).get("token")
+                deadline_s = time.monotonic() + self._remaining_s()
+                await self._connection.renew_token(stale_token, failure, 1, deadline_s)
             else:
                 self._connection.distrust(member)
             raise failure from error
@@ -154,12 +155,12 @@ class Lease:
         if reply is aio.EOF:
             self._connection.distrust(member)
             raise AnswerMissing(f"{member.address} ended the keepalive stream")
-        self._take(reply, sent_s)
+        self._on_reply(reply, sent_s)
 
-    def _left_s(self) -> float:
+    def _remaining_s(self) -> float:
         return max(0.0, self._valid_until_s - now_s())
 
-    def _take(self, reply: pb.LeaseKeepAliveResponse, sent_s: float) -> None:
+    def _on_reply(self, reply: pb.LeaseKeepAliveResponse, sent_s: float) -> None:
         if reply.TTL <= 0:
             self._lost.set()
         elif self.valid:

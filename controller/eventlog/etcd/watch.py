@@ -43,7 +43,7 @@ CONNECT_TIMEOUT_S = 10.0
 _log = logging.getLogger(__name__)
 
 
-class _Broken(Exception):
+class _StreamBroken(Exception):
     """The stream ended, but the watch itself is still valid: connect again."""
 
 
@@ -54,8 +54,8 @@ async def watch(
 
     The watch never ends; outages only cause a wait. Raises Compacted, AccessRefused, EtcdRefused.
     """
-    following = _WatchState(key, range_end, start_revision)
-    pauses = Pauses()
+    state = _WatchState(key, range_end, start_revision)
+    backoff = Pauses()
     refusals = 0
     while True:
         metadata = connection.metadata
@@ -63,28 +63,28 @@ async def watch(
             member = await connection.member(time.monotonic() + CONNECT_TIMEOUT_S)
             stream = _Stream(member, metadata)
             try:
-                await stream.write(following.create_request())
+                await stream.write(state.create_request())
                 while True:
-                    events = following.take(await stream.read())
-                    pauses.reset()
+                    events = state.take(await stream.read())
+                    backoff.reset()
                     refusals = 0
                     if events:
                         yield events
-            except (_Broken, NotProposed, AnswerMissing):
+            except (_StreamBroken, NotProposed, AnswerMissing):
                 connection.distrust(member)
             finally:
                 stream.cancel()
         except EtcdUnavailable as error:
             _log.info("watch of %r interrupted: %s; retrying", key, error)
         except (TokenStale, AccessRefused) as refusal:
-            # etcd refuses a stale token with the same words as a missing permission. A new login shows which it is.
+            # etcd refuses a stale token with the same message as a missing permission. A new login shows which it is.
             refusals += 1
             if refusals > 1:
                 raise AccessRefused(str(refusal)) from refusal
-            used = dict(metadata).get("token")
-            end_s = time.monotonic() + CONNECT_TIMEOUT_S
-            await connection.renew_token(used, refusal, refusals, end_s)
-        await asyncio.sleep(pauses.next_s())
+            stale_token = dict(metadata).get("token")
+            deadline_s = time.monotonic() + CONNECT_TIMEOUT_S
+            await connection.renew_token(stale_token, refusal, refusals, deadline_s)
+        await asyncio.sleep(backoff.next_s())
 
 
 class _WatchState:
@@ -92,7 +92,7 @@ class _WatchState:
 
     def __init__(self, key: bytes, range_end: bytes, start_revision: int) -> None:
         self._key, self._range_end = key, range_end
-        self._next = start_revision
+        self._next_revision = start_revision
         self._pending: list[pb.Event] = []
 
     def create_request(self) -> pb.WatchRequest:
@@ -102,7 +102,7 @@ class _WatchState:
             create_request=pb.WatchCreateRequest(
                 key=self._key,
                 range_end=self._range_end,
-                start_revision=self._next,
+                start_revision=self._next_revision,
                 progress_notify=True,
                 fragment=True,
             )
@@ -111,15 +111,15 @@ class _WatchState:
     def take(self, reply: pb.WatchResponse) -> list[pb.Event]:
         """Return the events of the revisions that this reply completes. Raises Compacted, AccessRefused, _Broken."""
         if reply.canceled:
-            raise _verdict(reply)
+            raise _cancellation_error(reply)
         if reply.created:
             # Fix the start of "from now" only once, so that a reconnect cannot skip changes.
-            self._next = self._next or reply.header.revision + 1
+            self._next_revision = self._next_revision or reply.header.revision + 1
             return []
         if not reply.events and not reply.fragment and not self._pending:
             is_requested = reply.watch_id < 0
             if not is_requested:
-                self._next = max(self._next, reply.header.revision + 1)
+                self._next_revision = max(self._next_revision, reply.header.revision + 1)
             return []
         self._pending += reply.events
         if not self._pending:
@@ -127,20 +127,20 @@ class _WatchState:
         last = self._pending[-1].kv.mod_revision - (1 if reply.fragment else 0)
         complete = [event for event in self._pending if event.kv.mod_revision <= last]
         self._pending = self._pending[len(complete) :]
-        fresh = [event for event in complete if event.kv.mod_revision >= self._next]
+        fresh = [event for event in complete if event.kv.mod_revision >= self._next_revision]
         if fresh:
-            self._next = fresh[-1].kv.mod_revision + 1
+            self._next_revision = fresh[-1].kv.mod_revision + 1
         return fresh
 
 
-def _verdict(reply: pb.WatchResponse) -> Exception:
+def _cancellation_error(reply: pb.WatchResponse) -> Exception:
     if reply.compact_revision:
         return Compacted(reply.compact_revision)
     if "permission denied" in reply.cancel_reason or "auth" in reply.cancel_reason:
         return AccessRefused(reply.cancel_reason)
     if "required revision is a future revision" in reply.cancel_reason:
         return EtcdRefused(reply.cancel_reason)
-    return _Broken(reply.cancel_reason)
+    return _StreamBroken(reply.cancel_reason)
 
 
 class _Stream:
@@ -153,7 +153,7 @@ class _Stream:
         try:
             await asyncio.wait_for(self._call.write(request), TRY_TIMEOUT_S)
         except (TimeoutError, asyncio.InvalidStateError) as error:
-            raise _Broken("the request was not taken") from error
+            raise _StreamBroken("the request was not taken") from error
         except aio.AioRpcError as error:
             raise translate(error) from error
 
@@ -166,16 +166,16 @@ class _Stream:
                 await self.write(pb.WatchRequest(progress_request=pb.WatchProgressRequest()))
                 done, _ = await asyncio.wait({reading}, timeout=HUNG_S)
             if not done:
-                raise _Broken("the member is silent")
+                raise _StreamBroken("the member is silent")
             if reading.cancelled():
-                raise _Broken("the channel was closed")
+                raise _StreamBroken("the channel was closed")
             reply: Any = reading.result()
         except aio.AioRpcError as error:
             raise translate(error) from error
         finally:
             reading.cancel()
         if reply is aio.EOF:
-            raise _Broken("the member ended the stream")
+            raise _StreamBroken("the member ended the stream")
         answer: pb.WatchResponse = reply
         return answer
 

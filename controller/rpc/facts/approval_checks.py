@@ -41,16 +41,16 @@ def check_node(change: FactChange) -> None:
     Raises `WrongState`.
     """
     domain, subject, aspect = change.key
-    demanding = _demanding(change, domain)
-    if not demanding or change.new is None:
+    approval_domain = _approval_domain(change, domain)
+    if not approval_domain or change.new is None:
         return
     if aspect == DESIRED_STATE:
         # Also a version that an enforced policy overrules at present.
         current = change.key.read(change.before) or node_pb2.DesiredState()
         if added := releases_in(change.new) - releases_in(current):
-            raise _refused(demanding, f"{subject} would get version {min(added).version}")
+            raise _refused(approval_domain, f"{subject} would get version {min(added).version}")
     if exists(change.before, domain, subject):
-        _check_same_software(change, domain, demanding)
+        _check_same_software(change, domain, approval_domain)
 
 
 def check_move(change: FactChange[facts_pb2.Placement]) -> None:
@@ -58,27 +58,27 @@ def check_move(change: FactChange[facts_pb2.Placement]) -> None:
     source, target = change.key.domain, change.written.domain
     if source == target:
         return
-    staying = path_to(change.after, target)
-    left = [at for at in path_to(change.after, source) if at not in staying]
-    for at in demanding_approval(change.after, left):
-        change.require(Role.DOMAIN_ADMIN, at, "moving a node out of a demand for approval")
-    if demanding := _demanding(change, target):
-        _check_same_software(change, target, demanding)
+    target_path = path_to(change.after, target)
+    departed = [ancestor for ancestor in path_to(change.after, source) if ancestor not in target_path]
+    for ancestor in demanding_approval(change.after, departed):
+        change.require(Role.DOMAIN_ADMIN, ancestor, "moving a node out of a demand for approval")
+    if approval_domain := _approval_domain(change, target):
+        _check_same_software(change, target, approval_domain)
 
 
 def check_command(change: FactChange[facts_pb2.CommandFact]) -> None:
     """Refuses a command that names a version or its content. Raises `WrongState`."""
     if names_software(change.written.action) and (
-        demanding := _demanding(change, change.key.domain)
+        approval_domain := _approval_domain(change, change.key.domain)
     ):
-        raise _refused(demanding, "the command names a version or its content")
+        raise _refused(approval_domain, "the command names a version or its content")
 
 
 def check_policy(change: FactChange[policy_pb2.PolicySpec]) -> None:
     """Refuses a policy, or its deletion, that could bring a node under another version. Raises `WrongState`."""
     domain, subject, _ = change.key
-    demanding = _demanding(change, domain)
-    if not demanding:
+    approval_domain = _approval_domain(change, domain)
+    if not approval_domain:
         return
     if change.old is None:
         is_refused = bool(versions_in(change.written))
@@ -87,7 +87,7 @@ def check_policy(change: FactChange[policy_pb2.PolicySpec]) -> None:
         is_refused = may_change_versions(*along)
     if is_refused:
         raise _refused(
-            demanding,
+            approval_domain,
             f"this change of {resource_name(domain, subject)} could bring nodes under another version",
             "keep the versions of policies, their tags and their order (of equal priorities, the later write wins); "
             f"for a new version, {_BY_ROLLOUT}",
@@ -121,54 +121,54 @@ def check_artifact(change: FactChange[artifact_pb2.ArtifactSpec]) -> None:
     if new is None or (change.old is not None and _content(change.old) == _content(new)):
         return
     for rollout in _approved_rollouts(change.before, domain):
-        if _names(rollout.spec.target, new):
+        if _declares(rollout.spec.target, new):
             name = resource_name(rollout.owner, rollout.subject)
             raise WrongState(
                 f"{name} is approved with the content that version {new.version} has now; give the artifact another "
                 "version, or edit or delete the rollout first",
                 subject=name,
             )
-    demanding = _demanding(change, domain)
-    if demanding and (
-        any(_names(at.spec, new) for at in policies_along(change.before, domain))
+    approval_domain = _approval_domain(change, domain)
+    if approval_domain and (
+        any(_declares(policy.spec, new) for policy in policies_along(change.before, domain))
         or any(_is_replaced(current, new) for current in _artifacts_ever(change.before, domain))
     ):
-        what = f"version {new.version} of {new.component} would get other content"
-        raise _refused(demanding, what, "give the artifact another version")
+        problem = f"version {new.version} of {new.component} would get other content"
+        raise _refused(approval_domain, problem, "give the artifact another version")
 
 
-def _demanding(change: FactChange, domain: str) -> str:
+def _approval_domain(change: FactChange, domain: str) -> str:
     return change.once(("approval", domain), lambda: approval_domain_of(change.after, domain))
 
 
-def _refused(demanding: str, what: str, next_step: str = _BY_ROLLOUT) -> WrongState:
+def _refused(approval_domain: str, problem: str, next_step: str = _BY_ROLLOUT) -> WrongState:
     return WrongState(
-        f"domain {demanding} demands approval for changes of software, and {what}; {next_step}",
-        domain=demanding,
+        f"domain {approval_domain} demands approval for changes of software, and {problem}; {next_step}",
+        domain=approval_domain,
     )
 
 
-def _check_same_software(change: FactChange, target: str, demanding: str) -> None:
+def _check_same_software(change: FactChange, target: str, approval_domain: str) -> None:
     """Compares what a node gets before a change with what it gets afterwards, when it lives in `target`."""
     source, subject, _ = change.key
-    had = releases_of(change.before, source, subject)
-    if added := releases_of(change.after, target, subject) - had:
-        raise _refused(demanding, f"{subject} would get version {min(added).version}")
-    own = DESIRED_STATE.read(change.after, target, subject) or node_pb2.DesiredState()
+    old_releases = releases_of(change.before, source, subject)
+    if added := releases_of(change.after, target, subject) - old_releases:
+        raise _refused(approval_domain, f"{subject} would get version {min(added).version}")
+    desired = DESIRED_STATE.read(change.after, target, subject) or node_pb2.DesiredState()
     own_component = component_type_of(change.after, target, subject)
     now_ms = change.after.wall_ms
     for rollout in change.once(
         ("approved rollouts", target), lambda: list(_approved_rollouts(change.after, target))
     ):
-        brought = rollout.spec.target
-        has_it = brought.policy in ("", own.policy) and releases_in(brought, own_component) <= had
-        if has_it and not (rollout.spec.undoes or names_software(rollout.spec.action)):
+        rollout_target = rollout.spec.target
+        has_releases = rollout_target.policy in ("", desired.policy) and releases_in(rollout_target, own_component) <= old_releases
+        if has_releases and not (rollout.spec.undoes or names_software(rollout.spec.action)):
             continue
-        was_selected, was_able = _matches(change.before, rollout, source, subject, now_ms)
-        is_selected, is_able = _matches(change.after, rollout, target, subject, now_ms)
-        if is_selected and (not was_selected or (is_able and not was_able)):
+        was_selected, was_eligible = _matches(change.before, rollout, source, subject, now_ms)
+        is_selected, is_eligible = _matches(change.after, rollout, target, subject, now_ms)
+        if is_selected and (not was_selected or (is_eligible and not was_eligible)):
             name = resource_name(rollout.owner, rollout.subject)
-            raise _refused(demanding, f"{subject} would join {name}, which was approved without it")
+            raise _refused(approval_domain, f"{subject} would join {name}, which was approved without it")
 
 
 def _approved_rollouts(facts: Facts, domain: str) -> Iterator[Declaration]:
@@ -190,17 +190,17 @@ def _matches(
     facts: Facts, rollout: Declaration, domain: str, subject: str, now_ms: int
 ) -> tuple[bool, bool]:
     """Tells whether a node of a domain is among the nodes of a rollout, and whether it meets its condition."""
-    at = find_node(facts, subject, within=domain)
-    if at is None or rollout.owner not in path_to(facts, domain):
+    node = find_node(facts, subject, within=domain)
+    if node is None or rollout.owner not in path_to(facts, domain):
         return False, False
     columns = NodeColumns()
-    columns.put(subject.partition("/")[2], summarise(facts, DriftAnalyzer(facts, now_ms), at))
+    columns.put(subject.partition("/")[2], summarise(facts, DriftAnalyzer(facts, now_ms), node))
     row = Snapshot(columns, now_ms, {})
-    is_selected, is_able = (
+    is_selected, is_eligible = (
         not text or bool(compile_filter(text)(row, ALL_ROWS)[0])
         for text in (rollout.spec.node_filter, rollout.spec.condition)
     )
-    return is_selected, is_able
+    return is_selected, is_eligible
 
 
 def _content(artifact: artifact_pb2.ArtifactSpec) -> tuple[object, ...]:
@@ -212,7 +212,7 @@ def _is_replaced(current: artifact_pb2.ArtifactSpec, new: artifact_pb2.ArtifactS
     return is_same_version and current.digest != new.digest
 
 
-def _names(level: Level, artifact: artifact_pb2.ArtifactSpec) -> bool:
+def _declares(level: Level, artifact: artifact_pb2.ArtifactSpec) -> bool:
     """Tells whether an artifact can be the content of a version that a level declares."""
     return any(
         covers(artifact, version, field.component) for field, version in versions_in(level).items()
@@ -221,8 +221,8 @@ def _names(level: Level, artifact: artifact_pb2.ArtifactSpec) -> bool:
 
 def _artifacts_ever(facts: Facts, domain: str) -> Iterator[artifact_pb2.ArtifactSpec]:
     """Yields the artifacts of a domain and above, also deleted ones."""
-    for at in path_to(facts, domain):
-        for subject in state_of(facts).subjects_of(at, "artifacts"):
-            spec = ARTIFACT.read(facts, at, subject)
+    for ancestor in path_to(facts, domain):
+        for subject in state_of(facts).subjects_of(ancestor, "artifacts"):
+            spec = ARTIFACT.read(facts, ancestor, subject)
             if spec is not None:
                 yield spec

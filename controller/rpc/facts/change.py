@@ -84,16 +84,16 @@ class FactChange(NamedTuple, Generic[B]):
         """Tells whether the caller has a role over a domain. True if roles are not enforced."""
         return self.authorizer.allows(role, self.caller, domain)
 
-    def require(self, role: Role, domain: str, doing: str) -> None:
-        """Raises `AccessDenied` unless the caller has a role. `doing` is such as "writing a policy"."""
+    def require(self, role: Role, domain: str, action: str) -> None:
+        """Raises `AccessDenied` unless the caller has a role. `action` is a phrase such as "writing a policy"."""
         if not self.has_role(role, domain):
             self.authorizer.require(
-                role, f"{method_of(self.request)} ({doing})", self.caller, domain
+                role, f"{method_of(self.request)} ({action})", self.caller, domain
             )
 
-    def once(self, question: Hashable, compute: Callable[[], T]) -> T:
-        """Returns what `compute` returned when this request first asked. The items of a batch share it."""
-        if question not in self.computed:
-            self.computed[question] = compute()
-        answer: T = self.computed[question]
-        return answer
+    def once(self, key: Hashable, compute: Callable[[], T]) -> T:
+        """Returns the result of `compute`, cached under `key` for this request. The items of a batch share it."""
+        if key not in self.computed:
+            self.computed[key] = compute()
+        value: T = self.computed[key]
+        return value

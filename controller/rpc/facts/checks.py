@@ -63,7 +63,7 @@ def check_measurements(change: FactChange[artifact_pb2.ArtifactSpec]) -> None:
     Anybody who writes artifacts may attach envelopes to it. Raises `AccessDenied`.
     """
     new = change.new
-    if new is not None and new.HasField("measurements") and _differs_beside("envelopes", change):
+    if new is not None and new.HasField("measurements") and _differs_except("envelopes", change):
         change.require(
             Role.DOMAIN_ADMIN, change.key.domain, "writing an artifact with measurements"
         )
@@ -78,19 +78,19 @@ def check_autonomy_for_versions(change: FactChange) -> None:
 
 
 def check_autonomy_for_desired_state(change: FactChange[node_pb2.DesiredState]) -> None:
-    """Like `check_autonomy_for_versions`. All but the node's own version needs the permission for policies."""
+    """Like `check_autonomy_for_versions`. Any field but the node's own version needs the permission for policies."""
     check_autonomy_for_versions(change)
-    if change.draft.unconfirmed and _differs_beside("target_version", change):
+    if change.draft.unconfirmed and _differs_except("target_version", change):
         check_autonomy(change.draft, POLICIES)
 
 
 def check_autonomy_for_baseline(change: FactChange[attestation_pb2.AttestationBaseline]) -> None:
     """Accepting measurements needs the permission for policies; giving up a key does not. Raises `AuthorityError`."""
-    if change.written.public_key or _differs_beside("public_key", change):
+    if change.written.public_key or _differs_except("public_key", change):
         check_autonomy(change.draft, POLICIES)
 
 
-def _differs_beside(field: str, change: FactChange) -> bool:
+def _differs_except(field: str, change: FactChange) -> bool:
     """Tells whether a change sets, changes or clears another field than this one. A deletion does not."""
     if change.new is None:
         return False
@@ -102,8 +102,9 @@ def _differs_beside(field: str, change: FactChange) -> bool:
 
 
 def check_move(change: FactChange[facts_pb2.Placement]) -> None:
-    """A node is moved by an operator of the domain in which it lives and of the one that it is placed in. Raises
-    `AccessDenied`, `NotFound`.
+    """Requires the operator role in both the source and the target domain of a move.
+
+    Raises `AccessDenied`, `NotFound`.
     """
     home = change.former_home
     for domain in (home.domain, change.written.domain) if home is not None else ():

@@ -1,4 +1,4 @@
-"""Checks of `rules.py` for freezes: who overrides one, or takes a node out of one, needs a role in its domain.
+"""Checks of `rules.py` for freezes: overriding one, or moving a node out of one, needs a role in its domain.
 
 Whether a change waits for a freeze is decided when it is sent: `controller/fleet/twin/change_rules.py`.
 """
@@ -40,14 +40,14 @@ def check_move(change: FactChange[facts_pb2.Placement]) -> None:
     """Refuses to take a node out of a frozen domain without a role there. Raises `AccessDenied`."""
     if change.written.domain == change.key.domain:
         return
-    staying = {f"domains/{at}" for at in path_to(change.after, change.written.domain)}
+    target_path = {f"domains/{ancestor}" for ancestor in path_to(change.after, change.written.domain)}
     for level in freezes_above(change.after, change.key.domain):
-        if level.name not in staying:
+        if level.name not in target_path:
             _require_role_if_frozen(change, level, "moving a node out of a freeze")
 
 
-def _require_role_if_frozen(change: FactChange, level: Level, doing: str) -> None:
+def _require_role_if_frozen(change: FactChange, level: Level, action: str) -> None:
     reasons = check_levels([level], change.after.wall_ms).reasons
     if reasons:
         domain = level.name.removeprefix("domains/")
-        change.require(OVERRIDING_ROLE, domain, f"{doing}; {reasons[0]}")
+        change.require(OVERRIDING_ROLE, domain, f"{action}; {reasons[0]}")

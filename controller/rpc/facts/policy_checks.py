@@ -69,7 +69,7 @@ def check_node_spec(change: FactChange[node_pb2.NodeSpec]) -> None:
 def check_desired_state(change: FactChange[node_pb2.DesiredState]) -> None:
     """A desired state can name a policy, or the node's own component."""
     new, domain = change.new, change.key.domain
-    if new is None or not _concerns(change, domain):
+    if new is None or not _has_foreign_policy(change, domain):
         return
     old = change.old or type(new)()
     if (old.policy, set(old.components)) != (new.policy, set(new.components)):
@@ -120,7 +120,7 @@ def check_policy(change: FactChange[policy_pb2.PolicySpec]) -> None:
     if new is not None:
         _check_components(change, set(new.components) - set(old.components if old else ()))
     policy_id = change.key.subject.partition("/")[2]
-    for policy in _along(change, change.key.domain):
+    for policy in _policies_along(change, change.key.domain):
         if policy.policy != policy_id or not policy.spec.tags:
             continue
         if old is None and _is_guarded(change, policy) and _is_named_below(change, policy):
@@ -142,7 +142,7 @@ def check_rollout(change: FactChange[rollout_pb2.RolloutSpec]) -> None:
         _check_undoing(change, new.undoes)
     if new.target.policy in ("", old.target.policy):
         return
-    for policy in (each for each in _along(change, change.key.domain) if each.spec.tags):
+    for policy in (each for each in _policies_along(change, change.key.domain) if each.spec.tags):
         if policy.policy == new.target.policy:
             _check_entry(change, policy, change.key.domain)
         elif _is_guarded(change, policy) and _is_named_below(change, policy):
@@ -168,11 +168,11 @@ def _check_undoing(change: FactChange, rollout: str) -> None:
 
 def _check_node(change: FactChange, source: str | None, target: str | None) -> None:
     """`source` and `target` are the node's domain before and after the change. None: it does not exist."""
-    if not any(_concerns(change, domain) for domain in (source, target) if domain):
+    if not any(_has_foreign_policy(change, domain) for domain in (source, target) if domain):
         return
     subject = change.key.subject
     current = (
-        policies_of_node(change.before, source, subject, _along(change, source)) if source else []
+        policies_of_node(change.before, source, subject, _policies_along(change, source)) if source else []
     )
     if target is None:
         # A policy without tags applies as well to a node that is created in the place of this one.
@@ -180,7 +180,7 @@ def _check_node(change: FactChange, source: str | None, target: str | None) -> N
             if policy.spec.enforced and policy.spec.tags:
                 _require_operator(change, policy)
         return
-    applying = policies_of_node(change.after, target, subject, _along(change, target))
+    applying = policies_of_node(change.after, target, subject, _policies_along(change, target))
     for policy in applying:
         if policy.spec.tags and all(policy.name != each.name for each in current):
             _check_entry(change, policy, target)
@@ -189,9 +189,9 @@ def _check_node(change: FactChange, source: str | None, target: str | None) -> N
     }
     if not guarded:
         return
-    kept, displaced = _effects(change, change.after, target)
-    had, was_displaced = _effects(change, change.before, source) if source else (set(), set())
-    for name in sorted({name for name, _ in had - kept} | (displaced - was_displaced)):
+    new_effects, displaced = _effects(change, change.after, target)
+    old_effects, was_displaced = _effects(change, change.before, source) if source else (set(), set())
+    for name in sorted({name for name, _ in old_effects - new_effects} | (displaced - was_displaced)):
         if name in guarded:
             _require_operator(change, guarded[name])
 
@@ -199,16 +199,17 @@ def _check_node(change: FactChange, source: str | None, target: str | None) -> N
 def _effects(
     change: FactChange, facts: Facts, domain: str
 ) -> tuple[set[tuple[str, str]], set[str]]:
-    """Returns what policies do for the node, each with the policy's name. And the policies whose fields have no effect,
-    because the node's own component is also declared by its name.
+    """Returns the effects of policies on the node, as (policy name, effect), and the names of displaced policies.
+
+    A policy is displaced if its fields have no effect, because the node's own component is also declared by name.
     """
-    effective = effective_state(facts, domain, change.key.subject, _along(change, domain))
-    own = component_type_of(facts, domain, change.key.subject)
+    effective = effective_state(facts, domain, change.key.subject, _policies_along(change, domain))
+    own_component = component_type_of(facts, domain, change.key.subject)
     effects = {(policy.name, "applies") for policy in effective.policies}
     for path, source in effective.decided_by.items():
-        effects.add((source, f"{path} of {own}" if path in _OWN_FIELDS else path))
+        effects.add((source, f"{path} of {own_component}" if path in _OWN_FIELDS else path))
     deciding = {source for path, source in effective.decided_by.items() if path in _OWN_FIELDS}
-    return effects, deciding if own in effective.desired.components else set()
+    return effects, deciding if own_component in effective.desired.components else set()
 
 
 def _check_entry(change: FactChange, policy: PolicyAt, domain: str) -> None:
@@ -217,7 +218,7 @@ def _check_entry(change: FactChange, policy: PolicyAt, domain: str) -> None:
     def applies_already() -> bool:
         facts = Scan(change.after.state)
         return any(
-            policy in policies_of_node(facts, *node, _along(change, domain))
+            policy in policies_of_node(facts, *node, _policies_along(change, domain))
             for node in samples_for(policy, {domain}, change.after.state, change.nodes)
         )
 
@@ -229,8 +230,8 @@ def _check_entry(change: FactChange, policy: PolicyAt, domain: str) -> None:
 
 def _check_components(change: FactChange, named: set[str]) -> None:
     """Checks a declaration, for all nodes below, of components that may be their own."""
-    for policy, _, own in _governed(change) if named else ():
-        if own in named and any(str(each) in _OWN_FIELDS for each in declared_in(policy.spec)):
+    for policy, _, own_component in _governed(change) if named else ():
+        if own_component in named and any(str(each) in _OWN_FIELDS for each in declared_in(policy.spec)):
             _require_operator(change, policy)
 
 
@@ -238,8 +239,8 @@ def _check_apply(
     change: FactChange, apply: command_pb2.ApplyConfig, nodes: Iterable[_Node] | None = None
 ) -> None:
     """Checks a command for some nodes, or for all nodes below."""
-    for policy, _, own in _governed(change, nodes):
-        if _contradicts(apply, policy, own):
+    for policy, _, own_component in _governed(change, nodes):
+        if _contradicts(apply, policy, own_component):
             _require_operator(change, policy)
 
 
@@ -250,17 +251,17 @@ def _governed(change: FactChange, nodes: Iterable[_Node] | None = None) -> Itera
         nodes = (node for policy in guarded.values() for node in _samples_below(change, policy))
     facts = Scan(change.after.state)
     for domain, subject in nodes if guarded else ():
-        for policy in policies_of_node(facts, domain, subject, _along(change, domain)):
+        for policy in policies_of_node(facts, domain, subject, _policies_along(change, domain)):
             if policy.name in guarded:
                 yield _Governed(policy, domain, component_type_of(facts, domain, subject))
 
 
-def _contradicts(apply: command_pb2.ApplyConfig, policy: PolicyAt, own: str) -> bool:
+def _contradicts(apply: command_pb2.ApplyConfig, policy: PolicyAt, own_component: str) -> bool:
     """Tells whether a command sets a version, its content or a configuration in place of those of a policy."""
-    parts: list[tuple[str, Any]] = [(own, apply), *apply.components.items()]
+    parts: list[tuple[str, Any]] = [(own_component, apply), *apply.components.items()]
     for declared in declared_in(policy.spec):
         wanted = declared.holder_in(policy.spec)
-        for part in (part for component, part in parts if component == (declared.component or own)):
+        for part in (part for component, part in parts if component == (declared.component or own_component)):
             is_other = part.payload_digest or part.target_version not in ("", wanted.target_version)
             if declared.name == VERSION_FIELD and is_other:
                 return True
@@ -288,24 +289,24 @@ def _nodes_below(change: FactChange) -> Iterator[_Node]:
         yield from ((domain, at.subject) for at in nodes_in(state, domain))
 
 
-def _concerns(change: FactChange, domain: str) -> bool:
-    """Tells whether a policy on the path of a domain is one of a domain in which the caller is no operator."""
+def _has_foreign_policy(change: FactChange, domain: str) -> bool:
+    """Tells whether a domain's path has a policy in a domain where the caller is not an operator."""
     return change.authorizer.enforced and change.once(
-        (_concerns, domain),
+        (_has_foreign_policy, domain),
         lambda: (
-            not all(change.has_role(Role.OPERATOR, each.domain) for each in _along(change, domain))
+            not all(change.has_role(Role.OPERATOR, each.domain) for each in _policies_along(change, domain))
         ),
     )
 
 
-def _along(change: FactChange, domain: str) -> list[PolicyAt]:
+def _policies_along(change: FactChange, domain: str) -> list[PolicyAt]:
     return change.once((policies_along, domain), lambda: policies_along(change.before, domain))
 
 
 def _guarded(change: FactChange) -> list[PolicyAt]:
     """Returns the policies above the change that are enforced against the caller."""
     domain = change.key.domain
-    along = _along(change, domain) if _concerns(change, domain) else []
+    along = _policies_along(change, domain) if _has_foreign_policy(change, domain) else []
     return [each for each in along if _is_guarded(change, each)]
 
 
@@ -319,5 +320,5 @@ def _require_operator(change: FactChange, policy: PolicyAt) -> None:
 
 
 def _require_viewer(change: FactChange, policy: PolicyAt) -> None:
-    doing = f"bringing a node under a policy of {policy.domain} that applies to no node of its domain yet"
-    change.require(Role.VIEWER, policy.domain, doing)
+    action = f"bringing a node under a policy of {policy.domain} that applies to no node of its domain yet"
+    change.require(Role.VIEWER, policy.domain, action)

@@ -1,4 +1,4 @@
-"""The supply gate for writes: the checks of `rules.py` for facts that name a version. Each raises `NotVerified`.
+"""The supply policy for writes: the checks of `rules.py` for facts that name a version. Each raises `NotVerified`.
 
 `controller/fleet/supply/admission_policy.py` decides what is verified.
 """
@@ -42,14 +42,14 @@ def check_command(change: FactChange[facts_pb2.CommandFact]) -> None:
     """Refuses a command with a version or a content that is not admitted for one of its nodes."""
     if names_software(change.written.action):
         domain, facts = change.key.domain, Scan(change.after.state)
-        own = {component_type_of(facts, domain, f"nodes/{node}") for node in change.written.nodes}
-        for component in sorted(own):
+        components = {component_type_of(facts, domain, f"nodes/{node}") for node in change.written.nodes}
+        for component in sorted(components):
             _check_content(change, change.written.action.apply_config, component)
 
 
 def _check_content(change: FactChange, apply: ApplyConfig, own_component: str) -> None:
-    if why := why_not_admitted(_supply_policy(change), change.key.domain, own_component, apply):
-        raise NotVerified(why, domain=change.key.domain)
+    if reason := why_not_admitted(_supply_policy(change), change.key.domain, own_component, apply):
+        raise NotVerified(reason, domain=change.key.domain)
 
 
 def _check_versions(
@@ -57,10 +57,10 @@ def _check_versions(
 ) -> None:
     """A version that is declared already may stay: it is held back where it would apply."""
     supply_policy, domain = _supply_policy(change), change.key.domain
-    kept = versions_in(old) if old is not None else {}
+    old_versions = versions_in(old) if old is not None else {}
     for declared, version in versions_in(new).items() if new is not None else ():
         component = declared.component or own_type
-        if kept.get(declared) != version and not supply_policy.admits(domain, version, component):
+        if old_versions.get(declared) != version and not supply_policy.admits(domain, version, component):
             coverage = supply_policy.coverage(domain, version, component)
             raise NotVerified(
                 f"the supply policy of domain {domain} admits only verified software: {coverage.message}",

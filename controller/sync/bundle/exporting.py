@@ -32,7 +32,7 @@ from souverix.payloads.transfers import Payloads
 #: Bytes of the log read at once, as in a sync session.
 READ_BYTES = 1024 * 1024
 
-#: Most payloads of which a bundle says that its exporter has them, at 75 bytes each. Others are sent to it once more.
+#: Maximum number of payloads that a manifest lists as present, at 75 bytes each. The peer sends the others again.
 MAX_HELD_PAYLOADS = 10_000
 
 
@@ -78,8 +78,8 @@ class Exporter:
         self._listed_blobs: set[Owned] = set()
         scope = options.peer.scope
         self.events_total = sum(
-            max(0, held.received - options.held.get(stream, 0))
-            for stream, held in replica.state.streams.items()
+            max(0, stream_state.received - options.held.get(stream, 0))
+            for stream, stream_state in replica.state.streams.items()
             if scope.is_sent(stream)
         )
 
@@ -94,8 +94,8 @@ class Exporter:
         Raises `LogError`, `OSError`, `PayloadError` and `BundleRefused` (too large).
         """
         if self._options.peer.is_parent:
-            held = await self._payloads.complete()
-            self.manifest.held_payloads.extend(held[:MAX_HELD_PAYLOADS])
+            digests = await self._payloads.complete()
+            self.manifest.held_payloads.extend(digests[:MAX_HELD_PAYLOADS])
         for payload in self._options.payloads.included:
             await self._put_payload(payload.digest)
         selection = Selection(
@@ -166,20 +166,20 @@ async def exporting(
 ) -> AsyncIterator[Exporter]:
     """Yields an exporter that writes below `directory`, and deletes its files at the end."""
     await asyncio.to_thread(directory.mkdir, parents=True, exist_ok=True)
-    own = Path(await asyncio.to_thread(tempfile.mkdtemp, prefix="export-", dir=directory))
+    export_directory = Path(await asyncio.to_thread(tempfile.mkdtemp, prefix="export-", dir=directory))
     try:
-        yield Exporter(replica, blobs, payloads, signer, options, own)
+        yield Exporter(replica, blobs, payloads, signer, options, export_directory)
     finally:
-        await asyncio.to_thread(shutil.rmtree, own, ignore_errors=True)
+        await asyncio.to_thread(shutil.rmtree, export_directory, ignore_errors=True)
 
 
 def _new_manifest(replica: Replica, options: ExportOptions) -> bundle_pb2.Manifest:
     state, scope = replica.state, options.peer.scope
-    own = replica.config.controller
+    controller = replica.config.controller
     manifest = bundle_pb2.Manifest(
         set_id=uuid.uuid4().hex,
-        exporter=own.id,
-        exporter_domain=own.domain,
+        exporter=controller.id,
+        exporter_domain=controller.domain,
         audience=options.peer.controller,
         audience_domain=options.peer.domain,
         counter=state.next_offset,

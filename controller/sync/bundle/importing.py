@@ -74,7 +74,7 @@ _REFUSED = {
 }
 
 
-_OTHER_ROOTS = {
+_ROOT_CHAIN_ERRORS = {
     Difference.FOREIGN: (
         "BUNDLE_ROOT_CHAIN_FOREIGN",
         "names roots of signatures among which the one of trust.root_public_key is not, or another genesis. It is of "
@@ -145,12 +145,12 @@ class Importer:
             peer = self._check_manifest(manifest)
             scope = link_with(self._replica.config, self._replica.state, peer.controller)
             self._check_roots(manifest)
-            own = None
+            own_streams = None
             if peer.is_parent and not check_only:
-                own = OwnStreams(self._replica, peer.controller)
-                await own.check_held(manifest.held)
+                own_streams = OwnStreams(self._replica, peer.controller)
+                await own_streams.check_held(manifest.held)
             checker = BundleChecker(scope)
-            result = self.imported = await self._verify(reader, peer, checker, own)
+            result = self.imported = await self._verify(reader, peer, checker, own_streams)
             if check_only or result.outcome == controller_pb2.IMPORT_OUTCOME_GAP:
                 return result
             if peer.is_parent:
@@ -172,12 +172,12 @@ class Importer:
 
     def _check_manifest(self, manifest: bundle_pb2.Manifest) -> BundlePeer:
         """Checks that the volume is for this controller, of one of its peers, and valid. Returns the peer."""
-        own = self._replica.config.controller
-        if manifest.audience != own.id:
+        controller = self._replica.config.controller
+        if manifest.audience != controller.id:
             raise ServiceError(
                 grpc.StatusCode.FAILED_PRECONDITION,
                 "BUNDLE_WRONG_AUDIENCE",
-                f"the bundle was made for {manifest.audience[:63]!r}; this is {own.id}",
+                f"the bundle was made for {manifest.audience[:63]!r}; this is {controller.id}",
             )
         peer = peer_of(self._replica.config, self._replica.state, manifest.exporter)
         if peer.domain and manifest.exporter_domain != peer.domain:
@@ -204,7 +204,7 @@ class Importer:
         """
         difference = self._replica.state.keys.roots.difference(manifest.root_chain)
         if difference is not None:
-            reason, message = _OTHER_ROOTS[difference]
+            reason, message = _ROOT_CHAIN_ERRORS[difference]
             raise ServiceError(
                 grpc.StatusCode.FAILED_PRECONDITION,
                 reason,
@@ -212,16 +212,16 @@ class Importer:
             )
 
     def _known_time_ms(self, manifest: bundle_pb2.Manifest) -> int:
-        """Returns a time that has certainly passed, because a clock that shows 1970 must not revive a bundle."""
-        own = self._replica.config.controller.domain
+        """Returns a lower bound of the current time, so that a clock reset to 1970 cannot revive an expired bundle."""
+        own_domain = self._replica.config.controller.domain
         state = self._replica.state
-        stamps = [state.mastery_began.get(d, 0) for d in state.authority.path_of(own) or ()]
+        stamps = [state.mastery_began.get(d, 0) for d in state.authority.path_of(own_domain) or ()]
         return max(
             self._now_ms, self._ledger.known_ms(manifest), wall_ms_of(max(stamps, default=0))
         )
 
     async def _verify(
-        self, reader: BundleReader, peer: BundlePeer, checker: BundleChecker, own: OwnStreams | None
+        self, reader: BundleReader, peer: BundlePeer, checker: BundleChecker, own_streams: OwnStreams | None
     ) -> controller_pb2.ImportResult:
         """Reads the whole volume and compares it with the log. Applies none of its events."""
         manifest = reader.manifest
@@ -236,8 +236,8 @@ class Importer:
         while (content := await asyncio.to_thread(next, contents, None)) is not None:
             for run in content.runs:
                 status = _classify(checker, run)
-                if own is not None and own.covers(run) and status is not RunStatus.DECLINED:
-                    await own.take(run)
+                if own_streams is not None and own_streams.covers(run) and status is not RunStatus.DECLINED:
+                    await own_streams.take(run)
                     status = RunStatus.APPLIED if status is RunStatus.ROLLBACK else status
                 if status in _REFUSED:
                     reason, message = _REFUSED[status]
@@ -249,8 +249,8 @@ class Importer:
                         f"{run.seal.sequence})",
                     )
             self.done = reader.read_bytes
-        if own is not None:
-            await own.repair()
+        if own_streams is not None:
+            await own_streams.repair()
         for gap in islice(checker.missing.values(), MAX_MISSING):
             result.missing.add(
                 stream=stream_to_message(gap.stream),
@@ -259,12 +259,12 @@ class Importer:
             )
         result.payloads.extend(await self._payloads_of(manifest))
         parts = [*zip(manifest.payloads, result.payloads, strict=True)]
-        if result.missing or any(held.held_bytes < part.offset for part, held in parts):
+        if result.missing or any(payload.held_bytes < part.offset for part, payload in parts):
             result.outcome = controller_pb2.IMPORT_OUTCOME_GAP
         elif (
             checker.new_events
             or checker.shows_clash
-            or any(held.held_bytes < part.offset + part.length for part, held in parts)
+            or any(payload.held_bytes < part.offset + part.length for part, payload in parts)
         ):
             result.outcome = controller_pb2.IMPORT_OUTCOME_GOOD
         events = sum(segment.events for segment in manifest.segments)
@@ -272,24 +272,24 @@ class Importer:
         return result
 
     async def _payloads_of(self, manifest: bundle_pb2.Manifest) -> list[payload_pb2.Payload]:
-        """Returns what is here of the payloads in a volume."""
-        found = []
+        """Returns the local state of each payload in a volume."""
+        payloads = []
         for part in manifest.payloads:
             payload = await self._payloads.stat(part.digest)
             payload.size_bytes = part.size_bytes
-            found.append(payload)
-        return found
+            payloads.append(payload)
+        return payloads
 
     async def _store_payload(
         self, reader: BundleReader, contents: _Contents, part: bundle_pb2.PayloadPart
     ) -> None:
-        """Stores a part of a payload, until it is deleted. With its last part, the payload is verified."""
+        """Stores one part of a payload permanently. The payload is verified when its last part arrives."""
         async with aclosing(self._pieces(reader, contents, part)) as pieces:
             try:
                 await self._payloads.take(part.digest, partial(_skip_bytes, pieces))
             except PayloadUnavailable:
-                held = await self._payloads.stat(part.digest)
-                if not part.offset + part.length <= held.held_bytes < part.size_bytes:
+                payload = await self._payloads.stat(part.digest)
+                if not part.offset + part.length <= payload.held_bytes < part.size_bytes:
                     raise
                 # The next volume continues it.
             async for _ in pieces:
@@ -339,14 +339,14 @@ class Importer:
         state = self._replica.state
         verified = []
         for run in runs:
-            held = max(state.received(stream_from_message(run.stream)), run.first_sequence - 1)
-            if run.seal.sequence > held or not scope.may_hold(run.stream.domain):
-                verified.append((run, second_pass.verify_run(run), run.seal.sequence - held))
+            received = max(state.received(stream_from_message(run.stream)), run.first_sequence - 1)
+            if run.seal.sequence > received or not scope.may_hold(run.stream.domain):
+                verified.append((run, second_pass.verify_run(run), run.seal.sequence - received))
 
         def receive(proposal: Proposal) -> list[_RunResult]:
             return [
-                _RunResult(receive_on_link(proposal, scope, run, found), new_events)
-                for run, found, new_events in verified
+                _RunResult(receive_on_link(proposal, scope, run, verification), new_events)
+                for run, verification, new_events in verified
             ]
 
         return await self._replica.journal().submit(receive)
@@ -359,10 +359,10 @@ class Importer:
         """
         # Do not await the task itself: a cancellation would also cancel the task, and its outcome would be unknown.
         await asyncio.wait({in_flight[0]})
-        taken = in_flight.popleft().result().value
-        _count(taken, result)
+        results = in_flight.popleft().result().value
+        _count(results, result)
         refused = (Receipt.GAP, Receipt.NO_ROOM, Receipt.KEY_AWAITED)
-        if any(each.receipt in refused for each in taken):
+        if any(each.receipt in refused for each in results):
             raise ServiceError(
                 grpc.StatusCode.ABORTED,
                 "BUNDLE_INTERRUPTED",
@@ -390,13 +390,13 @@ class Importer:
     ) -> None:
         """Records what the exporter and the levels above it hold."""
         state, durability = self._replica.state, self._replica.durability
-        held = held_positions(manifest.held, state)
-        own = {s: n for s, n in held.items() if s.origin.controller == state.controller}
-        result.events_acknowledged = sum(own.values())
-        await durability.advance(manifest.exporter_domain, held)
+        positions = held_positions(manifest.held, state)
+        own_positions = {s: n for s, n in positions.items() if s.origin.controller == state.controller}
+        result.events_acknowledged = sum(own_positions.values())
+        await durability.advance(manifest.exporter_domain, positions)
         for level in manifest.acknowledged_above:
             await durability.advance(level.durable_at, held_positions(level.positions, state))
-        await asyncio.to_thread(self._ledger.imported, manifest, held, self._now_ms)
+        await asyncio.to_thread(self._ledger.imported, manifest, positions, self._now_ms)
 
 
 async def _settle(in_flight: Iterable[_Proposed], result: controller_pb2.ImportResult) -> None:
@@ -407,8 +407,8 @@ async def _settle(in_flight: Iterable[_Proposed], result: controller_pb2.ImportR
             _count(task.result().value, result)
 
 
-def _count(taken: Iterable[_RunResult], result: controller_pb2.ImportResult) -> None:
-    for receipt, new_events in taken:
+def _count(results: Iterable[_RunResult], result: controller_pb2.ImportResult) -> None:
+    for receipt, new_events in results:
         if receipt is Receipt.TAKEN:
             result.events_applied += new_events
         elif receipt is Receipt.REPEATED:

@@ -55,12 +55,12 @@ class Ledger:
         An earlier bundle from the exporter of `offered` is ignored: the exporter's clock may have been ahead then, and
         be right again now.
         """
-        made = [
+        created_ms = [
             peer.imported_create_time.ToMilliseconds()
             for peer in self._loaded().values()
             if peer.controller != offered.exporter or peer.imported_counter >= offered.counter
         ]
-        return max(made, default=0)
+        return max(created_ms, default=0)
 
     def exported(self, controller: str, now_ms: int) -> None:
         """Records that a bundle was made for a peer."""
@@ -68,7 +68,7 @@ class Ledger:
         self._save()
 
     def imported(
-        self, manifest: bundle_pb2.Manifest, held: Mapping[StreamId, int], now_ms: int
+        self, manifest: bundle_pb2.Manifest, positions: Mapping[StreamId, int], now_ms: int
     ) -> None:
         """Records that a peer's bundle was imported, and what the peer says it holds. An older bundle never lowers
         these positions.
@@ -77,13 +77,13 @@ class Ledger:
         known = {stream_from_message(p.stream): p.sequence for p in peer.held}
         if manifest.incarnation > peer.imported_incarnation:
             known = {}  # The peer's log was set back: it may hold less than it said before.
-        made = manifest.incarnation, manifest.counter
-        if made >= (peer.imported_incarnation, peer.imported_counter):
-            peer.imported_incarnation, peer.imported_counter = made
+        version = manifest.incarnation, manifest.counter
+        if version >= (peer.imported_incarnation, peer.imported_counter):
+            peer.imported_incarnation, peer.imported_counter = version
             peer.imported_create_time.CopyFrom(manifest.create_time)
             peer.held_payloads[:] = manifest.held_payloads
         peer.import_time.FromMilliseconds(now_ms)
-        for stream, sequence in held.items():
+        for stream, sequence in positions.items():
             known[stream] = max(sequence, known.get(stream, 0))
         del peer.held[:]
         peer.held.extend(
@@ -105,8 +105,8 @@ class Ledger:
 
     def _read(self) -> dict[str, bundle_pb2.LedgerPeer]:
         try:
-            found = bundle_pb2.Ledger.FromString(self._path.read_bytes())
-            for peer in found.peers:
+            ledger = bundle_pb2.Ledger.FromString(self._path.read_bytes())
+            for peer in ledger.peers:
                 for position in peer.held:
                     stream_from_message(position.stream)
         except FileNotFoundError:
@@ -117,7 +117,7 @@ class Ledger:
                 extra={"path": str(self._path), "error": str(error)},
             )
             return {}
-        return {peer.controller: peer for peer in found.peers}
+        return {peer.controller: peer for peer in ledger.peers}
 
     def _save(self) -> None:
         """Stores the ledger. A failure is only logged, because the export or import itself was successful."""

@@ -42,15 +42,15 @@ class OwnStreams:
         self._points: dict[StreamId, list[PeerPosition]] = {}
         self._unknown: set[StreamId] = set()
 
-    async def check_held(self, held: Iterable[sync_pb2.StreamPosition]) -> None:
-        """Raises `ServiceError` if this controller's log has lost a part of what the exporter says it holds."""
+    async def check_held(self, positions: Iterable[sync_pb2.StreamPosition]) -> None:
+        """Raises `ServiceError` if the exporter holds events of this controller that this log has lost."""
         forgotten = 0
-        for position in held:
+        for position in positions:
             stream = stream_from_message(position.stream)
             is_present = stream.origin.incarnation >= self._replica.incarnation
             if stream.origin.controller == self._replica.state.controller and is_present:
-                theirs = peer_position(stream, position)
-                if not await self._read(holds(self._replica.state, theirs)):
+                remote = peer_position(stream, position)
+                if not await self._read(holds(self._replica.state, remote)):
                     forgotten = max(forgotten, stream.origin.incarnation)
         if forgotten:
             try:
@@ -70,15 +70,15 @@ class OwnStreams:
         _, chain_hash = self._heads.get(stream, (0, b""))
         if not chain_hash:
             before = run.first_sequence - 1
-            here = await self._read(chain_hash_at(self._replica.state, stream, before))
-            chain_hash = here or b""
+            local_hash = await self._read(chain_hash_at(self._replica.state, stream, before))
+            chain_hash = local_hash or b""
             if not matches_seal(chain_hash, run):
                 self._unknown.add(stream)
                 return
             self._points[stream] = [PeerPosition(stream, before, chain_hash)]
-        held = self._replica.state.streams.get(stream)
+        stream_state = self._replica.state.streams.get(stream)
         for sequence, known_hash in _known_hashes(chain_hash, run):
-            if held is not None and held.index.end_at(sequence) == sequence:
+            if stream_state is not None and stream_state.index.end_at(sequence) == sequence:
                 self._points[stream].append(PeerPosition(stream, sequence, known_hash))
         self._heads[stream] = (run.seal.sequence, run.seal.chain_hash)
 
@@ -114,8 +114,8 @@ class OwnStreams:
                 [commit] = await self._replica.read_commits(offset, 1)
                 offset = search.send(commit)
         except StopIteration as done:
-            found: T = done.value
-            return found
+            result: T = done.value
+            return result
 
 
 def _known_hashes(chain_hash: bytes, run: event_pb2.Run) -> Iterator[tuple[int, bytes]]:
@@ -128,10 +128,10 @@ def _known_hashes(chain_hash: bytes, run: event_pb2.Run) -> Iterator[tuple[int, 
         yield sequence, chain_hash
 
 
-def _refuse(why: str) -> NoReturn:
+def _refuse(reason: str) -> NoReturn:
     raise ServiceError(
         grpc.StatusCode.FAILED_PRECONDITION,
         "LOG_SET_BACK",
-        f"{why}: the log had been set back to an earlier copy. That is put right now, which takes some seconds; import "
+        f"{reason}: the log had been set back to an earlier copy. That is put right now, which takes some seconds; import "
         "the bundle again then",
     )

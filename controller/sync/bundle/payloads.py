@@ -50,7 +50,7 @@ async def choose(
     return choice
 
 
-async def needed_in(replica: Replica, top: str) -> set[str]:
+async def needed_in(replica: Replica, root_domain: str) -> set[str]:
     """Returns the digests of the versions that are desired in a domain and below.
 
     These are the versions of the nodes known here, and those that policies require of all nodes: a zone without a link
@@ -58,7 +58,7 @@ async def needed_in(replica: Replica, top: str) -> set[str]:
     """
     await replica.nodes.caught_up()
     state, columns = replica.state, replica.nodes.columns
-    domains = state.authority.subtree_of(top)
+    domains = state.authority.subtree_of(root_domain)
     wanted = {
         (domain, effective_state_of_all(policies_along(state, domain)).desired.target_version, "")
         for domain in domains
@@ -67,13 +67,13 @@ async def needed_in(replica: Replica, top: str) -> set[str]:
     names = ("domain", "effective_version", "main_component")
     codes = {*zip(*(columns.column(name, rows).tolist() for name in names), strict=True)}
     values = [columns.values[name].values for name in names]
-    wanted |= {tuple(held[code] for held, code in zip(values, each, strict=True)) for each in codes}
+    wanted |= {tuple(dictionary[code] for dictionary, code in zip(values, each, strict=True)) for each in codes}
     supply_policy = AdmissionPolicy(state, 0)
     # A node whose component is not known here may turn out to run any that has this version.
-    found = [
+    artifacts = [
         supply_policy.artifact(domain, version, each)
         for domain, version, component in wanted
         if version
         for each in ([component] if component else supply_policy.components_with(domain, version))
     ]
-    return {artifact.digest for _, artifact, _ in filter(None, found) if artifact.digest}
+    return {artifact.digest for _, artifact, _ in filter(None, artifacts) if artifact.digest}

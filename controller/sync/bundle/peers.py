@@ -65,15 +65,15 @@ def peer_of(config: ControllerConfig, state: State, controller: str) -> BundlePe
 
 def link_with(config: ControllerConfig, state: State, controller: str) -> LinkScope:
     """Returns which streams are exchanged with a peer. Raises `NotFound`, and `WrongState` for a refused child."""
-    if why := refused_children(config, state).get(controller):
-        raise WrongState(why, controller=controller)
-    own = config.controller.domain
+    if reason := refused_children(config, state).get(controller):
+        raise WrongState(reason, controller=controller)
+    own_domain = config.controller.domain
     if config.parent is not None and controller == config.parent.controller:
-        record = state.authority.records.get(own)
+        record = state.authority.records.get(own_domain)
         role, domain = PeerRole.PARENT, record.parent if record is not None else ""
     else:
-        found = [child.domain for child in config.children if child.controller == controller]
-        if not found:
+        child_domains = [child.domain for child in config.children if child.controller == controller]
+        if not child_domains:
             known = sorted(
                 [child.controller for child in config.children]
                 + ([config.parent.controller] if config.parent is not None else [])
@@ -83,8 +83,8 @@ def link_with(config: ControllerConfig, state: State, controller: str) -> LinkSc
                 f"{', '.join(known) or 'nobody, for it has neither'}",
                 controller=controller[:63],
             )
-        role, domain = PeerRole.CHILD, found[0]
-    return LinkScope(state, own, config.controller.id, role, controller, domain)
+        role, domain = PeerRole.CHILD, child_domains[0]
+    return LinkScope(state, own_domain, config.controller.id, role, controller, domain)
 
 
 class RingKeys:
