@@ -23,7 +23,7 @@ class ClientIdentity:
     not_before: datetime
     not_after: datetime
     #: The certificate and the authorities above it, without the root.
-    rests_on: tuple[Issued, ...] = ()
+    issued_chain: tuple[Issued, ...] = ()
     #: The earlier certificates that this one was renewed from, as far as it names them.
     line: Lineage | None = None
     #: Certificates name no groups.

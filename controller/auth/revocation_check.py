@@ -26,7 +26,7 @@ class RevocationCheck:
         identity = client.identity
         has_expired = client.not_after.timestamp() * 1000 <= self._revocations.now_ms()
         entry = self._revocations.find(
-            client.rests_on,
+            client.issued_chain,
             identity.domain,
             identity.principal,
             client.began_s,
@@ -34,7 +34,7 @@ class RevocationCheck:
             ever=has_expired,
         )
         if entry is not None:
-            is_direct = any(entry.key in each.keys for each in client.rests_on)
+            is_direct = any(entry.key in each.keys for each in client.issued_chain)
             raise ClientRefused(
                 grpc.StatusCode.UNAUTHENTICATED,
                 Reason.REVOKED.value,

@@ -11,7 +11,7 @@ from souverix.settings.declaration import at_least
 
 
 @dataclass(frozen=True, slots=True)
-class KeptHistory:
+class HistoryRetention:
     """How long values are kept that newer ones have replaced. Present values, policies, commands and the audit log are
     never removed.
     """
@@ -40,7 +40,7 @@ class DomainHistorySection:
 
 
 @dataclass(frozen=True, slots=True)
-class HistorySection(KeptHistory):
+class HistorySection(HistoryRetention):
     """How long this replica keeps the history of its log."""
 
     #: Disk space that the log and its archive may use together. Above 80 %, history is kept for a shorter time: first
@@ -56,11 +56,11 @@ class HistorySection(KeptHistory):
         """Whether anything is on hold."""
         return self.hold or any(each.hold for each in self.domains)
 
-    def of(self, path: Sequence[str]) -> KeptHistory:
+    def of(self, path: Sequence[str]) -> HistoryRetention:
         """Returns the settings for the last domain of a path from the root."""
-        retention: KeptHistory = self
+        retention: HistoryRetention = self
         for override in (each for domain in path for each in self.domains if each.domain == domain):
-            retention = KeptHistory(
+            retention = HistoryRetention(
                 override.reports_days or retention.reports_days,
                 override.state_days or retention.state_days,
                 override.hold or retention.hold,

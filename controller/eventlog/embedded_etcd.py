@@ -27,7 +27,7 @@ from controller.eventlog.disk import refusal_at
 from controller.eventlog.errors import LogRefused, LogUnavailable
 from controller.eventlog.etcd.access import Access, TlsFiles
 from controller.eventlog.etcd.client import Etcd
-from controller.eventlog.etcd.connection import Pauses
+from controller.eventlog.etcd.connection import RetryBackoff
 from controller.eventlog.etcd.errors import EtcdError
 from controller.scheduling.steady_clock import utc_now
 from souverix.trust.authority import MAX_LEAF_LIFETIME, ServerNames, new_root
@@ -160,7 +160,7 @@ class EmbeddedEtcd:
             await process.wait()
 
     async def _supervise(self, program: str) -> None:
-        backoff = Pauses(RESTART_PAUSE_S, MAX_RESTART_PAUSE_S)
+        backoff = RetryBackoff(RESTART_PAUSE_S, MAX_RESTART_PAUSE_S)
         while True:
             started_s = time.monotonic()
             process = self._process

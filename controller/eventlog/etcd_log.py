@@ -33,7 +33,7 @@ from controller.eventlog.etcd.client import (
     put,
     value_is,
 )
-from controller.eventlog.etcd.connection import Pauses
+from controller.eventlog.etcd.connection import RetryBackoff
 from controller.eventlog.etcd.errors import (
     MAKE_ROOM,
     Compacted,
@@ -179,7 +179,7 @@ class EtcdLog:
         """
         self._check_disk_space()
         deadline_s = time.monotonic() + RESOLVE_TIMEOUT_S
-        backoff = Pauses()
+        backoff = RetryBackoff()
         last_error: EtcdError | None = None
         while True:
             try:
@@ -324,8 +324,8 @@ class EtcdLog:
             reply = await self._etcd.range(prefix, prefix_end(prefix))
         return {kv.key[len(prefix) :].decode(): int(kv.value) for kv in reply.kvs}
 
-    async def keep(self, mastership: Mastership, name: str, record: bytes) -> None:
-        """Implements Log.keep."""
+    async def put_record(self, mastership: Mastership, name: str, record: bytes) -> None:
+        """Implements Log.put_record."""
         self._check_disk_space()
         master = self._layout.mastership
         with as_log_errors():
@@ -337,8 +337,8 @@ class EtcdLog:
         if not reply.succeeded:
             _check_mastership(reply.responses[0].response_range.kvs, mastership)
 
-    async def kept(self, name: str) -> bytes:
-        """Implements Log.kept."""
+    async def get_record(self, name: str) -> bytes:
+        """Implements Log.get_record."""
         with as_log_errors():
             reply = await self._etcd.range(self._layout.records + name.encode())
         return reply.kvs[0].value if reply.kvs else b""

@@ -8,7 +8,7 @@ import math
 from contextlib import aclosing, suppress
 
 from controller.eventlog.etcd.client import Etcd, created_at, get, put
-from controller.eventlog.etcd.connection import Pauses
+from controller.eventlog.etcd.connection import RetryBackoff
 from controller.eventlog.etcd.errors import (
     Compacted,
     EtcdError,
@@ -46,7 +46,7 @@ class EtcdMastershipLease:
 
 async def campaign(etcd: Etcd, key: bytes, candidate: str, ttl_s: float) -> EtcdMastershipLease:
     """Wait until `key` belongs to this candidate. Raises EtcdRefused; outages only cause a wait."""
-    backoff = Pauses()
+    backoff = RetryBackoff()
     while True:
         try:
             present = await etcd.range(key)
@@ -69,7 +69,7 @@ async def _try_to_acquire(etcd: Etcd, key: bytes, candidate: str, ttl_s: float) 
     try:
         token = await _claim(etcd, key, candidate, lease)
     except BaseException:
-        await lease.let_go()
+        await lease.abandon()
         raise
     if token is None:
         await _revoke(lease)

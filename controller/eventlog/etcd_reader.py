@@ -14,7 +14,7 @@ from contextlib import aclosing
 from controller.eventlog.encoding import Chain, decode_head
 from controller.eventlog.errors import LogRefused, Trimmed
 from controller.eventlog.etcd.client import Etcd, prefix_end
-from controller.eventlog.etcd.connection import Pauses
+from controller.eventlog.etcd.connection import RetryBackoff
 from controller.eventlog.etcd.errors import (
     Compacted,
     EtcdError,
@@ -185,7 +185,7 @@ class CommitReader:
     async def follow(self, first_offset: int) -> AsyncGenerator[list[CommitAt], None]:
         """Implements Log.follow. Raises `LogRefused` if etcd refuses the request."""
         chain = Chain(first_offset)
-        backoff = Pauses()
+        backoff = RetryBackoff()
         while True:
             try:
                 revision = 0

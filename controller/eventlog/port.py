@@ -156,13 +156,13 @@ class Log(Protocol):
     async def current_master(self) -> str | None:
         """Return the candidate that holds the mastership, or None. Raises LogUnavailable."""
 
-    async def keep(self, mastership: Mastership, name: str, record: bytes) -> None:
+    async def put_record(self, mastership: Mastership, name: str, record: bytes) -> None:
         """Store a small record beside the log, for the next masters. It replaces the earlier one of this name.
 
         Raises Fenced and LogRefused (nothing was stored), and LogUnavailable (it may be stored).
         """
 
-    async def kept(self, name: str) -> bytes:
+    async def get_record(self, name: str) -> bytes:
         """Return the record of this name; empty if there is none. Raises LogUnavailable."""
 
     async def close(self) -> None:

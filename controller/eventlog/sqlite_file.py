@@ -134,7 +134,7 @@ def make_shrinkable(connection: sqlite3.Connection) -> float:
     return time.monotonic() - began_s
 
 
-def give_back_pages(connection: sqlite3.Connection) -> bool:
+def vacuum_step(connection: sqlite3.Connection) -> bool:
     """Return some free pages to the system. The result tells whether this had an effect and more pages are left."""
     before = space(connection).free_bytes
     if before:
@@ -143,7 +143,7 @@ def give_back_pages(connection: sqlite3.Connection) -> bool:
     return 0 < space(connection).free_bytes < before
 
 
-def cut_back_journal(connection: sqlite3.Connection) -> None:
+def truncate_wal(connection: sqlite3.Connection) -> None:
     """Move the content of the write-ahead log into the file, and empty the write-ahead log."""
     connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
 

@@ -187,9 +187,9 @@ class SqliteLog:
         """Implements StoredLog.reclaim. Works in small steps, so that appends can run in between."""
         before = await self.space()
         stalled_s = await self._run(lambda: sqlite_file.make_shrinkable(self._connection))
-        while await self._run(lambda: sqlite_file.give_back_pages(self._connection)):
+        while await self._run(lambda: sqlite_file.vacuum_step(self._connection)):
             pass
-        await self._run(lambda: sqlite_file.cut_back_journal(self._connection))
+        await self._run(lambda: sqlite_file.truncate_wal(self._connection))
         after = await self.space()
         return Reclaimed(max(0, before.file_bytes - after.file_bytes), stalled_s)
 
@@ -206,12 +206,12 @@ class SqliteLog:
         query = "SELECT replica, log_offset FROM archived"
         return dict(await self._run(lambda: self._connection.execute(query).fetchall()))
 
-    async def keep(self, mastership: Mastership, name: str, record: bytes) -> None:
-        """Implements Log.keep."""
-        await self._run(lambda: self._keep(mastership, name, record))
+    async def put_record(self, mastership: Mastership, name: str, record: bytes) -> None:
+        """Implements Log.put_record."""
+        await self._run(lambda: self._put_record(mastership, name, record))
 
-    async def kept(self, name: str) -> bytes:
-        """Implements Log.kept."""
+    async def get_record(self, name: str) -> bytes:
+        """Implements Log.get_record."""
         query = "SELECT record FROM records WHERE name = ?"
         row = await self._run(lambda: self._connection.execute(query, (name,)).fetchone())
         return row[0] if row else b""
@@ -430,7 +430,7 @@ class SqliteLog:
                 "INSERT OR REPLACE INTO archived VALUES (?, ?)", (replica, offset)
             )
 
-    def _keep(self, mastership: Mastership, name: str, record: bytes) -> None:
+    def _put_record(self, mastership: Mastership, name: str, record: bytes) -> None:
         with transaction(self._connection):
             self._check_mastership(mastership)
             self._connection.execute("INSERT OR REPLACE INTO records VALUES (?, ?)", (name, record))

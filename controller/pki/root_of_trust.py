@@ -48,7 +48,7 @@ def check_roots(state: State, config: ControllerConfig) -> None:
             )
         return
     succession = state.winner(succession_key(path[0]))
-    if succession is not None and state.keys.roots.objection(succession.body()) is not None:
+    if succession is not None and state.keys.roots.rejection_reason(succession.body()) is not None:
         raise ConfigError(
             "trust.root_chain names other roots than the log does: one of the two was signed by a stolen root key. "
             "Find out which before this controller goes on"

@@ -25,7 +25,7 @@ class DurableRecord:
 
     async def load(self) -> bytes:
         """Returns the record; empty if there is none. Raises `LogUnavailable`."""
-        return await self._log.kept(self._name)
+        return await self._log.get_record(self._name)
 
     async def store(self, record: bytes) -> None:
         """Replaces the record. If the store takes no writes, this is only logged, because alerts about a full disk must
@@ -35,7 +35,7 @@ class DurableRecord:
             return  # etcd would keep each copy until its history is compacted.
         self._stored = None
         try:
-            await self._log.keep(self._mastership, self._name, record)
+            await self._log.put_record(self._mastership, self._name, record)
             self._stored, self._logged_error = record, ""
         except Fenced:
             # The caller runs as part of the mastership, and is about to be cancelled.

@@ -31,10 +31,10 @@ from souverix.v1 import audit_pb2
 K = TypeVar("K")
 
 #: Drafts the events for one key. May run several times. Returns the remaining work for another commit, or None.
-Draft = Callable[[Proposal], "Draft | None"]
+PendingWrite = Callable[[Proposal], "PendingWrite | None"]
 
 #: The write to make; or the seconds after which to requeue the key; or None to wait until a commit touches the key.
-Outcome = Draft | float | None
+Outcome = PendingWrite | float | None
 
 #: Keys written in one commit. All its events take effect at once, and calls are not answered meanwhile.
 KEYS_PER_COMMIT = 16
@@ -84,7 +84,7 @@ class Reconciler(ABC, Generic[K]):
         # The links do not signal the end of the recovery, so this polls.
         while self.needs_recovery and not self.replica.steady_clock.has_recovered():  # noqa: ASYNC110
             await asyncio.sleep(POLL_INTERVAL_S)
-        pending: dict[K, Draft] = {}
+        pending: dict[K, PendingWrite] = {}
         next_commit_s = 0.0
         self.queue.clear()
         with self.replica.changes.listen(self.note):
@@ -107,7 +107,7 @@ class Reconciler(ABC, Generic[K]):
                 else:
                     await self.queue.wait(self.pause_s, 0.0 if pending else None)
 
-    async def _commit(self, journal: Journal, pending: dict[K, Draft]) -> None:
+    async def _commit(self, journal: Journal, pending: dict[K, PendingWrite]) -> None:
         """Commits up to `KEYS_PER_COMMIT` pending writes, and removes them from `pending`.
 
         The journal commits them together. Each is a request of its own, so that calls are answered in between.
@@ -115,8 +115,8 @@ class Reconciler(ABC, Generic[K]):
         batch = {key: pending.pop(key) for key in list(pending)[:KEYS_PER_COMMIT]}
         await asyncio.gather(*(self._commit_one(journal, *each) for each in batch.items()))
 
-    async def _commit_one(self, journal: Journal, key: K, write: Draft) -> None:
-        rest: Draft | None = write
+    async def _commit_one(self, journal: Journal, key: K, write: PendingWrite) -> None:
+        rest: PendingWrite | None = write
         try:
             while rest is not None:
                 rest = await commit(journal, rest)

@@ -36,7 +36,7 @@ from controller.readmodel.live_columns import LiveColumns
 from controller.readmodel.store.store import Store
 from controller.replica.arrivals import Arrivals
 from controller.replica.durability import Durability
-from controller.replica.files_beside_log import (
+from controller.replica.continuity import (
     IncarnationFile,
     open_and_check,
     persist_witness,
@@ -301,7 +301,7 @@ class Replica:
         highest = max(stored, self.state.own_incarnation())
         chosen: int = highest if continuity is Continuity.SAME else highest + 1
         if chosen != stored:
-            self._incarnation_file.store(chosen, must=continuity is not Continuity.SAME)
+            self._incarnation_file.store(chosen, required=continuity is not Continuity.SAME)
         return chosen
 
     async def _replay(self) -> None:

@@ -15,7 +15,7 @@ from contextlib import nullcontext
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from controller.config.history import DomainHistorySection, HistorySection, KeptHistory
+from controller.config.history import DomainHistorySection, HistorySection, HistoryRetention
 from controller.config.sections import ConfigError
 from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.eventlog.archive.progress import Progress
@@ -53,7 +53,7 @@ _RETENTION_STEPS = ((1 / 4, 1), (1 / 16, 1), (0, 1), (0, 1 / 4), (0, 1 / 16), (0
 _DAY_MS = 86_400_000
 
 
-def history_of(history: HistorySection, state: State, domain: str) -> KeptHistory:
+def history_of(history: HistorySection, state: State, domain: str) -> HistoryRetention:
     """Returns the settings that are in force for a domain."""
     return history.of(state.authority.path_of(domain) or (domain,))
 
@@ -92,7 +92,7 @@ class Retention:
                 "unknown domain in history.domains; a hold on it stops all removal of history",
                 extra={"named": each.domain, "hold": each.hold},
             )
-        await self._log.drop_drafts()
+        await self._log.delete_temporary_files()
         if not self._log.segments:
             return
         paced_ms = await self._paced_ms(now_ms, boot_ms)

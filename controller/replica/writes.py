@@ -388,7 +388,7 @@ def item_request_id(batch_id: str, node_id: str) -> str:
     return f"{batch_id}\n{node_id}"
 
 
-def given_request_id(request_id: str) -> str:
+def caller_request_id(request_id: str) -> str:
     """Returns the id that the caller gave: for an item of a batch, that of the batch."""
     return request_id.partition("\n")[0]
 

@@ -31,7 +31,7 @@ from controller.eventlog.errors import LogError
 from controller.replica.replica import Replica
 from controller.replica.writes import write_audit
 from controller.rpc.current_reads import CurrentReads
-from controller.rpc.request_fields import check_known, check_times, take_names
+from controller.rpc.request_fields import check_known, check_times, names_to_ids
 from controller.scheduling.time_slices import CALLS
 from controller.scheduling.token_bucket import TokenBucket
 from controller.telemetry.calls import CallTelemetry
@@ -155,7 +155,7 @@ def _check_parsed(request: Any) -> None:
     if isinstance(request, Message):
         check_known(request)
         check_times(request)
-        take_names(request)
+        names_to_ids(request)
 
 
 def _malformed() -> ServiceError:

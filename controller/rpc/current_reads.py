@@ -149,7 +149,7 @@ class CurrentReads:
             return freshness.known_ms, Cause.LOG
         own_domain = replica.config.controller.domain
         # Responses about many domains give the age of each, if they have a field for it.
-        find_domains = domains_of if _has_as_of_time(method) else domains_asked
+        find_domains = domains_of if _has_as_of_time(method) else requested_domains
         domains = find_domains(scope, request, replica.state, own_domain)
         cut_off = freshness.cut_off(sorted(domains))
         if not cut_off:
@@ -188,7 +188,7 @@ class CurrentReads:
     def _check_domains(self, method: str, request: Any, scope: ScopeRule) -> None:
         """Refuses the read if a requested domain, or one that governs it, may have changes that are not known here."""
         state, freshness = self._replica.state, freshness_of(self._replica)
-        requested = domains_asked(scope, request, state, self._replica.config.controller.domain)
+        requested = requested_domains(scope, request, state, self._replica.config.controller.domain)
         cut_off = sorted(freshness.cut_off(sorted(requested)))
         if cut_off:
             raise _not_current(
@@ -244,7 +244,7 @@ def _is_read(request: Any) -> bool:
     return isinstance(request, Message) and "request_id" not in request.DESCRIPTOR.fields_by_name
 
 
-def domains_asked(scope: ScopeRule, request: Any, state: State, own_domain: str) -> set[str]:
+def requested_domains(scope: ScopeRule, request: Any, state: State, own_domain: str) -> set[str]:
     """Returns the domains that a read covers. Empty if the answer is not about domains."""
     domains = domains_of(scope, request, state, own_domain)
     if not domains and scope is ScopeRule.LISTED:

@@ -28,7 +28,7 @@ def check_reader(replica: Replica, caller: Caller, kind: data_policy_pb2.DataKin
         )
 
 
-def leave_out_kept(state: State, node: node_pb2.Node, caller: Caller) -> None:
+def redact_restricted_data(state: State, node: node_pb2.Node, caller: Caller) -> None:
     """Removes the observations of a node from the reply to a forwarded write, if they must not reach its client."""
     for controller in caller.via:
         reader = state.authority.domain_served_by(controller) or ""

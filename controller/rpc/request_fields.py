@@ -156,7 +156,7 @@ def _enum_fields(kind: Descriptor, prefix: str = "") -> tuple[_EnumField, ...]:
     return tuple(enum_fields)
 
 
-def take_names(message: Any, *, and_below: bool = True) -> None:
+def names_to_ids(message: Any, *, nested: bool = True) -> None:
     """Replaces resource names by plain ids ("domains/a1" by "a1") in fields that hold ids, also in the messages that a
     request holds. So clients can send back what a reply returned.
     """
@@ -166,11 +166,11 @@ def take_names(message: Any, *, and_below: bool = True) -> None:
             value[:] = [each.removeprefix(collection) for each in value]
         elif value.startswith(collection):
             setattr(message, name, value.removeprefix(collection))
-    for name, is_repeated in _messages_with_ids(message.DESCRIPTOR) if and_below else ():
+    for name, is_repeated in _messages_with_ids(message.DESCRIPTOR) if nested else ():
         if is_repeated or message.HasField(name):
             value = getattr(message, name)
             for each in value if is_repeated else (value,):
-                take_names(each, and_below=False)
+                names_to_ids(each, nested=False)
 
 
 @cache

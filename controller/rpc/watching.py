@@ -209,10 +209,10 @@ class ResumeTokens:
 
     def offset_of(self, token: str) -> int:
         """Returns the offset at which a watch resumes. Raises `InvalidWrite` or `ServiceError`."""
-        return place_in(token, self._query, int, range(self._state.next_offset + 1))
+        return resume_position(token, self._query, int, range(self._state.next_offset + 1))
 
 
-def place_in(token: str, query: str, kind: type[T], known: Container[T] | None = None) -> T:
+def resume_position(token: str, query: str, kind: type[T], known: Container[T] | None = None) -> T:
     """Returns the position in a resume token.
 
     `query` is the digest of the watch. `known` holds the positions that can be resumed from; None: any. Raises

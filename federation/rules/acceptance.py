@@ -204,7 +204,7 @@ def _check_root_succession(
     """Any writer may state a change of the root key in the root domain, because both roots sign it."""
     if table.path_of(stream.domain) != (stream.domain,):
         return "WRONG_DOMAIN"
-    rejection = keys.roots.objection(body)
+    rejection = keys.roots.rejection_reason(body)
     return rejection.value if rejection is not None else ""
 
 

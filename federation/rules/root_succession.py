@@ -73,10 +73,10 @@ class RootChainRefused(Exception):
     `number` is the position of the first invalid succession, or 0 if the error is about the whole chain.
     """
 
-    def __init__(self, objection: RejectionReason, number: int = 0) -> None:
+    def __init__(self, rejection: RejectionReason, number: int = 0) -> None:
         what = f"succession {number} of the root" if number else "the chain of roots"
-        super().__init__(f"{what}: {_DESCRIPTIONS[objection]}")
-        self.objection = objection
+        super().__init__(f"{what}: {_DESCRIPTIONS[rejection]}")
+        self.rejection = rejection
         self.number = number
 
 
@@ -127,9 +127,9 @@ def check_chain(verifier: Verifier, chain: Sequence[signing_key_pb2.RootSuccessi
     if len(chain) > MAX_SUCCESSIONS:
         raise RootChainRefused(RejectionReason.TOO_MANY)
     for at, succession in enumerate(chain):
-        objection = _check_succession(verifier, chain[:at], succession)
-        if objection is not None:
-            raise RootChainRefused(objection, at + 1)
+        rejection = _check_succession(verifier, chain[:at], succession)
+        if rejection is not None:
+            raise RootChainRefused(rejection, at + 1)
 
 
 def roots_of(chain: Sequence[signing_key_pb2.RootSuccession]) -> list[bytes]:
@@ -195,13 +195,13 @@ class RootChain:
         """Remembers the genesis that is now in force."""
         self.genesis_hash = genesis_hash(genesis)
 
-    def objection(self, succession: signing_key_pb2.RootSuccession) -> RejectionReason | None:
+    def rejection_reason(self, succession: signing_key_pb2.RootSuccession) -> RejectionReason | None:
         """Returns why a succession cannot be added, or None if it is the next one or already known."""
         number, known = succession.number, len(self._chain)
         before = self._chain[: number - 1] if 0 < number <= known else self._chain
-        objection = _check_succession(self.verifier, before, succession)
-        if objection is not None:
-            return objection
+        rejection = _check_succession(self.verifier, before, succession)
+        if rejection is not None:
+            return rejection
         if number <= known:
             is_same = _signed_bytes(self._chain[number - 1]) == _signed_bytes(succession)
             return None if is_same else RejectionReason.FORKED
@@ -209,10 +209,10 @@ class RootChain:
 
     def take(self, succession: signing_key_pb2.RootSuccession) -> RejectionReason | None:
         """Adds a succession. Returns the objection, if there is one."""
-        objection = self.objection(succession)
-        if objection is None and succession.number > len(self._chain):
+        rejection = self.rejection_reason(succession)
+        if rejection is None and succession.number > len(self._chain):
             self._chain.append(succession)
-        return objection
+        return rejection
 
     def difference(self, other: Sequence[signing_key_pb2.RootSuccession]) -> Difference | None:
         """Returns why another chain contradicts this one, or None. It must be valid in itself (`check_chain`)."""

@@ -118,7 +118,7 @@ class State:
         self.reappending = Reappending()
         self.dropped = DroppedEvents()
         #: domain -> timestamp of the authority record with which the unbroken mastership of the current master began.
-        self.mastery_began: dict[str, int] = {}
+        self.term_start_stamps: dict[str, int] = {}
         #: True if a control fact took effect that blocked streams may have waited for.
         self._recheck = False
         #: Decides whether events are still valid, apart from signing keys and authority.
@@ -405,7 +405,7 @@ class State:
             return
         term = self.authority.term_of(key.domain)
         is_outranked = self.authority.rank_term(key.domain, write) < term
-        if is_outranked and write.stamp > self.mastery_began.get(key.domain, 0):
+        if is_outranked and write.stamp > self.term_start_stamps.get(key.domain, 0):
             applied.superseded.append((key, write))
 
     def _note_lost_changes(self, key: Key, aspects: Aspects) -> None:
@@ -477,7 +477,7 @@ class State:
         record = winner.body_as(AUTHORITY)
         before = self.authority.records.get(record.domain)
         if before is None or before.since != record.since:
-            self.mastery_began[record.domain] = self.effective_stamp(key, winner)
+            self.term_start_stamps[record.domain] = self.effective_stamp(key, winner)
         self.authority.put(record)
         for open_key in self.conflicts.open_keys:
             if self.authority.is_within(open_key.domain, record.domain):
@@ -490,8 +490,8 @@ class State:
                 applied.keys.append(key)
         authority = Key(capped.domain, f"domains/{capped.domain}", AUTHORITY)
         record = self.winner(authority)
-        if record is not None and record.stamp == self.mastery_began.get(capped.domain):
-            self.mastery_began[capped.domain] = self.effective_stamp(authority, record)
+        if record is not None and record.stamp == self.term_start_stamps.get(capped.domain):
+            self.term_start_stamps[capped.domain] = self.effective_stamp(authority, record)
             applied.authority_changed = True
         if authority in self.conflicts.open_keys and capped.lane is Lane.CONTROL:
             self._put_authority(authority, applied)

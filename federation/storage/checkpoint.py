@@ -322,7 +322,7 @@ def _audit_part(first: int, entries: Sequence[AuditItem]) -> bytes:
 def _authorities(state: State) -> bytes:
     return snapshot_pb2.Authorities(
         records=state.authority.records.values(),
-        mastery_began=state.mastery_began,
+        mastery_began=state.term_start_stamps,
         highest_terms=state.authority.highest_terms,
         grants=state.keys.grants(),
         successions=state.keys.successions(),

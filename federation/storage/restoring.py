@@ -79,7 +79,7 @@ class _Restorer:
                 copy = authority_pb2.AuthorityRecord()
                 copy.CopyFrom(record)
                 state.authority.put(copy)
-            state.mastery_began.update(part.mastery_began)
+            state.term_start_stamps.update(part.mastery_began)
             state.authority.highest_terms.update(part.highest_terms)
             state.keys.roots.genesis_hash = part.genesis_hash
             for root in part.root_chain.successions:

@@ -14,11 +14,11 @@ async def test_a_record_is_read_by_other_replicas_and_replaced_by_the_next(
 ) -> None:
     log, standby = await open_log(), await open_log()
     lease = await log.campaign("a", TTL_S)
-    assert await standby.kept("audit") == b""
-    await log.keep(lease.mastership, "audit", b"10")
-    await log.keep(lease.mastership, "webhook", b"\x00\xff")
-    await log.keep(lease.mastership, "audit", b"11")
-    assert (await standby.kept("audit"), await standby.kept("webhook")) == (b"11", b"\x00\xff")
+    assert await standby.get_record("audit") == b""
+    await log.put_record(lease.mastership, "audit", b"10")
+    await log.put_record(lease.mastership, "webhook", b"\x00\xff")
+    await log.put_record(lease.mastership, "audit", b"11")
+    assert (await standby.get_record("audit"), await standby.get_record("webhook")) == (b"11", b"\x00\xff")
 
 
 async def test_a_former_master_replaces_no_record(open_log: OpenLog) -> None:
@@ -26,7 +26,7 @@ async def test_a_former_master_replaces_no_record(open_log: OpenLog) -> None:
     former = await log.campaign("a", TTL_S)
     await former.release()
     lease = await successor.campaign("b", TTL_S)
-    await successor.keep(lease.mastership, "audit", b"new")
+    await successor.put_record(lease.mastership, "audit", b"new")
     with pytest.raises(Fenced):
-        await log.keep(former.mastership, "audit", b"old")
-    assert await log.kept("audit") == b"new"
+        await log.put_record(former.mastership, "audit", b"old")
+    assert await log.get_record("audit") == b"new"

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from controller.replica.files_beside_log import witness_in
+from controller.replica.continuity import witness_in
 from souverix.v1 import controller_pb2
 from tests import forked_programs
 from tests.e2e.ctl import Ctl

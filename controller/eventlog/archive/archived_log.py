@@ -192,13 +192,13 @@ class ArchivedLog:
         """Implements Log.current_master."""
         return await self.store.current_master()
 
-    async def keep(self, mastership: Mastership, name: str, record: bytes) -> None:
-        """Implements Log.keep."""
-        await self.store.keep(mastership, name, record)
+    async def put_record(self, mastership: Mastership, name: str, record: bytes) -> None:
+        """Implements Log.put_record."""
+        await self.store.put_record(mastership, name, record)
 
-    async def kept(self, name: str) -> bytes:
-        """Implements Log.kept."""
-        return await self.store.kept(name)
+    async def get_record(self, name: str) -> bytes:
+        """Implements Log.get_record."""
+        return await self.store.get_record(name)
 
     async def close(self) -> None:
         """Implements Log.close."""
@@ -306,9 +306,9 @@ class ArchivedLog:
         await asyncio.to_thread(self.directory.delete, replaced)
         return len(replaced)
 
-    async def drop_drafts(self) -> None:
+    async def delete_temporary_files(self) -> None:
         """Delete abandoned temporary files. The rest count as used space until the next call. Raises OSError."""
-        self._temporary_bytes = await asyncio.to_thread(self.directory.delete_drafts)
+        self._temporary_bytes = await asyncio.to_thread(self.directory.delete_temporary_files)
 
     def _is_replaced(self, segment: Segment) -> bool:
         used = self._segment_at(segment.first)

@@ -135,7 +135,7 @@ class ArchiveDirectory:
         for segment in segments:
             self.file_of(segment).unlink(missing_ok=True)
 
-    def delete_drafts(self) -> int:
+    def delete_temporary_files(self) -> int:
         """Delete temporary files left by killed processes. Return the bytes of those that remain. Raises OSError."""
         remaining_bytes = 0
         for path in temporary_files_in(self.path):

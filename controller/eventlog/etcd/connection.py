@@ -41,7 +41,7 @@ TRY_TIMEOUT_S = 3.0
 CALL_TIMEOUT_S = 10.0
 """Time limit for a call with all its attempts: enough to try every member of a cluster of three."""
 FIRST_PAUSE_S = 0.02
-LONGEST_PAUSE_S = 1.0
+MAX_PAUSE_S = 1.0
 """Pauses between attempts double up to this, so that a recovered cluster is found within about a second."""
 MAX_MESSAGE_BYTES = 16 * 1024 * 1024
 """Largest message in either direction. etcd limits requests, and the watch events it sends, to about 1.5 MiB. A range
@@ -86,16 +86,16 @@ class Member:
     auth: Any
 
 
-class Pauses:
+class RetryBackoff:
     """Exponential back-off with jitter: each call of `next_s` returns the next pause in seconds."""
 
-    def __init__(self, first_s: float = FIRST_PAUSE_S, longest_s: float = LONGEST_PAUSE_S) -> None:
+    def __init__(self, first_s: float = FIRST_PAUSE_S, max_s: float = MAX_PAUSE_S) -> None:
         self._first_s = self._pause_s = first_s
-        self._longest_s = longest_s
+        self._max_s = max_s
 
     def next_s(self) -> float:
         """Return the next pause. The jitter prevents that replicas which failed together also retry together."""
-        pause_s, self._pause_s = self._pause_s, min(self._pause_s * 2, self._longest_s)
+        pause_s, self._pause_s = self._pause_s, min(self._pause_s * 2, self._max_s)
         return pause_s * random.uniform(0.5, 1.0)  # noqa: S311 - jitter, not a secret
 
     def reset(self) -> None:
@@ -163,7 +163,7 @@ class Connection:
         got no answer, and the other errors of `translate`.
         """
         deadline_s = time.monotonic() + max(CALL_TIMEOUT_S, try_timeout_s)
-        backoff = Pauses()
+        backoff = RetryBackoff()
         logins = 0
         while True:
             member = await self.member(deadline_s)
@@ -179,7 +179,7 @@ class Connection:
                     continue
                 if not isinstance(failure, NotProposed | AnswerMissing):
                     raise failure from error
-                self.distrust(member)
+                self.mark_unhealthy(member)
                 if write and isinstance(failure, AnswerMissing):
                     raise OutcomeUnknown(f"{member.address}: {failure}") from error
                 pause_s = backoff.next_s()
@@ -206,7 +206,7 @@ class Connection:
             text = "; ".join(f"{address}: {failure}" for address, failure in self._failures.items())
             raise EtcdUnavailable(f"no etcd member answers ({text or 'none in time'})") from error
 
-    def distrust(self, member: Member) -> None:
+    def mark_unhealthy(self, member: Member) -> None:
         """Use another member from now on, because this one did not answer."""
         if member is self._member:
             self._close_later(member)
@@ -224,7 +224,7 @@ class Connection:
 
     async def _connect(self) -> Member:
         """Try the endpoints in turn until one works. The caller limits the time."""
-        backoff = Pauses()
+        backoff = RetryBackoff()
         while True:
             for _ in self._addresses:
                 member = self._open_channel(self._addresses[self._next_address])
@@ -313,7 +313,7 @@ class Connection:
                         raise AccessRefused(
                             f"etcd does not let user {password.user!r} in: {failure}"
                         ) from error
-                    self.distrust(member)
+                    self.mark_unhealthy(member)
                     if time.monotonic() >= deadline_s:
                         raise EtcdUnavailable(f"{member.address}: {failure}") from error
                 else:

@@ -17,7 +17,7 @@ import time
 
 from grpc import aio
 
-from controller.eventlog.etcd.connection import Connection, Member, Pauses
+from controller.eventlog.etcd.connection import Connection, Member, RetryBackoff
 from controller.eventlog.etcd.errors import (
     AccessRefused,
     AnswerMissing,
@@ -72,7 +72,7 @@ class Lease:
         """Wait until the lease is no longer valid."""
         await self._lost.wait()
 
-    async def let_go(self) -> None:
+    async def abandon(self) -> None:
         """Treat the lease as lost and stop renewing it. It expires by itself."""
         self._lost.set()
         if self._keep_alive_task is not None:
@@ -86,14 +86,14 @@ class Lease:
 
         Raises EtcdError if the server cannot be reached; the lease then expires by itself.
         """
-        await self.let_go()
+        await self.abandon()
         request = pb.LeaseRevokeRequest(ID=self.lease_id)
         await self._connection.call(lambda member: member.lease.LeaseRevoke, request, write=False)
 
     async def _keep_alive_loop(self) -> None:
         interval_s = self.ttl_s / PINGS_PER_TTL
         attempt_s = interval_s / TRIES_PER_PING
-        backoff = Pauses(longest_s=attempt_s)
+        backoff = RetryBackoff(max_s=attempt_s)
         try:
             while self.valid:
                 pause_s = interval_s
@@ -121,7 +121,7 @@ class Lease:
         renewal.add_done_callback(self._on_renewal_done)
         done, _ = await asyncio.wait((renewal,), timeout=max(0.0, deadline_s - time.monotonic()))
         if not done:
-            self._connection.distrust(member)
+            self._connection.mark_unhealthy(member)
             raise AnswerMissing(f"{member.address} gave no answer within {attempt_s:.2f} s")
         renewal.result()
 
@@ -139,7 +139,7 @@ class Lease:
             await call.write(pb.LeaseKeepAliveRequest(ID=self.lease_id))
             reply = await call.read()
         except asyncio.InvalidStateError as error:
-            self._connection.distrust(member)
+            self._connection.mark_unhealthy(member)
             raise AnswerMissing(f"{member.address} ended the keepalive stream") from error
         except aio.AioRpcError as error:
             failure = translate(error)
@@ -148,12 +148,12 @@ class Lease:
                 deadline_s = time.monotonic() + self._remaining_s()
                 await self._connection.renew_token(stale_token, failure, 1, deadline_s)
             else:
-                self._connection.distrust(member)
+                self._connection.mark_unhealthy(member)
             raise failure from error
         finally:
             call.cancel()
         if reply is aio.EOF:
-            self._connection.distrust(member)
+            self._connection.mark_unhealthy(member)
             raise AnswerMissing(f"{member.address} ended the keepalive stream")
         self._on_reply(reply, sent_s)
 

@@ -20,7 +20,7 @@ from typing import Any
 
 from grpc import aio
 
-from controller.eventlog.etcd.connection import TRY_TIMEOUT_S, Connection, Member, Metadata, Pauses
+from controller.eventlog.etcd.connection import TRY_TIMEOUT_S, Connection, Member, Metadata, RetryBackoff
 from controller.eventlog.etcd.errors import (
     AccessRefused,
     AnswerMissing,
@@ -55,7 +55,7 @@ async def watch(
     The watch never ends; outages only cause a wait. Raises Compacted, AccessRefused, EtcdRefused.
     """
     state = _WatchState(key, range_end, start_revision)
-    backoff = Pauses()
+    backoff = RetryBackoff()
     refusals = 0
     while True:
         metadata = connection.metadata
@@ -71,7 +71,7 @@ async def watch(
                     if events:
                         yield events
             except (_StreamBroken, NotProposed, AnswerMissing):
-                connection.distrust(member)
+                connection.mark_unhealthy(member)
             finally:
                 stream.cancel()
         except EtcdUnavailable as error:

@@ -31,7 +31,13 @@ from controller.replica.writes import WriteContext
 from controller.rpc.paging import Page, PageBudget, bad_token, encode_token, page_of, query_digest
 from controller.rpc.past import past_time_ms
 from controller.rpc.services import Part
-from controller.rpc.watching import BOOKMARK_INTERVAL_S, MAX_WATCH_AGE_S, Step, place_in, reply_of
+from controller.rpc.watching import (
+    BOOKMARK_INTERVAL_S,
+    MAX_WATCH_AGE_S,
+    Step,
+    reply_of,
+    resume_position,
+)
 from controller.rpc.writes import write
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import InvalidField, NotFound
@@ -204,7 +210,7 @@ class ItemWatch:
         queue, since = self._feed.queue, -1
         if self._resume_token:
             valid_revisions = range(queue.forgotten_revision, queue.revision + 1)
-            since = place_in(self._resume_token, self._query, int, valid_revisions)
+            since = resume_position(self._resume_token, self._query, int, valid_revisions)
         await self._feed.settle()
         token = self._resume_token
         revision = queue.revision

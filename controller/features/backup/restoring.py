@@ -23,7 +23,7 @@ from controller.features.backup.making import MAX_FILE_BYTES
 from controller.readmodel.store.connections import Connections, StoreInUse
 from controller.replica.blobs import MAX_CHUNK_BYTES, BlobStore
 from controller.replica.configured_log import open_log
-from controller.replica.files_beside_log import IncarnationFile, witness_in
+from controller.replica.continuity import IncarnationFile, witness_in
 from controller.replica.owners import set_adopted
 from souverix.formats.backup.layout import (
     BLOBS,

@@ -14,7 +14,7 @@ from typing import Any
 
 from controller.features.graph.reads import GraphReads, GraphSnapshot
 from controller.rpc.paging import encode_token, query_digest
-from controller.rpc.watching import BOOKMARK_INTERVAL_S, MAX_WATCH_AGE_S, place_in
+from controller.rpc.watching import BOOKMARK_INTERVAL_S, MAX_WATCH_AGE_S, resume_position
 from souverix.v1 import graph_pb2
 
 #: Maximum number of watched vertices. As much as a screen can show; a check takes 30 ms.
@@ -46,7 +46,7 @@ class GraphWatch:
         self, resume_token: str, max_age_s: float = MAX_WATCH_AGE_S
     ) -> AsyncIterator[graph_pb2.WatchGraphResponse]:
         """Yields steps until the stream reaches its maximum age. Raises `InvalidWrite`, `NotFound`, `ServiceError`."""
-        resumed_digest = place_in(resume_token, self._query, str) if resume_token else ""
+        resumed_digest = resume_position(resume_token, self._query, str) if resume_token else ""
         marker, snapshot = self._change_marker(), self._snapshot()
         if _digest(snapshot) != resumed_digest:
             for step in _changes(GraphSnapshot({}, {}, snapshot.bookmark), snapshot):

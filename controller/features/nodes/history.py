@@ -14,7 +14,7 @@ from controller.fleet.twin.node import HISTORY_ASPECTS, NODE_ASPECTS
 from controller.readmodel.lineage import EventRef, refs_of
 from controller.replica.node_rules import freshness_of, required_node
 from controller.replica.replica import Replica
-from controller.replica.writes import given_request_id
+from controller.replica.writes import caller_request_id
 from controller.rpc.paging import PageBudget, bad_token, page_of
 from controller.rpc.past import OutOfReach, PastReader, Walk
 from controller.rpc.services import Part
@@ -97,7 +97,7 @@ def event_message(
         incarnation=write.origin.incarnation,
         sequence=write.sequence,
         principal=write.principal,
-        request_id=given_request_id(write.request_id),
+        request_id=caller_request_id(write.request_id),
         unconfirmed=write.unconfirmed,
         standing=None if key.aspect in HISTORY_ASPECTS else _standing(state, key, write.dot),
         moved_from_domain=event.moved_from.domain,

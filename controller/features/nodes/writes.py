@@ -36,7 +36,7 @@ from controller.replica.node_rules import (
 )
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
-from controller.rpc.kept_data import leave_out_kept
+from controller.rpc.kept_data import redact_restricted_data
 from controller.rpc.services import Part
 from controller.rpc.writes import generated_id, write
 from federation.errors import InvalidField, InvalidWrite, WrongState
@@ -276,7 +276,7 @@ async def write_node(
             return
         freshness = freshness_of(replica)
         fill_node(reply.node, facts, node_at, freshness)
-        leave_out_kept(replica.state, reply.node, caller)
+        redact_restricted_data(replica.state, reply.node, caller)
         if with_drift:
             drift = DriftAnalyzer(facts, freshness.now_ms).drift_of(node_at)
             until_ms = reported_until_ms(reply.node, drift.report_ms or 0, freshness)

@@ -36,7 +36,7 @@ from controller.fleet.twin.effective import effective_state
 from controller.fleet.twin.node import find_node
 from controller.readmodel.snapshot import Snapshot
 from controller.replica.node_rules import freshness_of
-from controller.replica.reconciler import Draft, Outcome, Reconciler
+from controller.replica.reconciler import Outcome, PendingWrite, Reconciler
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import (
@@ -170,7 +170,7 @@ class RolloutReconciler(Reconciler[Run | str]):
         rollout: Declaration,
         due: RunDecision,
         starting: Sequence[tuple[str, int]],
-    ) -> Draft | None:
+    ) -> PendingWrite | None:
         """Writes the record of a domain, and begins the updates of some nodes. Returns the draft for the others."""
         # A draft can wait, as for a full disk. After a transfer, it would replace the record of the new master.
         if not self.decides(run.domain):

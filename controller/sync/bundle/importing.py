@@ -215,7 +215,7 @@ class Importer:
         """Returns a lower bound of the current time, so that a clock reset to 1970 cannot revive an expired bundle."""
         own_domain = self._replica.config.controller.domain
         state = self._replica.state
-        stamps = [state.mastery_began.get(d, 0) for d in state.authority.path_of(own_domain) or ()]
+        stamps = [state.term_start_stamps.get(d, 0) for d in state.authority.path_of(own_domain) or ()]
         return max(
             self._now_ms, self._ledger.known_ms(manifest), wall_ms_of(max(stamps, default=0))
         )

@@ -15,7 +15,7 @@ from controller.features.attention import reconciler as attention
 from controller.features.lifecycle import quarantine
 from controller.features.lifecycle.reconciler import LifecycleReconciler
 from controller.nodelink import connectivity
-from controller.replica import files_beside_log
+from controller.replica import continuity
 from controller.rpc import watching
 from souverix.v1 import node_pb2
 from tests.unit.controller.harness import Controller
@@ -30,7 +30,7 @@ PAUSES_S: tuple[tuple[object, str, float], ...] = (
     (LifecycleReconciler, "pause_s", 0.05),
     (quarantine, "POLL_INTERVAL_S", 0.05),
     (connectivity, "SWEEP_INTERVAL_S", 0.1),
-    (files_beside_log, "WITNESS_INTERVAL_S", 0.1),
+    (continuity, "WITNESS_INTERVAL_S", 0.1),
     (watching, "POLL_INTERVAL_S", 0.1),
 )
 

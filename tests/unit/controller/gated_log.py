@@ -88,11 +88,11 @@ class GatedLog:
     async def current_master(self) -> str | None:
         return await self.log.current_master()
 
-    async def keep(self, mastership: Mastership, name: str, record: bytes) -> None:
-        await self.log.keep(mastership, name, record)
+    async def put_record(self, mastership: Mastership, name: str, record: bytes) -> None:
+        await self.log.put_record(mastership, name, record)
 
-    async def kept(self, name: str) -> bytes:
-        return await self.log.kept(name)
+    async def get_record(self, name: str) -> bytes:
+        return await self.log.get_record(name)
 
     async def close(self) -> None:
         await self.log.close()

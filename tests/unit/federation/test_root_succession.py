@@ -164,7 +164,7 @@ def test_a_chain_has_a_longest_length() -> None:
     one_more = succeed(chain, NAMED, old, R1)
     assert refusal([*chain, one_more]) is RejectionReason.TOO_MANY
     roots = RootChain(VERIFIER, R0.public_key, chain)
-    assert roots.objection(one_more) is RejectionReason.TOO_MANY
+    assert roots.rejection_reason(one_more) is RejectionReason.TOO_MANY
 
 
 def test_no_change_of_any_bit_says_something_else() -> None:
@@ -229,7 +229,7 @@ def test_what_is_known_is_no_objection_and_a_fork_of_it_is() -> None:
     roots = RootChain(VERIFIER, R0.public_key)
     roots.adopt(GENESIS)
     one, two = chain_of(R0, R1, R2)
-    assert roots.objection(two) is RejectionReason.OUT_OF_ORDER
+    assert roots.rejection_reason(two) is RejectionReason.OUT_OF_ORDER
     assert roots.take(one) is None
     assert roots.take(one) is None
     assert roots.successions == (one,)
@@ -245,9 +245,9 @@ def test_the_first_succession_follows_the_given_root_and_its_genesis() -> None:
     roots = RootChain(VERIFIER, R0.public_key)
     roots.adopt(GENESIS)
     [foreign] = chain_of(R1, R2)
-    assert roots.objection(foreign) is RejectionReason.OUT_OF_ORDER
+    assert roots.rejection_reason(foreign) is RejectionReason.OUT_OF_ORDER
     [other] = chain_of(R0, R1, genesis=OTHER_GENESIS)
-    assert roots.objection(other) is RejectionReason.OTHER_GENESIS
+    assert roots.rejection_reason(other) is RejectionReason.OTHER_GENESIS
 
 
 def test_how_anothers_chain_stands_to_this_one() -> None:

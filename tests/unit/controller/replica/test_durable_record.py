@@ -16,7 +16,7 @@ async def test_a_record_is_not_written_again_while_the_store_is_known_to_have_it
 ) -> None:
     record = DurableRecord(master.log, master.replica.journal(), "webhook/oncall")
     outcomes = [None, LogUnavailable("no answer"), None]
-    with patch.object(master.log, "keep", side_effect=outcomes) as keep:
+    with patch.object(master.log, "put_record", side_effect=outcomes) as keep:
         for content in (b"a", b"a", b"b", b"a", b"a"):
             await record.store(content)
     assert [call.args[2] for call in keep.call_args_list] == [b"a", b"b", b"a"]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from controller.rpc.request_fields import take_names
+from controller.rpc.request_fields import names_to_ids
 from souverix.v1 import command_pb2, domain_pb2, node_pb2, policy_pb2
 from tests.unit.controller.harness import Controller
 
@@ -33,8 +33,8 @@ async def test_a_request_is_the_same_by_either_spelling(root: Controller) -> Non
 
 def test_targets_of_a_command_are_named_either_way() -> None:
     request = command_pb2.IssueCommandRequest(targets=command_pb2.Targets(nodes=["nodes/n1", "n2"]))
-    take_names(request)
+    names_to_ids(request)
     assert list(request.targets.nodes) == ["n1", "n2"]
     listing = command_pb2.ListCommandsRequest(node="nodes/n1")
-    take_names(listing)
+    names_to_ids(listing)
     assert listing.node == "n1"

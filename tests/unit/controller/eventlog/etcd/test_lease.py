@@ -82,7 +82,7 @@ async def kept_alive(etcd: Etcd, *, until_s: float, ttl_s: float = TTL_S) -> Asy
         lease = Lease(connection, 7, ttl_s, until_s - ttl_s)  # type: ignore[arg-type]
         lease.keep_alive()
         yield lease
-        await lease.let_go()
+        await lease.abandon()
 
 
 async def test_validity_counts_from_when_the_grant_was_asked_for(etcd: Etcd) -> None:

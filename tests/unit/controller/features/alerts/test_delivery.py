@@ -210,7 +210,7 @@ def numbers(siem: SyslogReceiver) -> list[int]:
 
 async def position(root: Controller) -> int:
     """The stored position of the receiver in the log."""
-    record = await root.replica.log.kept(AuditExport.name)
+    record = await root.replica.log.get_record(AuditExport.name)
     return receivers_pb2.AuditPosition.FromString(record).next_offset
 
 

@@ -36,11 +36,11 @@ async def begin_after(root: Controller, outage_ms: int) -> None:
     log, journal = root.replica.log, root.replica.journal()
     now_ms = wall_clock_ms()
     last_ms = now_ms - outage_ms
-    await log.keep(Mastership(journal.fencing_token), "sign-of-life", b"%d" % last_ms)
+    await log.put_record(Mastership(journal.fencing_token), "sign-of-life", b"%d" % last_ms)
     # The recorder's clock stands still, so that a pause of this process does not add to the outage.
     with patch("controller.features.domains.outage_recorder.wall_clock_ms", return_value=now_ms):
         task = asyncio.create_task(OutageRecorder(root.replica).run(journal))
-        while int(await log.kept("sign-of-life")) == last_ms:  # noqa: ASYNC110 the log tells nobody
+        while int(await log.get_record("sign-of-life")) == last_ms:  # noqa: ASYNC110 the log tells nobody
             await asyncio.sleep(0.01)
         await cancel_and_wait(task)
 

@@ -89,14 +89,14 @@ class IncarnationFile:
             return 0
         return incarnation
 
-    def store(self, incarnation: int, *, must: bool = True) -> None:
+    def store(self, incarnation: int, *, required: bool = True) -> None:
         """Replaces the file atomically: after a crash it holds the old or the new incarnation.
 
-        With `must=False`, a failure is only logged. This is safe when the log holds the same incarnation.
+        With `required=False`, a failure is only logged. This is safe when the log holds the same incarnation.
         """
         try:
             write_durably(self._path, json.dumps({"incarnation": incarnation}).encode())
         except OSError as error:
-            if must:
+            if required:
                 raise
             _log.warning("failed to persist the incarnation", extra={"error": str(error)})
