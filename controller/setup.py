@@ -159,7 +159,9 @@ def setup_command(
         if parent is not None:
             _add_child(parent, domain, host, admins, level)
         elif trust_domain is not None:
-            passphrase = passphrase_file.readline().strip() if passphrase_file else _prompt_passphrase()
+            passphrase = (
+                passphrase_file.readline().strip() if passphrase_file else _prompt_passphrase()
+            )
             _create_federation(trust_domain, domain, host, admins, passphrase)
     except (TrustError, ConfigError, OSError) as error:
         raise click.ClickException(str(error)) from error
@@ -210,7 +212,9 @@ def _add_child(parent: Path, domain: str, host: str, admins: Sequence[str], leve
         root_key=parent_config.trust.root_public_key,
         backup_key=parent_config.backup.encrypt_to,
     )
-    link = PARENT_SETTINGS.format(controller=parent_config.controller.id, address=parent_config.listen.address)
+    link = PARENT_SETTINGS.format(
+        controller=parent_config.controller.id, address=parent_config.listen.address
+    )
     _write_settings(domain, settings + link, admins)
 
     authority = Path(domain, "ca", AUTHORITY_FILE).read_bytes()

@@ -135,7 +135,9 @@ class Authorizer:
         if not self.enforced:
             return path[0]
         grants, principal = self.grants(), self.principal_of(caller)
-        return next((ancestor for ancestor in path if grants.covers(principal, role, ancestor)), domain)
+        return next(
+            (ancestor for ancestor in path if grants.covers(principal, role, ancestor)), domain
+        )
 
     def denial(
         self,
@@ -186,7 +188,9 @@ class Authorizer:
         )
         needs = f"needs the role {role.label} {where}, and {principal.principal} has {self._format_roles(principal)}"
         own_path = self._state.authority.path_of(self._own_domain) or (self._own_domain,)
-        surely_exists = domain in own_path or (domain and self._covers(principal, Role.VIEWER, domain))
+        surely_exists = domain in own_path or (
+            domain and self._covers(principal, Role.VIEWER, domain)
+        )
         # A caller with a role elsewhere has more likely mistyped a name.
         if not (is_anywhere or surely_exists) and self.grants().of(principal):
             return (

@@ -21,7 +21,8 @@ class RevocationCheck:
     def check(self, client: ClientIdentity) -> None:
         """Raises `ClientRefused` if a certificate that the client relies on is revoked.
 
-        A revocation normally ends when the revoked certificate expires. For an expired certificate, which may be presented to recover it, ended revocations count as well.
+        A revocation normally ends when the revoked certificate expires. For an expired certificate, which may be
+        presented to recover it, ended revocations count as well.
         """
         identity = client.identity
         has_expired = client.not_after.timestamp() * 1000 <= self._revocations.now_ms()

@@ -33,7 +33,9 @@ class DiskSpace(NamedTuple):
             return "the file system is read-only: look for errors of the disk, then mount it for writing"
         if self.free_bytes < min_free_bytes:
             free_mib, needed_mib = self.free_bytes // MIB, min_free_bytes // MIB
-            return f"the disk is full ({free_mib} MiB left, {needed_mib} are needed): make room on it"
+            return (
+                f"the disk is full ({free_mib} MiB left, {needed_mib} are needed): make room on it"
+            )
         return ""
 
 

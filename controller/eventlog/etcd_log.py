@@ -262,7 +262,9 @@ class EtcdLog:
         ]
         dropped = delete_range(self._layout.commits, self._layout.commit(start.next_offset))
         failure = [get(key), get(self._layout.mastership)]
-        reply = await self._propose_until_answered(compare, [put(key, encoded_head), dropped], failure)
+        reply = await self._propose_until_answered(
+            compare, [put(key, encoded_head), dropped], failure
+        )
         if reply.succeeded:
             return
         kvs, master = (response.response_range.kvs for response in reply.responses)

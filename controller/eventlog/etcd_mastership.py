@@ -64,7 +64,9 @@ async def campaign(etcd: Etcd, key: bytes, candidate: str, ttl_s: float) -> Etcd
             await asyncio.sleep(backoff.next_s())
 
 
-async def _try_to_acquire(etcd: Etcd, key: bytes, candidate: str, ttl_s: float) -> EtcdMastershipLease | None:
+async def _try_to_acquire(
+    etcd: Etcd, key: bytes, candidate: str, ttl_s: float
+) -> EtcdMastershipLease | None:
     lease = await etcd.grant(math.ceil(ttl_s))
     try:
         token = await _claim(etcd, key, candidate, lease)

@@ -278,7 +278,9 @@ class SqliteLog:
 
         if self._closed:
             raise LogUnavailable(f"{self._path} is closed")
-        return await asyncio.get_running_loop().run_in_executor(self._thread, run_translating_errors)
+        return await asyncio.get_running_loop().run_in_executor(
+            self._thread, run_translating_errors
+        )
 
     @property
     def _connection(self) -> sqlite3.Connection:
@@ -371,8 +373,13 @@ class SqliteLog:
         within a transaction.
         """
         (token,) = self._connection.execute("SELECT token FROM log").fetchone()
-        if self._pending_election is not None and token < mastership.token == self._pending_election[0]:
-            self._connection.execute("UPDATE log SET token = ?, candidate = ?", self._pending_election)
+        if (
+            self._pending_election is not None
+            and token < mastership.token == self._pending_election[0]
+        ):
+            self._connection.execute(
+                "UPDATE log SET token = ?, candidate = ?", self._pending_election
+            )
         elif token != mastership.token:
             raise Fenced(f"mastership {mastership.token} has ended; {token} is the last one")
 

@@ -27,7 +27,11 @@ def read_credentials(config: ControllerConfig) -> ReloadedCredentials | None:
     except (FilesUnusable, CertificateRefused) as error:
         raise ConfigError(f"tls: {error}") from error
     controller = config.controller
-    if (identity.kind, identity.name, identity.domain) != (Kind.CONTROLLER, controller.id, controller.domain):
+    if (identity.kind, identity.name, identity.domain) != (
+        Kind.CONTROLLER,
+        controller.id,
+        controller.domain,
+    ):
         raise ConfigError(
             f"tls: the certificate is of {identity}, and this is controller {controller.id} of domain {controller.domain}"
         )

@@ -101,7 +101,11 @@ class Issuer:
         """
         current, authority = self._authenticator.credentials.current.leaf, self.authority()
         controller_name = dns_name_of(authority.path, authority.identity.trust_domain)
-        dns = [name for name in dns_names_of(current) if name not in (controller_name, nodes_name_of(controller_name))]
+        dns = [
+            name
+            for name in dns_names_of(current)
+            if name not in (controller_name, nodes_name_of(controller_name))
+        ]
         leaf = authority.issue(
             public_key,
             Kind.CONTROLLER,

@@ -42,7 +42,9 @@ def check_roots(state: State, config: ControllerConfig) -> None:
     own_domain = config.controller.domain
     path = state.authority.path_of(own_domain)
     if path is None:
-        if state.siblings(Key(own_domain, f"domains/{own_domain}", GENESIS)) or is_genesis_waiting(state):
+        if state.siblings(Key(own_domain, f"domains/{own_domain}", GENESIS)) or is_genesis_waiting(
+            state
+        ):
             raise ConfigError(
                 f"trust.root_public_key did not sign the genesis in this controller's log: {_ADVICE}"
             )

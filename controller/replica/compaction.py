@@ -107,7 +107,10 @@ class Compaction:
         if size_bytes > self._budget_bytes:
             safe_offset = await self._safe_offset(size_bytes)
             for segment in segments:
-                if size_bytes <= TRIM_TARGET_SHARE * self._budget_bytes or segment.end > safe_offset:
+                if (
+                    size_bytes <= TRIM_TARGET_SHARE * self._budget_bytes
+                    or segment.end > safe_offset
+                ):
                     break
                 began_s = time.monotonic()
                 await log.trim(mastership, segment)
@@ -134,7 +137,11 @@ class Compaction:
         own_replica = self._replica.config.controller.replica
         safe_offset = min(self._replica.store.durable_to, self._log.archived_to)
         others = await self._log.store.archived()
-        behind = {replica: offset for replica, offset in others.items() if replica != own_replica and offset < safe_offset}
+        behind = {
+            replica: offset
+            for replica, offset in others.items()
+            if replica != own_replica and offset < safe_offset
+        }
         if size_bytes <= MAX_RETAINED_BUDGETS * self._budget_bytes:
             return min([safe_offset, *behind.values()])
         if behind.keys() - self._lagging_replicas:

@@ -35,13 +35,13 @@ from controller.readmodel.changes import Changes
 from controller.readmodel.live_columns import LiveColumns
 from controller.readmodel.store.store import Store
 from controller.replica.arrivals import Arrivals
-from controller.replica.durability import Durability
 from controller.replica.continuity import (
     IncarnationFile,
     open_and_check,
     persist_witness,
     witness_in,
 )
+from controller.replica.durability import Durability
 from controller.replica.journal import Journal, RebuildRequired
 from controller.replica.log_freshness import LogFreshness
 from controller.replica.retrying_commits import RETRY_S, MasterTask, reappend_all, run_with_retries

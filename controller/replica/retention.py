@@ -15,7 +15,7 @@ from contextlib import nullcontext
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from controller.config.history import DomainHistorySection, HistorySection, HistoryRetention
+from controller.config.history import DomainHistorySection, HistoryRetention, HistorySection
 from controller.config.sections import ConfigError
 from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.eventlog.archive.progress import Progress

@@ -291,10 +291,14 @@ class Writer:
         record = table.records.get(call.domain)
         controller = journal.identity.controller
         master = record.master_of_record if record is not None else ""
-        link_up = master not in ("", controller, *call.unreachable_masters) and self._forwarder.link_up(
-            master
+        link_up = master not in (
+            "",
+            controller,
+            *call.unreachable_masters,
+        ) and self._forwarder.link_up(master)
+        return table.decide_write(
+            controller, self._own_domain, call.domain, permission, link_up=link_up
         )
-        return table.decide_write(controller, self._own_domain, call.domain, permission, link_up=link_up)
 
     def _check_not_forwarded(self, call: WriteCall) -> None:
         """Raises `AuthorityError` if the write was forwarded and its outcome is unknown: it could be executed twice."""
@@ -339,7 +343,9 @@ class Writer:
             return
         remaining_s = call.caller.remaining_s
         # Keep back a tenth of the caller's time, so that the receipt still arrives before the deadline.
-        timeout_s = DEFAULT_DURABILITY_WAIT_S if remaining_s is None else max(0.0, remaining_s * 0.9)
+        timeout_s = (
+            DEFAULT_DURABILITY_WAIT_S if remaining_s is None else max(0.0, remaining_s * 0.9)
+        )
         with self._telemetry.span(
             "write.durability", attributes={"souverix.durable_at": call.durable_at}
         ):

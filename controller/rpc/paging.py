@@ -100,12 +100,15 @@ def page_of(request: Any) -> Page:
 
 
 def listed(
-    request: Message, items: Iterable[str], to_message: Callable[[str], Message | None], **fields: Any
+    request: Message,
+    items: Iterable[str],
+    to_message: Callable[[str], Message | None],
+    **fields: Any,
 ) -> Any:
     """Returns the response to a list request. Its first field holds the items of the page; `fields` are the others.
 
-    `items` must be in order, and are their own sort keys. `to_message` converts an item to a message, or returns None if the
-    list leaves it out. It is called only until the page is full. Raises `InvalidWrite`.
+    `items` must be in order, and are their own sort keys. `to_message` converts an item to a message, or returns None
+    if the list leaves it out. It is called only until the page is full. Raises `InvalidWrite`.
     """
     page, budget, last = page_of(request), PageBudget(), ""
     reply = response_to(request, **fields)

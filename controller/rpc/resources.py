@@ -256,7 +256,9 @@ class _View(Generic[M]):
     def show(self, item: str) -> M | None:
         """Returns the resource, or None if it does not exist or does not match."""
         resource = self._methods.read(self._state, *_split_name(item))
-        return resource if resource is None or self._methods.matches(self._request, resource) else None
+        return (
+            resource if resource is None or self._methods.matches(self._request, resource) else None
+        )
 
 
 def _split_name(name: str) -> tuple[str, str]:

@@ -132,7 +132,9 @@ class Watch(Generic[R]):
         next_poll_s = now() if self._poll is not None else deadline_s
         while now() < deadline_s:
             try:
-                applied = await subscription.next(max(0.0, min(next_bookmark_s, next_poll_s, deadline_s) - now()))
+                applied = await subscription.next(
+                    max(0.0, min(next_bookmark_s, next_poll_s, deadline_s) - now())
+                )
             except SlowWatcher:
                 yield Step(token)
                 raise
@@ -192,7 +194,11 @@ class ResumeTokens:
     """Resume tokens of one watch. A token is an offset in the log, bound to the log (by its nonce) and to the query."""
 
     def __init__(
-        self, state: State, request: Message, log_nonce: bytes, lanes: Collection[Lane] = tuple(Lane)
+        self,
+        state: State,
+        request: Message,
+        log_nonce: bytes,
+        lanes: Collection[Lane] = tuple(Lane),
     ) -> None:
         self._state = state
         self._query = query_digest(request, scope=log_nonce)

@@ -66,7 +66,9 @@ class ChildBudgets:
         config = self._replica.config
         domains = {child.controller: child.domain for child in config.children}
         own_domain, child = config.controller.domain, domains.get(controller, "")
-        return ChildBudget(partial(limit_of, self._replica.state, own_domain, child), used, since_ms)
+        return ChildBudget(
+            partial(limit_of, self._replica.state, own_domain, child), used, since_ms
+        )
 
     def _encoded(self) -> bytes:
         now_ms = monotonic_ms()

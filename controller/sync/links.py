@@ -245,7 +245,9 @@ class Links:
     def latest_clock_ms(self) -> int | None:
         """Returns the latest time of our clock and those of linked peers, or None if no peer has sent its time."""
         clocks_ms = [
-            clock_ms for driver in self.syncing().values() if (clock_ms := driver.peer_clock_ms) is not None
+            clock_ms
+            for driver in self.syncing().values()
+            if (clock_ms := driver.peer_clock_ms) is not None
         ]
         return max(wall_ms(), *clocks_ms) if clocks_ms else None
 

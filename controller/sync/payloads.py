@@ -43,7 +43,9 @@ class PayloadsOfParent:
         All replicas are asked: each knows the uploads that it has taken.
         """
         self._check_may_connect()
-        answers = await asyncio.gather(*(self._ask(address, digest) for address in self._addresses()))
+        answers = await asyncio.gather(
+            *(self._ask(address, digest) for address in self._addresses())
+        )
         return payload_pb2.GetPayloadOwnersResponse(
             domains=sorted({domain for answer in answers for domain in answer.domains}),
             problem=next((answer.problem for answer in answers if answer.problem), ""),

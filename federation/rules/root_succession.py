@@ -195,7 +195,9 @@ class RootChain:
         """Remembers the genesis that is now in force."""
         self.genesis_hash = genesis_hash(genesis)
 
-    def rejection_reason(self, succession: signing_key_pb2.RootSuccession) -> RejectionReason | None:
+    def rejection_reason(
+        self, succession: signing_key_pb2.RootSuccession
+    ) -> RejectionReason | None:
         """Returns why a succession cannot be added, or None if it is the next one or already known."""
         number, known = succession.number, len(self._chain)
         before = self._chain[: number - 1] if 0 < number <= known else self._chain

@@ -18,7 +18,10 @@ async def test_a_record_is_read_by_other_replicas_and_replaced_by_the_next(
     await log.put_record(lease.mastership, "audit", b"10")
     await log.put_record(lease.mastership, "webhook", b"\x00\xff")
     await log.put_record(lease.mastership, "audit", b"11")
-    assert (await standby.get_record("audit"), await standby.get_record("webhook")) == (b"11", b"\x00\xff")
+    assert (await standby.get_record("audit"), await standby.get_record("webhook")) == (
+        b"11",
+        b"\x00\xff",
+    )
 
 
 async def test_a_former_master_replaces_no_record(open_log: OpenLog) -> None:

@@ -66,7 +66,9 @@ class Lease:
 
     def keep_alive(self) -> None:
         """Start to renew the lease, until it is lost or released."""
-        self._keep_alive_task = asyncio.create_task(self._keep_alive_loop(), name=f"etcd lease {self.lease_id:x}")
+        self._keep_alive_task = asyncio.create_task(
+            self._keep_alive_loop(), name=f"etcd lease {self.lease_id:x}"
+        )
 
     async def lost(self) -> None:
         """Wait until the lease is no longer valid."""
@@ -111,8 +113,8 @@ class Lease:
                 renewal.cancel()
 
     async def _ping(self, attempt_s: float) -> None:
-        """Renew the lease at one member. Raises EtcdError, also if there is no answer within `attempt_s` seconds. A later
-        answer still counts.
+        """Renew the lease at one member. Raises EtcdError, also if there is no answer within `attempt_s` seconds. A
+        later answer still counts.
         """
         deadline_s = time.monotonic() + attempt_s
         member = await self._connection.member(deadline_s)

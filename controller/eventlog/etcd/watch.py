@@ -20,7 +20,13 @@ from typing import Any
 
 from grpc import aio
 
-from controller.eventlog.etcd.connection import TRY_TIMEOUT_S, Connection, Member, Metadata, RetryBackoff
+from controller.eventlog.etcd.connection import (
+    TRY_TIMEOUT_S,
+    Connection,
+    Member,
+    Metadata,
+    RetryBackoff,
+)
 from controller.eventlog.etcd.errors import (
     AccessRefused,
     AnswerMissing,

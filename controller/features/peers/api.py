@@ -9,7 +9,7 @@ from contextlib import aclosing
 from typing import Final
 
 from controller.auth.caller import Caller
-from controller.config.history import KeptHistory
+from controller.config.history import HistoryRetention
 from controller.eventlog.errors import LogError
 from controller.fleet.facts import optional_timestamp, set_span, timestamp
 from controller.replica.children import refused_children
@@ -261,7 +261,7 @@ def _lag(
     return lag
 
 
-def _kept_history(domain: str, kept_history: KeptHistory) -> controller_pb2.KeptHistory:
+def _kept_history(domain: str, kept_history: HistoryRetention) -> controller_pb2.KeptHistory:
     return controller_pb2.KeptHistory(
         domain=domain,
         reports_days=kept_history.reports_days,

@@ -157,7 +157,7 @@ class SigningKeyService(Part):
         try:
             check_chain(roots.verifier, successions)
         except RootChainRefused as error:
-            raise InvalidWrite(str(error), field="chain", why=error.objection.value) from error
+            raise InvalidWrite(str(error), field="chain", why=error.rejection.value) from error
         difference = roots.difference(successions)
         if difference is Difference.FORKED:
             raise WrongState(

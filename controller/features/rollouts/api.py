@@ -92,7 +92,7 @@ class RolloutMethods(ResourceMethods[rollout_pb2.Rollout]):
             raise InvalidField("action", "is required")
 
         def decide(draft: WriteContext) -> None:
-            self._present(draft.proposal, domain, subject, request.etag)
+            self._current_value(draft.proposal, domain, subject, request.etag)
             declaration = declaration_of(draft.proposal, domain, subject)
             order = facts_pb2.RolloutOrder(
                 action=declaration.order.action,

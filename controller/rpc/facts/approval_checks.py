@@ -59,7 +59,9 @@ def check_move(change: FactChange[facts_pb2.Placement]) -> None:
     if source == target:
         return
     target_path = path_to(change.after, target)
-    departed = [ancestor for ancestor in path_to(change.after, source) if ancestor not in target_path]
+    departed = [
+        ancestor for ancestor in path_to(change.after, source) if ancestor not in target_path
+    ]
     for ancestor in demanding_approval(change.after, departed):
         change.require(Role.DOMAIN_ADMIN, ancestor, "moving a node out of a demand for approval")
     if approval_domain := _approval_domain(change, target):
@@ -161,14 +163,19 @@ def _check_same_software(change: FactChange, target: str, approval_domain: str) 
         ("approved rollouts", target), lambda: list(_approved_rollouts(change.after, target))
     ):
         rollout_target = rollout.spec.target
-        has_releases = rollout_target.policy in ("", desired.policy) and releases_in(rollout_target, own_component) <= old_releases
+        has_releases = (
+            rollout_target.policy in ("", desired.policy)
+            and releases_in(rollout_target, own_component) <= old_releases
+        )
         if has_releases and not (rollout.spec.undoes or names_software(rollout.spec.action)):
             continue
         was_selected, was_eligible = _matches(change.before, rollout, source, subject, now_ms)
         is_selected, is_eligible = _matches(change.after, rollout, target, subject, now_ms)
         if is_selected and (not was_selected or (is_eligible and not was_eligible)):
             name = resource_name(rollout.owner, rollout.subject)
-            raise _refused(approval_domain, f"{subject} would join {name}, which was approved without it")
+            raise _refused(
+                approval_domain, f"{subject} would join {name}, which was approved without it"
+            )
 
 
 def _approved_rollouts(facts: Facts, domain: str) -> Iterator[Declaration]:

@@ -40,7 +40,9 @@ def check_move(change: FactChange[facts_pb2.Placement]) -> None:
     """Refuses to take a node out of a frozen domain without a role there. Raises `AccessDenied`."""
     if change.written.domain == change.key.domain:
         return
-    target_path = {f"domains/{ancestor}" for ancestor in path_to(change.after, change.written.domain)}
+    target_path = {
+        f"domains/{ancestor}" for ancestor in path_to(change.after, change.written.domain)
+    }
     for level in freezes_above(change.after, change.key.domain):
         if level.name not in target_path:
             _require_role_if_frozen(change, level, "moving a node out of a freeze")

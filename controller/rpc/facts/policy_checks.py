@@ -172,7 +172,9 @@ def _check_node(change: FactChange, source: str | None, target: str | None) -> N
         return
     subject = change.key.subject
     current = (
-        policies_of_node(change.before, source, subject, _policies_along(change, source)) if source else []
+        policies_of_node(change.before, source, subject, _policies_along(change, source))
+        if source
+        else []
     )
     if target is None:
         # A policy without tags applies as well to a node that is created in the place of this one.
@@ -190,8 +192,12 @@ def _check_node(change: FactChange, source: str | None, target: str | None) -> N
     if not guarded:
         return
     new_effects, displaced = _effects(change, change.after, target)
-    old_effects, was_displaced = _effects(change, change.before, source) if source else (set(), set())
-    for name in sorted({name for name, _ in old_effects - new_effects} | (displaced - was_displaced)):
+    old_effects, was_displaced = (
+        _effects(change, change.before, source) if source else (set(), set())
+    )
+    for name in sorted(
+        {name for name, _ in old_effects - new_effects} | (displaced - was_displaced)
+    ):
         if name in guarded:
             _require_operator(change, guarded[name])
 
@@ -231,7 +237,9 @@ def _check_entry(change: FactChange, policy: PolicyAt, domain: str) -> None:
 def _check_components(change: FactChange, named: set[str]) -> None:
     """Checks a declaration, for all nodes below, of components that may be their own."""
     for policy, _, own_component in _governed(change) if named else ():
-        if own_component in named and any(str(each) in _OWN_FIELDS for each in declared_in(policy.spec)):
+        if own_component in named and any(
+            str(each) in _OWN_FIELDS for each in declared_in(policy.spec)
+        ):
             _require_operator(change, policy)
 
 
@@ -261,7 +269,9 @@ def _contradicts(apply: command_pb2.ApplyConfig, policy: PolicyAt, own_component
     parts: list[tuple[str, Any]] = [(own_component, apply), *apply.components.items()]
     for declared in declared_in(policy.spec):
         wanted = declared.holder_in(policy.spec)
-        for part in (part for component, part in parts if component == (declared.component or own_component)):
+        for part in (
+            part for component, part in parts if component == (declared.component or own_component)
+        ):
             is_other = part.payload_digest or part.target_version not in ("", wanted.target_version)
             if declared.name == VERSION_FIELD and is_other:
                 return True
@@ -294,7 +304,10 @@ def _has_foreign_policy(change: FactChange, domain: str) -> bool:
     return change.authorizer.enforced and change.once(
         (_has_foreign_policy, domain),
         lambda: (
-            not all(change.has_role(Role.OPERATOR, each.domain) for each in _policies_along(change, domain))
+            not all(
+                change.has_role(Role.OPERATOR, each.domain)
+                for each in _policies_along(change, domain)
+            )
         ),
     )
 

@@ -42,7 +42,9 @@ def check_command(change: FactChange[facts_pb2.CommandFact]) -> None:
     """Refuses a command with a version or a content that is not admitted for one of its nodes."""
     if names_software(change.written.action):
         domain, facts = change.key.domain, Scan(change.after.state)
-        components = {component_type_of(facts, domain, f"nodes/{node}") for node in change.written.nodes}
+        components = {
+            component_type_of(facts, domain, f"nodes/{node}") for node in change.written.nodes
+        }
         for component in sorted(components):
             _check_content(change, change.written.action.apply_config, component)
 
@@ -60,7 +62,9 @@ def _check_versions(
     old_versions = versions_in(old) if old is not None else {}
     for declared, version in versions_in(new).items() if new is not None else ():
         component = declared.component or own_type
-        if old_versions.get(declared) != version and not supply_policy.admits(domain, version, component):
+        if old_versions.get(declared) != version and not supply_policy.admits(
+            domain, version, component
+        ):
             coverage = supply_policy.coverage(domain, version, component)
             raise NotVerified(
                 f"the supply policy of domain {domain} admits only verified software: {coverage.message}",

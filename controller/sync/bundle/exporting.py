@@ -166,7 +166,9 @@ async def exporting(
 ) -> AsyncIterator[Exporter]:
     """Yields an exporter that writes below `directory`, and deletes its files at the end."""
     await asyncio.to_thread(directory.mkdir, parents=True, exist_ok=True)
-    export_directory = Path(await asyncio.to_thread(tempfile.mkdtemp, prefix="export-", dir=directory))
+    export_directory = Path(
+        await asyncio.to_thread(tempfile.mkdtemp, prefix="export-", dir=directory)
+    )
     try:
         yield Exporter(replica, blobs, payloads, signer, options, export_directory)
     finally:

@@ -215,13 +215,19 @@ class Importer:
         """Returns a lower bound of the current time, so that a clock reset to 1970 cannot revive an expired bundle."""
         own_domain = self._replica.config.controller.domain
         state = self._replica.state
-        stamps = [state.term_start_stamps.get(d, 0) for d in state.authority.path_of(own_domain) or ()]
+        stamps = [
+            state.term_start_stamps.get(d, 0) for d in state.authority.path_of(own_domain) or ()
+        ]
         return max(
             self._now_ms, self._ledger.known_ms(manifest), wall_ms_of(max(stamps, default=0))
         )
 
     async def _verify(
-        self, reader: BundleReader, peer: BundlePeer, checker: BundleChecker, own_streams: OwnStreams | None
+        self,
+        reader: BundleReader,
+        peer: BundlePeer,
+        checker: BundleChecker,
+        own_streams: OwnStreams | None,
     ) -> controller_pb2.ImportResult:
         """Reads the whole volume and compares it with the log. Applies none of its events."""
         manifest = reader.manifest
@@ -236,7 +242,11 @@ class Importer:
         while (content := await asyncio.to_thread(next, contents, None)) is not None:
             for run in content.runs:
                 status = _classify(checker, run)
-                if own_streams is not None and own_streams.covers(run) and status is not RunStatus.DECLINED:
+                if (
+                    own_streams is not None
+                    and own_streams.covers(run)
+                    and status is not RunStatus.DECLINED
+                ):
                     await own_streams.take(run)
                     status = RunStatus.APPLIED if status is RunStatus.ROLLBACK else status
                 if status in _REFUSED:
@@ -391,7 +401,9 @@ class Importer:
         """Records what the exporter and the levels above it hold."""
         state, durability = self._replica.state, self._replica.durability
         positions = held_positions(manifest.held, state)
-        own_positions = {s: n for s, n in positions.items() if s.origin.controller == state.controller}
+        own_positions = {
+            s: n for s, n in positions.items() if s.origin.controller == state.controller
+        }
         result.events_acknowledged = sum(own_positions.values())
         await durability.advance(manifest.exporter_domain, positions)
         for level in manifest.acknowledged_above:

@@ -67,7 +67,10 @@ async def needed_in(replica: Replica, root_domain: str) -> set[str]:
     names = ("domain", "effective_version", "main_component")
     codes = {*zip(*(columns.column(name, rows).tolist() for name in names), strict=True)}
     values = [columns.values[name].values for name in names]
-    wanted |= {tuple(dictionary[code] for dictionary, code in zip(values, each, strict=True)) for each in codes}
+    wanted |= {
+        tuple(dictionary[code] for dictionary, code in zip(values, each, strict=True))
+        for each in codes
+    }
     supply_policy = AdmissionPolicy(state, 0)
     # A node whose component is not known here may turn out to run any that has this version.
     artifacts = [

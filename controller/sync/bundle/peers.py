@@ -72,7 +72,9 @@ def link_with(config: ControllerConfig, state: State, controller: str) -> LinkSc
         record = state.authority.records.get(own_domain)
         role, domain = PeerRole.PARENT, record.parent if record is not None else ""
     else:
-        child_domains = [child.domain for child in config.children if child.controller == controller]
+        child_domains = [
+            child.domain for child in config.children if child.controller == controller
+        ]
         if not child_domains:
             known = sorted(
                 [child.controller for child in config.children]

@@ -53,7 +53,7 @@ def read_chain(data: bytes) -> signing_key_pb2.RootChain:
     except DecodeError as error:
         raise RootFileRefused("it holds no chain of roots") from error
     except RootChainRefused as error:
-        raise RootFileRefused(f"{error.objection.value}: {error}") from error
+        raise RootFileRefused(f"{error.rejection.value}: {error}") from error
     if not chain.successions:
         raise RootFileRefused("it holds no succession")
     return chain
@@ -104,5 +104,5 @@ def extend_chain(
         chain = signing_key_pb2.RootChain(successions=[*before, succession])
         check_chain(Ed25519Verifier(), chain.successions)
     except RootChainRefused as error:
-        raise RootFileRefused(f"{error.objection.value}: {error}") from error
+        raise RootFileRefused(f"{error.rejection.value}: {error}") from error
     return chain

@@ -69,7 +69,7 @@ def changed(
 def refusal(chain: Sequence[signing_key_pb2.RootSuccession]) -> RejectionReason:
     with pytest.raises(RootChainRefused) as refused:
         check_chain(VERIFIER, chain)
-    return refused.value.objection
+    return refused.value.rejection
 
 
 # A chain by itself.
@@ -213,7 +213,7 @@ def test_every_root_of_a_chain_stands_for_the_genesis_and_no_other() -> None:
 def test_a_chain_in_which_the_given_root_is_not_is_refused() -> None:
     with pytest.raises(RootChainRefused) as refused:
         RootChain(VERIFIER, R3.public_key, chain_of(R0, R1))
-    assert refused.value.objection is RejectionReason.FOREIGN
+    assert refused.value.rejection is RejectionReason.FOREIGN
 
 
 def test_a_genesis_of_the_same_words_counts_under_the_first_root_only() -> None:

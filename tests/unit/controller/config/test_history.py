@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from controller.config.history import KeptHistory
+from controller.config.history import HistoryRetention
 from controller.config.sections import ConfigError
 from tests.unit.controller.written_config import ROOT, loaded
 
@@ -49,7 +49,7 @@ state_days = 3650
 hold = true
 """
     history = loaded(tmp_path, ROOT + text).history
-    assert history.of(["global", "region", "zone", "rack"]) == KeptHistory(2, 3650, hold=True)
+    assert history.of(["global", "region", "zone", "rack"]) == HistoryRetention(2, 3650, hold=True)
     assert not history.of(["global", "other"]).hold
 
 

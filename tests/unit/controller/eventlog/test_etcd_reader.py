@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from controller.eventlog.etcd_reader import MOST_FITTING, CommitSizes
+from controller.eventlog.etcd_reader import MAX_PAGE_COMMITS, CommitSizes
 
 
 def noted(first: int, *sizes: int) -> CommitSizes:
@@ -20,7 +20,7 @@ def test_one_commit_fits_however_large_it_is() -> None:
 
 
 def test_no_more_fit_than_a_page_takes() -> None:
-    assert noted(0, *[1] * (MOST_FITTING + 1)).fitting(0, 1 << 20) == MOST_FITTING
+    assert noted(0, *[1] * (MAX_PAGE_COMMITS + 1)).fitting(0, 1 << 20) == MAX_PAGE_COMMITS
 
 
 def test_sizes_that_were_not_seen_are_not_known() -> None:

@@ -20,7 +20,7 @@ NODES = 5
 
 @pytest.fixture(autouse=True)
 def few_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(retention, "SEGMENTS_AT_ONCE", 3)
+    monkeypatch.setattr(retention, "SEGMENTS_PER_JOB", 3)
 
 
 async def report(at: Compacting, count: int) -> None:

@@ -46,7 +46,7 @@ async def test_beyond_the_budget_the_older_half_leaves_the_store(master: Compact
     before = (await master.log.store.space()).file_bytes
     await master.compaction.run_once()
 
-    assert 0 < master.kept_bytes() <= BUDGET_BYTES * compaction.KEPT_SHARE
+    assert 0 < master.kept_bytes() <= BUDGET_BYTES * compaction.TRIM_TARGET_SHARE
     assert master.log.start > 60
     storage = master.replica.log_storage
     assert storage is not None
@@ -79,7 +79,7 @@ async def test_a_replica_that_is_behind_holds_the_log_up_to_a_bound(
     assert master.log.start <= 10
     held = master.log.start
 
-    await master.write(compaction.MAX_HELD_BUDGETS * 50)
+    await master.write(compaction.MAX_RETAINED_BUDGETS * 50)
     await master.stored()
     await master.compaction.run_once()
     assert master.log.start > held + 100

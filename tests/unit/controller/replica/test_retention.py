@@ -191,7 +191,7 @@ async def test_near_its_limit_a_log_keeps_less_history_than_configured(
     tight = await restarted(master, tmp_path, int(used_bytes / 0.9))
     try:
         before = (await tight.log.storage()).used_share
-        assert before > retention.TIGHT_SHARE
+        assert before > retention.DISK_PRESSURE_SHARE
         await kept(tight).make_room(wall_clock_ms())
         assert (await tight.log.storage()).used_share < before
         assert tight.log.segments[0].level

@@ -199,7 +199,7 @@ async def test_a_text_that_quotes_a_huge_request_still_arrives(calling: Calling)
     assert message.startswith("no xxx")
     assert info.metadata["subject"].startswith("yyy")
     [record] = calling.audited()
-    assert len(record.message) == len(record.resource) == calls.MAX_TEXT
+    assert len(record.message) == len(record.resource) == calls.MAX_TEXT_LENGTH
 
 
 @pytest.mark.parametrize("method", ["Follow", "Written"])

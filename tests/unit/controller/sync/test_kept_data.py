@@ -53,7 +53,7 @@ async def test_a_parent_that_asks_in_spite_of_the_policy_is_refused_and_that_is_
     pair: Tree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     zone, top = pair["zone"], pair["global"]
-    monkeypatch.setattr(blobs.BlobExchange, "_kept_from_here", lambda self, domain: False)
+    monkeypatch.setattr(blobs.BlobExchange, "_is_restricted", lambda self, domain: False)
     await keep(pair, BLOBS)
     stream = await observe(zone, "n1", b"secret")
     await until(lambda: acknowledged(zone, stream) == 1, "the acknowledgement")
