@@ -61,7 +61,8 @@ def problems(config: ControllerConfig) -> Iterator[str]:
     ):
         if limits.disconnected_after_s < limits.autonomous_after_s:
             yield (
-                f"{section_path}.disconnected_after_s is below autonomous_after_s: a node is cut off before it is given up"
+                f"{section_path}.disconnected_after_s is below autonomous_after_s: a node is cut off "
+                "before it is given up"
             )
     max_gib = config.history.max_gib
     if max_gib is not None and config.log.budget_mib > max_gib * 1024 / 2:

@@ -83,8 +83,8 @@ def read_authorities(file: AuthorityFile, place: Place | None) -> tuple[bytes, .
         raise ConfigError(f"certificate_authority {file.path} of {file.domain}: {error}") from error
     if not 0 < len(authorities) <= MAX_AUTHORITIES:
         raise ConfigError(
-            f"certificate_authority {file.path} holds {len(authorities)} certificates of the authority of {file.domain}; "
-            f"1 to {MAX_AUTHORITIES} are expected"
+            f"certificate_authority {file.path} holds {len(authorities)} certificates of the authority of "
+            f"{file.domain}; 1 to {MAX_AUTHORITIES} are expected"
         )
     return tuple(to_der(certificate) for certificate in authorities)
 

@@ -33,7 +33,8 @@ def read_credentials(config: ControllerConfig) -> ReloadedCredentials | None:
         controller.domain,
     ):
         raise ConfigError(
-            f"tls: the certificate is of {identity}, and this is controller {controller.id} of domain {controller.domain}"
+            f"tls: the certificate is of {identity}, and this is "
+            f"controller {controller.id} of domain {controller.domain}"
         )
     return credentials
 

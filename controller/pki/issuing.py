@@ -57,7 +57,8 @@ class Issuer:
             ) from error
         if authority.identity.domain != self.own_domain or authority.identity.is_root:
             raise AuthorityNotHeld(
-                f"{self._files.directory} holds {authority.identity}, and this controller is of domain {self.own_domain}",
+                f"{self._files.directory} holds {authority.identity}, and this controller "
+                f"is of domain {self.own_domain}",
                 domain=self.own_domain,
             )
         return authority

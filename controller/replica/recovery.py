@@ -17,8 +17,8 @@ POLL_INTERVAL_S = 0.5
 
 
 class Recovery:
-    """The recovery of one controller. `has_returned_streams` returns whether the parent has returned all that it held of its
-    streams; None while the parent is not linked.
+    """The recovery of one controller. `has_returned_streams` returns whether the parent has returned all that it held
+    of its streams; None while the parent is not linked.
     """
 
     def __init__(

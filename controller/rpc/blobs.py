@@ -80,7 +80,8 @@ class BlobDownloads(Part):
         return referring_domain, None, any(map(sees, (reporters or {self._own_domain}) | uploaders))
 
     def _not_found(self, digest: str, domain: str) -> NotFound:
-        """Returns the error for an unavailable blob. `domain` has an inventory that names it; empty if none is visible."""
+        """Returns the error for an unavailable blob. `domain` has an inventory that names it; empty if none is visible.
+        """
         if restricting := restricting_domain(self._state, BLOBS, domain, self._own_domain):
             return NotFound(
                 f"{digest} is kept in {restricting} by its data policy; ask the controller of {restricting}",

@@ -150,7 +150,8 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
             raise ClientRefused(
                 grpc.StatusCode.PERMISSION_DENIED,
                 "IDENTITY_MISMATCH",
-                f"{identity.principal} of domain {identity.domain} is not a child of {self._replica.config.controller.id}",
+                f"{identity.principal} of domain {identity.domain} is not a child of "
+                f"{self._replica.config.controller.id}",
             )
         return {identity.name: identity.domain}
 

@@ -17,7 +17,7 @@ from souverix.client import Client, ClientError
 
 #: Longest wait for names, with all addresses of the controller.
 MAX_WAIT_S = 2.0
-#: Names that are fetched: one page. Of nodes, the controller returns only those that begin as typed.
+#: Maximum number of names to fetch: one page. For nodes, the controller filters by the typed prefix.
 MAX_NAMES = 1000
 
 #: The request that lists each collection, as its module in the contract and its name.
@@ -43,7 +43,7 @@ _PATTERNS = {"DOMAIN": "domains/*", "NODE": "nodes/*"}
 
 
 def add_by_metavar(parameter: click.Parameter) -> None:
-    """Gives completion to a parameter whose value the help calls DOMAIN or NODE, also as in [DOMAIN|NODE]."""
+    """Adds completion to a parameter whose metavar is DOMAIN or NODE, also as in [DOMAIN|NODE]."""
     words = (parameter.metavar or "").strip("[].").split("|")
     complete = names(*(_PATTERNS[word] for word in words if word in _PATTERNS))
 
@@ -60,31 +60,31 @@ def names(*patterns: str) -> Callable[[click.Context, click.Parameter, str], lis
     """Returns click's `shell_complete` for names of these forms, such as "domains/*/policies/*". It offers `d1/p1`."""
     collections = [pattern.rpartition("/*")[0].rpartition("/")[2] for pattern in patterns]
 
-    def complete(context: click.Context, parameter: click.Parameter, typed: str) -> list[str]:
-        found: list[str] = []
+    def complete(context: click.Context, parameter: click.Parameter, incomplete: str) -> list[str]:
+        candidates: list[str] = []
 
         def fetch() -> None:
             with suppress(ClientError):
                 for collection in filter(LIST_REQUESTS.__contains__, collections):
-                    found.extend(_fetch_names(context, collection, typed))
+                    candidates.extend(_fetch_names(context, collection, incomplete))
 
-        # The client's time limit is for each address, so only a thread bounds the whole.
+        # The client's timeout applies to each address, so a thread is needed to limit the total wait.
         thread = threading.Thread(target=fetch, daemon=True)
         thread.start()
         thread.join(MAX_WAIT_S)
-        return [name for name in found if name.startswith(typed) and name.isprintable()]
+        return [name for name in candidates if name.startswith(incomplete) and name.isprintable()]
 
     return complete
 
 
-def _fetch_names(context: click.Context, collection: str, typed: str) -> list[str]:
-    """Raises `ClientError`."""
+def _fetch_names(context: click.Context, collection: str, incomplete: str) -> list[str]:
+    """Returns the short names in a collection. Raises `ClientError`."""
     module, request_type = LIST_REQUESTS[collection]
     request: Any = getattr(import_module(f"souverix.v1.{module}"), request_type)(
         page_size=MAX_NAMES
     )
     if collection == "nodes":
-        request.filter = f'id = "{typed}*"'
+        request.filter = f'id = "{incomplete}*"'
         request.read_mask.paths.append("name")
     settings = replace(
         client_context(settings_of(context)), timeout_s=MAX_WAIT_S / 2, retry_for_s=0

@@ -22,7 +22,7 @@ yes_option = option(
 )
 
 
-def confirm(session: Session, node_count: int | None, given: Mapping[str, Any]) -> None:
+def confirm(session: Session, node_count: int | None, option_values: Mapping[str, Any]) -> None:
     """Asks before a change of many nodes, unless --yes or --dry-run is given.
 
     `node_count` is the most nodes that it can change, or None if that is unknown. Raises `click.Abort` if the answer
@@ -35,7 +35,7 @@ def confirm(session: Session, node_count: int | None, given: Mapping[str, Any]) 
         if node_count is None
         else f"up to {counted(node_count, 'node')}"
     )
-    if given.get("yes") or given.get("validate_only"):
+    if option_values.get("yes") or option_values.get("validate_only"):
         session.output.note(f"this changes {nodes}")
     elif sys.stdin.isatty():
         click.confirm(f"This changes {nodes}. Continue?", abort=True, err=True)
@@ -47,9 +47,9 @@ def confirm(session: Session, node_count: int | None, given: Mapping[str, Any]) 
 
 
 def dry_run(session: Session, request: Any) -> Any:
-    """Sends a copy of a write that writes nothing, and returns the reply. Raises `Refused`."""
-    trial = type(request)()
-    trial.CopyFrom(request)
-    trial.validate_only = True
-    trial.ClearField("request_id")
-    return session.connection.call(trial)
+    """Sends a copy of a write request with `validate_only`, and returns the reply. Raises `Refused`."""
+    copy = type(request)()
+    copy.CopyFrom(request)
+    copy.validate_only = True
+    copy.ClearField("request_id")
+    return session.connection.call(copy)

@@ -27,11 +27,11 @@ def client_context(settings: ChainMap[str, Any]) -> Context:
 def context_fields(settings: ChainMap[str, Any]) -> dict[str, Any]:
     """Returns the fields of a context that were given as options. Raises `BadInput` for an invalid --timeout."""
     typed = settings.maps[0]
-    found = {field.name: typed[field.name] for field in fields(Context) if field.name in typed}
-    found.pop("traceparent", None)  # It belongs to one run: see `Session.trace`.
+    values = {field.name: typed[field.name] for field in fields(Context) if field.name in typed}
+    values.pop("traceparent", None)  # It belongs to one run: see `Session.trace`.
     if "timeout" in typed:
-        found["timeout_s"] = seconds_of(parse_duration(typed["timeout"]))
-    return found
+        values["timeout_s"] = seconds_of(parse_duration(typed["timeout"]))
+    return values
 
 
 class Connection(Client):
@@ -43,12 +43,17 @@ class Connection(Client):
     def call(self, request: Unary[Result] | Callable[[], Iterator[Unary[Result]]]) -> Result:
         """See `Client.call`."""
         reply = super().call(request)
-        wanted = getattr(request, "durable_at", "")
+        durable_at = getattr(request, "durable_at", "")
         receipt: Any = getattr(reply, "receipt", None)
         # A write that was only validated has a receipt without a domain.
-        if wanted and receipt.domain and wanted not in receipt.durable_at and not self.late_write:
+        if (
+            durable_at
+            and receipt.domain
+            and durable_at not in receipt.durable_at
+            and not self.late_write
+        ):
             self.late_write = WaitedTooLong(
-                f"the write is valid, but not yet known to be durable at {wanted}; it is durable at:"
+                f"the write is valid, but not yet known to be durable at {durable_at}; it is durable at:"
                 f" {', '.join(receipt.durable_at) or 'no known domain'}",
                 "it arrives there by itself when the links are up, unless `souverixctl get attention` shows a"
                 " name-clash of its domain; to wait for it, repeat the command with --request-id"

@@ -28,7 +28,7 @@ Encrypt = Callable[[str, tuple[str, ...]], str]
 
 
 def refuse_secret(text: str, names: tuple[str, ...]) -> str:
-    """Where secret values cannot be encrypted, because they may be for several nodes. Raises BadInput."""
+    """The `Encrypt` for documents that may go to several nodes. Always raises BadInput."""
     raise BadInput(
         f"{'.'.join(names)} is secret, and a secret can only be encrypted for one node",
         "declare the configuration of each node: souverixctl set desired-state NODE --config-file FILE",
@@ -68,13 +68,16 @@ def read_configuration(
         values.append((key, read_flag_value(text, f"the value of {key}")))
     values += [(key, encrypt(text, tuple(key.split(".")))) for key, text in secrets]
     for key, value in values:
-        inner = struct
+        parent_struct = struct
         *parents, last = key.split(".")
         for parent in parents:
-            if parent in inner and inner.fields[parent].WhichOneof("kind") != "struct_value":
+            if (
+                parent in parent_struct
+                and parent_struct.fields[parent].WhichOneof("kind") != "struct_value"
+            ):
                 raise BadInput(f"{key}: {parent} is a single value and has no fields")
-            inner = inner.get_or_create_struct(parent)
-        parse_into({last: value}, inner, f"the value of {key}", merge=True)
+            parent_struct = parent_struct.get_or_create_struct(parent)
+        parse_into({last: value}, parent_struct, f"the value of {key}", merge=True)
     return struct
 
 
@@ -103,7 +106,7 @@ def read_documents(path: str, encrypt: Encrypt) -> Iterator[tuple[str, dict[str,
 
 @contextmanager
 def placed(where: str) -> Iterator[None]:
-    """Adds the place in a file to the errors about it. Raises BadInput."""
+    """Prefixes errors in the block with `where`, a location in a file. Raises BadInput."""
     try:
         yield
     except BadInput as error:
@@ -178,8 +181,8 @@ def read_resource(path: str, noun: str, kind: type[Resource]) -> Resource:
     resource: Any = kind()
     parse_into(document, resource if "spec" in document else resource.spec, path)
     resource.spec.SetInParent()
-    found: Resource = resource
-    return found
+    result: Resource = resource
+    return result
 
 
 def parse_into(document: Any, message: Message, where: str, *, merge: bool = False) -> None:

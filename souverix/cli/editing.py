@@ -56,7 +56,7 @@ def add_edit(kind: Resource) -> None:
 
 
 def _apply_file(
-    session: Session, kind: Resource, before: Any, path: str, given: Mapping[str, Any]
+    session: Session, kind: Resource, before: Any, path: str, option_values: Mapping[str, Any]
 ) -> None:
     """Writes the fields in which a file differs from the resource. Raises `BadInput` and `Refused`."""
     document = read_document(path)
@@ -66,20 +66,20 @@ def _apply_file(
             "write {} for one that is empty",
         )
     # Both sides pass through YAML, so that fields which files do not contain are no change.
-    shown, after = kind.message(), kind.message()
-    parse_into(kind.declared_fields(before), shown, before.name)
+    original, after = kind.message(), kind.message()
+    parse_into(kind.declared_fields(before), original, before.name)
     parse_into(document, after, path)
     paths = [
         f"{part}.{field}"
         for part in kind.writable
-        for field in _changed_fields(getattr(shown, part), getattr(after, part))
+        for field in _changed_fields(getattr(original, part), getattr(after, part))
     ]
     if not paths:
         session.output.note("nothing was changed")
         return
     after.name, after.etag = before.name, before.etag
-    reply = kind.update(session, after, paths, given)
-    kind.present_write(session, reply, before.name, f"changed: {', '.join(paths)}", given)
+    reply = kind.update(session, after, paths, option_values)
+    kind.present_write(session, reply, before.name, f"changed: {', '.join(paths)}", option_values)
 
 
 def _changed_fields(before: Any, after: Any) -> list[str]:
@@ -128,15 +128,15 @@ def write_labels(
     kind: Resource,
     name: str,
     changes: Mapping[str, str | None],
-    given: Mapping[str, Any],
+    option_values: Mapping[str, Any],
 ) -> Any:
     """Changes some labels of a resource, and returns the reply. Raises `Refused`."""
 
     def write() -> Any:
-        _, present = kind.fetch(session, name)
-        changed = kind.message(name=name, etag=given.get("etag") or present.etag)
-        labels = {**present.spec.labels, **changes}
+        _, current = kind.fetch(session, name)
+        changed = kind.message(name=name, etag=option_values.get("etag") or current.etag)
+        labels = {**current.spec.labels, **changes}
         changed.spec.labels.update({k: v for k, v in labels.items() if v is not None})
-        return kind.update(session, changed, ["spec.labels"], given)
+        return kind.update(session, changed, ["spec.labels"], option_values)
 
-    return write() if given.get("etag") else repeat_if_changed(write)
+    return write() if option_values.get("etag") else repeat_if_changed(write)

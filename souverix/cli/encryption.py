@@ -35,22 +35,24 @@ def for_node(session: Session, name: str) -> Encrypt:
 def _key_of(session: Session, name: str) -> X25519PublicKey:
     """Returns the node's key. With TLS, a certificate of the node must confirm it. Raises BadInput and Refused."""
     node = name.removeprefix("nodes/")
-    wanted = FieldMask(paths=["agent_key", "domain"])
-    known = session.connection.call(node_pb2.GetNodeRequest(name=name, read_mask=wanted)).node
-    found = known.agent_key.encryption_key
-    if not found.public_key:
+    read_mask = FieldMask(paths=["agent_key", "domain"])
+    node_resource = session.connection.call(
+        node_pb2.GetNodeRequest(name=name, read_mask=read_mask)
+    ).node
+    published_key = node_resource.agent_key.encryption_key
+    if not published_key.public_key:
         raise BadInput(
             f"node {node} has no key for secrets yet",
             "its agent makes one at its start, and presents it when it connects; update agents of earlier releases",
         )
-    key = X25519PublicKey.from_public_bytes(found.public_key)
+    key = X25519PublicKey.from_public_bytes(published_key.public_key)
     context = session.connection.context
     roots = Path(context.ca) if context.ca else Path(context.tls, "roots.pem")
     confirmed_by = "nobody, because there is no TLS"
     if context.ca or context.tls:
         try:
-            owner = _owner(node, found, roots)
-            _check_domain(session, owner, known.domain)
+            owner = _owner(node, published_key, roots)
+            _check_domain(session, owner, node_resource.domain)
         except CertificateRefused as error:
             raise BadInput(
                 f"the key for secrets of node {node} is not confirmed: {error}",

@@ -35,8 +35,8 @@ class NotIntact(ClientError):
 def exit_code_of(error: ClientError) -> ExitCode:
     """Returns the exit code of a run that ends with this error."""
     kind = error.code if isinstance(error, Refused) else type(error)
-    own: ExitCode = getattr(error, "exit_code", ExitCode.FAILED)
-    return _EXIT_CODES.get(kind, own)
+    default_code: ExitCode = getattr(error, "exit_code", ExitCode.FAILED)
+    return _EXIT_CODES.get(kind, default_code)
 
 
 def as_ctl_error(error: Exception) -> ClientError | None:

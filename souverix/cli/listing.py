@@ -42,26 +42,26 @@ def options(
     """
     descriptor = request_type.DESCRIPTOR if request_type else None
     fields = descriptor.fields_by_name if descriptor else {}
-    added = [format_option(formats)]
+    decorators = [format_option(formats)]
     if descriptor and _has_labels(descriptor):
         # `options.filter_option` has -l for requests with a filter.
-        added += [] if "filter" in fields else [selector_option()]
+        decorators += [] if "filter" in fields else [selector_option()]
     else:
         labeled = "nodes, domains, policies, rollouts, relationships, artifacts and role bindings"
         reason = "it shows no labels"
-        added.append(
+        decorators.append(
             _refused("-l --selector SELECTOR", reason, f"-l is for the lists of {labeled}")
         )
     if watch or (descriptor and _watch_request(descriptor)):
-        added.append(option("-w --watch", "Then show every change, until interrupted."))
+        decorators.append(option("-w --watch", "Then show every change, until interrupted."))
     else:
-        added.append(
+        decorators.append(
             _refused("-w --watch", "the API cannot watch these", "repeat the command instead")
         )
     if "page_size" in fields:
         help = "Maximum number of entries; 0 means all. A watch has no limit."
-        added.append(option("--limit N", help, type=click.IntRange(min=0), default=limit))
-    return combined(*added)
+        decorators.append(option("--limit N", help, type=click.IntRange(min=0), default=limit))
+    return combined(*decorators)
 
 
 def _refused(usage: str, reason: str, next_step: str) -> Decorator:
@@ -76,30 +76,31 @@ def _refused(usage: str, reason: str, next_step: str) -> Decorator:
     return option(usage, f"Refused: {reason}.", hidden=True, expose_value=False, callback=refuse)
 
 
-def refuse_selector(given: Mapping[str, Any]) -> None:
+def refuse_selector(option_values: Mapping[str, Any]) -> None:
     """For a command that was given a name. Raises `BadInput` if it was also given -l or --filter."""
-    if given.get("selector") or given.get("filter"):
+    if option_values.get("selector") or option_values.get("filter"):
         raise BadInput("a name cannot be combined with -l or --filter", "remove one of them")
 
 
 def send_list(
     session: Session,
     request: Unary[Reply],
-    given: Mapping[str, Any],
+    option_values: Mapping[str, Any],
     columns: Columns,
-    none: str,
-    only: str = "",
+    empty_note: str,
+    only_name: str = "",
 ) -> Reply:
-    """Fills a List request from the options, prints the items, and returns the reply. `none` is the note without items.
+    """Fills a List request from the options, prints the items, and returns the reply. `empty_note` is the note without
+    items.
 
-    With -w it watches instead, and ends only by an error or an interrupt. `only` limits the watch to the resource with
-    this full name. Raises `BadInput` if the watch does not support an option, and `Refused` if a call fails.
+    With -w it watches instead, and ends only by an error or an interrupt. `only_name` limits the watch to the resource
+    with this full name. Raises `BadInput` if the watch does not support an option, and `Refused` if a call fails.
     """
-    fill(request, given)
-    if given.get("watch"):
-        send_watch(session, _as_watch(request, only), given, columns, only)
-    selector: Selector | None = given.get("selector")
-    limit = given.get("limit", 0)
+    fill(request, option_values)
+    if option_values.get("watch"):
+        send_watch(session, _as_watch(request, only_name), option_values, columns, only_name)
+    selector: Selector | None = option_values.get("selector")
+    limit = option_values.get("limit", 0)
     reply: Any
     if not hasattr(request, "page_size"):
         reply = session.connection.call(request)
@@ -112,9 +113,9 @@ def send_list(
             session.output.note(f"the list is longer than {limit}; `limit` 0 shows all")
         del items[:]
         items.extend(selected[: limit or None])
-    present_rows(session, reply, columns, items_of(reply), none)
-    found: Reply = reply
-    return found
+    present_rows(session, reply, columns, items_of(reply), empty_note)
+    typed_reply: Reply = reply
+    return typed_reply
 
 
 def items_of(reply: Any) -> MutableSequence[Any]:
@@ -124,30 +125,34 @@ def items_of(reply: Any) -> MutableSequence[Any]:
 
 
 def send_watch(
-    session: Session, request: Any, given: Mapping[str, Any], columns: Columns, only: str = ""
+    session: Session,
+    request: Any,
+    option_values: Mapping[str, Any],
+    columns: Columns,
+    only_name: str = "",
 ) -> None:
-    """Does the same as `send_list` for a Watch request: prints the present state, and then each change."""
-    fill(request, given)
+    """Like `send_list`, for a Watch request: prints the current state, and then each change."""
+    fill(request, option_values)
     replies = session.connection.watch(request)
-    if only or given.get("selector"):
-        replies = _select(replies, only, given.get("selector"))
+    if only_name or option_values.get("selector"):
+        replies = _select(replies, only_name, option_values.get("selector"))
     print_changes(session, replies, columns)
 
 
-def _select(replies: Iterable[Any], only: str, selector: Selector | None) -> Iterator[Any]:
+def _select(replies: Iterable[Any], only_name: str, selector: Selector | None) -> Iterator[Any]:
     """Yields the replies about the selected resources. One that stops matching is reported as deleted."""
-    shown: set[str] = set()
+    selected_names: set[str] = set()
     for reply in replies:
         if reply.bookmark:
             yield reply
             continue
         name = reply.deleted or reply.changed.name
-        is_selected = not reply.deleted and only in ("", name)
+        is_selected = not reply.deleted and only_name in ("", name)
         if is_selected and (selector is None or selector.matches(reply.changed.spec.labels)):
-            shown.add(name)
+            selected_names.add(name)
             yield reply
-        elif name in shown:
-            shown.remove(name)
+        elif name in selected_names:
+            selected_names.remove(name)
             reply.deleted = name
             yield reply
 
@@ -160,7 +165,7 @@ def print_changes(session: Session, replies: Iterable[Any], columns: Columns) ->
             output.stream_message(reply)
         return
     keys = key_columns(tuple(columns))
-    headings = [Key(name) if at in keys else name for at, name in enumerate(columns)]
+    headings = [Key(name) if index in keys else name for index, name in enumerate(columns)]
     write = output.open_table([Key("EVENT"), *headings])
     event = "existing"
     rows: list[Sequence[Cell]] = []
@@ -176,7 +181,10 @@ def print_changes(session: Session, replies: Iterable[Any], columns: Columns) ->
             elif step == "deleted":
                 name = short_name(reply.deleted)
                 rows.append(
-                    ["removed", *(name if at == keys[-1] else "" for at in range(len(columns)))]
+                    [
+                        "removed",
+                        *(name if index == keys[-1] else "" for index in range(len(columns))),
+                    ]
                 )
             if reply.bookmark or event != "existing" or len(rows) >= MAX_BATCH_ROWS:
                 write(rows)
@@ -192,7 +200,7 @@ def print_changes(session: Session, replies: Iterable[Any], columns: Columns) ->
         write(rows)
 
 
-def _as_watch(request: Any, only: str) -> Any:
+def _as_watch(request: Any, only_name: str) -> Any:
     """Returns the Watch request that selects the same as a List request. Raises `BadInput` if there is none."""
     watch_type = GetMessageClass(_watch_request(request.DESCRIPTOR))
     fields = {field.name: value for field, value in request.ListFields()}
@@ -200,8 +208,8 @@ def _as_watch(request: Any, only: str) -> Any:
         parameters = click.get_current_context().command.params
         flag = next((each.opts[0] for each in parameters if each.name == name), name)
         raise BadInput(f"{flag} and --watch cannot be combined", "remove one of them")
-    # The controller leaves out most of the others.
-    collection, _, rest = only.partition("/")
+    # Narrow the watch, so that the controller leaves out most other resources.
+    collection, _, rest = only_name.partition("/")
     if collection == "domains":
         fields["domain"] = rest.partition("/")[0]
     elif collection == "nodes":

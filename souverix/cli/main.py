@@ -52,11 +52,11 @@ def run(arguments: Sequence[str]) -> int:
         # The known errors are not named here, because their modules load slowly. All others are raised again.
         from souverix.cli.errors import as_ctl_error, exit_code_of
 
-        known = as_ctl_error(error)
-        if known is None:
+        client_error = as_ctl_error(error)
+        if client_error is None:
             raise
-        _output(color).error(known)
-        return exit_code_of(known)
+        _output(color).error(client_error)
+        return exit_code_of(client_error)
     return int(code or ExitCode.OK)
 
 

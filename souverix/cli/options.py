@@ -92,14 +92,14 @@ def selector_option(**attributes: Any) -> Decorator:
     return option("-l --selector SELECTOR", help, type=parse_selector, **attributes)
 
 
-def _keep_selector(
+def _store_selector(
     context: click.Context, option: click.Parameter, selector: Selector | None
 ) -> None:
     context.meta[_SELECTOR] = selector
 
 
 def _with_selector(context: click.Context, option: click.Parameter, text: str | None) -> str | None:
-    """Joins --filter and -l. AND binds least in filters, so the first part needs no parentheses."""
+    """Joins --filter and -l. AND has the lowest precedence in filters, so the first part needs no parentheses."""
     selector: Selector | None = context.meta.get(_SELECTOR)
     return " AND ".join(filter(None, [text, selector.as_filter()])) if selector else text
 
@@ -109,7 +109,7 @@ def node_filter_options(field: str) -> Decorator:
     help = "Only nodes that match, such as 'mode = AUTONOMOUS AND version < 1.4.7'."
     return combined(
         option("--filter FILTER", help, field, callback=_with_selector),
-        selector_option(is_eager=True, expose_value=False, callback=_keep_selector),
+        selector_option(is_eager=True, expose_value=False, callback=_store_selector),
     )
 
 
@@ -193,9 +193,9 @@ as_of_option = option(
 )
 
 
-def refuse_past(given: Mapping[str, Any]) -> None:
+def refuse_past(option_values: Mapping[str, Any]) -> None:
     """Raises BadInput if `as_of_option` was given to a watch."""
-    if given["as_of_time"]:
+    if option_values["as_of_time"]:
         raise BadInput("--as-of and --watch cannot be combined", "remove one of them")
 
 
@@ -222,7 +222,7 @@ def refuse_others(subject: str, *allowed: str) -> None:
             )
 
 
-#: What the names of two parts belong to, by collection.
+#: The noun for a two-part name, by its collection. Error messages use it.
 _KINDS = {
     "attention": "an attention item",
     "commands": "a command",

@@ -119,12 +119,12 @@ def _print_version(context: click.Context, option: click.Parameter, is_given: bo
 
     from souverix.cli.output.output import Output
 
-    own, grpc = (metadata.version(name) for name in ("souverix-control-plane", "grpcio"))
+    version, grpc = (metadata.version(name) for name in ("souverix-control-plane", "grpcio"))
     output = Output(Format(settings_of(context).get("output", Format.TABLE)))
     if output.is_table:
-        click.echo(f"{PROGRAM} {own} (gRPC {grpc})")
+        click.echo(f"{PROGRAM} {version} (gRPC {grpc})")
     else:
-        output.document({"souverixctl": own, "grpc": grpc})
+        output.document({"souverixctl": version, "grpc": grpc})
     context.exit()
 
 

@@ -18,22 +18,20 @@ from souverix.formatting import enum_name
 
 Reply = TypeVar("Reply")
 
-#: Attempts to change what was just read, and the time between them. A controller further up, which reads for us, hears
+#: Attempts of a read-modify-write, and the seconds between them. A controller further up, which serves the read, learns
 #: of a change a moment later.
 MAX_ATTEMPTS = 5
 ATTEMPT_INTERVAL_S = 0.2
 
 
-def send(session: Session, request: Unary[Reply], given: Mapping[str, Any]) -> Reply:
+def send(session: Session, request: Unary[Reply], option_values: Mapping[str, Any]) -> Reply:
     """Fills a request like `fill`, sends it, and returns the reply. Raises BadInput and Refused."""
-    fill(request, given)
+    fill(request, option_values)
     return session.connection.call(request)
 
 
 def repeat_if_changed(write: Callable[[], Reply]) -> Reply:
-    """Calls `write`, which reads a resource and sends it changed. If others change the resource in between, calls it
-    again. Raises Refused.
-    """
+    """Calls `write`, a read-modify-write, and repeats it after an etag mismatch. Raises Refused."""
     for _ in range(MAX_ATTEMPTS - 1):
         try:
             return write()
@@ -44,18 +42,18 @@ def repeat_if_changed(write: Callable[[], Reply]) -> Reply:
     return write()
 
 
-def fill(message: Any, given: Mapping[str, Any]) -> list[str]:
+def fill(message: Any, option_values: Mapping[str, Any]) -> list[str]:
     """Sets the fields that options name, and returns their paths. Raises BadInput.
 
     Enums are given by their words, and maps as KEY=VALUE. An option that was not given has the value None or ().
     """
     paths = []
-    for name, value in given.items():
+    for name, value in option_values.items():
         *parents, last = name.split("__")
-        holder = message
+        container = message
         for parent in parents:
-            holder = getattr(holder, parent, None)
-        field = holder.DESCRIPTOR.fields_by_name.get(last) if holder is not None else None
+            container = getattr(container, parent, None)
+        field = container.DESCRIPTOR.fields_by_name.get(last) if container is not None else None
         if field is None or value is None or value == ():
             continue
         if field.enum_type is not None:
@@ -63,54 +61,56 @@ def fill(message: Any, given: Mapping[str, Any]) -> list[str]:
             value = [_number(field.enum_type, word) for word in words]
             value = value if field.is_repeated else value[0]
         if field.message_type is not None and field.message_type.GetOptions().map_entry:
-            holder.ClearField(last)
-            getattr(holder, last).update(split_assignment(each) for each in value)
+            container.ClearField(last)
+            getattr(container, last).update(split_assignment(each) for each in value)
         elif field.is_repeated:
-            holder.ClearField(last)
-            getattr(holder, last).extend(value)
+            container.ClearField(last)
+            getattr(container, last).extend(value)
         elif field.message_type is not None:
-            getattr(holder, last).CopyFrom(value)
+            getattr(container, last).CopyFrom(value)
         else:
-            setattr(holder, last, value)
+            setattr(container, last, value)
         paths.append(".".join((*parents, last)))
     return paths
 
 
-def changes_parts(given: Mapping[str, Any]) -> bool:
+def changes_parts(option_values: Mapping[str, Any]) -> bool:
     """Returns whether options of a verb change only parts of a configuration, or only some components."""
-    assigned = given.get("assignments") or given.get("secrets")
-    return bool(given.get("component_versions") or (assigned and not given["config_file"]))
+    assigned = option_values.get("assignments") or option_values.get("secrets")
+    return bool(
+        option_values.get("component_versions") or (assigned and not option_values["config_file"])
+    )
 
 
-def copy_parts(present: Any, spec: Any) -> None:
+def copy_parts(current: Any, spec: Any) -> None:
     """Copies the fields of which options can change a part."""
-    spec.configuration.CopyFrom(present.configuration)
+    spec.configuration.CopyFrom(current.configuration)
     spec.ClearField("components")
-    spec.components.MergeFrom(present.components)
+    spec.components.MergeFrom(current.components)
 
 
-def fill_spec(spec: Any, given: Mapping[str, Any]) -> list[str]:
-    """Does the same for a spec. With `config_options`, also changes its configuration. `given["encrypt"]` encrypts its
-    secret values. With `component_option`, also changes versions of components.
+def fill_spec(spec: Any, option_values: Mapping[str, Any]) -> list[str]:
+    """Like `fill`, for a spec. Also applies `config_options` and `component_option`, if the command has them.
 
-    If `changes_parts` says so, the spec must hold the present values already (`copy_parts`).
+    `option_values["encrypt"]` encrypts secret values. If `changes_parts` is true, the spec must hold the current values
+    already (`copy_parts`).
     """
-    paths = fill(spec, given)
-    if given.get("component_versions"):
-        for assignment in given["component_versions"]:
+    paths = fill(spec, option_values)
+    if option_values.get("component_versions"):
+        for assignment in option_values["component_versions"]:
             name, version = split_assignment(assignment)
             spec.components[name].target_version = version
             if not spec.components[name].ByteSize():
                 del spec.components[name]
         paths.append("components")
-    if "assignments" in given:
+    if "assignments" in option_values:
         current = spec.configuration if spec.HasField("configuration") else None
         document = read_configuration(
-            given["config_file"],
-            given["assignments"],
+            option_values["config_file"],
+            option_values["assignments"],
             current,
-            given.get("secrets", ()),
-            given.get("encrypt", refuse_secret),
+            option_values.get("secrets", ()),
+            option_values.get("encrypt", refuse_secret),
         )
         if document is not None:
             spec.configuration.CopyFrom(document)
@@ -119,5 +119,5 @@ def fill_spec(spec: Any, given: Mapping[str, Any]) -> list[str]:
 
 
 def _number(enum: Any, word: str) -> int:
-    wanted = word.upper().replace("-", "_")
-    return next(int(n) for n in enum.values_by_number if enum_name(enum, n) == wanted)
+    name = word.upper().replace("-", "_")
+    return next(int(n) for n in enum.values_by_number if enum_name(enum, n) == name)

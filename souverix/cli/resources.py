@@ -95,7 +95,7 @@ class Resource:
 
     @property
     def optional_argument(self) -> Decorator:
-        """The same for commands that also work without a name. It is then empty."""
+        """Like `argument`, for commands that also work without a name. The name is then empty."""
         return options.name_argument(self.names, self.metavar, self.listed_by, required=False)
 
     def request(self, method: str, **fields: Any) -> Any:
@@ -135,9 +135,9 @@ class Resource:
     def creation(self, resource: Any) -> Any:
         """Returns the request that creates a resource, which has its full name."""
         request = self.request("Create")
-        *above, id = options.ids_in(self.names, resource.name, self.listed_by)
+        *parent_ids, id = options.ids_in(self.names, resource.name, self.listed_by)
         setattr(request, f"{self.field}_id", id)
-        if domain := "".join(above) or getattr(resource, "domain", ""):
+        if domain := "".join(parent_ids) or getattr(resource, "domain", ""):
             request.domain = domain
         for part in self.writable:
             if part == "spec" or resource.HasField(part):
@@ -154,7 +154,7 @@ class Resource:
         return reply, self.resource_in(reply)
 
     def update(
-        self, session: Session, changed: Any, paths: Iterable[str], given: Mapping[str, Any]
+        self, session: Session, changed: Any, paths: Iterable[str], option_values: Mapping[str, Any]
     ) -> Any:
         """Writes some fields of a resource, which has its name and etag, and returns the reply.
 
@@ -174,8 +174,8 @@ class Resource:
         impact = self.node_impact
         # The path "spec" has no field after it, and replaces all of them.
         if impact and any([*path.split("."), ""][1] in ("", *impact.fields) for path in mask.paths):
-            self._confirm(session, request, changed.name, versions, given)
-        return send(session, request, given)
+            self._confirm(session, request, changed.name, versions, option_values)
+        return send(session, request, option_values)
 
     def count_changed_nodes(self, session: Session, before: Any, after: Any) -> int:
         """Returns how many nodes a write can change at most, of those that the controller knows.
@@ -191,8 +191,8 @@ class Resource:
         ):
             return 0
         filters = {impact.node_filter(each.spec) for each in (before, after) if each is not None}
-        either = "" if "" in filters else " OR ".join(f"({each})" for each in sorted(filters))
-        return _count_nodes(session, (after or before).name, either)
+        node_filter = "" if "" in filters else " OR ".join(f"({each})" for each in sorted(filters))
+        return _count_nodes(session, (after or before).name, node_filter)
 
     def confirmation_options(self, method: str) -> list[Decorator]:
         """Returns --yes if a method, such as "Update", can change many nodes."""
@@ -204,9 +204,11 @@ class Resource:
         request: Any,
         name: str,
         versions: Callable[[], tuple[Any, Any]],
-        given: Mapping[str, Any],
+        option_values: Mapping[str, Any],
     ) -> None:
-        """Confirms a write. `versions` returns the resource before and after it; most domains are too small for that.
+        """Asks for confirmation of a write.
+
+        `versions` returns the resource before and after the write. It is called only if the domain has many nodes.
         """
 
         def count_nodes() -> int | None:
@@ -219,18 +221,20 @@ class Resource:
                 return None
 
         count = count_nodes()
-        if (count is None or count > FEW_NODES) and not (given["yes"] or given["validate_only"]):
+        if (count is None or count > FEW_NODES) and not (
+            option_values["yes"] or option_values["validate_only"]
+        ):
             dry_run(session, request)  # Nobody is asked about a write that would be refused.
             count = count_nodes() if count is None else count  # A failover may have passed.
-        confirm(session, count, given)
+        confirm(session, count, option_values)
 
     def present_write(
-        self, session: Session, reply: Any, name: str, done: str, given: Mapping[str, Any]
+        self, session: Session, reply: Any, name: str, done: str, option_values: Mapping[str, Any]
     ) -> None:
         """Prints the outcome of a write. `done` is what happened to the resource, such as "created"."""
         present_write(session, reply, f"{self.noun} {options.short_name(name)} {done}")
         for _, value in reply.ListFields():
-            if isinstance(value, self.message) and (warning := self.warning(value, given)):
+            if isinstance(value, self.message) and (warning := self.warning(value, option_values)):
                 session.output.warn(warning)
 
     # Each method adds one command to a verb.
@@ -241,17 +245,17 @@ class Resource:
 
         def run(session: Session, name: str = "", **given: Any) -> None:
             if name and not self.watches_one(given):
-                reply, found = self.fetch(session, name)
-                present_rows(session, reply, self.columns, [found])
+                reply, resource = self.fetch(session, name)
+                present_rows(session, reply, self.columns, [resource])
                 return
-            none = f"no {self.plural}"
+            empty_note = f"no {self.plural}"
             reply = listing.send_list(
-                session, self.request("List"), given, self.columns, none, name
+                session, self.request("List"), given, self.columns, empty_note, name
             )
-            above = getattr(reply, "inherited_from", ())
-            if above and session.output.is_table:
+            inherited_from = getattr(reply, "inherited_from", ())
+            if inherited_from and session.output.is_table:
                 session.output.note(
-                    f"{self.plural} of domains above can apply here too: see --domain {', '.join(above)}"
+                    f"{self.plural} of domains above can apply here too: see --domain {', '.join(inherited_from)}"
                 )
 
         self.add_command(
@@ -266,14 +270,14 @@ class Resource:
         )
 
     @staticmethod
-    def watches_one(given: Mapping[str, Any], *allowed: str) -> bool:
+    def watches_one(option_values: Mapping[str, Any], *allowed: str) -> bool:
         """For a `get` with a name: tells whether -w is given.
 
         Raises `BadInput` for the options that select among many, except for those `allowed`.
         """
-        listing.refuse_selector(given)
+        listing.refuse_selector(option_values)
         options.refuse_others("a name", "name", "watch", *allowed)
-        return bool(given.get("watch"))
+        return bool(option_values.get("watch"))
 
     def add_describe(self, about: str = "") -> None:
         """Adds `describe KIND NAME`, which shows all fields. `about` is added to its help."""
@@ -307,19 +311,21 @@ class Resource:
 
     @property
     def draft_options(self) -> Decorator:
-        """What a command takes that needs a whole resource: its name, a file, and the options of the spec."""
+        """The parameters of a command that needs a whole resource: its name, a file, and the options of the spec."""
         return combined(self.optional_argument, self._file, *self.spec_options)
 
-    def draft(self, given: dict[str, Any]) -> Any:
-        """Returns the resource that the `draft_options` describe, and removes its name and file from `given`.
+    def draft(self, option_values: dict[str, Any]) -> Any:
+        """Returns the resource that the `draft_options` describe, and removes its name and file from `option_values`.
 
         Raises `BadInput`.
         """
-        name, file = given.pop("name"), given.pop("file")
-        read = read_resource(file, self.field, self.message) if file else self.message()
-        name = name or options.full_name(self.names, f"{read.domain}/{read.id}", self.listed_by)
-        resource = self.message(name=name, spec=read.spec)
-        fill_spec(resource.spec, given)
+        name, file = option_values.pop("name"), option_values.pop("file")
+        from_file = read_resource(file, self.field, self.message) if file else self.message()
+        name = name or options.full_name(
+            self.names, f"{from_file.domain}/{from_file.id}", self.listed_by
+        )
+        resource = self.message(name=name, spec=from_file.spec)
+        fill_spec(resource.spec, option_values)
         return resource
 
     def add_set(self, example: str, about: str = "") -> None:
@@ -331,30 +337,30 @@ class Resource:
             changed = self.message(name=name)
             replaced: list[str] = []
             if file:
-                read = read_resource(file, self.field, self.message)
-                if read.name not in ("", name):
+                from_file = read_resource(file, self.field, self.message)
+                if from_file.name not in ("", name):
                     raise BadInput(
-                        f"{file} describes {read.name}, not {name}",
+                        f"{file} describes {from_file.name}, not {name}",
                         "name the resource that the file describes",
                     )
-                replaced = [field for field in self.writable if read.HasField(field)]
+                replaced = [field for field in self.writable if from_file.HasField(field)]
                 for field in replaced:
-                    getattr(changed, field).CopyFrom(getattr(read, field))
-                etag = etag or read.etag
+                    getattr(changed, field).CopyFrom(getattr(from_file, field))
+                etag = etag or from_file.etag
             changed.etag = etag or ""
 
             def write() -> Any:
                 if changes_parts(given) and not file:
-                    _, present = self.fetch(session, name)
-                    copy_parts(present.spec, changed.spec)
-                    changed.etag = etag or present.etag
-                named = fill_spec(changed.spec, given)
-                if not named and not file:
+                    _, current = self.fetch(session, name)
+                    copy_parts(current.spec, changed.spec)
+                    changed.etag = etag or current.etag
+                set_paths = fill_spec(changed.spec, given)
+                if not set_paths and not file:
                     raise BadInput(
                         "no change is given", "name a field to change, or give a file with -f"
                     )
                 return self.update(
-                    session, changed, replaced or [f"spec.{path}" for path in named], given
+                    session, changed, replaced or [f"spec.{path}" for path in set_paths], given
                 )
 
             reply = write() if etag else repeat_if_changed(write)

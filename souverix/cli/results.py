@@ -74,19 +74,19 @@ def columns_of(*fields: str) -> Columns:
 def cells(columns: Columns, message: Message) -> list[Cell]:
     """Returns a message as a row of a table."""
     return [
-        cell(message, shown) if isinstance(shown, str) else shown(message)
-        for shown in columns.values()
+        cell(message, source) if isinstance(source, str) else source(message)
+        for source in columns.values()
     ]
 
 
 def exact_time(path: str) -> Callable[[Any], str]:
     """Returns the source of a column that shows a time itself instead of its age."""
 
-    def shown(message: Any) -> str:
+    def format_cell(message: Any) -> str:
         message, name = _holder(message, path)
         return format_time(getattr(message, name)) if message.HasField(name) else ""
 
-    return shown
+    return format_cell
 
 
 def _holder(message: Any, path: str) -> tuple[Any, str]:
@@ -110,14 +110,16 @@ def cell(message: Any, path: str) -> Cell:
     return word(message, name) if field.enum_type else describe.format_scalar(field, value) or ""
 
 
-def show_table(session: Session, columns: Columns, items: Iterable[Any], none: str = "") -> None:
-    """Prints a table with one row for each item. `none` is the note without items."""
+def show_table(
+    session: Session, columns: Columns, items: Iterable[Any], empty_note: str = ""
+) -> None:
+    """Prints a table with one row for each item. `empty_note` is the note without items."""
     items = list(items)
     if session.output.prints_names and items and all(getattr(each, "name", "") for each in items):
         for each in items:
             session.output.name(each.name)
     else:
-        session.output.table(tuple(columns), [cells(columns, each) for each in items], none)
+        session.output.table(tuple(columns), [cells(columns, each) for each in items], empty_note)
 
 
 def labels(resource: Any) -> str:
@@ -134,10 +136,10 @@ def present(session: Session, reply: Message, show: Callable[[], None]) -> None:
 
 
 def present_rows(
-    session: Session, reply: Message, columns: Columns, items: Iterable[Any], none: str = ""
+    session: Session, reply: Message, columns: Columns, items: Iterable[Any], empty_note: str = ""
 ) -> None:
     """Prints the reply as JSON or YAML, or its items like `show_table`."""
-    present(session, reply, lambda: show_table(session, columns, items, none))
+    present(session, reply, lambda: show_table(session, columns, items, empty_note))
 
 
 def present_details(session: Session, reply: Message, subject: Message) -> None:
@@ -173,7 +175,7 @@ def present_write(session: Session, reply: Message, done: str) -> None:
 
 
 def warn_of_writes(session: Session, receipts: Iterable[WriteReceipt]) -> None:
-    """Prints what is special about writes, once for each controller."""
+    """Warns of unconfirmed writes and of writes that have not arrived yet, once for each controller."""
     notes = []
     for receipt in receipts:
         if receipt.unconfirmed:
@@ -191,9 +193,7 @@ def warn_of_writes(session: Session, receipts: Iterable[WriteReceipt]) -> None:
 
 
 def note_freshness(session: Session, reply: Any) -> None:
-    """Prints how old the answer is, and how many nodes it leaves out or shows as they were, because the controller is
-    behind its log.
-    """
+    """Prints the age of an answer, and the number of nodes whose latest changes it does not include yet."""
     if not session.output.is_table:
         return
     if reply.HasField("as_of_time"):

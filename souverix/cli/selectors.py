@@ -26,8 +26,8 @@ class Requirement(NamedTuple):
 
     def matches(self, labels: Mapping[str, str]) -> bool:
         """Returns whether the labels meet the condition."""
-        found = self.key in labels and (not self.values or labels[self.key] in self.values)
-        return found != self.negated
+        has_match = self.key in labels and (not self.values or labels[self.key] in self.values)
+        return has_match != self.negated
 
     def as_filter(self) -> str:
         """Returns the condition as a filter of nodes."""

@@ -64,15 +64,15 @@ class Session:
     @cached_property
     def trace(self) -> str:
         """The trace context that all calls of this run carry, or empty. Raises BadInput."""
-        given = str(self._settings.get("traceparent") or "")
-        inherited = parse(given)
-        if given not in ("", NEW_TRACE) and not inherited:
+        traceparent = str(self._settings.get("traceparent") or "")
+        inherited = parse(traceparent)
+        if traceparent not in ("", NEW_TRACE) and not inherited:
             raise BadInput(
-                f"{given!r} is not a trace context",
+                f"{traceparent!r} is not a trace context",
                 'use the W3C format 00-TRACE-SPAN-01, or "new" to start a trace',
             )
         endpoint = str(self._settings.get("otlp_endpoint") or "")
-        trace = begin() if given == NEW_TRACE and not endpoint else inherited
+        trace = begin() if traceparent == NEW_TRACE and not endpoint else inherited
         if endpoint:
             trace = self._begin_span(endpoint, inherited)
         if trace and not inherited:
@@ -113,14 +113,14 @@ class Verb(click.Command):
             "epilog", "Options of every verb, durations and exit codes: souverixctl --help"
         )
         super().__init__(*args, **attributes)
-        own = next((option.type for option in self.params if option.name == "output"), None)
-        self._list_formats = own.choices if isinstance(own, click.Choice) else ()
+        output_type = next((option.type for option in self.params if option.name == "output"), None)
+        self._list_formats = output_type.choices if isinstance(output_type, click.Choice) else ()
         for parameter in self.params:
             completion.add_by_metavar(parameter)
         shared = global_options(hidden=True)
         self.params = [
             *self.params,
-            *(option for option in shared if not (own and option.name == "output")),
+            *(option for option in shared if not (output_type and option.name == "output")),
         ]
 
     def invoke(self, ctx: click.Context) -> None:

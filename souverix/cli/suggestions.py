@@ -44,22 +44,22 @@ def suggest(context: click.Context, rest: Sequence[str]) -> str:
     """
     arguments = [*context.command_path.split()[1:], *rest]
     words = list(takewhile(lambda word: not word.startswith("-"), arguments))
-    for guess, ours in _EQUIVALENTS.items():
+    for guess, spelling in _EQUIVALENTS.items():
         length = len(guess.split())
         if words[:length] == guess.split():
             name = words[-1] if len(words) > length else "NODE"
-            return f"Use: souverixctl {ours.replace('NAME', name)}"
+            return f"Use: souverixctl {spelling.replace('NAME', name)}"
     first, second = [*words, ""][:2]
     kind, _, name = second.partition("/")
     if name and first in _verbs_for(context, kind):
         return f"Use: souverixctl {' '.join([first, KINDS[kind][0], name, *words[2:]])}"
     # "list nodes", "rollout list" and "nodes", in this order.
     for verb, kind in ((first, second), (second or "get", first)):
-        if (ours := _SYNONYMS.get(verb, verb)) in _verbs_for(context, kind):
+        if (spelling := _SYNONYMS.get(verb, verb)) in _verbs_for(context, kind):
             names = words[2:]
-            kind = KINDS[kind][-1] if ours == "get" and not names else kind
+            kind = KINDS[kind][-1] if spelling == "get" and not names else kind
             watch = ["-w"] if verb == "watch" else []
-            return f"Use: souverixctl {' '.join([ours, kind, *names, *watch])}"
+            return f"Use: souverixctl {' '.join([spelling, kind, *names, *watch])}"
     for kind in (first, second):
         if others := _verbs_for(context, kind):
             return f"Use: souverixctl {'|'.join(others)} {kind}"

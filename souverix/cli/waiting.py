@@ -92,7 +92,7 @@ def _wait(
                     raise
             if not unmet:
                 return
-            if (left_s := deadline_s - time.monotonic()) <= 0:
+            if (remaining_s := deadline_s - time.monotonic()) <= 0:
                 raise WaitedTooLong(
                     f"stopped waiting for {subject} after {format_duration(timeout_s)}: {unmet}",
                     "repeat it with a longer --wait-timeout",
@@ -101,7 +101,7 @@ def _wait(
             if (state := unmet.partition(":")[0]) != reported:
                 session.output.note(f"waiting for {subject}: {unmet}")
                 reported = state
-            time.sleep(min(POLL_INTERVAL_S, left_s))
+            time.sleep(min(POLL_INTERVAL_S, remaining_s))
 
 
 class _Comparison:

@@ -132,6 +132,6 @@ def _refuse(reason: str) -> NoReturn:
     raise ServiceError(
         grpc.StatusCode.FAILED_PRECONDITION,
         "LOG_SET_BACK",
-        f"{reason}: the log had been set back to an earlier copy. That is put right now, which takes some seconds; import "
-        "the bundle again then",
+        f"{reason}: the log had been set back to an earlier copy. That is put right now, which takes some seconds; "
+        "import the bundle again then",
     )

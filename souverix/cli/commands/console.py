@@ -104,18 +104,18 @@ def _request_login_code(url: str, token: str) -> str:
     """Gives a token to a shared console, and returns the code for the browser. Raises BadInput."""
     with _console_installed():
         import httpx
-    trusted = ssl.create_default_context()
+    ssl_context = ssl.create_default_context()
     headers = {"Authorization": f"Bearer {token}"}
     try:
-        answer = httpx.post(f"{url}/hand-over", headers=headers, verify=trusted)
+        response = httpx.post(f"{url}/hand-over", headers=headers, verify=ssl_context)
     except (httpx.HTTPError, httpx.InvalidURL) as error:
         raise BadInput(f"{url} does not answer: {error}", _NO_ANSWER) from error
-    if not answer.is_success:
+    if not response.is_success:
         raise BadInput(
-            f"{url} refuses: {answer.text:.500}",
+            f"{url} refuses: {response.text:.500}",
             "--server must name a controller of the domain that the console shows, and the console must reach it",
         )
-    return answer.text
+    return response.text
 
 
 @contextmanager

@@ -33,8 +33,8 @@ KINDS = {
 #: The label that names the owner of a resource.
 OWNER_LABEL = "souverix/owner"
 
-#: The endings of files that are read.
-ENDINGS = (".yaml", ".yml", ".json")
+#: The suffixes of the files that are read.
+FILE_SUFFIXES = (".yaml", ".yml", ".json")
 
 
 @dataclass(frozen=True)
@@ -49,11 +49,12 @@ class Declaration:
     #: File and document, for messages.
     where: str
 
-    def applied_to(self, present: Any) -> Any:
-        """Returns the present resource, or a new one if it is None, with the fields that the file mentions."""
+    def applied_to(self, current: Any) -> Any:
+        """Returns a copy of `current` (a new resource if it is None), with the fields that the file mentions applied.
+        """
         changed = self.kind.message(name=self.resource.name)
-        if present is not None:
-            changed.CopyFrom(present)
+        if current is not None:
+            changed.CopyFrom(current)
         self.mentioned.MergeMessage(
             self.resource, changed, replace_message_field=True, replace_repeated_field=True
         )
@@ -61,13 +62,14 @@ class Declaration:
 
 
 def read_declarations(path: Path) -> tuple[str, list[Declaration]]:
-    """Returns the owner that the files below a path name, or an empty text, and the resources, in the order in which
-    they can be created. Raises BadInput and FilesUnusable.
+    """Reads the files below a path. Raises BadInput and FilesUnusable.
+
+    Returns the owner that they name (empty if none), and the resources in the order in which they can be created.
     """
     if not path.exists():
         raise BadInput(f"{path} does not exist", "write it with: souverixctl export DIR")
     owners: dict[str, str] = {}
-    found: dict[str, Declaration] = {}
+    declarations: dict[str, Declaration] = {}
     for file in _files_below(path):
         for where, document in read_documents(str(file), _refuse_secret):
             with placed(where):
@@ -75,7 +77,7 @@ def read_declarations(path: Path) -> tuple[str, list[Declaration]]:
                     owners[_owner(document["owner"])] = where
                     continue
                 declared = _declaration(document, where)
-                other = found.setdefault(declared.resource.name, declared)
+                other = declarations.setdefault(declared.resource.name, declared)
                 if other is not declared:
                     raise BadInput(
                         f"{declared.resource.name} is also in {other.where}", "remove one of them"
@@ -85,16 +87,16 @@ def read_declarations(path: Path) -> tuple[str, list[Declaration]]:
             f"the files name several owners: {', '.join(f'{o} ({w})' for o, w in owners.items())}",
             "name one owner, or apply the directories of each owner separately",
         )
-    if not found:
+    if not declarations:
         raise BadInput(f"{path} contains no resources", "write some with: souverixctl export DIR")
-    return next(iter(owners), ""), _in_order(found)
+    return next(iter(owners), ""), _in_order(declarations)
 
 
 def file_of(kind: Resource, resource: Any) -> tuple[Path, dict[str, Any]]:
     """Returns the file of a resource below the directory of an export, and its document. Raises ClientError."""
-    home = getattr(resource, "domain", resource.id)
+    domain = getattr(resource, "domain", resource.id)
     collection = resource.name.split("/")[-2]
-    path = Path(home, "domain" if kind is DOMAINS else f"{collection}/{resource.id}")
+    path = Path(domain, "domain" if kind is DOMAINS else f"{collection}/{resource.id}")
     if path.is_absolute() or ".." in path.parts:
         raise ClientError(f"the controller sent a name that is not valid: {resource.name}")
     unowned = kind.message()
@@ -125,7 +127,7 @@ def _files_below(path: Path) -> Iterator[Path]:
         yield path
     for file in sorted(path.rglob("*")):
         hidden = any(part.startswith(".") for part in file.relative_to(path).parts)
-        if file.suffix in ENDINGS and not hidden:
+        if file.suffix in FILE_SUFFIXES and not hidden:
             yield file
 
 
@@ -164,27 +166,31 @@ def _mentioned(content: Mapping[str, Any], message: Any) -> Iterator[str]:
     """Yields the paths of the fields that a document mentions. A list, a map or a configuration is one value."""
     for name, value in content.items():
         field = next(each for each in message.fields if name in (each.name, each.json_name))
-        below = field.message_type
-        has_fields = below is not None and below.file.package != "google.protobuf"
+        message_type = field.message_type
+        has_fields = message_type is not None and message_type.file.package != "google.protobuf"
         if value and has_fields and not field.is_repeated:
-            yield from (f"{field.name}.{path}" for path in _mentioned(value, below))
+            yield from (f"{field.name}.{path}" for path in _mentioned(value, message_type))
         elif field.name != COMPUTED:
             yield field.name
 
 
-def _in_order(found: Mapping[str, Declaration]) -> list[Declaration]:
+def _in_order(declarations: Mapping[str, Declaration]) -> list[Declaration]:
     """Returns the resources in the order of their kinds, and domains below their parents. Raises BadInput."""
-    above = {
+    parents = {
         name: [f"domains/{declared.resource.spec.parent}"]
-        for name, declared in found.items()
+        for name, declared in declarations.items()
         if declared.kind is DOMAINS
     }
     try:
-        domains = [name for name in TopologicalSorter(above).static_order() if name in found]
+        domains = [
+            name for name in TopologicalSorter(parents).static_order() if name in declarations
+        ]
     except CycleError as error:
-        places = {found[name].where: name for name in error.args[1]}
-        text = ", ".join(f"{name} ({where})" for where, name in places.items())
+        locations = {declarations[name].where: name for name in error.args[1]}
+        text = ", ".join(f"{name} ({where})" for where, name in locations.items())
         raise BadInput(f"domains are below each other: {text}") from error
     kinds = list(KINDS.values())
-    others = [each for each in found.values() if each.kind is not DOMAINS]
-    return [found[name] for name in domains] + sorted(others, key=lambda d: kinds.index(d.kind))
+    others = [each for each in declarations.values() if each.kind is not DOMAINS]
+    return [declarations[name] for name in domains] + sorted(
+        others, key=lambda d: kinds.index(d.kind)
+    )

@@ -1,4 +1,4 @@
-"""Finds out what must be changed so that the fleet is as files declare it."""
+"""Computes the changes that make the fleet match its files."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from souverix.client.errors import BadInput, Refused
 
 @dataclass(frozen=True)
 class Change:
-    """What is to be done with one resource."""
+    """The creation, change or deletion of one resource."""
 
     kind: Resource
-    #: The resource as it is, or None if it does not exist.
+    #: The current resource, or None if it does not exist.
     before: Any
-    #: The resource as it shall be, or None if it shall not exist.
+    #: The desired resource, or None if it is to be deleted.
     after: Any
-    #: Why these files cannot do it, or None if they can.
+    #: Why these files cannot make the change, or None if they can.
     obstacle: BadInput | None = None
 
     @property
@@ -45,12 +45,12 @@ class Change:
     @property
     def values(self) -> dict[str, dict[str, Any]]:
         """The values before and after, by the paths of their fields. Those that do not exist are left out."""
-        found: dict[str, dict[str, Any]] = {}
+        by_path: dict[str, dict[str, Any]] = {}
         for side, resource in (("before", self.before), ("after", self.after)):
             if resource is not None:
-                for path, value in _single_values(declared_fields(self.kind, resource)):
-                    found.setdefault(path, {})[side] = value
-        return {p: v for p, v in found.items() if len(v) == 1 or v["before"] != v["after"]}
+                for path, value in _leaf_values(declared_fields(self.kind, resource)):
+                    by_path.setdefault(path, {})[side] = value
+        return {p: v for p, v in by_path.items() if len(v) == 1 or v["before"] != v["after"]}
 
     def count_nodes(self, session: Session) -> int:
         """Returns how many existing nodes it can change at most. Raises `Refused`."""
@@ -65,7 +65,7 @@ class Change:
 
     @property
     def request(self) -> Any:
-        """The request that does it. It fails if somebody else has changed the resource meanwhile."""
+        """The request that makes the change. It fails if somebody else has changed the resource meanwhile."""
         if self.after is None:
             return self.kind.request("Delete", name=self.before.name, etag=self.before.etag)
         if self.before is None:
@@ -80,10 +80,10 @@ class Change:
         return request
 
 
-def _single_values(value: Any, path: str = "") -> Iterator[tuple[str, Any]]:
+def _leaf_values(value: Any, path: str = "") -> Iterator[tuple[str, Any]]:
     if isinstance(value, dict) and value:
         for name, each in value.items():
-            yield from _single_values(each, f"{path}.{name}" if path else name)
+            yield from _leaf_values(each, f"{path}.{name}" if path else name)
     elif path:
         yield path, value
 
@@ -100,7 +100,7 @@ def plan(
     changes = []
     with session.output.progress() as progress:
         for each in progress.track(declared, description="comparing"):
-            before = _present(session, each)
+            before = _fetch_current(session, each)
             after = each.applied_to(before)
             if new_owner := owner or _owner_of(before):
                 after.spec.labels[OWNER_LABEL] = new_owner
@@ -115,14 +115,14 @@ def plan(
     for kind in reversed(KINDS.values()):
         # Lists have domains after their parents, which must be deleted last.
         changes += [
-            Change(kind, found, None)
-            for found in reversed(list_declared(session, kind, filter=owned))
-            if _owner_of(found) == owner and found.name not in names
+            Change(kind, resource, None)
+            for resource in reversed(list_declared(session, kind, filter=owned))
+            if _owner_of(resource) == owner and resource.name not in names
         ]
     return changes
 
 
-def _present(session: Session, declared: Declaration) -> Any:
+def _fetch_current(session: Session, declared: Declaration) -> Any:
     """Returns the resource as it is, or None if it does not exist. Raises Refused."""
     request = declared.kind.request("Get", name=declared.resource.name)
     try:
@@ -154,9 +154,9 @@ def _owner_of(resource: Any) -> str:
     return resource.spec.labels.get(OWNER_LABEL, "") if resource is not None else ""
 
 
-def list_declared(session: Session, kind: Resource, **given: Any) -> Sequence[Any]:
+def list_declared(session: Session, kind: Resource, **fields: Any) -> Sequence[Any]:
     """Returns all resources of a kind, with the fields that files contain. Raises Refused."""
     request = kind.request("List")
     mask = FieldMask(paths=["name", "id", "domain", "etag", *kind.writable])
-    fill(request, {"read_mask": mask, **given})
+    fill(request, {"read_mask": mask, **fields})
     return items_of(session.connection.fetch_all(request))

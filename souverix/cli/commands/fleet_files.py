@@ -28,13 +28,13 @@ from souverix.formatting import counted
 from souverix.settings.options import combined, option
 from souverix.v1 import rollout_pb2
 
-#: Most characters of a value that are shown to people. Certificates and signatures are longer.
-MAX_SHOWN = 120
+#: Maximum printed length of a value, in characters. Certificates and signatures are longer.
+MAX_VALUE_LENGTH = 120
 
 #: What is done with a resource, with its sign and colour.
 ACTIONS = {"create": ("+", "green"), "change": ("~", "yellow"), "delete": ("-", "red")}
 
-_compared = combined(
+_diff_options = combined(
     option(
         "-f --file DIR",
         "Directory with files in YAML or JSON, or one file. Hidden directories are left out.",
@@ -55,7 +55,7 @@ _compared = combined(
 
 
 @click.command("diff", cls=Verb)
-@_compared
+@_diff_options
 def diff(session: Session, path: Path, prune: bool, take_over: bool) -> None:
     """Show what `apply` would change, field by field. Exit code 9: something would change; 0: nothing would.
 
@@ -69,7 +69,7 @@ def diff(session: Session, path: Path, prune: bool, take_over: bool) -> None:
 
 
 @click.command("apply", cls=Verb)
-@_compared
+@_diff_options
 @yes_option
 def apply(session: Session, path: Path, prune: bool, take_over: bool, yes: bool) -> None:
     """Make the fleet match the files in a directory. It shows the changes first, as `diff` does.
@@ -133,23 +133,30 @@ def export(session: Session, directory: Path, domain: str | None, include_subtre
     souverixctl export fleet/
     souverixctl export fleet/ --domain region-a --subtree
     """
-    written, homes = set(), set()
+    written, domain_directories = set(), set()
     for kind in KINDS.values():
-        for found in list_declared(session, kind, domain=domain, include_subtree=include_subtree):
-            if isinstance(found, rollout_pb2.Rollout) and found.state in ENDED:
+        for resource in list_declared(
+            session, kind, domain=domain, include_subtree=include_subtree
+        ):
+            if isinstance(resource, rollout_pb2.Rollout) and resource.state in ENDED:
                 continue  # It would start again where it does not exist.
-            path, document = file_of(kind, found)
-            home = path.parts[0]
+            path, document = file_of(kind, resource)
+            resource_domain = path.parts[0]
             # Lists of domains also contain the domains directly below.
-            if domain and not include_subtree and home != domain:
+            if domain and not include_subtree and resource_domain != domain:
                 continue
             file = directory / path
             file.parent.mkdir(parents=True, exist_ok=True)
             file.write_text(f"{write_yaml(document)}\n", encoding="utf-8")
             written.add(file)
-            homes.add(directory / home)
+            domain_directories.add(directory / resource_domain)
     session.output.note(f"{counted(len(written), 'file')} written to {directory}")
-    others = [f for home in sorted(homes) for f in home.rglob("*.yaml") if f not in written]
+    others = [
+        f
+        for resource_domain in sorted(domain_directories)
+        for f in resource_domain.rglob("*.yaml")
+        if f not in written
+    ]
     if others:
         session.output.warn(
             f"{counted(len(others), 'file')} beside them did not come from this export, such as {others[0]}; `apply`"
@@ -170,12 +177,12 @@ def _show(session: Session, changes: Sequence[Change]) -> None:
     """Prints changes field by field."""
     output = session.output
     if not output.is_table:
-        shown = [
+        documents = [
             {"action": change.action, "resource": change.subject, "fields": change.values}
             | ({"obstacle": change.obstacle.message} if change.obstacle else {})
             for change in changes
         ]
-        output.document({"changes": shown})
+        output.document({"changes": documents})
         return
     for change in changes:
         sign, colour = ACTIONS[change.action]
@@ -195,4 +202,4 @@ def _show(session: Session, changes: Sequence[Change]) -> None:
 def _text(sides: Mapping[str, Any], side: str) -> str:
     """Returns a value as JSON, shortened, or "none" if the field does not exist."""
     text = json.dumps(sides[side], ensure_ascii=False) if side in sides else "none"
-    return text if len(text) <= MAX_SHOWN else f"{text[:MAX_SHOWN]}…"
+    return text if len(text) <= MAX_VALUE_LENGTH else f"{text[:MAX_VALUE_LENGTH]}…"

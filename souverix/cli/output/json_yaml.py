@@ -19,10 +19,7 @@ def read_document_text(text: str, source: str) -> Any:
 
 
 def read_documents_text(text: str, source: str) -> list[Any]:
-    """Does the same for a text with several YAML documents, separated by `---`.
-
-    Raises `BadInput` if the text is invalid.
-    """
+    """Parses a text with several YAML documents, separated by `---`. Raises `BadInput` if it is invalid."""
     try:
         return [_read_json(text)]
     except (json.JSONDecodeError, RecursionError):

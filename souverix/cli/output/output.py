@@ -124,8 +124,10 @@ class Output:
         Only on a terminal and without `-o wide` is the table fitted to a width. `-o name` prints the key columns.
         """
         has_all = self.format in (Format.WIDE, Format.CSV)
-        shown = [at for at, name in enumerate(headings) if has_all or not isinstance(name, Wide)]
-        headings = [headings[at] for at in shown]
+        visible = [
+            index for index, name in enumerate(headings) if has_all or not isinstance(name, Wide)
+        ]
+        headings = [headings[index] for index in visible]
         is_fitted = self.format is Format.TABLE and self.stdout.is_terminal
         header = [self._render(styled(heading, "bold")) for heading in headings]
         table = Table(headings, header, shutil.get_terminal_size().columns if is_fitted else None)
@@ -137,7 +139,7 @@ class Output:
             if self.format is Format.CSV and not self._has_printed_rows:
                 _write_csv(file, [headings])
             self._has_printed_rows = True
-            rendered = [[self._render(row[at]) for at in shown] for row in rows]
+            rendered = [[self._render(row[index]) for index in visible] for row in rows]
             hidden = table.hidden_headings
             if self.format is Format.CSV:
                 values = (
@@ -147,7 +149,9 @@ class Output:
                 _write_csv(file, values)
             elif self.prints_names:
                 keys = key_columns(headings)
-                file.writelines(f"{'/'.join(row[at].plain for at in keys)}\n" for row in rendered)
+                file.writelines(
+                    f"{'/'.join(row[index].plain for index in keys)}\n" for row in rendered
+                )
             else:
                 file.writelines(f"{line}\n" for line in table.lines(rendered))
             file.flush()

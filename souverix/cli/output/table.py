@@ -94,7 +94,7 @@ class Table:
                 yield from self._below(self._headings[index], row[index])
 
     def _fit(self) -> Layout:
-        """Gives the room to the keys, then to ordinary, minor and empty columns, each from left to right."""
+        """Assigns the width to key columns, then to ordinary, minor and empty ones, each from left to right."""
         if self._max_width is None:
             return Layout(dict(enumerate(self._widths)), [], [])
         keys = key_columns(self._headings)
@@ -104,12 +104,12 @@ class Table:
             return index not in keys, index not in self._filled, is_minor
 
         layout = Layout({}, [], [])
-        room = self._max_width + len(_GAP)
+        remaining_width = self._max_width + len(_GAP)
         for index in sorted(range(len(self._headings)), key=rank):
             needed = self._widths[index] + len(_GAP)
-            if index in keys or needed <= room:
+            if index in keys or needed <= remaining_width:
                 layout.inline[index] = self._widths[index]
-                room -= needed
+                remaining_width -= needed
             elif index in self._filled:
                 is_minor = isinstance(self._headings[index], Minor)
                 (layout.hidden if is_minor else layout.below).append(index)
@@ -135,6 +135,7 @@ class Table:
 
 def _row(cells: Sequence[RenderedCell], layout: Layout) -> str:
     padded = [
-        cells[at].text + " " * (width - cells[at].width) for at, width in layout.inline.items()
+        cells[index].text + " " * (width - cells[index].width)
+        for index, width in layout.inline.items()
     ]
     return _GAP.join(padded).rstrip()

@@ -54,8 +54,8 @@ COLUMNS: Columns = {
     Minor("DOMAIN"): "domain",
     Key("AT"): lambda entry: f"{entry.controller}:{entry.sequence}",
 }
-#: What a watch shows of an entry.
-WATCHED: Columns = {**COLUMNS, "AGE": exact_time("time")}
+#: The columns of a watch.
+WATCH_COLUMNS: Columns = {**COLUMNS, "AGE": exact_time("time")}
 VERDICTS: Columns = {
     "VERDICT": lambda verdict: coloured("intact" if verdict.intact else "faulty"),
     **STREAM,
@@ -121,7 +121,7 @@ def get_audit(session: Session, **given: Any) -> None:
     souverixctl get audit --outcome denied --limit 20
     souverixctl get audit --resource domains/edge-zone-a1/policies/base -o json
     """
-    columns = WATCHED if given["watch"] else COLUMNS
+    columns = WATCH_COLUMNS if given["watch"] else COLUMNS
     send_list(session, audit_pb2.ListAuditEntriesRequest(), given, columns, "no audit entries")
 
 
@@ -190,8 +190,10 @@ def verify(session: Session, path: Path | None, root_key: bytes | None, **given:
         for reply in session.connection.stream(request):
             step = reply.WhichOneof("step")
             if step == "progress":
-                seen = reply.progress
-                progress.update(task, total=seen.commits_total or None, completed=seen.commits_read)
+                reported = reply.progress
+                progress.update(
+                    task, total=reported.commits_total or None, completed=reported.commits_read
+                )
             elif step == "stream":
                 verdicts.append(reply.stream)
             elif step == "summary":

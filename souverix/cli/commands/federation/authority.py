@@ -39,8 +39,10 @@ def autonomy(record: authority_pb2.AuthorityRecord) -> str:
 def sync_strategy(sync: authority_pb2.SyncStrategy) -> str:
     """Formats how a controller syncs: "periodic 15m"."""
     mode = (enum_field_name(sync, "mode") or "CONTINUOUS").lower()
-    every = f" {format_duration(seconds_of(sync.frequency))}" if sync.HasField("frequency") else ""
-    return mode + every
+    interval = (
+        f" {format_duration(seconds_of(sync.frequency))}" if sync.HasField("frequency") else ""
+    )
+    return mode + interval
 
 
 def _state(domain: domain_pb2.Domain) -> str:
@@ -85,11 +87,11 @@ def get_authority(session: Session, domain: str, **as_of: Any) -> None:
         present_rows(session, listed, COLUMNS, listed.domains, "no domains")
         return
     name = options.full_name("domains/*", domain)
-    reply, found = DOMAINS.fetch(session, name, **as_of)
-    present_rows(session, reply, COLUMNS, [found])
-    if session.output.is_table and len(found.authority.claims) > 1:
+    reply, domain_resource = DOMAINS.fetch(session, name, **as_of)
+    present_rows(session, reply, COLUMNS, [domain_resource])
+    if session.output.is_table and len(domain_resource.authority.claims) > 1:
         session.output.line()
-        show_table(session, CLAIMS, found.authority.claims)
+        show_table(session, CLAIMS, domain_resource.authority.claims)
 
 
 @click.command("transfer-authority", cls=Verb)
@@ -126,18 +128,18 @@ def transfer(session: Session, domain: str, **given: Any) -> None:
     present_write(session, reply, done)
 
 
-def _wait_for_transfer(session: Session, domain: str, limit_s: float) -> domain_pb2.Domain:
+def _wait_for_transfer(session: Session, domain: str, timeout_s: float) -> domain_pb2.Domain:
     """Waits until no transfer is in progress, and returns the domain. Raises WaitedTooLong."""
-    deadline = time.monotonic() + limit_s
+    deadline_s = time.monotonic() + timeout_s
     while True:
-        _, found = DOMAINS.fetch(session, f"domains/{domain}")
-        record = found.authority.record
+        _, current = DOMAINS.fetch(session, f"domains/{domain}")
+        record = current.authority.record
         if not record.next_master:
-            settled: domain_pb2.Domain = found
+            settled: domain_pb2.Domain = current
             return settled
-        if time.monotonic() >= deadline:
+        if time.monotonic() >= deadline_s:
             raise WaitedTooLong(
-                f"{record.master_of_record} has not released {domain} after {format_duration(limit_s)}",
+                f"{record.master_of_record} has not released {domain} after {format_duration(timeout_s)}",
                 f"the transfer continues; see: souverixctl get authority {domain}; --force does not wait",
             )
         time.sleep(POLL_INTERVAL_S)

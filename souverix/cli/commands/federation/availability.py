@@ -29,7 +29,7 @@ COLUMNS = ("DOMAIN", "NODES", "AVAILABILITY", "UP", "DOWN", "UNKNOWN", "OUTAGES"
 
 
 @dataclass(slots=True)
-class Sums:
+class AvailabilityTotals:
     """The times of one node, or of all nodes of a domain, in seconds."""
 
     nodes: int = 0
@@ -113,8 +113,10 @@ def _fetch(
             if reply.HasField("node"):
                 nodes.append(reply.node)
             elif reply.HasField("progress"):
-                done = reply.progress
-                progress.update(task, total=done.nodes_total or None, completed=done.nodes_done)
+                reported = reply.progress
+                progress.update(
+                    task, total=reported.nodes_total or None, completed=reported.nodes_done
+                )
             elif reply.HasField("summary"):
                 return sorted(nodes, key=lambda each: (each.domain, each.node)), reply.summary
     raise ClientError("the report ended without a summary; it is not complete", "run it again")
@@ -147,11 +149,11 @@ def _file_rows(
     month: str, nodes: Iterable[availability_pb2.NodeAvailability]
 ) -> Iterable[tuple[object, ...]]:
     for node in nodes:
-        sums = Sums()
-        sums.add(node)
-        times = (round(each, 3) for each in (sums.up_s, sums.down_s, sums.unknown_s))
+        totals = AvailabilityTotals()
+        totals.add(node)
+        times = (round(each, 3) for each in (totals.up_s, totals.down_s, totals.unknown_s))
         complete = "no" if node.earlier_events_missing else "yes"
-        yield month, node.domain, node.node, sums.percent, *times, node.outages, complete
+        yield month, node.domain, node.node, totals.percent, *times, node.outages, complete
 
 
 def _present(
@@ -159,19 +161,19 @@ def _present(
     nodes: Iterable[availability_pb2.NodeAvailability],
     summary: availability_pb2.AvailabilitySummary,
 ) -> None:
-    domains: dict[str, Sums] = {}
+    domains: dict[str, AvailabilityTotals] = {}
     for node in nodes:
-        domains.setdefault(node.domain, Sums()).add(node)
+        domains.setdefault(node.domain, AvailabilityTotals()).add(node)
     if session.output.is_table:
         rows = [
             (
                 domain,
-                str(sums.nodes),
-                f"{sums.percent} %" if sums.percent else "",
-                *map(format_duration, (sums.up_s, sums.down_s, sums.unknown_s)),
-                str(sums.outages),
+                str(totals.nodes),
+                f"{totals.percent} %" if totals.percent else "",
+                *map(format_duration, (totals.up_s, totals.down_s, totals.unknown_s)),
+                str(totals.outages),
             )
-            for domain, sums in domains.items()
+            for domain, totals in domains.items()
         ]
         session.output.table(COLUMNS, rows, "no node was connected before the end of this month")
     else:

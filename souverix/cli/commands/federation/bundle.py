@@ -139,10 +139,14 @@ def fetch_export(
         replies = session.connection.stream(request)
         for reply in replies:
             if reply.HasField("progress"):
-                done = reply.progress
-                progress.update(task, completed=done.events, total=done.events_total or None)
-                size = done.payload_bytes_total
-                progress.update(copying, completed=done.payload_bytes, total=size, visible=size > 0)
+                reported = reply.progress
+                progress.update(
+                    task, completed=reported.events, total=reported.events_total or None
+                )
+                size = reported.payload_bytes_total
+                progress.update(
+                    copying, completed=reported.payload_bytes, total=size, visible=size > 0
+                )
             elif reply.HasField("volume"):
                 remaining_bytes, path = (
                     reply.volume.size,
@@ -265,10 +269,10 @@ def _import_one(session: Session, path: Path, *, check_only: bool) -> controller
         for reply in session.connection.stream(pieces):
             if reply.HasField("result"):
                 return reply.result
-            at = reply.progress
-            description = f"{enum_field_name(at, 'phase').lower()} {path.name}"
+            reported = reply.progress
+            description = f"{enum_field_name(reported, 'phase').lower()} {path.name}"
             progress.update(
-                task, description=description, completed=at.done, total=at.total or None
+                task, description=description, completed=reported.done, total=reported.total or None
             )
     raise ClientError(f"the controller did not report the result for {path}", "import it again")
 

@@ -47,8 +47,8 @@ class _ExporterKey:
         self, controller: str, key_id: str, message: bytes, signature: bytes
     ) -> bool:
         """Returns True if the signature is accepted."""
-        is_good = Ed25519Verifier().verify
-        return not self.public_key or is_good(self.public_key, message, signature)
+        verify = Ed25519Verifier().verify
+        return not self.public_key or verify(self.public_key, message, signature)
 
 
 @group.command("inspect", short_help="Show what bundles say about themselves. Works offline.")

@@ -53,12 +53,12 @@ def read_freeze(text: str) -> domain_pb2.ChangeFreeze:
     """Parses a freeze such as "2026-12-20/2027-01-02 holidays". Raises BadInput."""
     times, _, reason = text.strip().partition(" ")
     begin, slash, end = times.partition("/")
-    allows = reason.partition(" ")[0] == _LOCAL_EMERGENCIES
-    if allows:
+    allows_emergencies = reason.partition(" ")[0] == _LOCAL_EMERGENCIES
+    if allows_emergencies:
         reason = reason.partition(" ")[2]
     if not slash or not reason:
         raise BadInput(f"{text!r} is no freeze", "write it like '2026-12-20/2027-01-02 holidays'")
-    # Otherwise a slip would show only in the emergency, when the site may be cut off.
+    # Otherwise a typo would be noticed only in the emergency, when the site may be cut off.
     if reason.startswith("+") or _LOCAL_EMERGENCIES in reason:
         raise BadInput(
             f"the only option of a freeze is {_LOCAL_EMERGENCIES}, before the reason: {text!r}",
@@ -68,7 +68,7 @@ def read_freeze(text: str) -> domain_pb2.ChangeFreeze:
         begin_time=parse_time(begin),
         end_time=parse_time(end),
         reason=reason,
-        allows_local_emergencies=allows,
+        allows_local_emergencies=allows_emergencies,
     )
 
 
@@ -99,14 +99,17 @@ def _each(read: Callable[[str], Any]) -> Callable[[Any, Any, Sequence[str]], Seq
     """Returns the callback of a repeatable option whose value "none" removes all values."""
 
     def read_all(context: click.Context, option: click.Parameter, texts: Sequence[str]) -> Any:
-        # An empty list is a value, and an empty tuple is none.
+        # An empty list clears the field. An empty tuple means that the option was not given.
         return [] if tuple(texts) in (("none",), ("",)) else tuple(map(read, texts))
 
     return read_all
 
 
-def _approval_warning(domain: domain_pb2.Domain, given: Mapping[str, Any]) -> str:
-    if given.get("requires_approval") is False and domain.approval_domain not in ("", domain.id):
+def _approval_warning(domain: domain_pb2.Domain, option_values: Mapping[str, Any]) -> str:
+    if option_values.get("requires_approval") is False and domain.approval_domain not in (
+        "",
+        domain.id,
+    ):
         return f"changes in {domain.id} still need approval, because {domain.approval_domain} above it requires that"
     return ""
 
@@ -219,8 +222,8 @@ def get_domains(session: Session, name: str, **given: Any) -> None:
     souverixctl get domain edge-zone-a3 -o yaml
     """
     if name and not DOMAINS.watches_one(given):
-        reply, found = DOMAINS.fetch(session, name)
-        present_rows(session, reply, DOMAINS.columns, [found])
+        reply, domain = DOMAINS.fetch(session, name)
+        present_rows(session, reply, DOMAINS.columns, [domain])
         return
     request = domain_pb2.ListDomainsRequest(view=domain_pb2.DOMAIN_VIEW_SUMMARY)
     note_freshness(

@@ -162,21 +162,21 @@ def draw(
     branches: dict[str, Tree] = {}
     for each in domains:  # parents come before children
         label = _label(each, linked.get(each.id))
-        above = branches.get(each.parent)
-        branches[each.id] = Tree(label) if above is None else above.add(label)
-        if above is None:
+        parent_branch = branches.get(each.parent)
+        branches[each.id] = Tree(label) if parent_branch is None else parent_branch.add(label)
+        if parent_branch is None:
             trees.append(branches[each.id])
     return trees
 
 
 def format_storage(storage: controller_pb2.LogStorage) -> list[str]:
     """Describes how much disk space a log uses."""
-    used = storage.store_bytes - storage.store_free_bytes
-    store, used_of_it, archive = (
-        format_size(count) for count in (storage.store_bytes, used, storage.archive_bytes)
+    used_bytes = storage.store_bytes - storage.store_free_bytes
+    store, used_size, archive = (
+        format_size(count) for count in (storage.store_bytes, used_bytes, storage.archive_bytes)
     )
     parts = [
-        f"store {used_of_it} used of {store} from commit {storage.start_offset}",
+        f"store {used_size} used of {store} from commit {storage.start_offset}",
         f"archive {archive} in {counted(storage.archive_segments, 'file')} before commit {storage.archived_offset}",
     ]
     if storage.limit_gib:
@@ -184,14 +184,14 @@ def format_storage(storage: controller_pb2.LogStorage) -> list[str]:
     return parts
 
 
-def _history_line(kept: controller_pb2.KeptHistory, domains: Container[str]) -> str:
+def _history_line(retention: controller_pb2.KeptHistory, domains: Container[str]) -> str:
     """Describes how long history is kept. A domain that is not among `domains` may be a typing error."""
-    subject = f"history of {kept.domain}" if kept.domain else "history"
-    if kept.domain and kept.domain not in domains:
+    subject = f"history of {retention.domain}" if retention.domain else "history"
+    if retention.domain and retention.domain not in domains:
         subject += " (not in the tree below)"
-    if kept.hold:
+    if retention.hold:
         return f"{subject}: on hold, nothing is removed"
-    return f"{subject}: reports {kept.reports_days:g}d, state {kept.state_days:g}d"
+    return f"{subject}: reports {retention.reports_days:g}d, state {retention.state_days:g}d"
 
 
 @group.command("status", short_help="Show the whole federation.")
@@ -203,42 +203,44 @@ def status(session: Session, domain: str) -> None:
     souverixctl federation status
     souverixctl federation status -o json | jq .status.headHash
     """
-    own = session.connection.call(controller_pb2.GetStatusRequest())
+    controller_status = session.connection.call(controller_pb2.GetStatusRequest())
     topology = fetch_domains(session, domain)
     peers = _visible_peers(session)
     if not session.output.is_table:
         session.output.document(
             {
-                "status": as_document(own),
+                "status": as_document(controller_status),
                 "topology": as_document(topology),
                 "peers": as_document(peers),
             }
         )
         return
-    role = styled("leader", "green") if own.leader else styled("standby", "yellow")
+    role = styled("leader", "green") if controller_status.leader else styled("standby", "yellow")
     session.output.line(
-        styled(own.controller, "bold"),
-        f"domain {own.domain}",
-        f"replica {own.replica or NOTHING}",
+        styled(controller_status.controller, "bold"),
+        f"domain {controller_status.domain}",
+        f"replica {controller_status.replica or NOTHING}",
         role,
-        f"version {own.version or '-'}",
+        f"version {controller_status.version or '-'}",
     )
     session.output.line(
-        f"log {own.log_kind or '-'}",
-        f"incarnation {own.incarnation}",
-        f"applied {own.applied_offset} of {own.next_offset}",
-        f"sync {sync_strategy(own.sync)}" if own.HasField("sync") else "no parent",
-        f"{counted(own.connected_nodes, 'node')} connected",
+        f"log {controller_status.log_kind or '-'}",
+        f"incarnation {controller_status.incarnation}",
+        f"applied {controller_status.applied_offset} of {controller_status.next_offset}",
+        f"sync {sync_strategy(controller_status.sync)}"
+        if controller_status.HasField("sync")
+        else "no parent",
+        f"{counted(controller_status.connected_nodes, 'node')} connected",
     )
-    if own.HasField("log_storage"):
-        session.output.line(*format_storage(own.log_storage))
-    shown = {each.id for each in topology.domains}
-    for kept in own.kept_history:
-        session.output.line(_history_line(kept, shown))
-    for payload in own.missing_payloads:
+    if controller_status.HasField("log_storage"):
+        session.output.line(*format_storage(controller_status.log_storage))
+    domain_ids = {each.id for each in topology.domains}
+    for retention in controller_status.kept_history:
+        session.output.line(_history_line(retention, domain_ids))
+    for payload in controller_status.missing_payloads:
         session.output.line(f"payload {payload.digest} is not here: {payload.reason}")
-    if not own.leader and own.leader_address:
-        session.output.line(f"the leader is {own.leader_address}")
+    if not controller_status.leader and controller_status.leader_address:
+        session.output.line(f"the leader is {controller_status.leader_address}")
     session.output.line()
     for tree in draw(topology.domains, peers.peers):
         session.output.show(tree)

@@ -136,7 +136,7 @@ def discard_batch(session: Session, **given: Any) -> None:
     _decide(session, "DISCARD", given)
 
 
-def _decide(session: Session, decision: str, given: dict[str, Any]) -> None:
+def _decide(session: Session, decision: str, option_values: dict[str, Any]) -> None:
     request = controller_pb2.DecideUnappliedBatchRequest(decision=f"BATCH_DECISION_{decision}")
-    reply = send(session, request, given)
-    present_write(session, reply, f"{given['name']} {decision.lower()}ed")
+    reply = send(session, request, option_values)
+    present_write(session, reply, f"{option_values['name']} {decision.lower()}ed")

@@ -364,8 +364,10 @@ def upload(session: Session, path: str, domain: str) -> artifact_pb2.UploadSbomR
     content = read_file(path)
 
     def pieces() -> Iterator[artifact_pb2.UploadSbomRequest]:
-        for at in range(0, len(content), PIECE_BYTES):
-            yield artifact_pb2.UploadSbomRequest(data=content[at : at + PIECE_BYTES], domain=domain)
+        for offset in range(0, len(content), PIECE_BYTES):
+            yield artifact_pb2.UploadSbomRequest(
+                data=content[offset : offset + PIECE_BYTES], domain=domain
+            )
 
     return session.connection.call(pieces)
 

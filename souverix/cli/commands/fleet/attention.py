@@ -32,8 +32,8 @@ def _kind(item: attention_pb2.AttentionItem) -> str:
 def _state(item: attention_pb2.AttentionItem) -> Cell:
     """Returns the state, and who set it: "ACKNOWLEDGED by user:alice". Says so if the item may be outdated."""
     by = f" by {item.mark_principal}" if item.mark_principal else ""
-    known = " (as last known)" if item.HasField("unreachable_since_time") else ""
-    return coloured(f"{enum_field_name(item, 'state')}{by}{known}")
+    staleness = " (as last known)" if item.HasField("unreachable_since_time") else ""
+    return coloured(f"{enum_field_name(item, 'state')}{by}{staleness}")
 
 
 COLUMNS: Columns = {
@@ -99,8 +99,8 @@ def get_attention(session: Session, name: str, **given: Any) -> None:
     souverixctl get attention --watch -o json
     """
     if name and not ITEMS.watches_one(given):
-        found, item = ITEMS.fetch(session, name)
-        present_rows(session, found, COLUMNS, [item])
+        get_reply, item = ITEMS.fetch(session, name)
+        present_rows(session, get_reply, COLUMNS, [item])
         return
     request = attention_pb2.ListAttentionItemsRequest()
     reply = send_list(session, request, given, COLUMNS, "nothing needs attention", name)
@@ -120,14 +120,21 @@ def get_attention(session: Session, name: str, **given: Any) -> None:
             session.output.note(f"not known of the past: {', '.join(map(options.plain, kinds))}")
 
 
-#: What is said of an item that was given a state.
-_DONE = {"acknowledged": "acknowledged", "snoozed": "snoozed until {}", "open": "reopened"}
+#: The confirmation message for each new state of an item.
+_STATE_MESSAGES = {
+    "acknowledged": "acknowledged",
+    "snoozed": "snoozed until {}",
+    "open": "reopened",
+}
 
 
 @verbs.set_.command("attention")
 @ITEMS.argument
 @option(
-    "--state", "The new state.", type=click.Choice(list(_DONE), case_sensitive=False), required=True
+    "--state",
+    "The new state.",
+    type=click.Choice(list(_STATE_MESSAGES), case_sensitive=False),
+    required=True,
 )
 @option(
     "--duration DURATION",
@@ -160,5 +167,5 @@ def set_attention(session: Session, **given: Any) -> None:
     if state == "snoozed" and (snooze is None or seconds_of(snooze) <= 0):
         raise BadInput("--duration is missing or zero", "give a duration such as 2h")
     reply = send(session, attention_pb2.MarkAttentionItemRequest(), given)
-    done = _DONE[state].format(format_time(reply.item.mark.snooze_until))
+    done = _STATE_MESSAGES[state].format(format_time(reply.item.mark.snooze_until))
     present_write(session, reply, f"{_kind(reply.item)} of {reply.item.resource} {done}")

@@ -51,16 +51,16 @@ def get_blob(session: Session, source: str, name: str | None, path: str, replace
 
 
 def _digest_at(session: Session, id: str, name: str | None) -> str:
-    _, twin = NODES.fetch(session, f"nodes/{id.removeprefix('nodes/')}")
-    blobs = twin.inventory.blobs
-    found = [each for each in blobs if name in (None, each.name)]
-    if len(found) != 1:
+    _, node = NODES.fetch(session, f"nodes/{id.removeprefix('nodes/')}")
+    blobs = node.inventory.blobs
+    matches = [each for each in blobs if name in (None, each.name)]
+    if len(matches) != 1:
         names = ", ".join(each.name for each in blobs) or "none"
         raise BadInput(
-            f"node {id} has {len(found)} blobs{f' called {name}' if name else ''}",
+            f"node {id} has {len(matches)} blobs{f' called {name}' if name else ''}",
             f"choose one with --name; the node has: {names}",
         )
-    return str(found[0].digest)
+    return str(matches[0].digest)
 
 
 def save(session: Session, request: Any, path: str, replace: bool, max_bytes: int) -> None:
@@ -90,33 +90,35 @@ def _fetch(session: Session, request: Any, file: IO[bytes], max_bytes: int) -> N
     digest = request.digest
     hasher = hashlib.sha256()
     received = 0
-    size: int | None = None
-    breaks = 0
+    size_bytes: int | None = None
+    stalls = 0
     with session.output.progress() as progress:
         task = progress.add_task(digest[:19], total=None)
-        while size is None or received < size:
+        while size_bytes is None or received < size_bytes:
             before = received
             try:
                 request.offset = received
                 for piece in session.connection.stream(request):
-                    size = piece.size_bytes
-                    if piece.offset != received or received + len(piece.data) > size:
+                    size_bytes = piece.size_bytes
+                    if piece.offset != received or received + len(piece.data) > size_bytes:
                         raise NotIntact(f"{digest}: the parts of the value do not match")
-                    if size > max_bytes:
-                        raise ClientError(f"{digest} has {size} bytes; the maximum is {max_bytes}")
+                    if size_bytes > max_bytes:
+                        raise ClientError(
+                            f"{digest} has {size_bytes} bytes; the maximum is {max_bytes}"
+                        )
                     hasher.update(piece.data)
                     file.write(piece.data)
                     received += len(piece.data)
-                    progress.update(task, total=size, completed=received)
+                    progress.update(task, total=size_bytes, completed=received)
             except Refused as refused:
                 if not refused.is_retryable_elsewhere or (
-                    received == before and breaks + 1 >= MAX_BREAKS
+                    received == before and stalls + 1 >= MAX_BREAKS
                 ):
                     raise
-            breaks = breaks + 1 if received == before else 0
-            if size == 0 or (size is not None and received == size):
+            stalls = stalls + 1 if received == before else 0
+            if size_bytes == 0 or (size_bytes is not None and received == size_bytes):
                 break
-            if breaks >= MAX_BREAKS:
+            if stalls >= MAX_BREAKS:
                 raise ClientError(f"{digest}: the controller stops the download at byte {received}")
     if f"sha256:{hasher.hexdigest()}" != digest:
         raise NotIntact(

@@ -35,15 +35,15 @@ from souverix.v1 import command_pb2
 WAIT_MARGIN_S = 30.0
 
 
-def _done(issued: command_pb2.Command) -> str:
-    done = f"{issued.finished_target_count}/{issued.target_count}"
-    is_ending = issued.cancel_requested and not issued.done
+def _done(command: command_pb2.Command) -> str:
+    done = f"{command.finished_target_count}/{command.target_count}"
+    is_ending = command.cancel_requested and not command.done
     return f"{done} cancellation requested" if is_ending else done
 
 
-def _states(issued: command_pb2.Command) -> str:
+def _states(command: command_pb2.Command) -> str:
     """Counts the targets by state: "1 PENDING, 2 SUCCEEDED"."""
-    return _counts({field.name.upper(): n for field, n in issued.deliveries.ListFields()})
+    return _counts({field.name.upper(): n for field, n in command.deliveries.ListFields()})
 
 
 def _counts(states: Mapping[str, int]) -> str:
@@ -53,8 +53,8 @@ def _counts(states: Mapping[str, int]) -> str:
 def _answer(delivery: command_pb2.Delivery) -> str:
     """Returns a node's error, or its answer as "key=value" pairs."""
     answers = sorted(whole_numbers(dict(delivery.output)).items())
-    shown = ", ".join(f"{key}={value}" for key, value in answers if value not in ("", None))
-    return delivery.error_message or shown
+    text = ", ".join(f"{key}={value}" for key, value in answers if value not in ("", None))
+    return delivery.error_message or text
 
 
 COLUMNS: Columns = {
@@ -148,93 +148,97 @@ _issue_options = combined(
 _override_option = option("--override-constraints REASON", options.ABOUT_OVERRIDE)
 
 
-def _issue(session: Session, action: command_pb2.Action, given: dict[str, Any]) -> None:
-    nodes, domain = given["nodes"], given["domain"]
-    if bool(nodes) == bool(domain or given["filter"]):
+def _issue(session: Session, action: command_pb2.Action, option_values: dict[str, Any]) -> None:
+    nodes, domain = option_values["nodes"], option_values["domain"]
+    if bool(nodes) == bool(domain or option_values["filter"]):
         raise BadInput(
             "no target is given" if not nodes else "both nodes and --domain or --filter are given",
             "name nodes, or one --domain (with --subtree to include the domains below), or a --filter",
         )
-    if given["include_subtree"] and not domain:
+    if option_values["include_subtree"] and not domain:
         raise BadInput("--subtree needs --domain", "name the domain")
-    semantics = given.pop("semantics") or "AT_LEAST_ONCE"
+    semantics = option_values.pop("semantics") or "AT_LEAST_ONCE"
     request = command_pb2.IssueCommandRequest(
         action=action, semantics=f"DELIVERY_SEMANTICS_{semantics}"
     )
-    fill(request.targets, {**given, "nodes": [node.removeprefix("nodes/") for node in nodes]})
-    fill(request, given)
-    is_for_few = 0 < len(nodes) <= FEW_NODES
-    # Actions that change nothing have no --yes. The outcome of the others says how many nodes they are for.
-    if not (is_for_few or given.get("yes", True) or given["validate_only"]):
-        confirm(session, dry_run(session, request).command.target_count, given)
+    fill(
+        request.targets, {**option_values, "nodes": [node.removeprefix("nodes/") for node in nodes]}
+    )
+    fill(request, option_values)
+    has_few_targets = 0 < len(nodes) <= FEW_NODES
+    # Actions that change nothing have no --yes. For the others, a dry run counts the targets.
+    if not (has_few_targets or option_values.get("yes", True) or option_values["validate_only"]):
+        confirm(session, dry_run(session, request).command.target_count, option_values)
     reply = session.connection.call(request)
-    if given["validate_only"]:
+    if option_values["validate_only"]:
         present_rows(session, reply, FORECASTS, reply.forecasts)
         session.output.note(
             f"the command would go to {counted(reply.command.target_count, 'node')}; nothing was sent"
         )
         return
-    if given["wait"]:
-        limit = given["wait_timeout"]
+    if option_values["wait"]:
+        wait_timeout = option_values["wait_timeout"]
         _wait(
             session,
             reply.command,
-            seconds_of(limit) if limit else seconds_of(given["ttl"]) + WAIT_MARGIN_S,
+            seconds_of(wait_timeout)
+            if wait_timeout
+            else seconds_of(option_values["ttl"]) + WAIT_MARGIN_S,
         )
         return
     present_write(session, reply, _issued(reply.command))
     session.output.note(f"follow it with: souverixctl get command {reply.command.id} -w")
 
 
-def _issued(issued: command_pb2.Command) -> str:
-    return f"command {issued.id} issued to {counted(issued.target_count, 'node')}"
+def _issued(command: command_pb2.Command) -> str:
+    return f"command {command.id} issued to {counted(command.target_count, 'node')}"
 
 
 def _changes(
-    session: Session, issued: command_pb2.Command, limit_s: float | None = None
+    session: Session, command: command_pb2.Command, timeout_s: float | None = None
 ) -> Iterator[tuple[command_pb2.WatchDeliveriesResponse, Counter[str]]]:
     """Yields the steps of a watch, and the number of finished targets by state. Ends when all are finished, or after
-    `limit_s`.
+    `timeout_s`.
     """
     finished: set[str] = set()
     results: Counter[str] = Counter()
     for reply in session.connection.watch(
-        command_pb2.WatchDeliveriesRequest(name=issued.name), limit_s
+        command_pb2.WatchDeliveriesRequest(name=command.name), timeout_s
     ):
         each = reply.changed
         if each.state > command_pb2.DELIVERY_STATE_DISPATCHED and each.node not in finished:
             finished.add(each.node)
             results[enum_field_name(each, "state")] += 1
         yield reply, results
-        if len(finished) >= issued.target_count:
+        if len(finished) >= command.target_count:
             return
 
 
-def _wait(session: Session, issued: command_pb2.Command, limit_s: float) -> None:
+def _wait(session: Session, command: command_pb2.Command, timeout_s: float) -> None:
     """Shows progress until the command is finished, then its deliveries; of many, only those that did not succeed.
     Raises ClientError unless all targets succeeded.
     """
-    session.output.note(_issued(issued))
+    session.output.note(_issued(command))
     with session.output.progress() as progress:
-        task = progress.add_task(issued.id, total=issued.target_count or None)
-        for _, results in _changes(session, issued, limit_s):
+        task = progress.add_task(command.id, total=command.target_count or None)
+        for _, results in _changes(session, command, timeout_s):
             progress.update(
-                task, completed=results.total(), description=_counts(results) or issued.id
+                task, completed=results.total(), description=_counts(results) or command.id
             )
-    last = _present(session, issued.name, only_failed=issued.target_count > FEW_NODES)
+    last = _present(session, command.name, only_failed=command.target_count > FEW_NODES)
     if not last.done:
         raise WaitedTooLong(
-            f"command {issued.id} is not finished after {format_duration(limit_s)}",
-            f"it continues; follow it with: souverixctl get command {issued.id} -w",
+            f"command {command.id} is not finished after {format_duration(timeout_s)}",
+            f"it continues; follow it with: souverixctl get command {command.id} -w",
         )
     _require_success(last)
 
 
-def _require_success(ended: command_pb2.Command) -> None:
-    if ended.deliveries.succeeded < ended.target_count:
+def _require_success(command: command_pb2.Command) -> None:
+    if command.deliveries.succeeded < command.target_count:
         raise ClientError(
-            f"command {ended.id}: {_states(ended)}",
-            f"see the answer of each node with: souverixctl describe command {ended.id}",
+            f"command {command.id}: {_states(command)}",
+            f"see the answer of each node with: souverixctl describe command {command.id}",
         )
 
 
@@ -442,29 +446,29 @@ def _present(
     session: Session, name: str, *, in_full: bool = False, only_failed: bool = False
 ) -> command_pb2.Command:
     """Prints a command and its deliveries, and returns the command. `only_failed` shortens the table for people."""
-    shown = _fetch(session, name)
+    command = _fetch(session, name)
     request = command_pb2.ListDeliveriesRequest(name=name)
     if only_failed and session.output.is_table:
         request.states.extend(NOT_SUCCEEDED)
-    found = session.connection.fetch_all(request, 0)
+    deliveries = session.connection.fetch_all(request, 0)
     if not session.output.is_table:
-        session.output.document({"command": as_document(shown), **as_document(found)})
+        session.output.document({"command": as_document(command), **as_document(deliveries)})
     elif in_full:
-        for message in (shown, found):
+        for message in (command, deliveries):
             present_details(session, message, message)
     else:
-        show_table(session, COLUMNS, [shown])
+        show_table(session, COLUMNS, [command])
         if session.output.rows_only:
-            return shown
-        if shown.HasField("cancel_time"):
+            return command
+        if command.HasField("cancel_time"):
             requested, reason = (
-                format_time_with_age(shown.cancel_time),
-                shown.cancel_reason or "no reason given",
+                format_time_with_age(command.cancel_time),
+                command.cancel_reason or "no reason given",
             )
             session.output.line(
-                f"cancellation requested {requested} by {shown.cancel_principal}: {reason}"
+                f"cancellation requested {requested} by {command.cancel_principal}: {reason}"
             )
         session.output.line()
-        none = "all nodes succeeded" if only_failed else "the controller knows no targets yet"
-        show_table(session, DELIVERIES, found.deliveries, none)
-    return shown
+        empty_note = "all nodes succeeded" if only_failed else "the controller knows no targets yet"
+        show_table(session, DELIVERIES, deliveries.deliveries, empty_note)
+    return command

@@ -72,8 +72,8 @@ FIELD_COLUMNS = ("FIELD", "DESIRED", "ACTUAL", "SEVERITY", "NOTE")
 
 # The filter of the nodes that are listed.
 DRIFTING = "drift.state = DRIFTING OR drift.state = UNKNOWN"
-#: Status of a request for a domain if the name is that of a node. Callers who may see only a part of the tree get the
-#: second one.
+#: Status codes of a request for a domain whose name is that of a node. Callers who see only a part of the tree get
+#: PERMISSION_DENIED.
 MAYBE_A_NODE = (StatusCode.NOT_FOUND, StatusCode.PERMISSION_DENIED)
 NODE_FIELDS = FieldMask(paths=["name", "id", "domain", "drift"])
 
@@ -147,28 +147,28 @@ def _show_domains(
     request = node_pb2.ListNodesRequest(
         domain=domain, include_subtree=subtree, filter=DRIFTING, read_mask=NODE_FIELDS, **as_of
     )
-    found = session.connection.fetch_all(request, limit)
+    nodes_reply = session.connection.fetch_all(request, limit)
     if not session.output.is_table:
         session.output.document(
-            as_document(domains) | {"nodes": as_document(found).get("nodes", [])}
+            as_document(domains) | {"nodes": as_document(nodes_reply).get("nodes", [])}
         )
         return
     if not session.output.rows_only:
         show_table(session, DOMAIN_COLUMNS, domains.domains, "no domains")
         session.output.line()
-    worst_first = sorted(found.nodes, key=lambda each: (-each.drift.score, each.id))
+    worst_first = sorted(nodes_reply.nodes, key=lambda each: (-each.drift.score, each.id))
     show_table(session, NODE_COLUMNS, worst_first, "no node drifts")
     note_freshness(session, domains)
 
 
 def _show_node(session: Session, id: str, watch: bool, as_of: Mapping[str, Any]) -> None:
-    reply, twin = NODES.fetch(session, f"nodes/{id}", **as_of)
+    reply, node = NODES.fetch(session, f"nodes/{id}", **as_of)
 
     def show_parts() -> None:
-        show_table(session, NODE_COLUMNS, [twin])
+        show_table(session, NODE_COLUMNS, [node])
         session.output.line()
-        session.output.table(FIELD_COLUMNS, field_rows(twin.drift), "no differences")
-        policy, config = twin.drift.policy_drift, twin.drift.config_drift
+        session.output.table(FIELD_COLUMNS, field_rows(node.drift), "no differences")
+        policy, config = node.drift.policy_drift, node.drift.config_drift
         if policy.violations:
             session.output.note(
                 f"compliance with the rules of its policies: {policy.compliance_score:.0%},"
@@ -179,7 +179,7 @@ def _show_node(session: Session, id: str, watch: bool, as_of: Mapping[str, Any])
             session.output.note(f"and {counted(more, 'more difference')}")
 
     if watch:
-        _watch(session, filter=f"id = {twin.id}")
+        _watch(session, filter=f"id = {node.id}")
     else:
         present(session, reply, show_parts)
 
@@ -230,19 +230,19 @@ def revoke(session: Session, **given: Any) -> None:
     present_write(session, reply, f"waiver of {given['field']} of {reply.node.id} revoked")
 
 
-def field_rows(found: drift_pb2.Drift) -> list[list[Cell]]:
+def field_rows(drift: drift_pb2.Drift) -> list[list[Cell]]:
     """Returns the fields that differ, are unknown or are waived, as rows of FIELD_COLUMNS."""
-    rows = [_field_row(each, each.impact) for each in found.version_drifts]
-    rows += [_field_row(each, "") for each in found.config_drift.details]
-    rows += [_field_row(each, each.impact) for each in found.component_drifts]
-    if _is_other_policy(found.policy_drift):
-        rows.append(_field_row(found.policy_drift, _policy_note(found.policy_drift)))
+    rows = [_field_row(each, each.impact) for each in drift.version_drifts]
+    rows += [_field_row(each, "") for each in drift.config_drift.details]
+    rows += [_field_row(each, each.impact) for each in drift.component_drifts]
+    if _is_other_policy(drift.policy_drift):
+        rows.append(_field_row(drift.policy_drift, _policy_note(drift.policy_drift)))
     rows += [
         _field_row(each, f"limit of policy {options.short_name(each.policy)}")
-        for each in found.policy_drift.values
+        for each in drift.policy_drift.values
     ]
-    rows += [[name, "", "", "", coloured("UNKNOWN")] for name in found.unknown_fields]
-    for each in found.waived:
+    rows += [[name, "", "", "", coloured("UNKNOWN")] for name in drift.unknown_fields]
+    for each in drift.waived:
         waiver = each.waiver
         end = format_time(waiver.expire_time)
         note = f"waived until {end} by {waiver.principal}: {waiver.reason}"
@@ -251,47 +251,47 @@ def field_rows(found: drift_pb2.Drift) -> list[list[Cell]]:
 
 
 def _field_row(
-    each: drift_pb2.VersionDrift
+    difference: drift_pb2.VersionDrift
     | drift_pb2.ConfigDifference
     | drift_pb2.PolicyDrift
     | drift_pb2.ValueDrift
     | drift_pb2.ComponentDrift,
     note: str,
 ) -> list[Cell]:
-    if isinstance(each, drift_pb2.VersionDrift):
-        field, desired, actual = "target_version", each.desired, each.actual
-    elif isinstance(each, drift_pb2.PolicyDrift):
+    if isinstance(difference, drift_pb2.VersionDrift):
+        field, desired, actual = "target_version", difference.desired, difference.actual
+    elif isinstance(difference, drift_pb2.PolicyDrift):
         field = "policy_version"
-        desired = f"{each.policy} {each.policy_version}".strip()
-        actual = f"{each.actual_policy} {each.actual_version}".strip()
-    elif isinstance(each, drift_pb2.ComponentDrift):
-        field, desired, actual = each.field, each.desired, each.actual
-    elif isinstance(each, drift_pb2.ValueDrift):
-        field, desired, actual = f"measured.{each.value}", each.limit, each.actual
+        desired = f"{difference.policy} {difference.policy_version}".strip()
+        actual = f"{difference.actual_policy} {difference.actual_version}".strip()
+    elif isinstance(difference, drift_pb2.ComponentDrift):
+        field, desired, actual = difference.field, difference.desired, difference.actual
+    elif isinstance(difference, drift_pb2.ValueDrift):
+        field, desired, actual = f"measured.{difference.value}", difference.limit, difference.actual
     else:
-        field = f"configuration.{each.field}"
-        desired = _value(each.desired) if each.HasField("desired") else ""
-        actual = _value(each.actual) if each.HasField("actual") else ""
-    return [field, desired, actual, word(each, "severity"), note]
+        field = f"configuration.{difference.field}"
+        desired = _value(difference.desired) if difference.HasField("desired") else ""
+        actual = _value(difference.actual) if difference.HasField("actual") else ""
+    return [field, desired, actual, word(difference, "severity"), note]
 
 
-def _is_other_policy(each: drift_pb2.PolicyDrift) -> bool:
+def _is_other_policy(difference: drift_pb2.PolicyDrift) -> bool:
     """Returns True if the node follows another policy, or another version of it.
 
     Otherwise the message only counts violations of rules, which have their own rows.
     """
     return any(
-        wanted and found and wanted != found
-        for wanted, found in (
-            (each.policy, each.actual_policy),
-            (each.policy_version, each.actual_version),
+        desired and actual and desired != actual
+        for desired, actual in (
+            (difference.policy, difference.actual_policy),
+            (difference.policy_version, difference.actual_version),
         )
     )
 
 
-def _policy_note(each: drift_pb2.PolicyDrift) -> str:
-    is_dated = each.HasField("stale_by")
-    return f"declared {format_duration(seconds_of(each.stale_by))} ago" if is_dated else ""
+def _policy_note(difference: drift_pb2.PolicyDrift) -> str:
+    has_age = difference.HasField("stale_by")
+    return f"declared {format_duration(seconds_of(difference.stale_by))} ago" if has_age else ""
 
 
 def _value(value: Value) -> str:

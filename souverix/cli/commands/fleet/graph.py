@@ -146,13 +146,13 @@ def get_graph(
         note_freshness(session, reply)
 
 
-def _watch(session: Session, vertex: str, given: dict[str, Any]) -> None:
+def _watch(session: Session, vertex: str, option_values: dict[str, Any]) -> None:
     def fetch_root(root: str) -> graph_pb2.GetGraphResponse:
         request = graph_pb2.GetGraphRequest(root=root, depth=1, page_size=1)
         return session.connection.call(request)
 
     request = graph_pb2.WatchGraphRequest(root=resolve_vertex(vertex, fetch_root).vertices[0].name)
-    fill(request, given)
+    fill(request, option_values)
     watch_graph(session, request)
 
 

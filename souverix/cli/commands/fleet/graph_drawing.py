@@ -52,18 +52,18 @@ def draw_tree(reply: graph_pb2.GetGraphResponse) -> Tree:
     The reply must contain at least the root vertex.
     """
     vertices = {vertex.name: vertex for vertex in reply.vertices}
-    above = _found_by(reply.edges, vertices)
+    parent_edges = _parent_edges(reply.edges, vertices)
     root = Tree(vertex_line(reply.vertices[0]))
     branches = {reply.vertices[0].name: root}
     for vertex in reply.vertices[1:]:
-        edge = above[vertex.name]
+        edge = parent_edges[vertex.name]
         parent = start_of(edge) if edge.to == vertex.name else edge.to
         label = _edge_text(edge, outwards=edge.to == vertex.name).append(" ")
         branches[vertex.name] = branches[parent].add(label.append_text(vertex_line(vertex)))
-    led = {id(edge) for edge in above.values()}
+    tree_edges = {id(edge) for edge in parent_edges.values()}
     for edge in reply.edges:
         branch = branches.get(start_of(edge))
-        if id(edge) not in led and branch is not None:
+        if id(edge) not in tree_edges and branch is not None:
             branch.add(
                 _edge_text(edge, outwards=True).append(
                     f" {escape_unprintable(edge.to)}", style="dim"
@@ -72,17 +72,17 @@ def draw_tree(reply: graph_pb2.GetGraphResponse) -> Tree:
     return root
 
 
-def _found_by(
+def _parent_edges(
     edges: Iterable[graph_pb2.Edge], vertices: Mapping[str, graph_pb2.Vertex]
 ) -> dict[str, graph_pb2.Edge]:
     """Returns, for each vertex, the first edge from a vertex that is nearer to the root."""
-    found: dict[str, graph_pb2.Edge] = {}
+    parent_edges: dict[str, graph_pb2.Edge] = {}
     for edge in edges:
         for near, far in ((start_of(edge), edge.to), (edge.to, start_of(edge))):
             one, other = vertices.get(near), vertices.get(far)
             if one is not None and other is not None and one.distance == other.distance - 1:
-                found.setdefault(far, edge)
-    return found
+                parent_edges.setdefault(far, edge)
+    return parent_edges
 
 
 def vertex_line(vertex: graph_pb2.Vertex) -> Text:
@@ -106,9 +106,9 @@ def edge_line(edge: graph_pb2.Edge, before: graph_pb2.Edge | None = None) -> Tex
     """Formats an edge with both ends and its health, and also its earlier health if that was different."""
     text = Text(f"{escape_unprintable(start_of(edge))} → {escape_unprintable(edge.to)}  ")
     text.append(enum_field_name(edge, "type").lower(), style="cyan")
-    was = health_word(before) if before is not None else ""
-    if was and was != health_word(edge):
-        text.append(f" {was} →", style="dim")
+    old_health = health_word(before) if before is not None else ""
+    if old_health and old_health != health_word(edge):
+        text.append(f" {old_health} →", style="dim")
     return _with_health(text, edge)
 
 

@@ -54,28 +54,28 @@ _details = combined(
 )
 
 
-def _check(given: dict[str, Any]) -> None:
+def _check(option_values: dict[str, Any]) -> None:
     details = {
         "--duration": "expire_time",
         "--exit-condition": "exit_condition",
         "--step": "step",
         "--hardware-serial": "hardware__serial",
     }
-    flags = [flag for flag, field in details.items() if given[field]]
+    flags = [flag for flag, field in details.items() if option_values[field]]
     if len(flags) > 1:
         raise BadInput(
             f"{' and '.join(flags)} belong to different transitions", "give only one of them"
         )
 
 
-def _complete(context: click.Context, parameter: click.Parameter, typed: str) -> list[str]:
+def _complete(context: click.Context, parameter: click.Parameter, incomplete: str) -> list[str]:
     """Offers transitions, and as the first argument also nodes."""
     nodes = (
         []
         if context.params.get("arguments")
-        else completion.names("nodes/*")(context, parameter, typed)
+        else completion.names("nodes/*")(context, parameter, incomplete)
     )
-    return [*nodes, *(each for each in _TRANSITION.choices if each.startswith(typed))]
+    return [*nodes, *(each for each in _TRANSITION.choices if each.startswith(incomplete))]
 
 
 @verbs.set_.command("lifecycle")
@@ -122,8 +122,8 @@ def set_lifecycle(session: Session, arguments: Sequence[str], **given: Any) -> N
         change_selected(session, given, write)
         return
     reply = write(name, given)
-    entered = reply.node.lifecycle
-    state = f" ({entered.state})" if entered.state else ""
+    lifecycle = reply.node.lifecycle
+    state = f" ({lifecycle.state})" if lifecycle.state else ""
     present_write(
-        session, reply, f"node {reply.node.id} is {enum_field_name(entered, 'phase')}{state}"
+        session, reply, f"node {reply.node.id} is {enum_field_name(lifecycle, 'phase')}{state}"
     )

@@ -77,13 +77,13 @@ def _standing(event: history_pb2.NodeEvent) -> str:
 
 
 def _local(event: history_pb2.NodeEvent) -> observation_pb2.LocalEvent:
-    """Returns what a node told, from an event with the aspect "local_event"."""
+    """Returns the node's own event from a log event with the aspect "local_event"."""
     document = MessageToDict(event.document)
     return ParseDict(document, observation_pb2.LocalEvent(), ignore_unknown_fields=True)
 
 
 def _time(event: history_pb2.NodeEvent) -> str:
-    """Returns when it happened. What a node told can be much older than the event in the log."""
+    """Returns the age of an event. A node's own event can be much older than its entry in the log."""
     if event.aspect == aspect_names.LOCAL_EVENT:
         return age(_local(event), "event_time")
     return age(event, "write_time")
@@ -106,14 +106,14 @@ def _content(event: history_pb2.NodeEvent) -> str:
     return " ".join(parts)
 
 
-def _completed_steps(entered: lifecycle_pb2.LifecycleState) -> str:
-    if entered.wipe_not_confirmed:
+def _completed_steps(lifecycle: lifecycle_pb2.LifecycleState) -> str:
+    if lifecycle.wipe_not_confirmed:
         return "wipe not confirmed"
-    if lifecycle_pb2.DECOMMISSION_STEP_WIPED in entered.completed_steps:
+    if lifecycle_pb2.DECOMMISSION_STEP_WIPED in lifecycle.completed_steps:
         return "wiped"
     # All steps but the unspecified one and the wipe.
     steps = len(lifecycle_pb2.DecommissionStep.keys()) - 2
-    return f"{len(entered.completed_steps)}/{steps}" if entered.completed_steps else ""
+    return f"{len(lifecycle.completed_steps)}/{steps}" if lifecycle.completed_steps else ""
 
 
 def _last_update(component: node_pb2.ComponentState) -> str:
@@ -121,8 +121,8 @@ def _last_update(component: node_pb2.ComponentState) -> str:
     if not component.updates:
         return ""
     newest = component.updates[0]
-    known = (newest.version, enum_field_name(newest, "state"), age(newest, "update_time"), "ago")
-    return " ".join(filter(None, known)) + (f": {newest.reason}" if newest.reason else "")
+    parts = (newest.version, enum_field_name(newest, "state"), age(newest, "update_time"), "ago")
+    return " ".join(filter(None, parts)) + (f": {newest.reason}" if newest.reason else "")
 
 
 COMPONENTS: Columns = {
@@ -229,7 +229,7 @@ def describe_node(
         options.refuse_others("--why", "name", "field")
         _show_why(session, node_pb2.ExplainNodeRequest(name=name, field=field))
         return
-    reply, twin = NODES.fetch(session, name, **as_of)
+    reply, node = NODES.fetch(session, name, **as_of)
     query = node_pb2.ListNodeEventsRequest(
         name=name,
         page_size=events,
@@ -238,17 +238,17 @@ def describe_node(
     )
     timeline = session.connection.call(query) if events else node_pb2.ListNodeEventsResponse()
     if not session.output.is_table:
-        session.output.document({"node": as_document(twin), **as_document(timeline)})
+        session.output.document({"node": as_document(node), **as_document(timeline)})
         return
     if as_of_time:
         session.output.note(f"state as known at {format_time(as_of_time)}")
     if not summary:
-        present_details(session, reply, twin)
+        present_details(session, reply, node)
         session.output.line()
-    show_table(session, NODES.columns, [twin])
+    show_table(session, NODES.columns, [node])
     session.output.line()
-    session.output.table(("", "DESIRED", "ACTUAL", ""), _side_by_side(twin), "")
-    obstacle = twin.effective_desired_state.change_obstacle
+    session.output.table(("", "DESIRED", "ACTUAL", ""), _side_by_side(node), "")
+    obstacle = node.effective_desired_state.change_obstacle
     if obstacle.reasons:
         end = (
             f"; it may be from {format_time(obstacle.end_time)}"
@@ -256,23 +256,23 @@ def describe_node(
             else ""
         )
         session.output.line(f"it must not be changed now: {'; '.join(obstacle.reasons)}{end}")
-    for kept in twin.kept_data:
+    for restriction in node.kept_data:
         session.output.line(
-            f"{enum_field_name(kept, 'kind').lower()} are kept in {kept.domain} by its data policy"
+            f"{enum_field_name(restriction, 'kind').lower()} are kept in {restriction.domain} by its data policy"
         )
     session.output.line()
-    session.output.table(FIELD_COLUMNS, field_rows(twin.drift), "no differences")
-    if twin.actual_state.components:
+    session.output.table(FIELD_COLUMNS, field_rows(node.drift), "no differences")
+    if node.actual_state.components:
         session.output.line()
-        show_table(session, COMPONENTS, twin.actual_state.components)
+        show_table(session, COMPONENTS, node.actual_state.components)
     if events:
         _show_timeline(session, timeline)
 
 
-def _side_by_side(twin: node_pb2.Node) -> list[list[Cell]]:
+def _side_by_side(node: node_pb2.Node) -> list[list[Cell]]:
     """Returns rows with the desired and the reported state of the node."""
-    desired, actual = twin.effective_desired_state.desired_state, twin.actual_state
-    decided = twin.effective_desired_state.decided_by
+    desired, actual = node.effective_desired_state.desired_state, node.actual_state
+    decided_by = node.effective_desired_state.decided_by
     version = (desired.target_version, actual.reported_version)
     # Configurations with the same content are the same, whatever their names.
     hashes = (desired.config_hash, actual.config_hash)
@@ -287,24 +287,24 @@ def _side_by_side(twin: node_pb2.Node) -> list[list[Cell]]:
             field = f"components.{name}.target_version"
             pairs.append((f"version of {name}", *version, version, field))
     rows: list[list[Cell]] = []
-    for what, wanted, found, (expected, reported), governed in pairs:
+    for label, desired_text, actual_text, (expected, reported), path in pairs:
         same = "" if expected in ("", reported) else "differs" if reported else "UNKNOWN"
-        source = f"by {decided[governed]}" if governed in decided else ""
-        rows.append([what, f"{wanted} {source}".strip(), found, coloured(same)])
-    rows.append(_policies(twin))
+        source = f"by {decided_by[path]}" if path in decided_by else ""
+        rows.append([label, f"{desired_text} {source}".strip(), actual_text, coloured(same)])
+    rows.append(_policies(node))
     rows.append(["health", "", word(actual.runtime, "health"), actual.runtime.health_reason])
     return rows
 
 
-def _policies(twin: node_pb2.Node) -> list[Cell]:
+def _policies(node: node_pb2.Node) -> list[Cell]:
     """Returns a row with the desired and the active policy. The active version is shown if the two differ."""
-    actual, compared = twin.actual_state, twin.drift.policy_drift
+    actual, compared = node.actual_state, node.drift.policy_drift
     in_force = f"{actual.policy} {actual.policy_version}".strip()
-    wanted = f"{compared.policy} {compared.policy_version}".strip()
-    wanted = wanted or twin.effective_desired_state.desired_state.policy
-    same = not wanted or in_force in (wanted, f"{wanted} {actual.policy_version}")
+    desired_text = f"{compared.policy} {compared.policy_version}".strip()
+    desired_text = desired_text or node.effective_desired_state.desired_state.policy
+    same = not desired_text or in_force in (desired_text, f"{desired_text} {actual.policy_version}")
     difference = "" if same else "differs" if in_force else "UNKNOWN"
-    return ["policy", wanted, in_force, coloured(difference)]
+    return ["policy", desired_text, in_force, coloured(difference)]
 
 
 def _digest(state: Any) -> str:
@@ -317,7 +317,7 @@ def _event_columns(events: Iterable[history_pb2.NodeEvent]) -> Columns:
     """Returns the columns for events of a node. The domain is shown only if the node has moved."""
     if len({event.domain for event in events}) > 1:
         return EVENTS
-    return {name: shown for name, shown in EVENTS.items() if name != "DOMAIN"}
+    return {name: source for name, source in EVENTS.items() if name != "DOMAIN"}
 
 
 def _show_timeline(session: Session, timeline: node_pb2.ListNodeEventsResponse) -> None:
@@ -354,15 +354,15 @@ def _show_history(
         for aspect in aspects:
             type_, columns = HISTORIES[aspect]
             rows = []
-            # A move copies the last transition. A renewed attestation is none.
+            # Skip the copy of the last transition that a move makes, and renewals of an attestation.
             for event in (e for e in reversed(reply.events) if not e.moved_from_domain):
                 document = MessageToDict(event.document)
                 if event.aspect == aspect and not document.get("renewal"):
                     body = ParseDict(document, type_(), ignore_unknown_fields=True)
-                    who = body.program if aspect == aspect_names.LOCAL_EVENT else event.principal
-                    rows.append([_time(event), *cells(columns, body), who])
-            none = f"the controller knows no {aspect} events of this node"
-            session.output.table(("SINCE", *columns, "BY"), rows, none)
+                    author = body.program if aspect == aspect_names.LOCAL_EVENT else event.principal
+                    rows.append([_time(event), *cells(columns, body), author])
+            empty_note = f"the controller knows no {aspect} events of this node"
+            session.output.table(("SINCE", *columns, "BY"), rows, empty_note)
 
     present(session, reply, show)
     note_freshness(session, reply)

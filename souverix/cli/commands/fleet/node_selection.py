@@ -19,47 +19,49 @@ from souverix.v1 import node_pb2
 selection_options = combined(options.target_options, yes_option)
 
 
-def selects_many(name: str, given: Mapping[str, Any]) -> bool:
+def selects_many(name: str, option_values: Mapping[str, Any]) -> bool:
     """Tells whether options select the nodes, instead of a name. Raises `BadInput` unless exactly one of them does."""
-    is_selection = bool(given["domain"] or given["filter"])
+    is_selection = bool(option_values["domain"] or option_values["filter"])
     if bool(name) == is_selection:
         raise BadInput(
             "both a node and a selection are given" if name else "no node is named",
             "name one node, or select many with --domain, --filter or -l",
         )
-    if given["include_subtree"] and not given["domain"]:
+    if option_values["include_subtree"] and not option_values["domain"]:
         raise BadInput("--subtree needs --domain", "name the domain")
-    if is_selection and (given["etag"] or options.is_given("request_id")):
+    if is_selection and (option_values["etag"] or options.is_given("request_id")):
         raise BadInput("--etag and --request-id are for one node", "remove them, or name the node")
     return is_selection
 
 
 def change_selected(
-    session: Session, given: Mapping[str, Any], change: Callable[[str, Mapping[str, Any]], object]
+    session: Session,
+    option_values: Mapping[str, Any],
+    change: Callable[[str, Mapping[str, Any]], object],
 ) -> None:
-    """Counts the selected nodes, asks, and calls `change` with the name of each and the options.
+    """Counts the selected nodes, asks for confirmation, and calls `change` with each node's name and the options.
 
     Raises `ClientError` if some could not be changed, and what `confirm` raises.
     """
     request = node_pb2.ListNodesRequest(page_size=1000)
-    fill(request, given)
+    fill(request, option_values)
     nodes = session.connection.fetch_all(request).nodes
     output = session.output
     by_domain = Counter(node.domain for node in nodes)
     if output.is_table:
         rows = [(name, str(count)) for name, count in by_domain.items()]
-        is_alone = request.domain and not request.include_subtree
-        hint = ": --subtree includes the domains below" if is_alone else ""
+        excludes_subtree = request.domain and not request.include_subtree
+        hint = ": --subtree includes the domains below" if excludes_subtree else ""
         output.table(("DOMAIN", "NODES"), rows, f"no node matches{hint}")
-    confirm(session, len(nodes), given)
+    confirm(session, len(nodes), option_values)
     refused = {}
     with output.progress() as progress:
         for node in progress.track(nodes, description="nodes"):
             try:
-                change(node.name, {**given, "request_id": None})
+                change(node.name, {**option_values, "request_id": None})
             except Refused as error:
                 refused[node.id] = str(error)
-    is_dry_run = given["validate_only"]
+    is_dry_run = option_values["validate_only"]
     if not output.is_table:
         output.document({"domains": dict(by_domain), "refused": refused, "dryRun": is_dry_run})
     elif refused:

@@ -104,13 +104,13 @@ def set_desired_state(
         changed = request.node
         changed.name, changed.etag = name, etag or ""
         if changes_parts(given) and not replace:
-            _, present = NODES.fetch(session, name)
-            copy_parts(present.desired_state, changed.desired_state)
-            changed.etag = etag or present.etag
-        named = fill_spec(changed.desired_state, given)
-        if not named and not replace:
+            _, current = NODES.fetch(session, name)
+            copy_parts(current.desired_state, changed.desired_state)
+            changed.etag = etag or current.etag
+        set_paths = fill_spec(changed.desired_state, given)
+        if not set_paths and not replace:
             raise BadInput("no change is given", "name a field, such as --target-version 2.1.0")
-        paths = ["desired_state"] if replace else [f"desired_state.{path}" for path in named]
+        paths = ["desired_state"] if replace else [f"desired_state.{path}" for path in set_paths]
         request.update_mask.paths[:] = paths
         return send(session, request, given)
 

@@ -49,9 +49,9 @@ PLACEMENT = FieldMask(paths=["id", "domain"])
 Reply = TypeVar("Reply")
 
 
-def mode(twin: node_pb2.Node) -> Cell:
+def mode(node: node_pb2.Node) -> Cell:
     """Returns the connectivity mode. If the node's controller cannot be reached, returns since when it is unknown."""
-    connectivity = twin.connectivity
+    connectivity = node.connectivity
     if not connectivity.HasField("unreachable_since_time"):
         return word(connectivity.link, "mode")
     since = age(connectivity, "unreachable_since_time")
@@ -60,19 +60,19 @@ def mode(twin: node_pb2.Node) -> Cell:
     )
 
 
-def last_seen(twin: node_pb2.Node) -> str:
+def last_seen(node: node_pb2.Node) -> str:
     """Returns the age of the last contact: the measured time if it is known, or else the recorded one."""
-    connectivity = twin.connectivity
+    connectivity = node.connectivity
     recorded = connectivity.last_known if connectivity.HasField("last_known") else connectivity.link
     return age(
         connectivity if connectivity.HasField("last_seen_time") else recorded, "last_seen_time"
     )
 
 
-def drift_score(twin: node_pb2.Node) -> str:
+def drift_score(node: node_pb2.Node) -> str:
     """Returns the score of the drift, or "?" if it is unknown."""
-    unknown = twin.drift.state == drift_pb2.DRIFT_STATE_UNKNOWN
-    return "?" if unknown else f"{twin.drift.score:g}" if twin.HasField("drift") else ""
+    unknown = node.drift.state == drift_pb2.DRIFT_STATE_UNKNOWN
+    return "?" if unknown else f"{node.drift.score:g}" if node.HasField("drift") else ""
 
 
 NODES = Resource(
@@ -138,9 +138,11 @@ def get_nodes(session: Session, name: str, **given: Any) -> None:
     souverixctl get node a1-gw-1 -o yaml
     """
     if name and not NODES.watches_one(given, "as_of_time"):
-        one = node_pb2.GetNodeRequest(name=name, as_of_time=given["as_of_time"])
-        found = _fetch_without_stale_policies(session, one, lambda: session.connection.call(one))
-        present_rows(session, found, NODES.columns, [found.node])
+        get_request = node_pb2.GetNodeRequest(name=name, as_of_time=given["as_of_time"])
+        reply = _fetch_without_stale_policies(
+            session, get_request, lambda: session.connection.call(get_request)
+        )
+        present_rows(session, reply, NODES.columns, [reply.node])
         return
     if given["group_by"]:
         _count(session, given)
@@ -148,13 +150,15 @@ def get_nodes(session: Session, name: str, **given: Any) -> None:
     request = node_pb2.ListNodesRequest()
     if name:
         request.domain = NODES.fetch(session, name, read_mask=PLACEMENT)[1].domain
-    is_alone = given["domain"] and not given["include_subtree"]
-    none = "no nodes; --subtree includes the domains below" if is_alone else "no nodes"
-    show = partial(listing.send_list, session, request, given, NODES.columns, none, name)
+    excludes_subtree = given["domain"] and not given["include_subtree"]
+    empty_note = (
+        "no nodes; --subtree includes the domains below" if excludes_subtree else "no nodes"
+    )
+    show = partial(listing.send_list, session, request, given, NODES.columns, empty_note, name)
     note_freshness(session, _fetch_without_stale_policies(session, request, show))
 
 
-#: Most values by which a controller counts.
+#: Maximum number of groups in a count.
 MAX_GROUPS = 1000
 COUNTS: Columns = {
     "VALUE": "value",
@@ -164,14 +168,14 @@ COUNTS: Columns = {
 }
 
 
-def _count(session: Session, given: Mapping[str, Any]) -> None:
+def _count(session: Session, option_values: Mapping[str, Any]) -> None:
     options.refuse_others(
         "--count-by", "group_by", "domain", "include_subtree", "filter", "as_of_time", "limit"
     )
     request = node_pb2.CountNodesRequest()
     if options.is_given("limit"):
-        request.max_groups = min(given["limit"] or MAX_GROUPS, MAX_GROUPS)
-    reply = send(session, request, given)
+        request.max_groups = min(option_values["limit"] or MAX_GROUPS, MAX_GROUPS)
+    reply = send(session, request, option_values)
     rows = list(reply.groups)
     if reply.HasField("other"):
         rows.append(node_pb2.NodeGroup(value="(others)", counts=reply.other))

@@ -75,7 +75,7 @@ def _upload(
     """Sends what the controller lacks of a file. Raises Refused."""
     size_bytes = Path(file.name).stat().st_size
     task = progress.add_task(digest[:19], total=size_bytes)
-    breaks, held_before = 0, -1
+    stalls, held_before = 0, -1
     while True:
         held_bytes = _held_bytes(session, digest)
 
@@ -91,10 +91,10 @@ def _upload(
         try:
             return session.connection.call(pieces).payload
         except Refused as refused:
-            breaks = breaks + 1 if held_bytes == held_before else 0
+            stalls = stalls + 1 if held_bytes == held_before else 0
             held_before = held_bytes
-            goes_on = refused.is_retryable_elsewhere or refused.reason == "UPLOAD_OFFSET"
-            if not goes_on or breaks >= MAX_BREAKS:
+            is_retryable = refused.is_retryable_elsewhere or refused.reason == "UPLOAD_OFFSET"
+            if not is_retryable or stalls >= MAX_BREAKS:
                 raise
 
 

@@ -74,22 +74,22 @@ def get_reconnects(session: Session, watch: bool, limit: int, **given: Any) -> N
         reply = session.connection.fetch_all(request, limit)
         # This request always includes the domains below.
         if request.domain and not given["include_subtree"]:
-            inside = [each for each in reply.reconnects if each.domain == request.domain]
+            in_domain = [each for each in reply.reconnects if each.domain == request.domain]
             del reply.reconnects[:]
-            reply.reconnects.extend(inside)
+            reply.reconnects.extend(in_domain)
         return reply
 
-    shown: dict[str, tuple[int, int, int]] = {}
+    last_progress: dict[str, tuple[int, int, int]] = {}
     write = session.output.open_table(tuple(COLUMNS))
     while watch:
         rows = []
         for each in fetch(0).reconnects:
             progress = (each.state, each.reports_staged, each.reports_applied)
-            if shown.get(each.node) != progress and session.output.is_table:
+            if last_progress.get(each.node) != progress and session.output.is_table:
                 rows.append(cells(COLUMNS, each))
-            elif shown.get(each.node) != progress:
+            elif last_progress.get(each.node) != progress:
                 session.output.stream_message(each)
-            shown[each.node] = progress
+            last_progress[each.node] = progress
         write(rows)
         time.sleep(POLL_INTERVAL_S)
     reply = fetch(limit)

@@ -28,7 +28,7 @@ WAVES = {
 }
 
 #: The budget for unavailable nodes, by domain.
-DOMAINS: Columns = {
+DOMAIN_COLUMNS: Columns = {
     "DOMAIN": "domain",
     "GRANTED": "granted.unavailable",
     "RETURNED": "returned.unavailable",
@@ -38,7 +38,7 @@ DOMAINS: Columns = {
     "MARKS": lambda domain: "unreachable" if domain.unreachable else "",
 }
 PLANNED: Columns = {"DOMAIN": "domain", "READY": "ready", "AWAY": "deferred"}
-NODES: Columns = {
+NODE_COLUMNS: Columns = {
     "NODE": "node",
     "DOMAIN": "domain",
     "WAVE": "wave",
@@ -70,7 +70,7 @@ def show_reasons(session: Session, reply: rollout_pb2.ExplainRolloutResponse) ->
     """Prints whether it is safe to go on with a rollout, and why nodes are not updated."""
     session.output.line(word(reply, "advice"), "; ".join(reply.reasons))
     _show_domains(session, reply.domains)
-    show_table(session, NODES, reply.nodes, "all nodes are updated")
+    show_table(session, NODE_COLUMNS, reply.nodes, "all nodes are updated")
     if reply.node_count > len(reply.nodes):
         session.output.note(f"{reply.node_count - len(reply.nodes)} more nodes are not updated")
 
@@ -114,12 +114,12 @@ def show_details(session: Session, reply: rollout_pb2.ExplainRolloutResponse) ->
     _show_domains(session, [each for each in top if each in busiest])
     if reply.nodes:
         session.output.line()
-        show_table(session, NODES, reply.nodes)
-    left = {
+        show_table(session, NODE_COLUMNS, reply.nodes)
+    omitted = {
         "domain": len(reply.domains) - len(busiest),
         "node": reply.node_count - len(reply.nodes),
     }
-    if more := [counted(number, f"more {noun}") for noun, number in left.items() if number]:
+    if more := [counted(number, f"more {noun}") for noun, number in omitted.items() if number]:
         session.output.note(f"{', '.join(more)}: see `rollout explain`")
 
 
@@ -127,17 +127,17 @@ def _show_domains(session: Session, domains: Sequence[rollout_pb2.RolloutDomain]
     """Prints the budget as a tree."""
     rows = []
     for domain in domains:
-        _, *numbers = cells(DOMAINS, domain)
+        _, *numbers = cells(DOMAIN_COLUMNS, domain)
         rows.append(("  " * _depth(domain, domains) + domain.domain, *numbers))
-    session.output.table(tuple(DOMAINS), rows, "no domain takes part yet")
+    session.output.table(tuple(DOMAIN_COLUMNS), rows, "no domain takes part yet")
 
 
 def _depth(domain: rollout_pb2.RolloutDomain, domains: Sequence[rollout_pb2.RolloutDomain]) -> int:
     """Returns how many domains are above one."""
     parents = {each.domain: each.parent for each in domains}
-    depth, above = 0, domain.parent
-    while above:
-        depth, above = depth + 1, parents.get(above, "")
+    depth, parent = 0, domain.parent
+    while parent:
+        depth, parent = depth + 1, parents.get(parent, "")
     return depth
 
 
@@ -149,6 +149,6 @@ def nodes_in(counts: rollout_pb2.RolloutWaveCounts) -> int:
 def _bar(counts: rollout_pb2.RolloutWaveCounts) -> str:
     """Draws the share of updated nodes, such as "█████░░░░░ 50%"."""
     nodes = nodes_in(counts)
-    full = BAR_WIDTH * counts.succeeded // nodes if nodes else 0
+    filled = BAR_WIDTH * counts.succeeded // nodes if nodes else 0
     share = f" {100 * counts.succeeded // nodes}%" if nodes else ""
-    return f"{'█' * full}{'░' * (BAR_WIDTH - full)}{share}"
+    return f"{'█' * filled}{'░' * (BAR_WIDTH - filled)}{share}"

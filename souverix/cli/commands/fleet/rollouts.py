@@ -34,22 +34,22 @@ from souverix.v1 import command_pb2, rollout_pb2
 _WAVE = re.compile(r"(?:(?P<name>[\w-]+): +)?(?:(?P<percent>[1-9]\d{0,2})%)? *(?P<filter>.*)")
 
 
-#: States that only a person or a later node changes.
+#: The states of a rollout that has ended. Only a person, or a node that joins later, changes them.
 ENDED = (rollout_pb2.ROLLOUT_STATE_COMPLETED, rollout_pb2.ROLLOUT_STATE_ABORTED)
 
 
 def read_wave(text: str) -> rollout_pb2.RolloutWave:
     """Parses a wave such as "canary: tags:lab", "10%" or "10% region = north". Raises BadInput."""
-    found = _WAVE.fullmatch(text.strip())
-    if found is None or not (found["percent"] or found["filter"]):
+    match = _WAVE.fullmatch(text.strip())
+    if match is None or not (match["percent"] or match["filter"]):
         raise BadInput(
             f"{text!r} is no wave",
             "write a filter or a percentage, such as 'canary: tags:lab' or 10%",
         )
     return rollout_pb2.RolloutWave(
-        name=found["name"] or "",
-        percent=int(found["percent"] or 0),
-        node_filter=found["filter"],
+        name=match["name"] or "",
+        percent=int(match["percent"] or 0),
+        node_filter=match["filter"],
     )
 
 

@@ -75,8 +75,8 @@ def attest(session: Session, name: str, wait: bool, **given: Any) -> None:
     """
     reply = send(session, attestation_pb2.AttestNodeRequest(name=name), given)
     if wait and not given["validate_only"]:
-        limit_s = seconds_of(given["wait_timeout"])
-        _wait(session, name, reply.demand_time.ToNanoseconds(), limit_s)
+        timeout_s = seconds_of(given["wait_timeout"])
+        _wait(session, name, reply.demand_time.ToNanoseconds(), timeout_s)
     else:
         present_write(
             session, reply, f"requested a new statement from node {options.short_name(name)}"
@@ -193,18 +193,18 @@ def _read(session: Session, name: str) -> attestation_pb2.GetAttestationResponse
     return session.connection.call(attestation_pb2.GetAttestationRequest(name=name))
 
 
-def _wait(session: Session, name: str, requested_ns: int, limit_s: float) -> None:
+def _wait(session: Session, name: str, requested_ns: int, timeout_s: float) -> None:
     """Waits until the node has answered the request, and shows the verdict. Raises ClientError."""
-    end_s = time.monotonic() + limit_s
+    deadline_s = time.monotonic() + timeout_s
     while True:
         reply = _read(session, name)
         entry = reply.attestation.attestation
         if entry.HasField("demand_time") and entry.demand_time.ToNanoseconds() >= requested_ns:
             break
-        if time.monotonic() >= end_s:
+        if time.monotonic() >= deadline_s:
             id = options.short_name(name)
             raise WaitedTooLong(
-                f"node {id} has not answered within {limit_s:g} s",
+                f"node {id} has not answered within {timeout_s:g} s",
                 f"the request stays valid; `souverixctl describe attestation {id}` shows the result later",
             )
         time.sleep(POLL_INTERVAL_S)
@@ -236,8 +236,8 @@ def _show(session: Session, attestation: attestation_pb2.Attestation) -> None:
             for each in entry.findings
             for part in each.parts
         ]
-        none = "the parts of the registers were not measured"
-        output.table(("REGISTER", "PART", "DIGEST"), parts, none)
+        empty_note = "the parts of the registers were not measured"
+        output.table(("REGISTER", "PART", "DIGEST"), parts, empty_note)
     pinned = {each.register: each.value for each in attestation.baseline.registers}
     registers: Columns = {
         "REGISTER": "register",

@@ -34,7 +34,7 @@ MAX_PASSPHRASE_BYTES = 1024
 MAX_SHOWN_CERTIFICATES = MAX_ROOTS + 12
 
 
-class _InTheWay(ClientError):
+class _FileExists(ClientError):
     """An existing file would have to be overwritten."""
 
     exit_code = ExitCode.CONFLICT
@@ -44,7 +44,7 @@ def require_new(directory: Path, *names: str) -> None:
     """Raises `ClientError` if one of the files already exists."""
     for name in names:
         if (directory / name).exists():
-            raise _InTheWay(
+            raise _FileExists(
                 f"{directory / name} already exists and is not overwritten",
                 "choose another place with --out, or move the file",
             )

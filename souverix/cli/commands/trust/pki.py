@@ -300,9 +300,9 @@ def issue(
     souverixctl pki issue node gw-7 --authority ca-edge-zone-a1 --csr gw-7.csr --out for-gw-7
     souverixctl pki issue user alice --authority ca-global --life 12h --out alice
     """
-    written = CHAIN_FILE if public_key else IDENTITY_FILE
+    file_name = CHAIN_FILE if public_key else IDENTITY_FILE
     if not replace:
-        require_new(out, written, ROOTS_FILE)
+        require_new(out, file_name, ROOTS_FILE)
     issuer = open_authority(above, passphrase)
     key = new_tls_key()
     certificate = issuer.issue(
@@ -341,8 +341,8 @@ def inspect(session: Session, path: Path, roots: Path | None) -> None:
     souverixctl pki inspect chain.pem --roots roots.pem
     """
     certificates = certificates_at(str(path))
-    beside = (path if path.is_dir() else path.parent) / ROOTS_FILE
-    trusted = read_roots(roots or beside) if roots or beside.is_file() else ()
+    default_roots = (path if path.is_dir() else path.parent) / ROOTS_FILE
+    trusted = read_roots(roots or default_roots) if roots or default_roots.is_file() else ()
     documents = [describe(certificate) for certificate in certificates]
     _show_all(session.output, documents)
     if not trusted:
@@ -401,7 +401,7 @@ def _text(label: str, value: Any) -> str:
 
 def _grouped(digits: str) -> str:
     """Formats a fingerprint in groups, so that people can read it aloud and compare it."""
-    return " ".join(digits[at : at + 4] for at in range(0, len(digits), 4))
+    return " ".join(digits[start : start + 4] for start in range(0, len(digits), 4))
 
 
 def _now() -> datetime:

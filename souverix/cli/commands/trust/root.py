@@ -139,10 +139,10 @@ def chain(session: Session, out: Path | None) -> None:
                 "configurations need no chain yet",
             )
         _write_chain(out, reply.chain)
-    given = reply.configured_public_key.hex()
+    trusted_root = reply.configured_public_key.hex()
 
     def show() -> None:
-        _show(session, root_keys(successions) or [given], given)
+        _show(session, root_keys(successions) or [trusted_root], trusted_root)
         if out is not None:
             session.output.note(f"the chain is in {out}")
 
@@ -163,30 +163,30 @@ def verify(session: Session, file: Path, root_key: bytes | None) -> None:
     souverixctl pki root verify root-chain.bin --root-key "$(cat root.pub)"
     """
     try:
-        found = read_chain(read_bounded(file, MAX_CHAIN_BYTES))
+        root_chain = read_chain(read_bounded(file, MAX_CHAIN_BYTES))
     except RootFileRefused as error:
         raise NotIntact(
             f"{file}: {error}", "get the file again: souverixctl pki root chain --out FILE"
         ) from error
-    roots = root_keys(found.successions)
-    given = root_key.hex() if root_key else ""
-    if given and given not in roots:
+    roots = root_keys(root_chain.successions)
+    trusted_root = root_key.hex() if root_key else ""
+    if trusted_root and trusted_root not in roots:
         raise NotIntact(
-            f"{file}: the chain does not contain root {given}",
+            f"{file}: the chain does not contain root {trusted_root}",
             "the chain is too old, or belongs to another federation",
         )
-    present(session, found, lambda: _show(session, roots, given))
+    present(session, root_chain, lambda: _show(session, roots, trusted_root))
 
 
-def _show(session: Session, roots: Sequence[str], given: str) -> None:
+def _show(session: Session, roots: Sequence[str], trusted_root: str) -> None:
     rows = []
-    for at, root in enumerate(roots):
+    for index, root in enumerate(roots):
         notes = {
-            "signed the bootstrap record": at == 0,
+            "signed the bootstrap record": index == 0,
             "current": root == roots[-1],
-            "trusted": root == given,
+            "trusted": root == trusted_root,
         }
-        rows.append([str(at), root, ", ".join(note for note, holds in notes.items() if holds)])
+        rows.append([str(index), root, ", ".join(note for note, holds in notes.items() if holds)])
     session.output.table(("ROOT", "PUBLIC KEY", ""), rows, "no roots: the chain is empty")
 
 
