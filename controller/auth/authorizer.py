@@ -235,8 +235,10 @@ class Authorizer:
         if root in reach:
             return
         if len(reach) > 1 or "include_subtree" not in request.DESCRIPTOR.fields_by_name:
-            message = (f"{principal.principal} may not see all domains at once; ask for a domain of: "
-            f"{_abbreviate(reach)}")
+            message = (
+                f"{principal.principal} may not see all domains at once; ask for a domain of: "
+                f"{_abbreviate(reach)}"
+            )
             raise _denied(method, principal.principal, message, role)
         request.domain, request.include_subtree = reach[0], True
 

@@ -176,7 +176,9 @@ class ReportIntake:
             digests = chunks_of(waiting.checked.report.inventory)
             if len(self._requested) + len(digests) > MAX_CHUNKS_WANTED and self._requested:
                 return
-            lacking = await self._blobs.lacking(Owned(self._link.domain, d) for d in digests)
+            lacking = await self._blobs.missing_for_owners(
+                Owned(self._link.domain, d) for d in digests
+            )
             missing = [each.digest for each in lacking]
             waiting.missing = set(missing)
             fresh = [digest for digest in missing if digest not in self._requested]

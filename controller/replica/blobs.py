@@ -74,7 +74,7 @@ class BlobStore:
             raise ChunkMissing(f"chunk {chunk.digest} is not here")
         return await self.get(chunk.digest)
 
-    async def whole(self, chunks: Iterable[str], max_bytes: int) -> bytes | None:
+    async def assemble(self, chunks: Iterable[str], max_bytes: int) -> bytes | None:
         """Returns the value that consists of these chunks, in order; None when a chunk is missing.
 
         Each chunk is verified. The caller must check the whole value against its own digest. Raises `InvalidChunk` when
@@ -97,7 +97,7 @@ class BlobStore:
             lambda: [d for d, path in paths.items() if not path.exists()]
         )
 
-    async def lacking(self, claimed: Iterable[Owned]) -> list[Owned]:
+    async def missing_for_owners(self, claimed: Iterable[Owned]) -> list[Owned]:
         """Returns those chunks that their domains must still send, each once, in order. Leaves out invalid ones."""
         claims = [each for each in dict.fromkeys(claimed) if each.is_valid]
         if not claims:

@@ -126,12 +126,12 @@ def permissions_to_change(change: node_pb2.DesiredState, mask: FieldMask) -> Per
     return VERSIONS if list(mask.paths) == ["target_version"] else POLICIES
 
 
-def check_autonomy(draft: WriteContext, permissions: Sequence[Permission]) -> None:
+def check_autonomy(context: WriteContext, permissions: Sequence[Permission]) -> None:
     """Raises `AuthorityError` if an unconfirmed write lacks a permission. Routing has checked the first one."""
-    if not draft.unconfirmed:
+    if not context.unconfirmed:
         return
-    identity = draft.proposal.identity
-    record = draft.proposal.state.authority.records.get(identity.domain)
+    identity = context.proposal.identity
+    record = context.proposal.state.authority.records.get(identity.domain)
     for permission in permissions:
         if record is None or not getattr(record.autonomy, permission.value):
             raise AuthorityError(
@@ -143,20 +143,20 @@ def check_autonomy(draft: WriteContext, permissions: Sequence[Permission]) -> No
 
 
 def declare_desired(
-    draft: WriteContext, domain: str, subject: str, change: node_pb2.DesiredState, mask: FieldMask
+    context: WriteContext, domain: str, subject: str, change: node_pb2.DesiredState, mask: FieldMask
 ) -> None:
     """Drafts a change of a node's desired state. Raises `InvalidWrite`."""
-    current = DESIRED_STATE.read(draft.proposal, domain, subject) or node_pb2.DesiredState()
+    current = DESIRED_STATE.read(context.proposal, domain, subject) or node_pb2.DesiredState()
     desired = apply_update_mask(mask, current, change)
     # The hash always belongs to its configuration, whatever the mask says.
     hashed = change if changes_field(mask, change, "configuration") else current
     desired.config_hash = hashed.config_hash
     check_size(desired, "desired_state")
-    draft.write(domain, subject, DESIRED_STATE, desired)
+    context.write(domain, subject, DESIRED_STATE, desired)
 
 
 def draft_node(
-    draft: WriteContext,
+    context: WriteContext,
     domain: str,
     subject: str,
     spec: node_pb2.NodeSpec,
@@ -166,7 +166,7 @@ def draft_node(
 
     Raises `AlreadyExists` if the id was ever used.
     """
-    proposal = draft.proposal
+    proposal = context.proposal
     if (
         subject in proposal.state.domains_of_subject
         or proposal.winner(Key(domain, subject, EXISTENCE)) is not None
@@ -175,17 +175,17 @@ def draft_node(
             f"{subject} is taken, or was once; ids are never used again", subject=subject
         )
     now = timestamp(proposal.wall_ms)
-    draft.write(domain, subject, EXISTENCE, facts_pb2.Existence(exists=True, time=now))
-    draft.write(
+    context.write(domain, subject, EXISTENCE, facts_pb2.Existence(exists=True, time=now))
+    context.write(
         domain,
         subject,
         PLACEMENT,
         facts_pb2.Placement(domain=domain, epoch=FIRST_EPOCH, time=now),
     )
-    draft.write(domain, subject, NODE_SPEC, spec)
+    context.write(domain, subject, NODE_SPEC, spec)
     if desired is not None:
-        draft.write(domain, subject, DESIRED_STATE, desired)
-    draft.write(
+        context.write(domain, subject, DESIRED_STATE, desired)
+    context.write(
         domain,
         subject,
         LIFECYCLE,

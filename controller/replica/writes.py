@@ -275,8 +275,10 @@ class Writer:
             if unconfirmed:
                 self._check_not_forwarded(call)
         mark = proposal.mark()
-        draft = WriteContext(proposal, call.caller.principal, unconfirmed, call.request_id, digest)
-        call.decide(draft)
+        context = WriteContext(
+            proposal, call.caller.principal, unconfirmed, call.request_id, digest
+        )
+        call.decide(context)
         # Only the last sequence number of each stream is needed: it covers those before it.
         positions = tuple({s: write.sequence for s, write in proposal.drafts_since(mark)}.items())
         if call.validate_only:
@@ -412,17 +414,17 @@ def check_repeat(earlier: bytes, request_id: str, digest: bytes) -> None:
         )
 
 
-def audit_override(draft: WriteContext, domain: str, resource: str, reason: str) -> None:
+def audit_override(context: WriteContext, domain: str, resource: str, reason: str) -> None:
     """Audits a client's `reason` for changing nodes in spite of their constraints or a freeze."""
     record = audit_pb2.AuditRecord(
-        principal=draft.principal,
+        principal=context.principal,
         action="constraints.overridden",
         resource=resource,
         outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
         message=reason,
-        request_id=draft.request_id,
+        request_id=context.request_id,
     )
-    write_audit(draft.proposal, record, domain=domain)
+    write_audit(context.proposal, record, domain=domain)
 
 
 def write_audit(proposal: Proposal, record: audit_pb2.AuditRecord, *, domain: str) -> StreamId:

@@ -71,7 +71,9 @@ class BlobDownloads(Part):
         """
         referring_domain = ""
         for domain, reference in _references_to(self._state, digest, sees):
-            if not await self._blobs.lacking(Owned(domain, d) for d in chunks_in(reference)):
+            if not await self._blobs.missing_for_owners(
+                Owned(domain, d) for d in chunks_in(reference)
+            ):
                 return domain, reference, True
             referring_domain = domain
         reporters = await self._blobs.owners.reported.of(digest)
@@ -80,13 +82,12 @@ class BlobDownloads(Part):
         return referring_domain, None, any(map(sees, (reporters or {self._own_domain}) | uploaders))
 
     def _not_found(self, digest: str, domain: str) -> NotFound:
-        """Returns the error for an unavailable blob. `domain` has an inventory that names it; empty if none is visible.
-        """
-        if restricting := restricting_domain(self._state, BLOBS, domain, self._own_domain):
+        """Returns the error for an unavailable blob. `domain` is that of a visible inventory that names it, if any."""
+        if restricted_by := restricting_domain(self._state, BLOBS, domain, self._own_domain):
             return NotFound(
-                f"{digest} is kept in {restricting} by its data policy; ask the controller of {restricting}",
+                f"{digest} is kept in {restricted_by} by its data policy; ask the controller of {restricted_by}",
                 digest=digest,
-                domain=restricting,
+                domain=restricted_by,
             )
         return NotFound(
             f"{digest} is not held here for a domain that you may read, or not whole; ask the controller of the node "

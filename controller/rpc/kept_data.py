@@ -17,14 +17,14 @@ def check_reader(replica: Replica, caller: Caller, kind: data_policy_pb2.DataKin
     Callers without a certificate or token are not refused: they only exist on loopback.
     """
     own_domain, issuer = replica.config.controller.domain, caller.issued_by
-    restricting = restricting_domain(replica.state, kind, own_domain, issuer) if issuer else ""
-    if restricting:
+    restricted_by = restricting_domain(replica.state, kind, own_domain, issuer) if issuer else ""
+    if restricted_by:
         label = enum_name(data_policy_pb2.DataKind.DESCRIPTOR, kind).lower()
         raise DataKept(
-            f"{label} are kept in {restricting} by its data policy, and {caller.principal} belongs to {issuer}: use a "
-            f"certificate or token of {restricting}",
+            f"{label} are kept in {restricted_by} by its data policy, and {caller.principal} belongs to {issuer}: "
+            f"use a certificate or token of {restricted_by}",
             principal=caller.principal,
-            domain=restricting,
+            domain=restricted_by,
         )
 
 
@@ -32,9 +32,9 @@ def redact_restricted_data(state: State, node: node_pb2.Node, caller: Caller) ->
     """Removes the observations of a node from the reply to a forwarded write, if they must not reach its client."""
     for controller in caller.via:
         reader = state.authority.domain_served_by(controller) or ""
-        restricting = restricting_domain(state, OBSERVATIONS, node.domain, reader)
-        if restricting:
+        restricted_by = restricting_domain(state, OBSERVATIONS, node.domain, reader)
+        if restricted_by:
             for field in ("inventory", "observations", "supply_chain"):
                 node.ClearField(field)
-            node.kept_data.add(kind=OBSERVATIONS, domain=restricting)
+            node.kept_data.add(kind=OBSERVATIONS, domain=restricted_by)
             return

@@ -93,14 +93,14 @@ class ResourceMethods(Part, Generic[M]):
             raise InvalidField("spec", "is required: it is the whole value")
         self._validate(request.spec)
 
-        def decide(draft: WriteContext) -> None:
-            check_domain(draft.proposal, domain)
-            if exists(draft.proposal, domain, subject):
+        def decide(context: WriteContext) -> None:
+            check_domain(context.proposal, domain)
+            if exists(context.proposal, domain, subject):
                 name = self.kind.name(domain, subject)
                 raise AlreadyExists(f"{name} exists; change it, or choose another id", subject=name)
-            now = timestamp(draft.proposal.wall_ms)
-            draft.write(domain, subject, EXISTENCE, facts_pb2.Existence(exists=True, time=now))
-            draft.write(domain, subject, self.kind.aspect, request.spec)
+            now = timestamp(context.proposal.wall_ms)
+            context.write(domain, subject, EXISTENCE, facts_pb2.Existence(exists=True, time=now))
+            context.write(domain, subject, self.kind.aspect, request.spec)
 
         return await self.write(request, caller, domain, subject, decide)
 
@@ -110,7 +110,7 @@ class ResourceMethods(Part, Generic[M]):
         self.kind.named(changed.name)
         mask = masks_below(request, changed, "spec")["spec"]
 
-        def apply(draft: WriteContext, old: Any) -> Any:
+        def apply(context: WriteContext, old: Any) -> Any:
             new = apply_update_mask(mask, old, changed.spec)
             self._validate(new)
             return new
@@ -123,11 +123,11 @@ class ResourceMethods(Part, Generic[M]):
         reason = getattr(request, "reason", "")
         check_text(reason, "reason")
 
-        def decide(draft: WriteContext) -> None:
-            self._current_value(draft.proposal, domain, subject, request.etag)
-            now = timestamp(draft.proposal.wall_ms)
+        def decide(context: WriteContext) -> None:
+            self._current_value(context.proposal, domain, subject, request.etag)
+            now = timestamp(context.proposal.wall_ms)
             existence = facts_pb2.Existence(exists=False, reason=reason, time=now)
-            draft.write(domain, subject, EXISTENCE, existence)
+            context.write(domain, subject, EXISTENCE, existence)
 
         return await self.write(request, caller, domain, subject, decide)
 
@@ -176,9 +176,9 @@ class ResourceMethods(Part, Generic[M]):
         """
         domain, subject = self.kind.named(named.name)
 
-        def decide(draft: WriteContext) -> None:
-            present = self._current_value(draft.proposal, domain, subject, named.etag)
-            draft.write(domain, subject, self.kind.aspect, change(draft, present))
+        def decide(context: WriteContext) -> None:
+            present = self._current_value(context.proposal, domain, subject, named.etag)
+            context.write(domain, subject, self.kind.aspect, change(context, present))
 
         return await self.write(request, caller, domain, subject, decide)
 

@@ -45,15 +45,15 @@ async def write(
     check_enums(request)
     reply, previewed = response_to(request), False
 
-    def decide_and_preview(draft: WriteContext) -> None:
+    def decide_and_preview(context: WriteContext) -> None:
         nonlocal previewed
-        check_autonomy(draft, permissions)
-        check_rules = RuleCheck(replica, caller, request, draft.proposal)
-        decide(draft._replace(check_rules=check_rules))
-        check_rules(draft)
+        check_autonomy(context, permissions)
+        check_rules = RuleCheck(replica, caller, request, context.proposal)
+        decide(context._replace(check_rules=check_rules))
+        check_rules(context)
         if request.validate_only:
             reply.Clear()  # The journal may decide again.
-            show(draft.proposal, reply)
+            show(context.proposal, reply)
             previewed = True
 
     result = await replica.writer.execute(
@@ -96,8 +96,8 @@ async def write_as_parent(
     Like `write`, but an autonomous controller never takes its place: two must not decide differently about one domain.
     """
 
-    def decide_as_master(draft: WriteContext) -> None:
-        if draft.unconfirmed:
+    def decide_as_master(context: WriteContext) -> None:
+        if context.unconfirmed:
             master = replica.state.authority.records[parent].master_of_record
             raise AuthorityError(
                 f"only the master-of-record of {parent} ({master}) may do this, and it cannot be reached now; retry "
@@ -105,7 +105,7 @@ async def write_as_parent(
                 domain=parent,
                 master=master,
             )
-        decide(draft)
+        decide(context)
 
     return await write(replica, request, caller, parent, resource, decide_as_master, show)
 

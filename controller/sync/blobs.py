@@ -146,7 +146,9 @@ class BlobExchange:
                     for write in scan.siblings(Key(domain, subject, INVENTORY)):
                         stream = StreamId(domain, write.origin, Lane.TELEMETRY)
                         named[stream, write.sequence] = _chunks_of(domain, write.body())
-                missing = await self._blobs.lacking(c for each in named.values() for c in each)
+                missing = await self._blobs.missing_for_owners(
+                    c for each in named.values() for c in each
+                )
                 lacking = set(missing)
                 for (stream, sequence), chunks in named.items():
                     driver.session.hold(stream, sequence, [c for c in chunks if c in lacking])
@@ -161,7 +163,7 @@ class BlobExchange:
     async def _look_up(
         self, driver: SessionDriver, requests: _Requests, chunks: Sequence[Owned]
     ) -> None:
-        missing = await self._blobs.lacking(chunks)
+        missing = await self._blobs.missing_for_owners(chunks)
         for owned in set(chunks).difference(missing):
             requests.expected.discard(owned)
             driver.value_settled(owned)
@@ -236,8 +238,8 @@ class BlobExchange:
         return True
 
     async def _answer(self, driver: SessionDriver, domain: str, chunks: Sequence[Owned]) -> None:
-        if chunks and (restricting := self._restricting_domain(driver, domain)):
-            await self._refuse(driver, chunks, restricting)
+        if chunks and (restricted_by := self._restricting_domain(driver, domain)):
+            await self._refuse(driver, chunks, restricted_by)
             return
         is_foreign = self._is_foreign(driver, domain)
         for owned in chunks:
@@ -271,16 +273,16 @@ class BlobExchange:
         return bool(restricting_domain(self._replica.state, BLOBS, domain, own_domain))
 
     async def _refuse(
-        self, driver: SessionDriver, chunks: Sequence[Owned], restricting: str
+        self, driver: SessionDriver, chunks: Sequence[Owned], restricted_by: str
     ) -> None:
         """Refuses chunks. The parent requested them before it knew the policy, or in spite of it."""
         for owned in chunks:
-            refusal = sync_pb2.Chunk(**owned._asdict(), missing=True, kept_by=restricting)
+            refusal = sync_pb2.Chunk(**owned._asdict(), missing=True, kept_by=restricted_by)
             driver.send(sync_pb2.Frame(chunk=refusal))
         detail = (
-            f"blobs are kept in {restricting} by its data policy: {len(chunks)} requested chunks"
+            f"blobs are kept in {restricted_by} by its data policy: {len(chunks)} requested chunks"
         )
-        await self._note_refusal(driver, "WantChunks", DataKept(detail, domain=restricting))
+        await self._note_refusal(driver, "WantChunks", DataKept(detail, domain=restricted_by))
 
     def _add_waiter(self, driver: SessionDriver, owned: Owned) -> bool:
         """Records that a parent waits for a chunk, unless it will not come, or too many are waited for."""
@@ -303,8 +305,8 @@ class BlobExchange:
     def _notify_waiters(self, chunk: sync_pb2.Chunk) -> None:
         owned = Owned(chunk.domain, chunk.digest)
         for waiting in self._waiters.pop(owned, ()):
-            if restricting := self._restricting_domain(waiting, chunk.domain):
-                self._spawn(self._refuse(waiting, [owned], restricting))
+            if restricted_by := self._restricting_domain(waiting, chunk.domain):
+                self._spawn(self._refuse(waiting, [owned], restricted_by))
             else:
                 waiting.send(sync_pb2.Frame(chunk=chunk))
 

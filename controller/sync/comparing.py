@@ -109,10 +109,10 @@ class StreamComparison:
         if stream.lane is not Lane.TELEMETRY:
             return
         state, reader = self._replica.state, self._session.peer_domain
-        if restricting := restricting_domain(state, OBSERVATIONS, stream.domain, reader):
+        if restricted_by := restricting_domain(state, OBSERVATIONS, stream.domain, reader):
             raise DataKept(
-                f"observations of {stream.domain} are kept in {restricting} by its data policy",
-                domain=restricting,
+                f"observations of {stream.domain} are kept in {restricted_by} by its data policy",
+                domain=restricted_by,
             )
 
     async def _run(self, search: Generator[Any, Any, Any]) -> Any:

@@ -74,15 +74,15 @@ class RevocationService(ResourceMethods[revocation_pb2.Revocation]):
             revocation_request = revocation_request._replace(principal=owner)
         subject = revocation_request.subject
 
-        def decide(draft: WriteContext) -> None:
-            facts = draft.proposal
+        def decide(context: WriteContext) -> None:
+            facts = context.proposal
             check_domain(facts, domain)
             name = self.kind.name(domain, subject)
             check_etag(request.etag, self.kind.etag(facts, domain, subject), name)
             self._check_quota(domain, subject)
             earlier = read_entry(facts, domain, subject)
             earlier_s = (earlier.issued_before_s or 0) if earlier is not None else 0
-            draft.write(
+            context.write(
                 domain,
                 subject,
                 REVOCATION,

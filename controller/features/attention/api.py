@@ -116,11 +116,11 @@ class AttentionService(Part):
         item = _forwarded_item(request) if was_seen else await self._item(request.name, caller)
         request.seen.CopyFrom(self._message(item))
 
-        def decide(draft: WriteContext) -> None:
-            check_etag(request.etag, item_etag(draft.proposal, item), request.name)
-            previous, now_ms = mark_key(item).read(draft.proposal), draft.proposal.wall_ms
+        def decide(context: WriteContext) -> None:
+            check_etag(request.etag, item_etag(context.proposal, item), request.name)
+            previous, now_ms = mark_key(item).read(context.proposal), context.proposal.wall_ms
             mark = new_mark(item, previous, request.state, request.reason, snooze_ms, now_ms)
-            draft.write(*mark_key(item), mark)
+            context.write(*mark_key(item), mark)
 
         def show(facts: Facts, reply: attention_pb2.MarkAttentionItemResponse) -> None:
             reply.item.CopyFrom(self._message(item, facts))

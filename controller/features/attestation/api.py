@@ -83,9 +83,9 @@ class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
         check_text(request.reason, "reason")
         domain = domain_to_write(self._state, subject, caller)
 
-        def decide(draft: WriteContext) -> None:
-            node_in(draft.proposal, subject, domain)
-            _demand(draft, domain, subject, request.reason)
+        def decide(context: WriteContext) -> None:
+            node_in(context.proposal, subject, domain)
+            _demand(context, domain, subject, request.reason)
 
         def show(facts: Facts, reply: attestation_pb2.AttestNodeResponse) -> None:
             demand = ATTESTATION_DEMAND.require(facts, domain, subject)
@@ -107,8 +107,8 @@ class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
             raise InvalidField("reason", "is required: why is it in order?")
         domain = domain_to_write(self._state, subject, caller)
 
-        def decide(draft: WriteContext) -> None:
-            proposal = draft.proposal
+        def decide(context: WriteContext) -> None:
+            proposal = context.proposal
             node_in(proposal, subject, domain)
             attestation = _acceptable(proposal, domain, subject, request.measurements_digest)
             expected = expected_in(proposal, domain)
@@ -123,8 +123,8 @@ class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
             before = installed_baseline(proposal, domain, subject, proposal.wall_ms)
             baseline = accepted(registers, attestation.public_key, expected, before)
             message = baseline_message(baseline, proposal.wall_ms, request.reason)
-            draft.write(domain, subject, ATTESTATION_BASELINE, message)
-            _demand(draft, domain, subject, "measurements were accepted")
+            context.write(domain, subject, ATTESTATION_BASELINE, message)
+            _demand(context, domain, subject, "measurements were accepted")
 
         def show(facts: Facts, reply: attestation_pb2.AcceptMeasurementsResponse) -> None:
             now_ms = freshness_of(self._replica).now_ms
@@ -146,14 +146,14 @@ class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
         )
 
 
-def _demand(draft: WriteContext, domain: str, subject: str, reason: str) -> None:
+def _demand(context: WriteContext, domain: str, subject: str, reason: str) -> None:
     """Writes a demand for a statement. Two demands never have the same time."""
-    now_ms = draft.proposal.wall_ms
-    earlier = ATTESTATION_DEMAND.read(draft.proposal, domain, subject)
+    now_ms = context.proposal.wall_ms
+    earlier = ATTESTATION_DEMAND.read(context.proposal, domain, subject)
     if earlier is not None:
         now_ms = max(now_ms, earlier.time.ToMilliseconds() + 1)
     demand = attestation_pb2.AttestationDemand(time=timestamp(now_ms), reason=reason)
-    draft.write(domain, subject, ATTESTATION_DEMAND, demand)
+    context.write(domain, subject, ATTESTATION_DEMAND, demand)
 
 
 def _acceptable(

@@ -71,20 +71,20 @@ class CommandService(Part):
             caller.traceparent,
         )
 
-        def decide(draft: WriteContext) -> None:
-            existing = draft.proposal.winner(Key(next(iter(facts)), subject, COMMAND))
+        def decide(context: WriteContext) -> None:
+            existing = context.proposal.winner(Key(next(iter(facts)), subject, COMMAND))
             if existing is not None:
                 # Commands are kept longer than request ids, so a repeat must be checked against the
                 # command.
-                check_repeat(existing.request_digest, request.request_id, draft.request_digest)
+                check_repeat(existing.request_digest, request.request_id, context.request_digest)
                 return
             for domain, fact in facts.items():
                 if request.override_constraints:
                     authorizer = self._replica.authorizer
                     fact.override_domain = authorizer.topmost(OVERRIDING_ROLE, caller, domain)
-                draft.write(domain, subject, COMMAND, fact)
+                context.write(domain, subject, COMMAND, fact)
             if request.override_constraints:
-                audit_override(draft, next(iter(facts)), subject, request.override_constraints)
+                audit_override(context, next(iter(facts)), subject, request.override_constraints)
 
         def show(current_facts: Facts, reply: command_pb2.IssueCommandResponse) -> None:
             reply.command.CopyFrom(_view(current_facts, command_id, facts, sees))
@@ -126,18 +126,18 @@ class CommandService(Part):
         check_text(request.reason, "reason")
         _view(self._state, command_id)
 
-        def decide(draft: WriteContext) -> None:
-            command = _view(draft.proposal, command_id)
+        def decide(context: WriteContext) -> None:
+            command = _view(context.proposal, command_id)
             check_etag(request.etag, command.etag, request.name)
             if command.done:
                 raise WrongState(
                     f"{request.name} is done; there is nothing to stop", subject=request.name
                 )
             cancel_request = facts_pb2.CancelRequest(command_id=command_id, reason=request.reason)
-            for domain in self._cancellable(draft, command_id):
+            for domain in self._cancellable(context, command_id):
                 key = Key(domain, request.name, COMMAND_CANCEL)
-                if draft.proposal.winner(key) is None:
-                    draft.write(*key, cancel_request)
+                if context.proposal.winner(key) is None:
+                    context.write(*key, cancel_request)
 
         def show(facts: Facts, reply: command_pb2.CancelCommandResponse) -> None:
             reply.command.CopyFrom(_view(facts, command_id))
@@ -219,10 +219,10 @@ class CommandService(Part):
         states = {field.number for field, _ in command.deliveries.ListFields()}
         return command if not request.states or states.intersection(request.states) else None
 
-    def _cancellable(self, draft: WriteContext, command_id: str) -> list[str]:
+    def _cancellable(self, context: WriteContext, command_id: str) -> list[str]:
         """Returns the domains in this controller's subtree with unfinished targets. Raises `OutOfReach` if none."""
         table = self._state.authority
-        facts = draft.proposal
+        facts = context.proposal
         targets = targets_of(facts, command_id)
         waiting = [each for each in targets if delivery_to(facts, each).state not in FINISHED]
         domains = list(dict.fromkeys(each.domain for each in waiting))

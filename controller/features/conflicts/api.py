@@ -114,17 +114,17 @@ class ConflictService(Part):
             )
         chosen = _chosen(state.conflicts.recorded[conflict_id][1].body_as(CONFLICT), request)
 
-        def decide(draft: WriteContext) -> None:
-            values = _open_values(draft.proposal, conflict_id, key)
-            siblings = draft.proposal.siblings(key)
+        def decide(context: WriteContext) -> None:
+            values = _open_values(context.proposal, conflict_id, key)
+            siblings = context.proposal.siblings(key)
             etag = etag_of(siblings, winner_of(key, siblings, state.rank))
             check_etag(request.etag, etag, f"{key.subject} {key.aspect}")
             restored = next(each for each in values if _is_write_of(each, chosen))
-            self._check_moved_node(draft.proposal, key, caller, is_winner=restored is values[0])
+            self._check_moved_node(context.proposal, key, caller, is_winner=restored is values[0])
             body = restored.body()
             if key.aspect == PLACEMENT:  # Nodes refuse frames of an earlier epoch.
                 body.epoch = max(each.body_as(PLACEMENT).epoch for each in values) + 1
-            draft.write(*key, body)
+            context.write(*key, body)
 
         return await write(
             self._replica,

@@ -56,13 +56,7 @@ from controller.rpc.services import Part
 from controller.rpc.watching import Watch, reply_of
 from controller.rpc.writes import write, write_as_parent
 from controller.sync.links import PeerView
-from federation.errors import (
-    AlreadyExists,
-    InvalidField,
-    InvalidWrite,
-    NotFound,
-    WrongState,
-)
+from federation.errors import AlreadyExists, InvalidField, InvalidWrite, NotFound, WrongState
 from federation.events.aspects import AUTHORITY, DOMAIN_SPEC, EXISTENCE
 from federation.events.identifiers import Key
 from federation.state.names import lost_in
@@ -277,12 +271,12 @@ class DomainMethods(Part):
             reason="created by a client",
         )
 
-        def decide(draft: WriteContext) -> None:
-            check_domain(draft.proposal, parent)
-            _require_new(draft.proposal, domain)
+        def decide(context: WriteContext) -> None:
+            check_domain(context.proposal, parent)
+            _require_new(context.proposal, domain)
             _require_depth(self._state, parent)
             term = self._state.authority.term_of(parent)
-            declare_domain(draft.write, declaration, term, draft.proposal.wall_ms)
+            declare_domain(context.write, declaration, term, context.proposal.wall_ms)
 
         return await self._write(request, caller, domain, decide, parent)
 
@@ -295,10 +289,10 @@ class DomainMethods(Part):
         check_domain(self._state, domain)
         mask = masks_below(request, changed, "spec")["spec"]
 
-        def decide(draft: WriteContext) -> None:
-            check_domain(draft.proposal, domain)
-            check_etag(changed.etag, domain_etag(draft.proposal, domain), f"domains/{domain}")
-            old = DOMAIN_SPEC.read(draft.proposal, domain, f"domains/{domain}")
+        def decide(context: WriteContext) -> None:
+            check_domain(context.proposal, domain)
+            check_etag(changed.etag, domain_etag(context.proposal, domain), f"domains/{domain}")
+            old = DOMAIN_SPEC.read(context.proposal, domain, f"domains/{domain}")
             old = old or domain_pb2.DomainSpec()
             new = domain_pb2.DomainSpec(parent=old.parent)
             new.MergeFrom(changed.spec)
@@ -315,7 +309,7 @@ class DomainMethods(Part):
             _require_children(spec, {*self._state.authority.children_of(domain), *limited})
             record = self._state.authority.records.get(domain)
             _require_own_controller(spec, record.controller if record is not None else "")
-            draft.write(domain, f"domains/{domain}", DOMAIN_SPEC, spec)
+            context.write(domain, f"domains/{domain}", DOMAIN_SPEC, spec)
 
         return await self._write(request, caller, domain, decide)
 
@@ -332,12 +326,12 @@ class DomainMethods(Part):
         if not parent:
             raise WrongState(f"domain {domain} is the root; it cannot be deleted", domain=domain)
 
-        def decide(draft: WriteContext) -> None:
-            check_domain(draft.proposal, domain)
-            check_etag(request.etag, domain_etag(draft.proposal, domain), f"domains/{domain}")
-            now = timestamp(draft.proposal.wall_ms)
+        def decide(context: WriteContext) -> None:
+            check_domain(context.proposal, domain)
+            check_etag(request.etag, domain_etag(context.proposal, domain), f"domains/{domain}")
+            now = timestamp(context.proposal.wall_ms)
             tombstone = facts_pb2.Existence(exists=False, reason=request.reason, time=now)
-            draft.write(domain, f"domains/{domain}", EXISTENCE, tombstone)
+            context.write(domain, f"domains/{domain}", EXISTENCE, tombstone)
 
         return await self._write(request, caller, domain, decide, parent)
 
@@ -357,13 +351,13 @@ class DomainMethods(Part):
         if not is_above and not self._replica.authorizer.sees(caller)(served):
             raise unknown_target(target)
 
-        def decide(draft: WriteContext) -> None:
-            check_etag(request.etag, authority_etag(draft.proposal, domain), f"domains/{domain}")
-            me = draft.proposal.identity.controller
+        def decide(context: WriteContext) -> None:
+            check_etag(request.etag, authority_etag(context.proposal, domain), f"domains/{domain}")
+            me = context.proposal.identity.controller
             record = transfer(
                 self._state, me, domain, target, force=request.force, reason=request.reason
             )
-            draft.write(*authority_key(domain), record)
+            context.write(*authority_key(domain), record)
 
         return await self._write(request, caller, domain, decide, parent)
 

@@ -57,7 +57,7 @@ class _IssuerMethods(ResourceMethods[M]):
     ) -> Any:
         """Makes a write where the certificate authority is. Raises `AuthorityNotHeld`."""
 
-        def decide_at_issuer(draft: WriteContext) -> None:
+        def decide_at_issuer(context: WriteContext) -> None:
             if self._issuer is None or domain != self._own_domain:
                 raise AuthorityNotHeld(
                     f"machines of {domain} are enrolled by the controller that holds its certificate authority "
@@ -65,7 +65,7 @@ class _IssuerMethods(ResourceMethods[M]):
                     domain=domain,
                 )
             self._issuer.authority()
-            decide(draft)
+            decide(context)
 
         if self._issuer is not None and domain == self._own_domain:
             permissions = ()
@@ -92,9 +92,9 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
         subject = self.kind.subject(token_id)
         is_created = False
 
-        def decide(draft: WriteContext) -> None:
+        def decide(context: WriteContext) -> None:
             nonlocal is_created
-            now_ms = draft.proposal.wall_ms
+            now_ms = context.proposal.wall_ms
             self._check_quota(domain, now_ms)
             record = tokens.Record(
                 spec=request.spec,
@@ -103,7 +103,7 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
                 create_time=timestamp(now_ms),
             )
             record.spec.expire_time.CopyFrom(timestamp(_expiry_ms(request.spec, now_ms)))
-            draft.write(domain, subject, JOIN_TOKEN, record)
+            context.write(domain, subject, JOIN_TOKEN, record)
             is_created = not request.validate_only
 
         reply = await self.write(request, caller, domain, subject, decide)
@@ -117,8 +117,8 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
     ) -> enrollment_pb2.RevokeJoinTokenResponse:
         """Revokes a token."""
 
-        def revoke(draft: WriteContext, join_token_record: tokens.Record) -> tokens.Record:
-            state = tokens.state_at(join_token_record, draft.proposal.wall_ms)
+        def revoke(context: WriteContext, join_token_record: tokens.Record) -> tokens.Record:
+            state = tokens.state_at(join_token_record, context.proposal.wall_ms)
             if state != enrollment_pb2.JOIN_TOKEN_STATE_OPEN:
                 raise WrongState(
                     f"{request.name} cannot be used any more, so there is nothing to take back",
@@ -175,11 +175,11 @@ class EnrollmentMethods(_IssuerMethods[enrollment_pb2.Enrollment]):
         check_text(request.reason, "reason", MAX_REASON_BYTES)
 
         def decide(
-            draft: WriteContext, enrollment_record: enrollments.Record
+            context: WriteContext, enrollment_record: enrollments.Record
         ) -> enrollments.Record:
-            now_ms = draft.proposal.wall_ms
+            now_ms = context.proposal.wall_ms
             return enrollments.decided(
-                enrollment_record, step, now_ms, draft.principal, request.reason, request.name
+                enrollment_record, step, now_ms, context.principal, request.reason, request.name
             )
 
         return await self.replace(request, caller, request, decide)

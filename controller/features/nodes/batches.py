@@ -127,26 +127,28 @@ class NodeBatches(Part):
         refused: dict[str, Exception] = {}
         repeated: dict[str, str] = {}
 
-        def decide(draft: WriteContext) -> None:
+        def decide(context: WriteContext) -> None:
             # The journal may decide again, on another proposal.
             refused.clear()
             repeated.clear()
             for change, _ in items:
-                mark = draft.proposal.mark()
+                mark = context.proposal.mark()
                 try:
                     if not batch.request_id:
-                        _decide_item(change, draft)
+                        _decide_item(change, context)
                         continue
                     id_ = item_request_id(batch.request_id, change.subject.partition("/")[2])
                     digest = request_digest(method, change.request)
-                    earlier = draft.proposal.earlier_request(draft.principal, id_)
+                    earlier = context.proposal.earlier_request(context.principal, id_)
                     if earlier is None:
-                        _decide_item(change, draft._replace(request_id=id_, request_digest=digest))
+                        _decide_item(
+                            change, context._replace(request_id=id_, request_digest=digest)
+                        )
                     else:
                         check_repeat(earlier, batch.request_id, digest)
                         repeated[change.subject] = id_
                 except FederationError as error:
-                    draft.proposal.revert(mark)
+                    context.proposal.revert(mark)
                     refused[change.subject] = error
 
         def show(facts: Facts, reply: Any) -> None:
@@ -198,10 +200,10 @@ class NodeBatches(Part):
         return receipt
 
 
-def _decide_item(change: NodeWrite, draft: WriteContext) -> None:
-    change.decide(draft)
-    if draft.check_rules is not None:
-        draft.check_rules(draft)
+def _decide_item(change: NodeWrite, context: WriteContext) -> None:
+    change.decide(context)
+    if context.check_rules is not None:
+        context.check_rules(context)
 
 
 def _check_item(item: Any) -> None:

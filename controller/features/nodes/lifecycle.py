@@ -47,8 +47,8 @@ class NodeLifecycle(Part):
             )
         transition = Trigger(request.transition)
 
-        def decide(draft: WriteContext, node_at: NodeAt) -> None:
-            proposal, domain, subject = draft.proposal, node_at.home.domain, node_at.subject
+        def decide(context: WriteContext, node_at: NodeAt) -> None:
+            proposal, domain, subject = context.proposal, node_at.home.domain, node_at.subject
             spec = node_pb2.NodeSpec()
             spec.MergeFrom(NODE_SPEC.read(proposal, domain, subject) or spec)
             attested = ATTESTATION.read(proposal, domain, subject)
@@ -59,7 +59,7 @@ class NodeLifecycle(Part):
                 request.exit_condition,
                 request.step,
                 request.hardware if request.HasField("hardware") else None,
-                draft.principal,
+                context.principal,
                 spec.hardware if spec.HasField("hardware") else None,
                 verified_ms=verified_ms(attested, proposal.wall_ms),
                 overrides_attestation=request.override_attestation,
@@ -68,14 +68,14 @@ class NodeLifecycle(Part):
             new_state = transit(recorded, transition_request, proposal.wall_ms)
             if request.step == lifecycle_pb2.DECOMMISSION_STEP_CERTIFICATES_REVOKED:
                 self._check_revoked(proposal, domain, subject)
-            draft.write(domain, subject, LIFECYCLE, new_state)
+            context.write(domain, subject, LIFECYCLE, new_state)
             if transition is Trigger.BEGIN_EMERGENCY_DECOMMISSION:
-                self._revoke(draft, domain, subject, request.reason)
+                self._revoke(context, domain, subject, request.reason)
             if request.HasField("hardware"):
                 spec.hardware.CopyFrom(request.hardware)
                 check_node_spec(spec, "hardware")
-                draft.write(domain, subject, NODE_SPEC, spec)
-                draft_key_release(draft, domain, subject, "the node stands on other hardware")
+                context.write(domain, subject, NODE_SPEC, spec)
+                draft_key_release(context, domain, subject, "the node stands on other hardware")
 
         change = change_of(self._replica, request, caller, decide)
         # Replacing the hardware releases the agent's key, like ResetAgentKey. Accepting measurements needs the same
@@ -97,8 +97,8 @@ class NodeLifecycle(Part):
         if not request.reason:
             raise InvalidWrite("giving a key up needs a reason", field="reason")
 
-        def decide(draft: WriteContext, node_at: NodeAt) -> None:
-            if not draft_key_release(draft, node_at.home.domain, node_at.subject, request.reason):
+        def decide(context: WriteContext, node_at: NodeAt) -> None:
+            if not draft_key_release(context, node_at.home.domain, node_at.subject, request.reason):
                 raise WrongState(
                     f"no key of {node_at.subject} is pinned: the next one offered will be",
                     subject=node_at.subject,
@@ -107,14 +107,16 @@ class NodeLifecycle(Part):
         change = change_of(self._replica, request, caller, decide)
         return await write_node(self._replica, change, caller)
 
-    def _revoke(self, draft: WriteContext, domain: str, subject: str, reason: str) -> None:
+    def _revoke(self, context: WriteContext, domain: str, subject: str, reason: str) -> None:
         """Revokes a node's certificates, in the same commit as its isolation, if this controller can."""
         if self._replica.credentials is None:
             return
-        key, spec = revocation_of(draft.proposal, domain, subject, reason, draft.proposal.wall_ms)
+        key, spec = revocation_of(
+            context.proposal, domain, subject, reason, context.proposal.wall_ms
+        )
         if self._state.authority.is_within(key.domain, self._own_domain):
             # A revocation is valid even if the master-of-record has not confirmed the isolation yet.
-            draft._replace(unconfirmed=False).write(*key, spec)
+            context._replace(unconfirmed=False).write(*key, spec)
 
     def _check_revoked(self, facts: Facts, domain: str, subject: str) -> None:
         """Refuses to confirm that a node's certificates are revoked if they are not. Raises `WrongState`.
@@ -136,30 +138,30 @@ class NodeLifecycle(Part):
         )
 
 
-def draft_key_release(draft: WriteContext, domain: str, subject: str, reason: str) -> bool:
+def draft_key_release(context: WriteContext, domain: str, subject: str, reason: str) -> bool:
     """Gives up the key of a node's agent, and resolves the incident about it. Returns False if none is bound."""
-    proposal, node = draft.proposal, subject.partition("/")[2]
+    proposal, node = context.proposal, subject.partition("/")[2]
     if not pinned_key(proposal, domain, node):
         return False
     released_key = reconnect_pb2.AgentKey(reason=reason, time=timestamp(proposal.wall_ms))
-    draft.write(domain, subject, AGENT_KEY, released_key)
+    context.write(domain, subject, AGENT_KEY, released_key)
     draft_resolution(
         proposal,
         domain,
         node,
-        principal=draft.principal,
-        request_id=draft.request_id,
-        request_digest=draft.request_digest,
+        principal=context.principal,
+        request_id=context.request_id,
+        request_digest=context.request_digest,
     )
-    _draft_attester_release(draft, domain, subject)
+    _draft_attester_release(context, domain, subject)
     return True
 
 
-def _draft_attester_release(draft: WriteContext, domain: str, subject: str) -> None:
+def _draft_attester_release(context: WriteContext, domain: str, subject: str) -> None:
     """Removes the attester's key, which is replaced together with the agent's. The accepted measurements stay."""
-    attestation_baseline = ATTESTATION_BASELINE.read(draft.proposal, domain, subject)
+    attestation_baseline = ATTESTATION_BASELINE.read(context.proposal, domain, subject)
     if attestation_baseline is not None and attestation_baseline.public_key:
         baseline = attestation_pb2.AttestationBaseline()
         baseline.CopyFrom(attestation_baseline)
         baseline.ClearField("public_key")
-        draft.write(domain, subject, ATTESTATION_BASELINE, baseline)
+        context.write(domain, subject, ATTESTATION_BASELINE, baseline)

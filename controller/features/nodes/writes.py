@@ -88,10 +88,10 @@ class NodeWrites(Part):
         """Deletes a node."""
         check_text(request.reason, "reason")
 
-        def decide(draft: WriteContext, node_at: NodeAt) -> None:
-            now = timestamp(draft.proposal.wall_ms)
+        def decide(context: WriteContext, node_at: NodeAt) -> None:
+            now = timestamp(context.proposal.wall_ms)
             tombstone = facts_pb2.Existence(exists=False, reason=request.reason, time=now)
-            draft.write(node_at.home.domain, node_at.subject, EXISTENCE, tombstone)
+            context.write(node_at.home.domain, node_at.subject, EXISTENCE, tombstone)
 
         deletion = change_of(self._replica, request, caller, decide)
         return await write_node(self._replica, deletion, caller)
@@ -107,18 +107,18 @@ class NodeWrites(Part):
         check_text(request.reason, "reason")
         state = self._replica.state
 
-        def decide(draft: WriteContext, node_at: NodeAt) -> None:
-            check_domain(draft.proposal, target)
-            _check_not_updating(draft.proposal, node_at)
+        def decide(context: WriteContext, node_at: NodeAt) -> None:
+            check_domain(context.proposal, target)
+            _check_not_updating(context.proposal, node_at)
             move_node(
-                draft.proposal,
+                context.proposal,
                 node_at.subject,
                 node_at.home.domain,
                 target,
-                principal=draft.principal,
-                request_id=draft.request_id,
-                request_digest=draft.request_digest,
-                unconfirmed=draft.unconfirmed,
+                principal=context.principal,
+                request_id=context.request_id,
+                request_digest=context.request_digest,
+                unconfirmed=context.unconfirmed,
                 reason=request.reason,
             )
 
@@ -140,7 +140,7 @@ class NodeWrites(Part):
             request.expire_time.ToMilliseconds() if request.HasField("expire_time") else None
         )
 
-        def decide(draft: WriteContext, node_at: NodeAt) -> None:
+        def decide(context: WriteContext, node_at: NodeAt) -> None:
             now_ms = self._replica.steady_clock.now_ms()
             check_waiver(request.field, request.reason, expire_ms, now_ms)
             waiver = drift_pb2.DriftWaiver(
@@ -150,12 +150,14 @@ class NodeWrites(Part):
                 any_value=request.any_value,
                 principal=caller.principal,
             )
-            drift = DriftAnalyzer(draft.proposal, now_ms).drift_of(node_at)
+            drift = DriftAnalyzer(context.proposal, now_ms).drift_of(node_at)
             differing = [*drift.objects, *(each for each, _ in drift.waived)]
-            drift_waivers = DRIFT_WAIVER.read(draft.proposal, node_at.home.domain, node_at.subject)
+            drift_waivers = DRIFT_WAIVER.read(
+                context.proposal, node_at.home.domain, node_at.subject
+            )
             actual_values = {each.field: each.actual for each in differing}
             waivers = with_waiver(drift_waivers, waiver, actual_values, now_ms)
-            draft.write(node_at.home.domain, node_at.subject, DRIFT_WAIVER, waivers)
+            context.write(node_at.home.domain, node_at.subject, DRIFT_WAIVER, waivers)
 
         change = change_of(self._replica, request, caller, decide, POLICIES)
         return await write_node(self._replica, change, caller, with_drift=True)
@@ -167,12 +169,14 @@ class NodeWrites(Part):
         if not request.field:
             raise InvalidField("field", "is required: name the waiver by its field")
 
-        def decide(draft: WriteContext, node_at: NodeAt) -> None:
-            drift_waivers = DRIFT_WAIVER.read(draft.proposal, node_at.home.domain, node_at.subject)
+        def decide(context: WriteContext, node_at: NodeAt) -> None:
+            drift_waivers = DRIFT_WAIVER.read(
+                context.proposal, node_at.home.domain, node_at.subject
+            )
             waivers = without_waiver(
                 drift_waivers, request.field, self._replica.steady_clock.now_ms()
             )
-            draft.write(node_at.home.domain, node_at.subject, DRIFT_WAIVER, waivers)
+            context.write(node_at.home.domain, node_at.subject, DRIFT_WAIVER, waivers)
 
         change = change_of(self._replica, request, caller, decide, POLICIES)
         return await write_node(self._replica, change, caller, with_drift=True)
@@ -199,9 +203,9 @@ def creation_of(
     # If the request is forwarded, the other controller must create the same node.
     request.domain, request.node_id = domain, node_id
 
-    def decide(draft: WriteContext) -> None:
-        check_domain(draft.proposal, domain)
-        draft_node(draft, domain, subject, request.spec, desired)
+    def decide(context: WriteContext) -> None:
+        check_domain(context.proposal, domain)
+        draft_node(context, domain, subject, request.spec, desired)
 
     return NodeWrite(subject, domain, permissions, request, decide)
 
@@ -223,15 +227,15 @@ def update_of(replica: Replica, request: node_pb2.UpdateNodeRequest, caller: Cal
         accept_desired_state(desired)
         permissions = (*permissions, *permissions_to_change(desired, desired_mask))
 
-    def decide(draft: WriteContext, node_at: NodeAt) -> None:
+    def decide(context: WriteContext, node_at: NodeAt) -> None:
         domain, subject = node_at.home.domain, node_at.subject
         if spec_mask is not None:
-            old = NODE_SPEC.read(draft.proposal, domain, subject) or node_pb2.NodeSpec()
+            old = NODE_SPEC.read(context.proposal, domain, subject) or node_pb2.NodeSpec()
             spec = apply_update_mask(spec_mask, old, node.spec)
             check_node_spec(spec)
-            draft.write(domain, subject, NODE_SPEC, spec)
+            context.write(domain, subject, NODE_SPEC, spec)
         if desired_mask is not None:
-            declare_desired(draft, domain, subject, desired, desired_mask)
+            declare_desired(context, domain, subject, desired, desired_mask)
 
     return change_of(replica, request, caller, decide, permissions)
 
@@ -254,11 +258,11 @@ def change_of(
         else domain_to_write(replica.state, subject, caller)
     )
 
-    def check_and_decide(draft: WriteContext) -> None:
-        node_at = node_in(draft.proposal, subject, domain)
+    def check_and_decide(context: WriteContext) -> None:
+        node_at = node_in(context.proposal, subject, domain)
         if resource.etag:
-            check_etag(resource.etag, node_etag(draft.proposal, domain, subject), subject)
-        decide(draft, node_at)
+            check_etag(resource.etag, node_etag(context.proposal, domain, subject), subject)
+        decide(context, node_at)
 
     return NodeWrite(subject, domain, permissions, request, check_and_decide)
 

@@ -78,13 +78,13 @@ class SigningKeyService(Part):
         subject = f"controllers/{controller}"
         positions = await self._positions(domain, request)
 
-        def decide(draft: WriteContext) -> None:
+        def decide(context: WriteContext) -> None:
             sealed = seal_of(state, controller, domain, positions, request.reason)
-            draft.write(domain, subject, STREAM_SEALED, sealed)
+            context.write(domain, subject, STREAM_SEALED, sealed)
             if request.public_key:
                 first = sealed.incarnation + 1
                 grant = new_key(state, controller, domain, request.public_key, first)
-                draft.write(domain, subject, KEY_GRANT, grant)
+                context.write(domain, subject, KEY_GRANT, grant)
 
         received = sum(state.streams[stream].received for stream in positions)
         voided = received - sum(last for last, _ in positions.values())
@@ -103,9 +103,9 @@ class SigningKeyService(Part):
         domain = self._domain_of(request, caller)
         subject = f"controllers/{request.controller}"
 
-        def decide(draft: WriteContext) -> None:
+        def decide(context: WriteContext) -> None:
             grant = new_key(self._state, request.controller, domain, request.public_key)
-            draft.write(domain, subject, KEY_GRANT, grant)
+            context.write(domain, subject, KEY_GRANT, grant)
 
         def show(_: Facts, reply: signing_key_pb2.GrantSigningKeyResponse) -> None:
             reply.key_id = key_id_of(request.public_key)
@@ -132,14 +132,14 @@ class SigningKeyService(Part):
         domain = root_of(self._state, self._replica.config.controller.domain)
         published_count = 0
 
-        def decide(draft: WriteContext) -> None:
+        def decide(context: WriteContext) -> None:
             nonlocal published_count
             self._check_chain(request.chain.successions)
             key = succession_key(domain)
-            newest = draft.proposal.winner(key)
+            newest = context.proposal.winner(key)
             new = request.chain.successions[newest.body().number if newest is not None else 0 :]
             for succession in new:
-                draft.write(*key, succession)
+                context.write(*key, succession)
             published_count = len(new)
 
         def show(_: Facts, reply: signing_key_pb2.PublishRootChainResponse) -> None:

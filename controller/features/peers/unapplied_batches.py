@@ -62,7 +62,7 @@ class UnappliedBatchMethods(Part):
         domain = _domain_in(request.name)
         self._replica.authorizer.check_domain(method_of(request), caller, domain)
 
-        def decide(draft: WriteContext) -> None:
+        def decide(context: WriteContext) -> None:
             batch = _batch_named(self._state, request.name)
             _check_decision(batch, request.decision)
             stream = batch.stream
@@ -78,7 +78,7 @@ class UnappliedBatchMethods(Part):
                 reason=request.reason,
             )
             subject = batch.name.replace("unapplied/", "runs/", 1)
-            draft.write(domain, subject, RUN_DECISION, decision)
+            context.write(domain, subject, RUN_DECISION, decision)
 
         parent, resource = parent_of(self._state, domain), f"domains/{domain}/{request.name}"
         return await write_as_parent(self._replica, request, caller, parent, resource, decide)

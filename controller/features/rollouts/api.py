@@ -91,9 +91,9 @@ class RolloutMethods(ResourceMethods[rollout_pb2.Rollout]):
         if not request.action:
             raise InvalidField("action", "is required")
 
-        def decide(draft: WriteContext) -> None:
-            self._current_value(draft.proposal, domain, subject, request.etag)
-            declaration = declaration_of(draft.proposal, domain, subject)
+        def decide(context: WriteContext) -> None:
+            self._current_value(context.proposal, domain, subject, request.etag)
+            declaration = declaration_of(context.proposal, domain, subject)
             order = facts_pb2.RolloutOrder(
                 action=declaration.order.action,
                 reason=declaration.order.reason,
@@ -106,7 +106,7 @@ class RolloutMethods(ResourceMethods[rollout_pb2.Rollout]):
             else:
                 order.action, order.reason = request.action, request.reason
                 order.number += 1
-            draft.write(domain, subject, ROLLOUT_ORDER, order)
+            context.write(domain, subject, ROLLOUT_ORDER, order)
 
         reply: rollout_pb2.ControlRolloutResponse = await self.write(
             request, caller, domain, subject, decide

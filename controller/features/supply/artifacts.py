@@ -105,7 +105,7 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
         """Adds a signed envelope to an artifact, and verifies it."""
         check_envelope(request.envelope, "envelope")
 
-        def attach(draft: WriteContext, artifact_spec: artifact_pb2.ArtifactSpec) -> Any:
+        def attach(context: WriteContext, artifact_spec: artifact_pb2.ArtifactSpec) -> Any:
             spec = artifact_pb2.ArtifactSpec()
             spec.CopyFrom(artifact_spec)
             _attach(spec, request.envelope, request.name)

@@ -210,9 +210,11 @@ class LiveSboms:
         """Returns a document's bytes, or None while the domain lacks chunks. Returns b"" if they cannot be read."""
         domain, reference = claim
         try:
-            if await self._blobs.lacking(Owned(domain, chunk) for chunk in reference.chunks):
+            if await self._blobs.missing_for_owners(
+                Owned(domain, chunk) for chunk in reference.chunks
+            ):
                 return None
-            return await self._blobs.whole(reference.chunks, MAX_SBOM_BYTES)
+            return await self._blobs.assemble(reference.chunks, MAX_SBOM_BYTES)
         except (BlobStoreError, OSError):
             return b""
 

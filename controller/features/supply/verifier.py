@@ -127,7 +127,7 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
             if not may_have(self.state, own, table.subtree_of(domain), reference.digest, owners):
                 return None
         with contextlib.suppress(BlobStoreError):
-            return await self._blobs.whole(chunks_in(reference), MAX_SBOM_BYTES)
+            return await self._blobs.assemble(chunks_in(reference), MAX_SBOM_BYTES)
         return None
 
 

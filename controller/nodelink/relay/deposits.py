@@ -136,7 +136,7 @@ class Deposits:
             for raw in staging.reports[highest + 1 - staging.first :]:
                 report = nodelink_pb2.Report.FromString(raw)
                 chunks = (Owned(home.domain, digest) for digest in chunks_of(report.inventory))
-                if await self._link_manager.blobs.lacking(chunks):
+                if await self._link_manager.blobs.missing_for_owners(chunks):
                     ack.problem = (
                         f"report {report.sequence} names blobs that only the node can bring"
                     )

@@ -53,7 +53,7 @@ class FactChange(NamedTuple, Generic[B]):
     #: All facts without the drafts of this request, or of this item of a batch.
     before: Facts
     #: For checks that draft more. What they draft is not checked.
-    draft: WriteContext
+    context: WriteContext
     caller: Caller
     #: For an item of a batch: the batch.
     request: Message
@@ -73,7 +73,7 @@ class FactChange(NamedTuple, Generic[B]):
     @property
     def after(self) -> Proposal:
         """All facts with the drafts of this request."""
-        return self.draft.proposal
+        return self.context.proposal
 
     @property
     def former_home(self) -> Home | None:

@@ -71,23 +71,23 @@ def check_measurements(change: FactChange[artifact_pb2.ArtifactSpec]) -> None:
 
 def check_autonomy_for_versions(change: FactChange) -> None:
     """Raises `AuthorityError` if an autonomous controller changes versions without the permission."""
-    if change.draft.unconfirmed and change.new is not None:
+    if change.context.unconfirmed and change.new is not None:
         declared = versions_in(change.old) if change.old is not None else {}
         if versions_in(change.new) != declared:
-            check_autonomy(change.draft, VERSIONS)
+            check_autonomy(change.context, VERSIONS)
 
 
 def check_autonomy_for_desired_state(change: FactChange[node_pb2.DesiredState]) -> None:
     """Like `check_autonomy_for_versions`. Any field but the node's own version needs the permission for policies."""
     check_autonomy_for_versions(change)
-    if change.draft.unconfirmed and _differs_except("target_version", change):
-        check_autonomy(change.draft, POLICIES)
+    if change.context.unconfirmed and _differs_except("target_version", change):
+        check_autonomy(change.context, POLICIES)
 
 
 def check_autonomy_for_baseline(change: FactChange[attestation_pb2.AttestationBaseline]) -> None:
     """Accepting measurements needs the permission for policies; giving up a key does not. Raises `AuthorityError`."""
     if change.written.public_key or _differs_except("public_key", change):
-        check_autonomy(change.draft, POLICIES)
+        check_autonomy(change.context, POLICIES)
 
 
 def _differs_except(field: str, change: FactChange) -> bool:
@@ -145,7 +145,7 @@ def check_domain_existence(change: FactChange[domain_pb2.DomainSpec]) -> None:
         return
     check_domain(change.after, parent)
     change.require(Role.DOMAIN_ADMIN, parent, "creating or deleting a domain")
-    if change.draft.unconfirmed:
+    if change.context.unconfirmed:
         raise AuthorityError(
             f"domain {domain} is not created or deleted in place of the master-of-record; retry when the link is up",
             domain=domain,

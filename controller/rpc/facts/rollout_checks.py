@@ -30,7 +30,7 @@ def check_edit(change: FactChange[rollout_pb2.RolloutSpec]) -> None:
     if new.override_constraints:
         override_domain = change.authorizer.topmost(OVERRIDING_ROLE, change.caller, domain)
         check_override(change, override_domain)
-        audit_override(change.draft, domain, name, new.override_constraints)
+        audit_override(change.context, domain, name, new.override_constraints)
     declared = declaration_of(change.before, domain, subject)
     earlier = declared.revision if old is not None else facts_pb2.RolloutRevision()
     order = facts_pb2.RolloutOrder(
@@ -41,7 +41,7 @@ def check_edit(change: FactChange[rollout_pb2.RolloutSpec]) -> None:
     if old is not None and target_of(old) == target_of(new):
         order.action, order.reason = declared.order.action, declared.order.reason
         order.target_time.CopyFrom(declared.order.target_time)
-    change.draft.write(domain, subject, ROLLOUT_ORDER, order)
+    change.context.write(domain, subject, ROLLOUT_ORDER, order)
 
 
 def check_undo(change: FactChange[rollout_pb2.RolloutSpec]) -> None:

@@ -159,15 +159,15 @@ class RuleCheck:
         self._granted: set[tuple[Role, str]] = set()
         self._computed: dict[Hashable, Any] = {}
 
-    def __call__(self, draft: WriteContext) -> None:
+    def __call__(self, context: WriteContext) -> None:
         """Checks what was drafted since the last call that passed. Raises core errors: the drafts must be reverted."""
-        proposal = draft.proposal
+        proposal = context.proposal
         before = FactsAtMark(proposal, self._checked)
         for key in dict.fromkeys(_changed(proposal, before)):
             rule = RULES[key.aspect]
             self._require(rule.role, key, proposal)
             old, new = _value(before, key, rule), _value(proposal, key, rule)
-            check_autonomy(draft, rule.permissions)
+            check_autonomy(context, rule.permissions)
             if old is None and new is None:
                 continue
             change = FactChange(
@@ -175,7 +175,7 @@ class RuleCheck:
                 old,
                 new,
                 before,
-                draft,
+                context,
                 self._caller,
                 self._request,
                 self._authorizer,

@@ -126,8 +126,8 @@ class Bench:
     ) -> WriteCall:
         subject = f"policies/{policy}"
 
-        def put(draft: WriteContext) -> None:
-            draft.write(domain, subject, POLICY, policy_pb2.PolicySpec(version=version))
+        def put(context: WriteContext) -> None:
+            context.write(domain, subject, POLICY, policy_pb2.PolicySpec(version=version))
 
         return WriteCall(
             caller=Caller(principal, "ipv4:127.0.0.1:9", remaining_s, via),
@@ -221,8 +221,8 @@ async def test_each_write_has_its_audit_also_when_many_share_a_commit(bench: Ben
 
 
 async def test_refused_write_changes_nothing_and_is_not_audited_as_allowed(bench: Bench) -> None:
-    def refuse(draft: WriteContext) -> None:
-        draft.write("region-a", "policies/p1", POLICY, policy_pb2.PolicySpec(version="no"))
+    def refuse(context: WriteContext) -> None:
+        context.write("region-a", "policies/p1", POLICY, policy_pb2.PolicySpec(version="no"))
         raise EtagMismatch("read again")
 
     before = bench.state.next_offset
@@ -318,9 +318,9 @@ async def test_writes_without_a_request_id_are_never_repeats(bench: Bench) -> No
 
 
 async def test_repeat_is_durable_only_where_all_it_wrote_is(bench: Bench) -> None:
-    def two_lanes(draft: WriteContext) -> None:
-        draft.write("region-a", "policies/p1", POLICY, policy_pb2.PolicySpec())
-        draft.write("region-a", "nodes/n1", NODE_SPEC, node_pb2.NodeSpec())
+    def two_lanes(context: WriteContext) -> None:
+        context.write("region-a", "policies/p1", POLICY, policy_pb2.PolicySpec())
+        context.write("region-a", "nodes/n1", NODE_SPEC, node_pb2.NodeSpec())
 
     await bench.receipt(bench.call(decide=two_lanes, request_id="r1"))
     control = StreamId("region-a", bench.region.identity.origin, Lane.CONTROL)

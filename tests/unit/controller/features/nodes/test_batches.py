@@ -240,13 +240,13 @@ async def test_decision_that_runs_again_tells_of_its_last_run_only(
     execute = root.replica.writer.execute
 
     async def execute_twice(call: WriteCall) -> Executed | Forwarded:
-        def decide(draft: WriteContext) -> None:
-            mark = draft.proposal.mark()
+        def decide(context: WriteContext) -> None:
+            mark = context.proposal.mark()
             gone = facts_pb2.Existence(exists=False)
-            draft.write(call.domain, "nodes/n0", EXISTENCE, gone)
-            call.decide(draft)
-            draft.proposal.revert(mark)
-            call.decide(draft)
+            context.write(call.domain, "nodes/n0", EXISTENCE, gone)
+            call.decide(context)
+            context.proposal.revert(mark)
+            call.decide(context)
 
         return await execute(call._replace(decide=decide))
 
