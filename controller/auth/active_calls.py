@@ -49,7 +49,7 @@ class ActiveCalls(Generic[P]):
     async def track(
         self, identity: P, not_after: datetime, expiry_error: ClientRefused
     ) -> AsyncIterator[None]:
-        """Lets the block run until `not_after` at most. Raises `expiry_error` then, or the refusal found by `recheck`."""
+        """Lets the block run until `not_after` at most. Raises `expiry_error` then, or a refusal of `recheck`."""
         remaining_s = (not_after - self._now()).total_seconds()
         call: _ActiveCall[P] | None = None
         try:

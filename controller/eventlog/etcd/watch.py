@@ -115,7 +115,7 @@ class _WatchState:
         )
 
     def take(self, reply: pb.WatchResponse) -> list[pb.Event]:
-        """Return the events of the revisions that this reply completes. Raises Compacted, AccessRefused, _StreamBroken."""
+        """Return the events of the revisions that a reply completes. Raises Compacted, AccessRefused, _StreamBroken."""
         if reply.canceled:
             raise _cancellation_error(reply)
         if reply.created:
