@@ -30,11 +30,11 @@ GRANTING_ASPECTS = frozenset({ROLE_BINDING.aspect, AUTHORITY, GENESIS})
 MAX_ID_LENGTH = 63
 
 #: Tells whether a caller may read the data of a domain.
-Sees = Callable[[str], bool]
+DomainVisibility = Callable[[str], bool]
 
 
 def sees_all(domain: str) -> bool:
-    """The `Sees` of a reader that needs no role."""
+    """The `DomainVisibility` of a reader that needs no role."""
     return True
 
 
@@ -91,7 +91,7 @@ class Authorizer:
         if denial := self.denial(method, rule.role, principal, domains, stated):
             raise denial
 
-    def sees(self, caller: Caller) -> Sees:
+    def sees(self, caller: Caller) -> DomainVisibility:
         """Returns a predicate that tells whether the caller may read a domain's data.
 
         A long-running call can keep the predicate: it follows changes of permissions.

@@ -161,11 +161,11 @@ class CertificateAuthenticator:
             raise
         return client
 
-    def has_ended(self, client: ClientIdentity) -> bool:
+    def has_expired(self, client: ClientIdentity) -> bool:
         """Returns whether a client's certificate has expired since it was checked."""
         return self._now() > client.not_after
 
-    def why_refused(self, client: ClientIdentity) -> str:
+    def refusal_reason(self, client: ClientIdentity) -> str:
         """Returns why a client that was accepted earlier would be refused now. Empty: it would be accepted."""
         try:
             self._check(self._of_leaf(client.leaf))
@@ -277,7 +277,7 @@ class CertificateAuthenticator:
             ),
         )
 
-    def linked(self) -> list[ClientIdentity]:
+    def active_clients(self) -> list[ClientIdentity]:
         """Returns the client identities of the active calls, one for each call."""
         return self._calls.identities()
 

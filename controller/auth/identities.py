@@ -25,19 +25,19 @@ class ClientIdentity:
     #: The certificate and the authorities above it, without the root.
     issued_chain: tuple[Issued, ...] = ()
     #: The earlier certificates that this one was renewed from, as far as it names them.
-    line: Lineage | None = None
+    lineage: Lineage | None = None
     #: Certificates name no groups.
     groups: ClassVar[tuple[str, ...]] = ()
 
     @property
     def renewed_from(self) -> tuple[bytes, ...]:
         """SHA-256 of the certificates that this one was renewed from, the latest first."""
-        return self.line.renewed_from if self.line is not None else ()
+        return self.lineage.renewed_from if self.lineage is not None else ()
 
     @property
     def began_s(self) -> int:
         """When the first certificate of this line of renewals was issued, in seconds since the epoch."""
-        first = self.line.began if self.line is not None else self.not_before
+        first = self.lineage.began if self.lineage is not None else self.not_before
         return int((first + BACKDATED).timestamp())
 
     @property

@@ -42,7 +42,7 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
         self.links = self.link_manager.links
         if authenticator is not None:
             authenticator.on_recheck.append(
-                lambda: self._end_if_certificate_invalid(authenticator.why_refused)
+                lambda: self._end_if_certificate_invalid(authenticator.refusal_reason)
             )
 
     async def run(self, journal: Journal) -> None:
@@ -94,7 +94,7 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
         authenticator = self.link_manager.authenticator
         if authenticator is not None:
             self._end_if_certificate_invalid(
-                lambda b: "it has ended" if authenticator.has_ended(b) else ""
+                lambda b: "it has ended" if authenticator.has_expired(b) else ""
             )
 
     def _end_if_certificate_invalid(self, why: Callable[[ClientIdentity], str]) -> None:

@@ -41,7 +41,7 @@ class AuthorityFile(NamedTuple):
     path: Path
 
 
-class Place(NamedTuple):
+class TreePosition(NamedTuple):
     """The required position of an authority in the tree.
 
     `path` holds the domains from the root to its own. `roots` and `known` are the certificates that its chain may use.
@@ -61,24 +61,26 @@ def authority_files(config: ControllerConfig) -> Iterator[AuthorityFile]:
             yield AuthorityFile(child.domain, Path(child.certificate_authority))
 
 
-def place_of(domain: str, own_domain: str, reloaded: ReloadedCredentials, state: State) -> Place:
+def position_of(
+    domain: str, own_domain: str, reloaded: ReloadedCredentials, state: State
+) -> TreePosition:
     """Returns the required position of a domain's authority, for the controller of the domain `own_domain`."""
     credentials = reloaded.current
     known = [*credentials.roots, *credentials.authorities]
     for ancestor in state.authority.path_of(own_domain) or ():
         known += published_authorities(state, ancestor)
     path = credentials.path if domain == own_domain else (*credentials.path, domain)
-    return Place(path, credentials.roots, known)
+    return TreePosition(path, credentials.roots, known)
 
 
-def read_authorities(file: AuthorityFile, place: Place | None) -> tuple[bytes, ...]:
-    """Returns a file's certificates in DER, verified against `place` unless it is None. Raises `ConfigError`."""
+def read_authorities(file: AuthorityFile, position: TreePosition | None) -> tuple[bytes, ...]:
+    """Returns a file's certificates in DER, verified against `position` unless it is None. Raises `ConfigError`."""
     try:
         in_file = parse_pem(read_bounded(file.path, MAX_PEM_BYTES), MAX_AUTHORITIES * MAX_CHAIN)
         authorities = [c for c in in_file if identity_of(c).domain == file.domain]
         for certificate in authorities:
-            if place is not None:
-                _check_place(certificate, place, in_file)
+            if position is not None:
+                _check_position(certificate, position, in_file)
     except TrustError as error:
         raise ConfigError(f"certificate_authority {file.path} of {file.domain}: {error}") from error
     if not 0 < len(authorities) <= MAX_AUTHORITIES:
@@ -89,14 +91,14 @@ def read_authorities(file: AuthorityFile, place: Place | None) -> tuple[bytes, .
     return tuple(to_der(certificate) for certificate in authorities)
 
 
-def _check_place(
-    certificate: x509.Certificate, place: Place, in_file: Iterable[x509.Certificate]
+def _check_position(
+    certificate: x509.Certificate, position: TreePosition, in_file: Iterable[x509.Certificate]
 ) -> None:
     """Raises `CertificateRefused` unless the authority's chain leads to a root along the required path."""
-    chain = [certificate, *issuers_above(certificate, [*place.known, *in_file])]
-    verify_authorities(chain, place.roots, utc_now())
-    if path_of(chain) != place.path:
+    chain = [certificate, *issuers_above(certificate, [*position.known, *in_file])]
+    verify_authorities(chain, position.roots, utc_now())
+    if path_of(chain) != position.path:
         raise CertificateRefused(
             Reason.OUT_OF_REACH,
-            f"the authority is that of {' > '.join(path_of(chain))}, and {' > '.join(place.path)} is expected",
+            f"the authority is that of {' > '.join(path_of(chain))}, and {' > '.join(position.path)} is expected",
         )

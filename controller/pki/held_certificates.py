@@ -90,7 +90,7 @@ class HeldCertificates:
 
 def _linked(authenticator: CertificateAuthenticator) -> Iterator[HeldCertificate]:
     newest: dict[tuple[Kind, str], ClientIdentity] = {}
-    for client in authenticator.linked():
+    for client in authenticator.active_clients():
         identity = client.identity
         known = newest.get((identity.kind, identity.name))
         if identity.kind in MACHINES and (known is None or known.not_after < client.not_after):

@@ -123,7 +123,7 @@ class Retention:
         for segment in list(self._log.segments):
             copied += not segment.level and await self._copies.add(self._log.directory, segment)
         if copied:
-            _log.info("copied the archive", extra={"files": copied, "to": self._copies.place})
+            _log.info("copied the archive", extra={"files": copied, "to": self._copies.location})
 
     async def shorten_next(self, now_ms: int) -> bool:
         """Shortens the next segments that are old enough at a time in milliseconds since the epoch.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from functools import cache
 
-from controller.auth.authorizer import Sees
+from controller.auth.authorizer import DomainVisibility
 from controller.auth.caller import Caller
 from controller.fleet.twin.node_flags import HAS_BLOBS, may_be
 from controller.replica.blobs import DIGEST_PATTERN, BlobStore, ChunkMissing, chunks_in
@@ -64,7 +64,7 @@ class BlobDownloads(Part):
             position += len(data)
 
     async def _find(
-        self, digest: str, sees: Sees
+        self, digest: str, sees: DomainVisibility
     ) -> tuple[str, observation_pb2.BlobRef | None, bool]:
         """Returns the domain and the reference of an inventory that names a blob, and whether the caller may have the
         blob. Without such an inventory, the blob can only be a single chunk.
@@ -105,7 +105,7 @@ def check_digest(digest: str, field: str) -> None:
 
 
 def _references_to(
-    state: State, digest: str, sees: Sees
+    state: State, digest: str, sees: DomainVisibility
 ) -> list[tuple[str, observation_pb2.BlobRef]]:
     """Returns the references that list the chunks of a blob: at most one of each domain that the caller sees."""
     wanted, sees = digest.encode(), cache(sees)

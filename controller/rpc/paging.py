@@ -69,7 +69,7 @@ class PageBudget:
         """Tells whether the page is full."""
         return self._used_bytes >= MAX_PAGE_BYTES
 
-    def takes(self, message: Message) -> bool:
+    def try_add(self, message: Message) -> bool:
         """Adds a message to the page if it fits. The first message always fits."""
         size = message.ByteSize()
         if self._used_bytes and self._used_bytes + size > MAX_PAGE_BYTES:
@@ -117,7 +117,7 @@ def listed(
         message = to_message(item) if item > page.after else None
         if message is None:
             continue
-        if len(entries) == page.size or not budget.takes(message):
+        if len(entries) == page.size or not budget.try_add(message):
             reply.next_page_token = page.token(last)
             break
         entries.append(message)

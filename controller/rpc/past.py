@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import grpc
 
-from controller.auth.authorizer import Sees
+from controller.auth.authorizer import DomainVisibility
 from controller.errors.exceptions import ServiceError
 from controller.fleet.facts import domains_of
 from controller.fleet.resource import POLICY
@@ -186,7 +186,9 @@ class Walk:
     Events of domains that the caller does not see count as missing.
     """
 
-    def __init__(self, reader: PastReader, starts: Iterable[EventRef], sees: Sees) -> None:
+    def __init__(
+        self, reader: PastReader, starts: Iterable[EventRef], sees: DomainVisibility
+    ) -> None:
         self._reader = reader
         self._sees = sees
         self._known: set[EventRef] = set()
@@ -194,12 +196,12 @@ class Walk:
         self._push(starts)
 
     @property
-    def left(self) -> list[EventRef]:
+    def pending(self) -> list[EventRef]:
         """Returns the places at which the walk continues."""
         return [ref for _, ref in self._heap]
 
     async def events(self) -> AsyncGenerator[PastEvent, None]:
-        """Yields events back to the log's start; `left` never includes them. Raises `OutOfReach` or `LogError`."""
+        """Yields events back to the log's start; `pending` never includes them. Raises `OutOfReach` or `LogError`."""
         while self._heap:
             event = await self._reader.event(self._heap[0][1])
             _, ref = heapq.heappop(self._heap)

@@ -133,7 +133,7 @@ class SessionListener(Protocol):
     ) -> None:
         """The peer has acknowledged positions as durable at a domain."""
 
-    def passed(self, driver: SessionDriver, frame: sync_pb2.Frame) -> None:
+    def on_frame(self, driver: SessionDriver, frame: sync_pb2.Frame) -> None:
         """A frame has arrived that is not part of syncing."""
 
     def arriving(self, driver: SessionDriver, runs: Sequence[event_pb2.Run]) -> None:
@@ -196,7 +196,7 @@ class SessionDriver:
                 # Cancelling a read cancels the whole call, and with it the frames that were written last.
                 await asyncio.wait({receiving}, timeout=GOODBYE_TIMEOUT_S)
             finally:
-                self._trace.over()
+                self._trace.end()
                 await cancel_and_wait(*self._tasks)
         return self.closed or Close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, "the connection was lost")
 
@@ -254,7 +254,7 @@ class SessionDriver:
                 if effect.frame.WhichOneof("kind") in COMPARING_FRAMES:
                     self._spawn(self._on_compare_frame(effect.frame))
                 else:
-                    self._links.passed(self, effect.frame)
+                    self._links.on_frame(self, effect.frame)
             elif isinstance(effect, Live):
                 self.live.set()
                 self._links.live(self)

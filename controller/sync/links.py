@@ -203,7 +203,7 @@ class Links:
         for child in list(self.children.values()):
             child.durable_above(domain, positions)
 
-    def passed(self, driver: SessionDriver, frame: sync_pb2.Frame) -> None:
+    def on_frame(self, driver: SessionDriver, frame: sync_pb2.Frame) -> None:
         """Handles frames that are not part of syncing."""
         kind = frame.WhichOneof("kind")
         if kind == "forward":

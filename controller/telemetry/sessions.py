@@ -32,7 +32,7 @@ class SessionTrace:
         """Starts a new span if the session has entered another phase."""
         if session.phase is self._phase:
             return
-        self.over()
+        self.end()
         if session.phase is not Phase.CLOSED:
             self._phase = session.phase
             self._span = self._telemetry.span(
@@ -42,7 +42,7 @@ class SessionTrace:
             )
             self._root_context = self._root_context or self._span.context
 
-    def over(self) -> None:
+    def end(self) -> None:
         """Ends the trace. Called however the session ended."""
         self._span.end()
         self._span, self._phase = NO_SPAN, Phase.CLOSED

@@ -47,7 +47,7 @@ def add_edit(kind: Resource) -> None:
         Path(file.name).unlink()
 
     help = (
-        f"Change {kind.one} in your editor.\n\n"
+        f"Change {kind.with_article} in your editor.\n\n"
         "The editor is $VISUAL or $EDITOR. Only the fields that you change are written. If somebody else changes the"
         f" {kind.noun} meanwhile, nothing is written, the exit code is 4, and your text is kept in a file."
     )
@@ -97,7 +97,7 @@ def add_label(kind: Resource) -> None:
         kind.present_write(session, reply, name, "labeled", given)
 
     changes = click.argument("changes", metavar="KEY=VALUE|KEY-...", nargs=-1, required=True)
-    help = f"Change the labels of {kind.one}.\n\n{ABOUT_LABELS}"
+    help = f"Change the labels of {kind.with_article}.\n\n{ABOUT_LABELS}"
     example = f"{kind.example} team=network draft-"
     kind.add_command(
         verbs.label, run, help, example, kind.argument, changes, options.change_options

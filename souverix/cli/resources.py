@@ -79,7 +79,7 @@ class Resource:
     warning: Callable[[Any, Mapping[str, Any]], str] = lambda resource, given: ""
 
     @property
-    def one(self) -> str:
+    def with_article(self) -> str:
         """The noun with its article."""
         return f"{'an' if self.noun[0] in 'aeiou' else 'a'} {self.noun}"
 
@@ -285,7 +285,7 @@ class Resource:
         def run(session: Session, name: str) -> None:
             present_details(session, *self.fetch(session, name))
 
-        help = f"Show all fields of {self.one}. {about}".strip()
+        help = f"Show all fields of {self.with_article}. {about}".strip()
         self.add_command(verbs.describe, run, help, self.example, self.argument)
 
     def add_create(self, example: str) -> None:
@@ -302,7 +302,7 @@ class Resource:
         self.add_command(
             verbs.create,
             run,
-            f"Create {self.one}. Its fields come from options or from a file. Options override the file.",
+            f"Create {self.with_article}. Its fields come from options or from a file. Options override the file.",
             f"{self.example} {example}",
             self.draft_options,
             *self.confirmation_options("Create"),
@@ -370,7 +370,7 @@ class Resource:
         self.add_command(
             verbs.set_,
             run,
-            f"Change {self.one}. Options change only the fields that they name. A file replaces the whole"
+            f"Change {self.with_article}. Options change only the fields that they name. A file replaces the whole"
             f" {' and the whole '.join(self.writable).replace('_', ' ')} that it contains.\n\n"
             "An etag in the file is used unless --etag is given. If somebody else has changed the resource meanwhile,"
             f" the exit code is 4.{about}",
@@ -404,7 +404,7 @@ class Resource:
         self.add_command(
             group,
             run,
-            f"{method} {self.one}. {about}",
+            f"{method} {self.with_article}. {about}",
             f"{self.example} --reason 'ticket 4711'" if has_reason else self.example,
             self.argument,
             *([reason] if has_reason else []),

@@ -48,7 +48,7 @@ def add_wait(kind: Resource, example: str, check: Check | None = None, syntax: s
             session.output.document({"name": name, "conditions": list(conditions)})
 
     help = (
-        f"Wait until {kind.one} meets a condition.\n\n"
+        f"Wait until {kind.with_article} meets a condition.\n\n"
         "Only a current answer counts: while its controller is out of reach, the state is unknown and the wait goes"
         " on. Exit code 7: the time is over."
     )

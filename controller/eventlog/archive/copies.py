@@ -25,7 +25,7 @@ class Copies:
     """
 
     def __init__(self, location: str) -> None:
-        self.place = location
+        self.location = location
         # The library's errors would not tell a directory that is not mounted from a wrong address.
         if "://" not in location:
             Path(location).mkdir(parents=True, exist_ok=True)
@@ -54,7 +54,7 @@ class Copies:
             pass  # Another replica has made it.
         except BaseError as error:
             raise LogUnavailable(
-                f"{file.name} was not copied to {self.place}: {_first_line(error)}"
+                f"{file.name} was not copied to {self.location}: {_first_line(error)}"
             ) from error
         self._known.add(file.name)
         return True

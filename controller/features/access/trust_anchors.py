@@ -13,7 +13,7 @@ from functools import partial
 from controller.pki.authority_files import (
     AuthorityFile,
     authority_files,
-    place_of,
+    position_of,
     read_authorities,
 )
 from controller.replica.children import refused_children
@@ -79,7 +79,9 @@ class TrustAnchors(Reconciler[AuthorityFile]):
         credentials, own = self.replica.credentials, self.replica.config.controller.domain
         # Without TLS, there are no trusted certificates to verify the authority against.
         place = (
-            place_of(file.domain, own, credentials, self.state) if credentials is not None else None
+            position_of(file.domain, own, credentials, self.state)
+            if credentials is not None
+            else None
         )
         return await asyncio.to_thread(read_authorities, file, place)
 

@@ -75,7 +75,7 @@ class AttentionService(Part):
             await self._feed.settle()
         selected, left_out = reader.select(item_filter, now_ms)
         rest = [each for each in selected if after is None or each.order > after]
-        on_page = takewhile(PageBudget().takes, reader.messages(rest[: page.size]))
+        on_page = takewhile(PageBudget().try_add, reader.messages(rest[: page.size]))
         reply = attention_pb2.ListAttentionItemsResponse(
             items=list(on_page),
             left_out_count=left_out,

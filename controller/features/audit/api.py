@@ -75,7 +75,7 @@ class AuditService(Part):
                     len(response.entries) == page.size
                     or scanned == MAX_SCANNED
                     or reading.commits_read > MAX_COMMITS_PER_PAGE
-                    or (matching is not None and not budget.takes(matching))
+                    or (matching is not None and not budget.try_add(matching))
                 )
                 if is_full and last is not None:
                     response.next_page_token = page.token(last.text())

@@ -6,7 +6,7 @@ import secrets
 from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import aclosing
 
-from controller.auth.authorizer import Sees, sees_all
+from controller.auth.authorizer import DomainVisibility, sees_all
 from controller.auth.caller import Caller
 from controller.features.commands.targets import forecast, matching_nodes
 from controller.features.nodes.reads import snapshot_of
@@ -203,7 +203,7 @@ class CommandService(Part):
                     return
 
     def _listed(
-        self, request: command_pb2.ListCommandsRequest, command_id: str, sees: Sees
+        self, request: command_pb2.ListCommandsRequest, command_id: str, sees: DomainVisibility
     ) -> command_pb2.Command | None:
         """Returns the command if it matches the list's filters, otherwise None."""
         targets = targets_of(self._state, command_id) if request.node else []
@@ -277,7 +277,7 @@ class _DeliveryView:
 
 
 def _view(
-    facts: Facts, command_id: str, also_in: Iterable[str] = (), sees: Sees = sees_all
+    facts: Facts, command_id: str, also_in: Iterable[str] = (), sees: DomainVisibility = sees_all
 ) -> command_pb2.Command:
     command = view_of(facts, command_id, also_in, sees)
     if command is None:

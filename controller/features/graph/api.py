@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Callable, Hashable, Sequence
 from functools import partial
 from typing import Any
 
-from controller.auth.authorizer import Sees, sees_all
+from controller.auth.authorizer import DomainVisibility, sees_all
 from controller.auth.caller import Caller
 from controller.features.graph.health import fill_health
 from controller.features.graph.reads import GraphReads
@@ -176,7 +176,7 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         """Returns paths between two vertices."""
         return self._reads(self._replica.authorizer.sees(caller)).paths(request)
 
-    def _reads(self, sees: Sees) -> GraphReads:
+    def _reads(self, sees: DomainVisibility) -> GraphReads:
         freshness = freshness_of(self._replica)
         return GraphReads(self._state, self._index.edges(), freshness, sees, self._catching_up())
 

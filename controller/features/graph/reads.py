@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from itertools import islice
 from typing import Any, NamedTuple
 
-from controller.auth.authorizer import Sees
+from controller.auth.authorizer import DomainVisibility
 from controller.features.graph.health import EdgeEvaluator, fill_health
 from controller.features.graph.surroundings import DeclaredEdges, Surroundings
 from controller.features.graph.traversal import (
@@ -70,7 +70,7 @@ class GraphReads:
         facts: Facts,
         declared: DeclaredEdges,
         freshness: Freshness,
-        sees: Sees,
+        sees: DomainVisibility,
         catching_up: frozenset[str] = frozenset(),
     ) -> None:
         self._facts = facts
@@ -95,7 +95,7 @@ class GraphReads:
             self._fill_vertex(part.vertices.add(distance=distance), vertex)
             for edge in edges:
                 self._fill_edge(part.edges.add(), edge)
-            if not budget.takes(part):
+            if not budget.try_add(part):
                 break
             reply.MergeFrom(part)
             end += 1

@@ -71,14 +71,14 @@ class NodeHistory(Part):
                     message = event_message(self._replica, past.ref.key, past.write, past.event)
                     reply.events.append(message)
                     # The page may end after the event that fills it: events are small compared to a page.
-                    budget.takes(message)
+                    budget.try_add(message)
                 if len(reply.events) >= page.size or budget.is_full:
-                    has_more = bool(walk.left)
+                    has_more = bool(walk.pending)
                     break
         except OutOfReach:
             has_more = True
         if has_more:
-            reply.next_page_token = page.token(_encode_refs(walk.left))
+            reply.next_page_token = page.token(_encode_refs(walk.pending))
         reply.earlier_events_missing = reader.missing > 0
         return reply
 

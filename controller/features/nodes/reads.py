@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from controller.auth.authorizer import Sees
+from controller.auth.authorizer import DomainVisibility
 from controller.auth.caller import Caller
 from controller.auth.methods import method_of
 from controller.fleet.facts import Facts, domains_of, home_of, set_span, set_time
@@ -255,7 +255,7 @@ class _NodePage:
                 fill(node, facts, node_at, freshness)
                 self._query.complete(node, summary, freshness)
                 keep_masked(self._read_mask, node)
-                if not budget.takes(node):
+                if not budget.try_add(node):
                     del reply.nodes[-1]
                     reply.next_page_token = self._token_after(snapshot, rows[number - 1])
                     break
@@ -324,7 +324,7 @@ class _NodeView:
         self._query.complete(node, summary, freshness)
         return node
 
-    def explain_removal(self, reply: node_pb2.WatchNodesResponse, sees: Sees) -> None:
+    def explain_removal(self, reply: node_pb2.WatchNodesResponse, sees: DomainVisibility) -> None:
         """Fills in why a node is no longer visible."""
         home = home_of(self._state, reply.deleted)
         if home is not None and not self._query.holds(home.domain):

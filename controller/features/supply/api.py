@@ -77,7 +77,7 @@ class SupplyQueries(Part):
             as_of_time=freshness_of(self._replica).oldest(domains),
         )
         exposures = (_exposure(self._replica, self._sboms, matches, result, row) for row in rows)
-        reply.nodes.extend(takewhile(PageBudget().takes, islice(exposures, page.size)))
+        reply.nodes.extend(takewhile(PageBudget().try_add, islice(exposures, page.size)))
         if len(rows) > len(reply.nodes):
             reply.next_page_token = page.token(reply.nodes[-1].node)
         return reply

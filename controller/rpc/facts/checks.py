@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from controller.auth.authorizer import Sees
+from controller.auth.authorizer import DomainVisibility
 from controller.auth.methods import method_of
 from controller.auth.roles import Role
 from controller.auth.scope import root_of
@@ -198,7 +198,9 @@ def homes_of_ends(facts: Facts, spec: graph_pb2.RelationshipSpec) -> tuple[str, 
     return homes[0], homes[1]
 
 
-def _check_ends(facts: Facts, domain: str, spec: graph_pb2.RelationshipSpec, sees: Sees) -> None:
+def _check_ends(
+    facts: Facts, domain: str, spec: graph_pb2.RelationshipSpec, sees: DomainVisibility
+) -> None:
     for end in ends_of(spec):
         placed = home_of(facts, end) if end.startswith(f"{NODES}/") else None
         if not sees(placed.domain if placed is not None else end.removeprefix(f"{DOMAINS}/")):

@@ -148,7 +148,7 @@ class Importer:
             own_streams = None
             if peer.is_parent and not check_only:
                 own_streams = OwnStreams(self._replica, peer.controller)
-                await own_streams.check_held(manifest.held)
+                await own_streams.check_positions(manifest.held)
             checker = BundleChecker(scope)
             result = self.imported = await self._verify(reader, peer, checker, own_streams)
             if check_only or result.outcome == controller_pb2.IMPORT_OUTCOME_GAP:

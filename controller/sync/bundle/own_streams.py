@@ -42,7 +42,7 @@ class OwnStreams:
         self._points: dict[StreamId, list[PeerPosition]] = {}
         self._unknown: set[StreamId] = set()
 
-    async def check_held(self, positions: Iterable[sync_pb2.StreamPosition]) -> None:
+    async def check_positions(self, positions: Iterable[sync_pb2.StreamPosition]) -> None:
         """Raises `ServiceError` if the exporter holds events of this controller that this log has lost."""
         forgotten = 0
         for position in positions:

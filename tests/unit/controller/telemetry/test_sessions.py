@@ -24,7 +24,7 @@ def test_each_phase_is_a_span_below_the_first() -> None:
     assert names == ["sync.handshake", "sync.comparing", "sync.syncing"]
     assert [span.ended for span in telemetry.spans] == [True, True, False]
     assert {span.parent for span in telemetry.spans[1:]} == {telemetry.spans[0].context}
-    trace.over()
+    trace.end()
     trace.note(session(Phase.CLOSED))
     assert telemetry.spans[-1].ended
     assert len(telemetry.spans) == 3
