@@ -50,8 +50,7 @@ class Declaration:
     where: str
 
     def applied_to(self, current: Any) -> Any:
-        """Returns a copy of `current` (a new resource if it is None), with the fields that the file mentions applied.
-        """
+        """Returns a copy of `current` (a new resource if it is None), with the fields that the file mentions applied."""
         changed = self.kind.message(name=self.resource.name)
         if current is not None:
             changed.CopyFrom(current)
