@@ -50,7 +50,7 @@ class Declaration:
     where: str
 
     def applied_to(self, current: Any) -> Any:
-        """Returns a copy of `current` (a new resource if it is None), with the fields that the file mentions applied."""
+        """Returns a copy of `current`, or a new resource if it is None, with the fields that the file mentions."""
         changed = self.kind.message(name=self.resource.name)
         if current is not None:
             changed.CopyFrom(current)

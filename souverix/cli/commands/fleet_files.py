@@ -165,7 +165,7 @@ def export(session: Session, directory: Path, domain: str | None, include_subtre
 
 
 def _count_nodes(session: Session, changes: Sequence[Change]) -> int | None:
-    """Returns an upper bound of the nodes that are changed, or None if it is unknown. Two changes may count one twice."""
+    """Returns an upper bound of the changed nodes, or None if it is unknown. Two changes may count one twice."""
     try:
         return sum(change.count_nodes(session) for change in changes if not change.obstacle)
     except Refused:
