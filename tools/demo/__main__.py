@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import os
 import re
 import shutil
 import signal
 import subprocess
+import sys
 import tempfile
 import textwrap
 from collections.abc import Iterator, Sequence
@@ -61,7 +63,7 @@ def main(check: bool) -> None:
     Its data is deleted at the end, unless something has failed.
     """
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, signal.default_int_handler)
+        signal.signal(number, _interrupt)
     with _shell_file() as shell_file:
         directory = Path(tempfile.mkdtemp(prefix="souverix-demo-"))
         click.echo(f"Starting {len(TREE)} controllers and {NODES} nodes ...")
@@ -77,6 +79,13 @@ def main(check: bool) -> None:
         except (AssertionError, TimeoutError) as error:
             raise click.ClickException(f"{error}\nData and logs are in {directory}") from error
         shutil.rmtree(directory)
+
+
+def _interrupt(*_: object) -> None:
+    """Ends the demo. It says so, because the processes take some seconds to stop."""
+    with contextlib.suppress(OSError):  # After SIGHUP, there is no terminal.
+        os.write(sys.stderr.fileno(), b"\nStopping ...\n")
+    raise KeyboardInterrupt
 
 
 def screen(demo: Demo) -> str:

@@ -6,6 +6,7 @@ import contextlib
 import json
 import shlex
 import sys
+from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -37,11 +38,12 @@ TREE = (
     replace(_OPPORTUNISTIC, domain="edge-zone-c", parent=ROOT),
 )
 
-#: Zone -> number of simulated nodes, their scenario (`souverix-fleetsim --help`), and their label `site`.
+#: Domain -> number of simulated nodes, their scenario (`souverix-fleetsim --help`), and their label `site`.
 SIMULATED = {
     "edge-zone-a1": (24, "upgrades", "harbour"),
     "edge-zone-a2": (25, "mixed", "airport"),
-    "edge-zone-b1": (40, "upgrades", "mine"),
+    "region-b": (32, "upgrades", "depot"),
+    "edge-zone-b1": (8, "upgrades", "mine"),
     "edge-zone-c": (15, "outages", "island"),
 }
 
@@ -89,7 +91,7 @@ def running_demo(directory: Path) -> Iterator[Demo]:
         _start_nodes(federation)
         console_url = _start_console(federation, tls)
         with Client(Context(server=federation.server(ROOT), tls=tls)) as client:
-            wait_until(lambda: _count_nodes(client) == NODES, f"{NODES} nodes at {ROOT}")
+            _wait_for_nodes(client)
         yield Demo(federation, _write_shell_files(federation, tls), console_url, uses_etcd)
 
 
@@ -105,9 +107,9 @@ def _start_nodes(federation: LocalFederation) -> None:
     federation.start_agent(
         HOST_ZONE, HOST_NODE, "--display-name", "this machine", "--label", "site=harbour"
     )
-    for seed, (zone, (count, scenario, site)) in enumerate(SIMULATED.items()):
+    for seed, (domain, (count, scenario, site)) in enumerate(SIMULATED.items()):
         options = ("--scenario", scenario, "--label", f"site={site}", "--tag", "gateway")
-        federation.start_simulated_agents(zone, count, seed, *options)
+        federation.start_simulated_agents(domain, count, seed, *options)
 
 
 def _start_console(federation: LocalFederation, tls: str) -> str:
@@ -122,11 +124,24 @@ def _start_console(federation: LocalFederation, tls: str) -> str:
     return url
 
 
-def _count_nodes(client: Client) -> int:
+def _wait_for_nodes(client: Client) -> None:
+    """Raises `AssertionError`, with the domains that lack nodes, if the root does not learn of all in time."""
+    try:
+        wait_until(lambda: not _missing_nodes(client), f"{NODES} nodes at {ROOT}")
+    except AssertionError as error:
+        if missing := _missing_nodes(client):
+            raise AssertionError(f"{error}; missing: {', '.join(missing)}") from None
+
+
+def _missing_nodes(client: Client) -> list[str]:
+    """Returns how many nodes the root does not know yet, by domain: "8 in edge-zone-b1"."""
     domains = client.call(
         domain_pb2.ListDomainsRequest(view=domain_pb2.DOMAIN_VIEW_SUMMARY)
     ).domains
-    return sum(domain.summary.node_count for domain in domains)
+    missing = Counter({domain: count for domain, (count, _, _) in SIMULATED.items()})
+    missing[HOST_ZONE] += 1
+    missing -= Counter({domain.id: domain.summary.node_count for domain in domains})
+    return [f"{count} in {domain}" for domain, count in missing.items()]
 
 
 def _write_shell_files(federation: LocalFederation, tls: str) -> str:
