@@ -78,7 +78,8 @@ def test_only_the_person_with_the_key_gets_in(running: Running) -> None:
     [
         ("/", "2 nodes"),
         (f"/domains/{TOP}", f"{TOP}-control, term 1"),
-        (f"/domains/{TOP}", "Conflict strategy: last write wins"),
+        (f"/domains/{TOP}", "Conflict strategy"),
+        (f"/domains/{TOP}", "last write wins"),
         (f"/domains/{TOP}/nodes?filter=id+%3D+n1", "1 nodes"),
         (f"/domains/{TOP}/nodes?by=mode", "Nodes by connectivity"),
         (f"/domains/{TOP}/attention", "Needs attention"),
@@ -201,10 +202,10 @@ def test_a_page_says_when_the_controller_is_gone_and_keeps_what_was_known(tmp_pa
             opened = Running(federation, ctl, address).browser()
             with opened as browser, browser.stream("GET", "/live?page=/") as page:
                 lines = page.iter_lines()
-                assert any("Who decides in" in line for line in lines)
+                assert any("Authority in" in line for line in lines)
                 federation.processes[f"{TOP}/r1"].stop()
                 assert any("The controller does not answer" in line for line in lines)
-                assert any("Who decides in" in line for line in lines)
+                assert any("Authority in" in line for line in lines)
 
 
 def test_the_page_of_a_domain_with_very_many_below_shows_those_directly_below(

@@ -215,7 +215,7 @@ def test_signing_out_ends_this_session_only(shared: Shared) -> None:
     with shared.browser("alice") as here, shared.browser("alice") as there:
         with here.stream("GET", "/live?page=/") as page:
             updates = page.iter_text()
-            assert "Who decides in" in next(updates)
+            assert "Authority in" in next(updates)
             left = there.post("/sign-out", data={"token": form_token(there.get("/"))})
             assert left.status_code == 403
             assert there.get("/").status_code == 403

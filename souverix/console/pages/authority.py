@@ -1,4 +1,4 @@
-"""Who decides in a domain, and how this is handed over."""
+"""The authority in a domain, and how it is handed over."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ async def show_authority(
         "offers": offers,
         "disabled_reason": disabled_reason,
     }
-    return View("authority", "Who decides", values, tuple(domain.path))
+    return View("authority", "Authority", values, tuple(domain.path))
 
 
 async def list_decisions(
