@@ -107,7 +107,7 @@ def test_a_rollout_goes_on_where_links_are_down_and_stops_at_bad_versions(runnin
     running.offer("2.0", "bad")
     top("set", "rollout", ROLLOUT, "--target-version", "2.0")
     wait_until(partial(running.is_in, "PAUSED"), "a pause after the failure of the canary")
-    assert "the updates of 1 nodes failed" in running.shown()["reason"]
+    assert "the update of 1 node failed" in running.shown()["reason"]
     assert set(running.versions(TOP).values()) == {"1.0"}
 
     running.offer("3.0", "good")

@@ -94,7 +94,7 @@ def test_killed_controller_comes_back_with_all_it_acknowledged(
     federation.start_controller(DOMAIN)
     federation.wait_for_master(DOMAIN)
     last = told(federation, "opened the store")[-1]
-    assert last["anew"] == ""
+    assert last["rebuild_reason"] == ""
     assert last["subjects"] > KILLS * NODES_A_LIFE
     with Clients(federation.address(DOMAIN)) as client:
         assert names(client, ids) == [f"the node {node}" for node in ids]

@@ -149,8 +149,8 @@ def advance(
         return _transition(
             progress,
             Trigger.TOO_MANY_FAILURES,
-            f"the updates of {failed} nodes failed, the limit is {max_failures}; declare another target, or a larger "
-            "max_failures and resume it",
+            f"the update of {counted(failed, 'node')} failed, the limit is {max_failures}; "
+            "declare another target, or a larger max_failures and resume it",
         )
     if progress.state is State.RUNNING:
         return _release(progress, spec, waves, silent_domains)
@@ -176,12 +176,12 @@ def advise(
     if unreachable:
         return advice_pb2.ADVICE_UNKNOWN, [f"{each} cannot be reached" for each in unreachable]
     if run.silent_domains:
-        text = f"{run.silent_domains} domains have not told about this target yet"
+        text = f"no report on this target yet from {counted(run.silent_domains, 'domain')}"
         return advice_pb2.ADVICE_UNKNOWN, [text]
     updated = sum(wave.succeeded for wave in run.waves)
     if not updated:
         return advice_pb2.ADVICE_WAIT, ["no node is updated yet"]
-    return advice_pb2.ADVICE_SAFE, [f"{updated} nodes are updated and healthy"]
+    return advice_pb2.ADVICE_SAFE, [f"{counted(updated, 'node')} updated and healthy"]
 
 
 def why_not_next(
@@ -192,16 +192,18 @@ def why_not_next(
     """
     if wave.percent and not any(value for _, value in counts.ListFields()):
         # Of a few nodes, a percentage can select none.
-        return f"{silent_domains} domains have not told about their nodes" if silent_domains else ""
+        return f"no report yet from {counted(silent_domains, 'domain')}" if silent_domains else ""
     if counts.succeeded < wave.min_succeeded:
-        return f"{counts.succeeded} of {wave.min_succeeded} nodes are updated"
+        return f"{counts.succeeded} of {counted(wave.min_succeeded, 'node')} updated"
     if not wave.min_succeeded and (busy := counts.ready + counts.updating + counts.soaking):
         return f"{counted(busy, 'node')} not updated yet"
     if not counts.succeeded:
         deferred_text = f"; {counts.deferred} cannot be updated now" if counts.deferred else ""
         return f"no node is updated, so nothing shows that the target works{deferred_text}"
     if counts.succeeded_domains < wave.min_domains:
-        return f"nodes of {counts.succeeded_domains} of {wave.min_domains} domains are updated"
+        return (
+            f"nodes updated in {counts.succeeded_domains} of {counted(wave.min_domains, 'domain')}"
+        )
     return ""
 
 

@@ -166,16 +166,16 @@ class Store:
         roots = self._state.keys.roots
         provenance = Provenance(nonce, self._state.controller, roots.fingerprint, MEANING)
         position = await self._blocking(lambda: self._file.open(provenance))
-        reason = "" if position is not None else "there is none that fits"
+        reason = "" if position is not None else "no compatible store found"
         if position is not None and not await _is_in_log(position, hash_before):
-            reason = "the log does not go on from it"
+            reason = "store does not match the log"
         if anew:
-            reason = "the log is folded anew"
+            reason = "full replay of the log required"
         if not reason:
             try:
                 await self._restore()
             except (CorruptStore, DecodeError, sqlite3.Error, ValueError) as error:
-                reason = f"it cannot be read: {error}"
+                reason = f"failed to read the store: {error}"
         if reason:
             await self._blocking(lambda: self._file.recreate(provenance))
             position = None
@@ -191,7 +191,7 @@ class Store:
             extra={
                 "commits": self._written_offset,
                 "subjects": sum(map(len, self._state.table.subjects.values())),
-                "anew": reason,
+                "rebuild_reason": reason,
                 "seconds": round(time.monotonic() - began_s, 3),
             },
         )

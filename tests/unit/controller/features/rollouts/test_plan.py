@@ -21,9 +21,9 @@ READY, AWAY, NONE = (
         (RolloutWave(name="canary"), [READY], []),
         (RolloutWave(name="canary"), [READY, AWAY], []),
         (RolloutWave(name="canary"), [AWAY], ["canary: none of its 2 nodes can be updated now"]),
-        (RolloutWave(min_succeeded=3), [READY], ["wave 1: 2 of 3 nodes are updated"]),
+        (RolloutWave(min_succeeded=3), [READY], ["wave 1: 2 of 3 nodes updated"]),
         (RolloutWave(min_succeeded=3), [READY, AWAY], []),
-        (RolloutWave(min_domains=2), [READY], ["wave 1: nodes of 1 of 2 domains are updated"]),
+        (RolloutWave(min_domains=2), [READY], ["wave 1: nodes updated in 1 of 2 domains"]),
         (RolloutWave(percent=1), [NONE], []),
     ],
 )

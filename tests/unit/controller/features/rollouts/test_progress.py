@@ -10,7 +10,7 @@ def test_a_percentage_is_only_left_out_when_all_domains_have_told_about_their_no
     spec, nothing = RolloutSpec(waves=[RolloutWave(percent=10)]), [RolloutWaveCounts()] * 2
     first = advance(RolloutProgress(State.RUNNING), spec, nothing, max_failures=1, silent_domains=1)
     assert first.released_waves == 1
-    assert first.reason == "wave 1: 1 domains have not told about their nodes"
+    assert first.reason == "wave 1: no report yet from 1 domain"
     assert advance(first, spec, nothing, max_failures=1, silent_domains=0).released_waves == 2
 
 
