@@ -19,9 +19,14 @@ class Group(DeferringGroup):
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """Returns the command that the arguments name. Raises `click.UsageError` if there is none."""
         is_unknown = args[0][:1].isalnum() and self.get_command(ctx, args[0]) is None
-        if is_unknown and not ctx.resilient_parsing and (suggestion := suggest(ctx, args)):
-            ctx.fail(f"No such command {args[0]!r}. {suggestion}")
+        if is_unknown and not ctx.resilient_parsing:
+            self.refuse(ctx, args[0], suggest(ctx, args))
         return super().resolve_command(ctx, args)
+
+    def refuse(self, ctx: click.Context, word: str, suggestion: str) -> None:
+        """Raises `click.UsageError` for an unknown word. Without a suggestion, it leaves that to click."""
+        if suggestion:
+            ctx.fail(f"No such command {word!r}. {suggestion}")
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Lists the commands."""

@@ -20,6 +20,7 @@ import click
 
 from souverix.cli.exit_codes import ExitCode
 from souverix.cli.program import COMPLETION_VARIABLE, PROGRAM, program
+from souverix.cli.suggestions import hint_for
 
 if TYPE_CHECKING:
     from souverix.cli.output.output import Output
@@ -40,6 +41,8 @@ def run(arguments: Sequence[str]) -> int:
         return ExitCode.USAGE
     except click.ClickException as error:
         error.show()
+        if hint := hint_for(error):
+            click.echo(hint, err=True)
         return ExitCode.USAGE
     except (click.Abort, KeyboardInterrupt):
         _output(color).note("interrupted")

@@ -36,6 +36,27 @@ _SYNONYMS = {
     "update": "set", "patch": "set", "remove": "delete", "rm": "delete",
 }  # fmt: skip
 
+#: Options of kubectl, with what does the same here.
+_OPTIONS = {
+    **dict.fromkeys(("-A", "--all-namespaces"), "Without --domain, a list covers all domains."),
+    **dict.fromkeys(("-n", "--namespace"), "Use --domain DOMAIN to list one domain."),
+}
+
+
+def hint_for(error: click.ClickException) -> str:
+    """Returns a sentence that names our spelling of a refused option or of several names, or "" if there is none."""
+    if isinstance(error, click.NoSuchOption):
+        return _OPTIONS.get(error.option_name, "")
+    context = getattr(error, "ctx", None)
+    if context is None or "unexpected extra argument" not in error.message:
+        return ""
+    match context.command_path.split()[1:]:
+        case ["get", "node" | "nodes"]:
+            return "Give one name, or use: souverixctl get nodes --filter 'id = A OR id = B'"
+        case ["get", _] if context.params.get("name"):
+            return "Give one name, or none to list all."
+    return ""
+
 
 def suggest(context: click.Context, rest: Sequence[str]) -> str:
     """Returns a sentence that names our spelling of an unknown command, or "" if there is none.

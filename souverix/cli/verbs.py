@@ -5,6 +5,7 @@ The module of a kind adds its commands to the verbs. It is loaded when the kind 
 
 from __future__ import annotations
 
+from difflib import get_close_matches
 from importlib import import_module
 from typing import Any
 
@@ -29,6 +30,15 @@ class ResourceVerb(Verbs):
                 if form in self.commands:
                     return self.commands[form]
         return None
+
+    def refuse(self, ctx: click.Context, word: str, suggestion: str) -> None:
+        """Raises `click.UsageError` for a kind that does not exist, or that the verb does not apply to."""
+        if word in KINDS:
+            ctx.fail(f"`{self.name}` does not apply to {word!r}. {suggestion}")
+        if not suggestion and (similar := get_close_matches(word, KINDS, n=1)):
+            suggestion = f"Did you mean {similar[0]!r}?"
+        suggestion = suggestion or f"`{ctx.command_path} --help` lists the kinds."
+        ctx.fail(f"No such kind {word!r}. {suggestion}")
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         """Returns all kinds that the verb applies to."""

@@ -7,9 +7,11 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
+import click
 from google.protobuf.duration_pb2 import Duration
 
 from souverix.cli import options, verbs
+from souverix.cli.global_options import settings_of
 from souverix.cli.output.times import seconds_of
 from souverix.cli.resources import Resource
 from souverix.cli.session import Session
@@ -39,6 +41,12 @@ def add_wait(kind: Resource, example: str, check: Check | None = None, syntax: s
     def run(session: Session, name: str, conditions: Sequence[str], wait_timeout: Duration) -> None:
         if DELETE in conditions and len(conditions) > 1:
             raise BadInput("--for delete cannot be combined with another condition", "remove one")
+        typed = settings_of(click.get_current_context()).maps[0]
+        if "timeout" in typed and not options.is_given("wait_timeout"):
+            limit = format_duration(seconds_of(wait_timeout))
+            session.output.warn(
+                f"--timeout limits each call; --wait-timeout limits the wait ({limit})"
+            )
         subject = f"{kind.noun} {options.short_name(name)}"
         _wait(session, check or check_fields, name, subject, conditions, seconds_of(wait_timeout))
         if session.output.is_table:

@@ -60,8 +60,8 @@ _RESUMABLE_CODES = {
 }
 # Why an answer may be old, by the cause that the controller names.
 _STALE_CAUSES = {
-    "log": "it cannot reach its log",
-    "schedule": "a link is closed until the next sync",
+    "log": "the replica cannot reach its log",
+    "schedule": "a link awaits its next sync",
 }
 _LOG = logging.getLogger("souverix.client")
 
@@ -324,10 +324,7 @@ class AsyncClient:
         if as_of is not None and address not in self._stale_addresses:
             self._stale_addresses.add(address)
             cause = _STALE_CAUSES.get(fields.get("souverix-as-of-cause", ""), "a link is down")
-            self._note(
-                f"some of this may be old: {address} knows the state only up to {as_of}, because {cause}; `current`"
-                " refuses such answers"
-            )
+            self._note(f"may be stale (as of {as_of}): {cause}")
 
 
 class AsyncCommand:

@@ -194,11 +194,18 @@ class ContextsFile(NamedTuple):
             ) from error
         return cls(path, str(document.get("default", "")), contexts)
 
+    def describe_lack(self, entry: str) -> str:
+        """Says that the file has no such entry, or that the file itself is missing."""
+        if self.path.exists():
+            return f"{self.path} has no {entry}"
+        named = f" ({CONTEXTS_VARIABLE})" if os.environ.get(CONTEXTS_VARIABLE) else ""
+        return f"the contexts file {self.path}{named} does not exist"
+
     def fields_of(self, name: str) -> dict[str, Any]:
         """Returns the fields of a context. Raises `BadInput` if it does not exist, or has an invalid field."""
         if name not in self.contexts:
             raise BadInput(
-                f"{self.path} has no context {name!r}",
+                self.describe_lack(f"context {name!r}"),
                 f"it has: {', '.join(self.contexts) or 'none'}; `souverixctl config set-context` adds one",
             )
         types = {
@@ -234,7 +241,7 @@ def resolve_context(name: str, overrides: Mapping[str, Any]) -> dict[str, Any]:
     file = ContextsFile.read()
     if not file.default:
         raise BadInput(
-            f"no server address is given, and {file.path} has no default context",
+            f"no server address is given, and {file.describe_lack('default context')}",
             "give `server`, such as 127.0.0.1:7400, set SOUVERIX_SERVER, or see `souverixctl config --help`",
         )
     return file.fields_of(file.default) | given

@@ -113,7 +113,8 @@ class Refused(ClientError):
                 self.violations += [
                     f"{each.field}: {each.description}"
                     for each in request.field_violations
-                    if each.description != status.message
+                    # A description often repeats the message, or its beginning.
+                    if not status.message.startswith(each.description)
                 ]
             elif detail.Unpack(retry):
                 self.retry_after_s = retry.retry_delay.ToMicroseconds() / 1e6

@@ -51,9 +51,10 @@ def get_contexts(session: Session) -> None:
     if not session.output.is_table:
         session.output.document({"current": current, "contexts": file.contexts})
         return
+    unmarked = "" if session.output.rows_only else " "  # A table shows an empty cell as "-".
     rows = [
         [
-            "*" if name == current else "",
+            "*" if name == current else unmarked,
             name,
             *(fields.get(field, "") for field in _COLUMNS.values()),
         ]
@@ -72,7 +73,7 @@ def current_context(session: Session) -> None:
     file = ContextsFile.read()
     name = context_in_use(session.context_name)
     if not name:
-        cause = "SOUVERIX_SERVER is set" if file.default else f"{file.path} has no default"
+        cause = "SOUVERIX_SERVER is set" if file.default else file.describe_lack("default")
         raise BadInput(
             f"no context is in use: {cause}", "see `souverixctl config use-context --help`"
         )

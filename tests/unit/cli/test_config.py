@@ -40,6 +40,7 @@ async def test_use_context_changes_only_the_default(file: Path) -> None:
     assert (await ctl("config", "current-context")).out == "region-a\n"
     assert Context.load().server == "127.0.0.1:2"
     rows = (await ctl("config", "get-contexts")).out.splitlines()
+    assert rows[1].split()[0] == "global"
     assert rows[2].split()[:3] == ["*", "region-a", "127.0.0.1:2"]
     assert (await ctl("config", "get-contexts", "-o", "name")).out == "global\nregion-a\n"
 
@@ -103,3 +104,11 @@ async def test_deleting_the_default_leaves_none() -> None:
     assert (await ctl("config", "current-context")).exit_code == ExitCode.USAGE
     assert await completions("config use-context", "") == ["region-a"]
     assert await completions("get nodes --context", "re") == ["region-a"]
+
+
+async def test_a_contexts_file_that_does_not_exist_is_called_missing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("SOUVERIX_CONTEXTS", str(tmp_path / "absent.toml"))
+    for line in ("get nodes", "get nodes --context global", "config current-context"):
+        assert "absent.toml (SOUVERIX_CONTEXTS) does not exist" in (await ctl(*line.split())).err

@@ -182,7 +182,7 @@ async def test_an_old_replica_is_told_of_once_and_current_answers_can_be_demande
     controller.initial_metadata = (("souverix-as-of", "2026-03-01T10:00:00.000Z"),)
     ran = await ctl("get", "peers", "--server", await serve(controller))
     assert ran.exit_code == ExitCode.OK
-    assert f"{controller.address} knows the state only up to 2026-03-01T10:00:00.000Z" in ran.err
+    assert "may be stale (as of 2026-03-01T10:00:00.000Z): a link is down\n" in ran.err
     await ctl("get", "peers", "--current", "--server", controller.address)
     demands = [call.metadata.get("souverix-read") for call in controller.calls]
     assert demands == [None, "current"]
@@ -195,7 +195,7 @@ async def test_a_link_that_is_closed_on_purpose_is_not_called_down(
     as_of = ("souverix-as-of", "2026-03-01T10:00:00.000Z")
     controller.initial_metadata = (as_of, ("souverix-as-of-cause", "schedule"))
     ran = await ctl("get", "peers", "--server", await serve(controller))
-    assert "because a link is closed until the next sync" in ran.err
+    assert "a link awaits its next sync" in ran.err
     assert "is down" not in ran.err
 
 

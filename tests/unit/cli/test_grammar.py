@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 
 import click
+import pytest
 
 from souverix.cli import verbs
 from souverix.cli.kinds import KINDS
@@ -79,3 +80,21 @@ def test_a_domain_that_selects_comes_with_the_subtree() -> None:
         if "--domain" in options_of(command) and "--subtree" not in options_of(command)
     }
     assert without == WITH_ONE_DOMAIN
+
+
+@pytest.mark.parametrize(
+    ("guess", "hint"),
+    [
+        ("get nodes -A", "Without --domain, a list covers all domains"),
+        ("get nodes -n a1", "Use --domain DOMAIN"),
+        ("-n a1 get nodes", "Use --domain DOMAIN"),
+        ("get node n1 n2", "--filter 'id = A OR id = B'"),
+        ("get domain a1 a2", "Give one name"),
+        ("get xyz", "No such kind 'xyz'. `souverixctl get --help` lists the kinds."),
+        ("get ndoes", "No such kind 'ndoes'. Did you mean 'nodes'?"),
+        ("delete peers", "`delete` does not apply to 'peers'. Use: souverixctl get"),
+        ("wait node n1 --for mode=LIVE --timeout 30s", "--wait-timeout limits the wait (5m)"),
+    ],
+)
+async def test_a_habit_from_kubectl_is_answered_with_our_spelling(guess: str, hint: str) -> None:
+    assert hint in (await ctl(*guess.split())).err

@@ -218,7 +218,8 @@ async def test_federation_status_draws_the_tree_with_authority_and_debt(
         "└── a1  LOCAL  master a1-control  term 1.3.2",
         "being transferred to region-a-control",
         "1 open conflict",
-        "child link DISCONNECTED; 3.75h behind, 120 events (113 messages, 7 config)",
+        "child link DISCONNECTED\n",
+        "3.75h behind, 120 events (113 messages, 7 config)",
         "store 50.0 MiB used of 200.0 MiB from commit 90000",
         "archive 30.0 MiB in 31 files before commit 120000",
         "4% of the limit of 2 GiB",
@@ -227,6 +228,7 @@ async def test_federation_status_draws_the_tree_with_authority_and_debt(
         "history of al (not in the tree below): on hold",
     ):
         assert part in ran.out
+    assert max(map(len, ran.out.splitlines())) <= 80
     as_json = await ctl("federation", "status", "-o", "json", "--server", address)
     assert set(json.loads(as_json.out)) == {"status", "topology", "peers"}
 

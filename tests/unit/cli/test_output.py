@@ -61,7 +61,7 @@ async def test_a_table_shows_ages_marks_and_freshness(address: str) -> None:
     ran = await ctl("get", "nodes", "--server", address)
     assert ran.exit_code == ExitCode.OK
     header, first, second, _ = ran.out.splitlines()
-    assert header.split()[:3] == ["ID", "DOMAIN", "KIND"]
+    assert header.split()[:3] == ["ID", "DOMAIN", "MODE"]
     assert "LIVE" in first
     assert "17h" in first
     assert "unconfirmed conflict: desired_state" in second

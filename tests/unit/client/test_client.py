@@ -155,3 +155,17 @@ async def test_the_example_in_the_documentation_runs(
     monkeypatch.setenv("SOUVERIX_CONTEXTS", str(file))
     await asyncio.to_thread(exec, example[1], {})
     assert "nodes/n1" in capsys.readouterr().out
+
+
+async def test_a_violation_that_repeats_the_beginning_of_the_message_is_left_out(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    violations = {"filter": "the fields are id, dom", "domain": "too long"}
+    invalid = Fail(
+        grpc.StatusCode.INVALID_ARGUMENT, "the fields are id, domain", violations=violations
+    )
+    controller.on(node_pb2.ListNodesRequest, invalid)
+    async with AsyncClient(Context(server=await serve(controller))) as client:
+        with pytest.raises(Refused) as refused:
+            await client.call(node_pb2.ListNodesRequest())
+    assert refused.value.violations == ["domain: too long"]

@@ -98,11 +98,13 @@ def lag_text(lag: connectivity_pb2.ReplicationLag) -> str:
     if not behind_s and not events:
         return "in sync"
     kinds = ", ".join(
-        f"{count} {field.name.removesuffix('_updates')}"
+        counted(count, "message")
+        if field.name == "messages"
+        else f"{count} {field.name.removesuffix('_updates')}"
         for field, count in lag.backlog.ListFields()
     )
     text = f"{format_duration(behind_s)} behind, {counted(events, 'event')}"
-    text += f" ({kinds})" if kinds else ""
+    text += f" ({kinds})" if events > lag.backlog.messages else ""
     if lag.HasField("estimated_duration"):
         text += f", in sync in {format_duration(seconds_of(lag.estimated_duration))}"
     return text
@@ -118,9 +120,12 @@ def _peer_text(peer: controller_pb2.Peer) -> Text:
     if peer.HasField("last_seen_time"):
         text.append(f", seen {age(peer, 'last_seen_time')} ago")
     lag = lag_text(peer.lag) if peer.HasField("lag") else "replication lag unknown"
-    text.append(f"; {lag}", style="" if lag == "in sync" else "yellow")
+    if lag == "in sync":
+        text.append(f"; {lag}")
+    else:
+        text.append(f"\n  {lag}", style="yellow")
     if peer.limit_waits or peer.limit_uses:
-        text.append("; limit used: ").append_text(_limit_used(peer))
+        text.append("\n  limit used: ").append_text(_limit_used(peer))
     return text
 
 
@@ -131,12 +136,12 @@ def _label(domain: domain_pb2.Domain, peer: controller_pb2.Peer | None) -> Text:
         (enum_field_name(record, "level") or "level unknown", "cyan"),
         (f"master {record.master_of_record or NOTHING}", ""),
         (f"term {'.'.join(map(str, domain.authority.term_path)) or NOTHING}", ""),
-        (f"autonomy: {autonomy(record)}", "dim"),
     ]
+    details = [(f"autonomy: {autonomy(record)}", "dim")]
     if record.next_master:
-        authority.append((f"being transferred to {record.next_master}", "yellow"))
+        details.append((f"being transferred to {record.next_master}", "yellow"))
     if record.forced:
-        authority.append(("forced", "yellow"))
+        details.append(("forced", "yellow"))
     state = [(counted(domain.summary.node_count, "node"), "")]
     if domain.summary.open_conflict_count:
         state.append((counted(domain.summary.open_conflict_count, "open conflict"), "red"))
@@ -148,6 +153,7 @@ def _label(domain: domain_pb2.Domain, peer: controller_pb2.Peer | None) -> Text:
         state.append((f"out of reach for {age(domain, 'unreachable_since_time')}", "yellow"))
     lines = [
         Text("  ").join(styled(*part) for part in authority),
+        Text("\n  ").join(styled(*part) for part in details),
         Text(", ").join(styled(*part) for part in state),
     ]
     return Text("\n  ").join([*lines, _peer_text(peer)] if peer is not None else lines)
@@ -227,13 +233,16 @@ def status(session: Session, domain: str) -> None:
         f"log {controller_status.log_kind or '-'}",
         f"incarnation {controller_status.incarnation}",
         f"applied {controller_status.applied_offset} of {controller_status.next_offset}",
+    )
+    session.output.line(
         f"sync {sync_strategy(controller_status.sync)}"
         if controller_status.HasField("sync")
         else "no parent",
         f"{counted(controller_status.connected_nodes, 'node')} connected",
     )
     if controller_status.HasField("log_storage"):
-        session.output.line(*format_storage(controller_status.log_storage))
+        for line in format_storage(controller_status.log_storage):
+            session.output.line(line)
     domain_ids = {each.id for each in topology.domains}
     for retention in controller_status.kept_history:
         session.output.line(_history_line(retention, domain_ids))

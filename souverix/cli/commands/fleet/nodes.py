@@ -86,7 +86,6 @@ NODES = Resource(
     columns={
         "ID": "id",
         Minor("DOMAIN"): "domain",
-        Minor("KIND"): "spec.kind",
         "MODE": mode,
         "PHASE": "lifecycle.phase",
         Minor("DESIRED"): "effective_desired_state.desired_state.target_version",
@@ -94,6 +93,7 @@ NODES = Resource(
         Minor("DRIFT"): drift_score,
         Minor("HEALTH"): "actual_state.runtime.health",
         Minor("SEEN"): last_seen,
+        Minor("KIND"): "spec.kind",
         Minor("AS OF"): "as_of_time",
         "MARKS": marks,
         **reported_columns(),

@@ -230,30 +230,33 @@ def explain(session: Session, name: str, page_size: int) -> None:
     present(session, reply, partial(show_reasons, session, reply))
 
 
-def _add_action(name: str, about: str, action: rollout_pb2.RolloutAction) -> None:
+def _add_action(name: str, done: str, about: str, action: rollout_pb2.RolloutAction) -> None:
     @group.command(name, help=f"{about}\n\n\b\nsouverixctl rollout {name} global/gateway-2")
     @ROLLOUTS.argument
     @options.reason_option
     @options.change_options
     def run(session: Session, **given: Any) -> None:
         reply = send(session, rollout_pb2.ControlRolloutRequest(action=action), given)
-        present_write(session, reply, f"rollout {options.short_name(given['name'])}: {name}")
+        present_write(session, reply, f"rollout {options.short_name(given['name'])} {done}")
 
 
 _add_action(
     "approve",
+    "approved",
     "Approve a rollout as it is now. Those who have written it cannot do this. With --etag, it fails if the rollout was"
     " edited after you read it.",
     rollout_pb2.ROLLOUT_ACTION_APPROVE,
 )
 _add_action(
     "pause",
+    "paused",
     "Update no further node. Updates that have begun are completed.",
     rollout_pb2.ROLLOUT_ACTION_PAUSE,
 )
-_add_action("resume", "Continue a paused rollout.", rollout_pb2.ROLLOUT_ACTION_RESUME)
+_add_action("resume", "resumed", "Continue a paused rollout.", rollout_pb2.ROLLOUT_ACTION_RESUME)
 _add_action(
     "abort",
+    "aborted",
     "End a rollout for good. Nodes keep what they have; see `rollout undo`.",
     rollout_pb2.ROLLOUT_ACTION_ABORT,
 )
