@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 from typing import Any
 
 import click
@@ -12,6 +13,7 @@ from souverix.cli.session import Session
 from souverix.client.errors import BadInput
 from souverix.formatting import counted
 from souverix.settings.options import option
+from souverix.v1 import node_pb2
 
 #: A command asks before it changes more nodes than this.
 FEW_NODES = 10
@@ -20,6 +22,42 @@ yes_option = option(
     "-y --yes",
     f"Do not ask. Without a terminal, this is required to change more than {FEW_NODES} nodes.",
 )
+
+
+@dataclass(frozen=True)
+class Subtree:
+    """The nodes in and below a domain that match a filter. An empty filter matches all."""
+
+    domain: str
+    filter: str = ""
+
+    def count(self, session: Session) -> int | None:
+        """Returns the number of nodes, or None if one of the domains has never synced. Raises `Refused`."""
+        request = node_pb2.CountNodesRequest(
+            group_by="domain",
+            max_groups=1,
+            include_subtree=True,
+            domain=self.domain,
+            filter=self.filter,
+        )
+        reply = session.connection.call(request)
+        return reply.total.node_count if reply.HasField("as_of_time") else None
+
+    def names(self, session: Session) -> set[str]:
+        """Returns the full names of the nodes that the controller knows. Raises `Refused`."""
+        request = node_pb2.ListNodesRequest(
+            include_subtree=True,
+            read_mask={"paths": ["name"]},
+            domain=self.domain,
+            filter=self.filter,
+        )
+        return {node.name for node in session.connection.fetch_all(request).nodes}
+
+
+def any_of(filters: Iterable[str]) -> str:
+    """Returns the filter of the nodes that match at least one of some filters."""
+    distinct = sorted(set(filters))
+    return "" if "" in distinct else " OR ".join(f"({each})" for each in distinct)
 
 
 def confirm(session: Session, node_count: int | None, option_values: Mapping[str, Any]) -> None:

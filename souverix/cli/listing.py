@@ -2,7 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, MutableSequence, Sequence
+from collections.abc import (
+    Callable,
+    Collection,
+    Iterable,
+    Iterator,
+    Mapping,
+    MutableSequence,
+    Sequence,
+)
 from typing import Any, TypeVar
 
 import click
@@ -100,22 +108,29 @@ def send_list(
     if option_values.get("watch"):
         send_watch(session, _as_watch(request, only_name), option_values, columns, only_name)
     selector: Selector | None = option_values.get("selector")
-    limit = option_values.get("limit", 0)
-    reply: Any
-    if not hasattr(request, "page_size"):
-        reply = session.connection.call(request)
-    else:
-        reply = session.connection.fetch_all(request, 0 if selector else limit)
-    if selector:
-        items = items_of(reply)
-        selected = [item for item in items if selector.matches(item.spec.labels)]
-        if 0 < limit < len(selected):
-            session.output.note(f"the list is longer than {limit}; `limit` 0 shows all")
-        del items[:]
-        items.extend(selected[: limit or None])
+    keep = (lambda item: selector.matches(item.spec.labels)) if selector else None
+    reply: Any = fetch_list(session, request, option_values.get("limit", 0), keep)
     present_rows(session, reply, columns, items_of(reply), empty_note)
     typed_reply: Reply = reply
     return typed_reply
+
+
+def fetch_list(
+    session: Session, request: Unary[Reply], limit: int, keep: Callable[[Any], bool] | None = None
+) -> Reply:
+    """Returns a reply with the first `limit` items (0: all) that `keep` accepts. Raises `Refused`."""
+    if not hasattr(request, "page_size"):
+        reply = session.connection.call(request)
+    else:
+        reply = session.connection.fetch_all(request, 0 if keep else limit)
+    if keep:
+        items = items_of(reply)
+        kept = list(filter(keep, items))
+        if 0 < limit < len(kept):
+            session.output.note(f"the list is longer than {limit}; `limit` 0 shows all")
+        del items[:]
+        items.extend(kept[: limit or None])
+    return reply
 
 
 def items_of(reply: Any) -> MutableSequence[Any]:

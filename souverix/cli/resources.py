@@ -15,7 +15,7 @@ from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
 from souverix.cli import listing, options, verbs
-from souverix.cli.confirmation import FEW_NODES, confirm, dry_run, yes_option
+from souverix.cli.confirmation import FEW_NODES, Subtree, any_of, confirm, dry_run, yes_option
 from souverix.cli.documents import read_resource
 from souverix.cli.kinds import KINDS
 from souverix.cli.output.output import as_document
@@ -32,7 +32,6 @@ from souverix.cli.session import Session, Verbs
 from souverix.client.errors import BadInput, Refused
 from souverix.formatting import whole_numbers
 from souverix.settings.options import Decorator, combined
-from souverix.v1 import node_pb2
 
 #: The field that controllers compute inside of what clients write.
 COMPUTED = "config_hash"
@@ -177,22 +176,21 @@ class Resource:
             self._confirm(session, request, changed.name, versions, option_values)
         return send(session, request, option_values)
 
-    def count_changed_nodes(self, session: Session, before: Any, after: Any) -> int:
-        """Returns how many nodes a write can change at most, of those that the controller knows.
+    def changed_nodes(self, before: Any, after: Any) -> Subtree | None:
+        """Returns the nodes that a write can change, or None if it changes none.
 
-        `before` is None for a creation, and `after` for a deletion. Raises `Refused`.
+        `before` is None for a creation, and `after` for a deletion.
         """
         method = "Create" if before is None else "Delete" if after is None else "Update"
         impact = self.node_impact
         if impact is None or method not in impact.methods:
-            return 0
+            return None
         if method == "Update" and all(
             getattr(before.spec, f) == getattr(after.spec, f) for f in impact.fields
         ):
-            return 0
-        filters = {impact.node_filter(each.spec) for each in (before, after) if each is not None}
-        node_filter = "" if "" in filters else " OR ".join(f"({each})" for each in sorted(filters))
-        return _count_nodes(session, (after or before).name, node_filter)
+            return None
+        filters = (impact.node_filter(each.spec) for each in (before, after) if each is not None)
+        return Subtree(_domain_of((after or before).name), any_of(filters))
 
     def confirmation_options(self, method: str) -> list[Decorator]:
         """Returns --yes if a method, such as "Update", can change many nodes."""
@@ -208,15 +206,16 @@ class Resource:
     ) -> None:
         """Asks for confirmation of a write.
 
-        `versions` returns the resource before and after the write. It is called only if the domain has many nodes.
+        `versions` returns the resource before and after the write. It is called only if the domain may have many nodes.
         """
 
         def count_nodes() -> int | None:
             try:
-                count = _count_nodes(session, name)
-                return (
-                    count if count <= FEW_NODES else self.count_changed_nodes(session, *versions())
-                )
+                count = Subtree(_domain_of(name)).count(session)
+                if count is not None and count <= FEW_NODES:
+                    return count
+                changed = self.changed_nodes(*versions())
+                return changed.count(session) if changed else 0
             except Refused:
                 return None
 
@@ -449,13 +448,6 @@ class Resource:
         return next(f.name for f in fields if f.message_type == self.message.DESCRIPTOR)
 
 
-def _count_nodes(session: Session, name: str, filter: str = "") -> int:
-    """Counts the matching nodes in and below the domain of the resource with this full name. Raises `Refused`."""
-    request = node_pb2.CountNodesRequest(
-        group_by="domain",
-        max_groups=1,
-        domain=name.split("/")[1],
-        include_subtree=True,
-        filter=filter,
-    )
-    return session.connection.call(request).total.node_count
+def _domain_of(name: str) -> str:
+    """Returns the domain in the full name of a resource."""
+    return name.split("/")[1]

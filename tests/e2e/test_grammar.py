@@ -16,6 +16,7 @@ from souverix.cli.exit_codes import ExitCode
 from tests.e2e.ctl import Ctl, Printed
 from tools.lab.clients import Clients
 from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
 from tools.lab.link_proxy import LinkProxy, linked_zone
 from tools.lab.waiting import wait_until
 
@@ -233,6 +234,62 @@ def test_a_change_of_many_nodes_says_how_many_and_needs_yes(top: Ctl, tmp_path: 
     run(top, "set policy many/filed --display-name Filed")
     run(top, "label policy many/filed team=a")
     run(top, "command ping --domain many")
+
+
+def test_apply_counts_a_node_once(top: Ctl, tmp_path: Path) -> None:
+    count = FEW_NODES + 1
+    fleet = tmp_path / "fleet.yaml"
+
+    def declare(*documents: str) -> str:
+        fleet.write_text("\n---\n".join(documents))
+        return f"apply -f {fleet}"
+
+    domains = [
+        "domain: {name: outer, spec: {parent: global}}",
+        "domain: {name: inner, spec: {parent: outer}}",
+    ]
+    nodes = [f"node: {{name: o-{n}, domain: inner}}" for n in range(count)]
+    policy = "policy: {name: outer/a, spec: {targetVersion: '1'}}"
+    run(top, declare(*domains, *nodes, policy))
+    wait_until(
+        lambda: len(run(top, "get nodes --domain inner -o name").out.split()) == count, "the nodes"
+    )
+
+    overlapping = declare(
+        *(
+            f"policy: {{name: {name}, spec: {{priority: 1}}}}"
+            for name in ("outer/a", "outer/b", "inner/a")
+        ),
+        "node: {name: o-0, domain: inner, spec: {zone: north}}",
+    )
+    assert f"up to {count} nodes" in run(top, overlapping, ExitCode.USAGE).err
+
+
+def test_a_zone_is_refused_a_policy_above_it_and_not_asked(
+    linked: tuple[LinkProxy, LocalFederation],
+) -> None:
+    refused = Ctl(linked[1].server(ZONE)).run("create", "policy", "global/below")
+    assert "DOMAIN_OUT_OF_REACH" in refused.err
+
+
+def test_the_nodes_of_a_controller_that_has_never_synced_are_an_unknown_number(
+    tmp_path: Path,
+) -> None:
+    plans = [
+        DomainPlan(TOP, kind="global", level="global", log="sqlite"),
+        DomainPlan(ZONE, TOP, log="sqlite"),
+    ]
+    fleet = tmp_path / "fleet.yaml"
+    fleet.write_text("policy: {name: global/filed, spec: {targetVersion: '1'}}")
+    with LocalFederation(tmp_path / "federation", plans) as federation:
+        federation.start_controller(TOP)
+        federation.wait_for_master(TOP)
+        top = Ctl(federation.server(TOP))
+        wait_until(lambda: ZONE in run(top, "get domains").out, "the zone")
+        for line in ("create policy global/p --target-version 1", f"apply -f {fleet}"):
+            assert "unknown number of nodes" in run(top, line, ExitCode.USAGE).err, line
+            run(top, f"{line} --yes")
+        run(top, "set policy global/p --display-name P")
 
 
 def test_a_domain_selects_itself_and_the_subtree_adds_those_below(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -12,6 +13,7 @@ from google.protobuf.field_mask_pb2 import FieldMask
 from souverix.cli import options
 from souverix.cli.commands.declarations import KINDS, OWNER_LABEL, Declaration, declared_fields
 from souverix.cli.commands.fleet.nodes import NODES
+from souverix.cli.confirmation import Subtree, any_of
 from souverix.cli.listing import items_of
 from souverix.cli.requests import fill
 from souverix.cli.resources import Resource
@@ -51,17 +53,6 @@ class Change:
                 for path, value in _leaf_values(declared_fields(self.kind, resource)):
                     by_path.setdefault(path, {})[side] = value
         return {p: v for p, v in by_path.items() if len(v) == 1 or v["before"] != v["after"]}
-
-    def count_nodes(self, session: Session) -> int:
-        """Returns how many existing nodes it can change at most. Raises `Refused`."""
-        if self.kind is NODES:
-            return int(self.before is not None)
-        try:
-            return self.kind.count_changed_nodes(session, self.before, self.after)
-        except Refused as refused:
-            if refused.code is StatusCode.NOT_FOUND:
-                return 0  # The files create its domain, too.
-            raise
 
     @property
     def request(self) -> Any:
@@ -120,6 +111,32 @@ def plan(
             if _owner_of(resource) == owner and resource.name not in names
         ]
     return changes
+
+
+def count_nodes(session: Session, changes: Sequence[Change]) -> int | None:
+    """Returns how many existing nodes the changes can change, each counted once, or None if that is unknown."""
+    possible = [change for change in changes if not change.obstacle]
+    names = {each.before.name for each in possible if each.kind is NODES and each.before}
+    filters = defaultdict(list)
+    for change in possible:
+        if changed := change.kind.changed_nodes(change.before, change.after):
+            filters[changed.domain].append(changed.filter)
+    created = {each.after.name for each in possible if each.before is None}
+    subtrees = [
+        Subtree(domain, any_of(each))
+        for domain, each in filters.items()
+        if f"domains/{domain}" not in created
+    ]
+    try:
+        counts = {subtree: subtree.count(session) for subtree in subtrees}
+        if None in counts.values():
+            return None
+        populated = [subtree for subtree in subtrees if counts[subtree]]
+        if len(populated) == 1 and not names:
+            return counts[populated[0]]
+        return len(names.union(*(subtree.names(session) for subtree in populated)))
+    except Refused:
+        return None
 
 
 def _fetch_current(session: Session, declared: Declaration) -> Any:

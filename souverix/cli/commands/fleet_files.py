@@ -16,14 +16,14 @@ import click
 from souverix.cli import options
 from souverix.cli.commands.declarations import KINDS, file_of, read_declarations
 from souverix.cli.commands.fleet.rollouts import ENDED
-from souverix.cli.commands.fleet_changes import Change, list_declared, plan
+from souverix.cli.commands.fleet_changes import Change, count_nodes, list_declared, plan
 from souverix.cli.confirmation import FEW_NODES, confirm, yes_option
 from souverix.cli.exit_codes import ExitCode
 from souverix.cli.output.json_yaml import write_yaml
 from souverix.cli.output.output import styled
 from souverix.cli.results import warn_of_writes
 from souverix.cli.session import Session, Verb
-from souverix.client.errors import ClientError, Refused
+from souverix.client.errors import ClientError
 from souverix.formatting import counted
 from souverix.settings.options import combined, option
 from souverix.v1 import rollout_pb2
@@ -94,7 +94,7 @@ def apply(session: Session, path: Path, prune: bool, take_over: bool, yes: bool)
     _show(session, changes)
     if not changes:
         return
-    node_count = _count_nodes(session, changes)
+    node_count = count_nodes(session, changes)
     if node_count is None or node_count > FEW_NODES:
         confirm(session, node_count, {"yes": yes})
     elif sys.stdin.isatty() and not yes:
@@ -162,14 +162,6 @@ def export(session: Session, directory: Path, domain: str | None, include_subtre
             f"{counted(len(others), 'file')} beside them did not come from this export, such as {others[0]}; `apply`"
             " would create again what they describe"
         )
-
-
-def _count_nodes(session: Session, changes: Sequence[Change]) -> int | None:
-    """Returns an upper bound of the changed nodes, or None if it is unknown. Two changes may count one twice."""
-    try:
-        return sum(change.count_nodes(session) for change in changes if not change.obstacle)
-    except Refused:
-        return None
 
 
 def _show(session: Session, changes: Sequence[Change]) -> None:

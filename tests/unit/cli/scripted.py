@@ -152,7 +152,7 @@ class ScriptedController:
 
 
 async def _count_no_nodes(request: bytes, context: Any) -> node_pb2.CountNodesResponse:
-    return node_pb2.CountNodesResponse()
+    return node_pb2.CountNodesResponse(as_of_time={"seconds": 1})
 
 
 async def _give(answer: Answer, context: Any) -> Message:

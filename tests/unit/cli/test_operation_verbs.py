@@ -18,6 +18,7 @@ from souverix.v1 import (
     connectivity_pb2,
     controller_pb2,
     domain_pb2,
+    node_pb2,
     stream_pb2,
 )
 from souverix.v1.receipt_pb2 import WriteReceipt
@@ -77,6 +78,29 @@ async def test_conflicts_show_their_values_and_a_loser_is_restored(
     assert restored.exit_code == ExitCode.OK
     (sent,) = controller.requests(conflict_pb2.RestoreConflictValueRequest)
     assert (sent.name, sent.controller, sent.sequence) == ("conflicts/k1", "a1-control", 9)
+
+
+async def test_restoring_a_policy_of_many_nodes_needs_yes(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    of_node = conflict_pb2.Conflict(domain="a1", resource="nodes/n1", aspect="desired_state")
+    controller.on(
+        conflict_pb2.GetConflictRequest,
+        *(conflict_pb2.GetConflictResponse(conflict=each) for each in (of_node, conflict())),
+    )
+    controller.on(
+        node_pb2.CountNodesRequest,
+        node_pb2.CountNodesResponse(total={"node_count": 11}, as_of_time={"seconds": 1}),
+    )
+    controller.on(
+        conflict_pb2.RestoreConflictValueRequest,
+        conflict_pb2.RestoreConflictValueResponse(conflict=conflict(), receipt=RECEIPT),
+    )
+    line = ("set", "conflict", "k1", "--winner", "a1-control", "--server", await serve(controller))
+    assert (await ctl(*line)).exit_code == ExitCode.OK
+    assert "up to 11 nodes" in (await ctl(*line)).err
+    assert len(controller.requests(conflict_pb2.RestoreConflictValueRequest)) == 1
+    assert (await ctl(*line, "--yes")).exit_code == ExitCode.OK
 
 
 def stream_of(lane: str) -> stream_pb2.StreamId:

@@ -56,6 +56,25 @@ async def test_returns_are_shown_with_their_progress(
     assert (request.domain, request.node) == ("edge-zone-a1", "")
 
 
+async def test_the_limit_counts_only_the_reconnects_of_the_selected_domain(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    below, *own = (
+        reconnect_pb2.Reconnect(node=node, domain=domain)
+        for node, domain in (("n1", "below"), ("n2", "a"), ("n3", "a"))
+    )
+    controller.on(
+        node_pb2.ListReconnectsRequest,
+        node_pb2.ListReconnectsResponse(reconnects=[below], next_page_token="more"),
+        node_pb2.ListReconnectsResponse(reconnects=own),
+    )
+    ran = await ctl(
+        "get", "reconnects", "--domain", "a", "--limit", "1", "-o", "name", "--server", await serve(controller),
+    )  # fmt: skip
+    assert ran.out.split() == ["n2"]
+    assert "longer than 1" in ran.err
+
+
 async def test_returns_are_followed(
     serve: Serve, controller: ScriptedController, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -7,6 +7,7 @@ from typing import Any
 import click
 
 from souverix.cli import options, verbs
+from souverix.cli.confirmation import Subtree, confirm, yes_option
 from souverix.cli.output.table import Minor
 from souverix.cli.requests import send
 from souverix.cli.resources import Resource
@@ -82,6 +83,7 @@ def describe_conflict(session: Session, name: str) -> None:
     "SEQUENCE of the value in `describe conflict`. Required if the controller wrote several of the values.",
     type=click.IntRange(min=0),
 )
+@yes_option
 @options.change_options
 def restore(session: Session, **given: Any) -> None:
     """Resolve a conflict by restoring one of its values, which replaces all of them.
@@ -91,6 +93,15 @@ def restore(session: Session, **given: Any) -> None:
     \b
     souverixctl set conflict 51ab… --winner edge-zone-a1-control
     """
+    _, conflict = CONFLICTS.fetch(session, given["name"])
+    if _can_change_many_nodes(conflict):
+        confirm(session, Subtree(conflict.domain).count(session), given)
     reply = send(session, conflict_pb2.RestoreConflictValueRequest(), given)
     done = f"value of {given['controller']} restored in {reply.conflict.resource}"
     present_write(session, reply, done)
+
+
+def _can_change_many_nodes(conflict: conflict_pb2.Conflict) -> bool:
+    """Tells whether it is about a policy, a rollout or the spec of a domain, which apply to a whole subtree."""
+    path = conflict.resource.removeprefix(f"domains/{conflict.domain}/")
+    return path.startswith(("policies/", "rollouts/")) or conflict.aspect == "domain_spec"

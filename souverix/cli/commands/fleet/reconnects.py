@@ -71,13 +71,10 @@ def get_reconnects(session: Session, watch: bool, limit: int, **given: Any) -> N
     fill(request, given)
 
     def fetch(limit: int) -> node_pb2.ListReconnectsResponse:
-        reply = session.connection.fetch_all(request, limit)
         # This request always includes the domains below.
-        if request.domain and not given["include_subtree"]:
-            in_domain = [each for each in reply.reconnects if each.domain == request.domain]
-            del reply.reconnects[:]
-            reply.reconnects.extend(in_domain)
-        return reply
+        is_alone = request.domain and not given["include_subtree"]
+        keep = (lambda each: each.domain == request.domain) if is_alone else None
+        return listing.fetch_list(session, request, limit, keep)
 
     last_progress: dict[str, tuple[int, int, int]] = {}
     write = session.output.open_table(tuple(COLUMNS))
