@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import click
@@ -30,13 +31,15 @@ _UNKNOWN = (StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED, StatusCode.RES
 Check = Callable[[Client, str, Sequence[str]], str]
 
 
+def check_fields(kind: Resource, client: Client, name: str, conditions: Sequence[str]) -> str:
+    """With a `kind`, the `Check` that compares fields. Raises `BadInput` and `Refused`."""
+    comparisons = [_Comparison(kind.message.DESCRIPTOR, text) for text in conditions]
+    resource = kind.resource_in(client.call(kind.get_request(name)))
+    return ", ".join(filter(None, (each.mismatch(resource) for each in comparisons)))
+
+
 def add_wait(kind: Resource, example: str, check: Check | None = None, syntax: str = "") -> None:
     """Adds `wait KIND NAME --for CONDITION`. `check` and its `syntax` replace the comparison of fields."""
-
-    def check_fields(client: Client, name: str, conditions: Sequence[str]) -> str:
-        comparisons = [_Comparison(kind.message.DESCRIPTOR, text) for text in conditions]
-        resource = kind.resource_in(client.call(kind.get_request(name)))
-        return ", ".join(filter(None, (each.mismatch(resource) for each in comparisons)))
 
     def run(session: Session, name: str, conditions: Sequence[str], wait_timeout: Duration) -> None:
         if DELETE in conditions and len(conditions) > 1:
@@ -48,9 +51,20 @@ def add_wait(kind: Resource, example: str, check: Check | None = None, syntax: s
                 f"--timeout limits each call; --wait-timeout limits the wait ({limit})"
             )
         subject = f"{kind.noun} {options.short_name(name)}"
-        _wait(session, check or check_fields, name, subject, conditions, seconds_of(wait_timeout))
+        _wait(
+            session,
+            check or partial(check_fields, kind),
+            name,
+            subject,
+            conditions,
+            seconds_of(wait_timeout),
+        )
         if session.output.is_table:
-            met = "does not exist" if DELETE in conditions else f"meets {', '.join(conditions)}"
+            met = (
+                "does not exist at this controller"
+                if DELETE in conditions
+                else f"meets {', '.join(conditions)}"
+            )
             session.output.line(f"{subject} {met}")
         else:
             session.output.document({"name": name, "conditions": list(conditions)})
@@ -90,7 +104,7 @@ def _wait(
         while True:
             try:
                 unmet = check(client, name, () if for_deletion else conditions)
-                unmet = "it exists" if for_deletion else unmet
+                unmet = unmet or ("it exists" if for_deletion else "")
             except Refused as refused:
                 if refused.code is StatusCode.NOT_FOUND:
                     unmet = "" if for_deletion else "the controller does not know it"

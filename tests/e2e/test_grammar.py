@@ -190,11 +190,16 @@ def test_what_is_only_last_known_meets_no_condition(
 ) -> None:
     link, _ = linked
     condition = ("wait", "node", NODE, "--for", f"domain={ZONE}")
+    summary = ("wait", "domain", TOP, "--for", "summary.subtree_node_count!=-1")
     top(*condition)
+    top(*summary)
     link.cut()
     try:
         wait_until(lambda: "unknown" in top("get", "node", NODE).out, "the cut")
         assert "unknown" in top(*condition, *SOON, code=ExitCode.TIMEOUT).err
+        assert "unknown" in top(*summary, *SOON, code=ExitCode.TIMEOUT).err
+        Ctl(linked[1].server(ZONE))("create", "node", "unheard", "--domain", ZONE)
+        top("wait", "node", "unheard", "--for", "delete", *SOON, code=ExitCode.TIMEOUT)
     finally:
         link.heal()
     top(*condition)

@@ -17,7 +17,8 @@ from souverix.cli.requests import fill, send
 from souverix.cli.resources import NodeImpact, Resource
 from souverix.cli.results import labels, marks, note_freshness, present_rows
 from souverix.cli.session import Session
-from souverix.cli.waiting import add_wait
+from souverix.cli.waiting import add_wait, check_fields
+from souverix.client import Client
 from souverix.client.errors import BadInput
 from souverix.settings.options import combined, option
 from souverix.v1 import child_limit_pb2, data_policy_pb2, domain_pb2
@@ -194,7 +195,17 @@ DOMAINS.add_set("--display-name 'Zone A3' --tag lab")
 DOMAINS.add_delete("If it still has nodes or domains below it, the exit code is 4.")
 add_edit(DOMAINS)
 add_label(DOMAINS)
-add_wait(DOMAINS, "summary.node_count=0")
+
+
+def _check_fields(client: Client, name: str, conditions: Sequence[str]) -> str:
+    """A `waiting.Check`. The summary includes the domains below, so these must be current, too."""
+    if any(each.strip().startswith("summary.") for each in conditions):
+        domain = options.short_name(name)
+        client.call(domain_pb2.ListDomainsRequest(domain=domain, include_subtree=True, page_size=1))
+    return check_fields(DOMAINS, client, name, conditions)
+
+
+add_wait(DOMAINS, "summary.node_count=0", _check_fields)
 
 
 def fetch_domains(

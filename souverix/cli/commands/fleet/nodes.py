@@ -29,7 +29,7 @@ from souverix.cli.resources import Resource
 from souverix.cli.results import Columns, age, labels, marks, note_freshness, present_rows, word
 from souverix.cli.session import Session
 from souverix.cli.waiting import add_wait
-from souverix.client import Client
+from souverix.client import Client, StatusCode
 from souverix.client.errors import POLICIES_NOT_CURRENT, Refused
 from souverix.formatting import enum_field_name
 from souverix.settings.options import option
@@ -232,8 +232,14 @@ def _label_nodes(session: Session, arguments: Sequence[str], **given: Any) -> No
 
 
 def _check_filters(client: Client, name: str, filters: Sequence[str]) -> str:
-    """A `waiting.Check` in which the controller evaluates the conditions."""
-    node = client.call(node_pb2.GetNodeRequest(name=name, read_mask=PLACEMENT)).node
+    """A `waiting.Check` in which the controller evaluates the conditions. Raises `Refused`."""
+    try:
+        node = client.call(node_pb2.GetNodeRequest(name=name, read_mask=PLACEMENT)).node
+    except Refused as refused:
+        # A deleted node has a domain. Any other may live where this controller cannot see it.
+        if refused.code is StatusCode.NOT_FOUND and "domain" not in refused.metadata:
+            return "the controller does not know it"
+        raise
     if not filters:
         return ""
     conditions = " AND ".join(f"({each})" for each in filters)
