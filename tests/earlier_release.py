@@ -68,7 +68,7 @@ def _in_release(command: Sequence[str]) -> list[str]:
 def run(release: Path, *command: str, **variables: str) -> subprocess.CompletedProcess[str]:
     """Runs a module of a release to its end."""
     return subprocess.run(
-        [sys.executable, "-m", *_in_release(command)],
+        [sys.executable, "-m", *(command if release == ROOT else _in_release(command))],
         env={**os.environ, **release_environment(release), **variables},
         capture_output=True,
         text=True,

@@ -13,7 +13,8 @@ from souverix.cli.session import Session
 from souverix.client.errors import BadInput
 from souverix.formatting import counted
 from souverix.settings.options import option
-from souverix.v1 import node_pb2
+from souverix.v1 import domain_pb2, node_pb2
+from souverix.v1.connectivity_pb2 import CONNECTIVITY_MODE_LIVE
 
 #: A command asks before it changes more nodes than this.
 FEW_NODES = 10
@@ -41,7 +42,15 @@ class Subtree:
             filter=self.filter,
         )
         reply = session.connection.call(request)
-        return reply.total.node_count if reply.HasField("as_of_time") else None
+        if reply.HasField("as_of_time"):
+            return reply.total.node_count
+        # A controller below has sent no event yet. If it is linked, it has none.
+        domains = domain_pb2.ListDomainsRequest(domain=self.domain, include_subtree=True)
+        is_known = all(
+            each.HasField("as_of_time") or each.controller_mode == CONNECTIVITY_MODE_LIVE
+            for each in session.connection.fetch_all(domains).domains
+        )
+        return reply.total.node_count if is_known else None
 
     def names(self, session: Session) -> set[str]:
         """Returns the full names of the nodes that the controller knows. Raises `Refused`."""

@@ -107,7 +107,7 @@ def test_running_controllers_go_on_under_the_new_root(rotated: Rotated) -> None:
         rotated.give_new_root(domain)
         rotated.restart(domain)
         assert rotated.roots_at(domain) == (rotated.new, rotated.new)
-    rotated.ctl(TOP)("create", "policy", f"{TOP}/after", "--target-version", "2.0.0")
+    rotated.ctl(TOP)("create", "policy", f"{TOP}/after", "--target-version", "2.0.0", "--yes")
     wait_until(
         lambda: "after" in rotated.ctl(REGION)("get", "policies", "--domain", TOP).out,
         "a policy over the link",
