@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from cryptography import x509
-from federation.events.aspects import AGENT_KEY, TRUST_CHAIN
 
 from controller.auth.identities import ClientIdentity
 from controller.fleet.facts import Facts, timestamp
 from controller.fleet.revocation.entries import Revocations
 from controller.replica.writes import write_audit
+from federation.events.aspects import AGENT_KEY, TRUST_CHAIN
 from federation.events.chain import key_id_of
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2

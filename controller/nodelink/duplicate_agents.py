@@ -10,9 +10,8 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import NamedTuple
 
-from federation.events.aspects import LINK_STATE
-
 from controller.fleet.facts import Facts
+from federation.events.aspects import LINK_STATE
 from federation.events.identifiers import Key
 from souverix.v1 import connectivity_pb2
 

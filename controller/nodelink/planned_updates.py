@@ -9,8 +9,6 @@ from collections.abc import Iterable
 from functools import reduce
 from typing import NamedTuple
 
-from federation.events.aspects import ATTESTATION_BASELINE
-
 from controller.fleet.attestation.baseline import FILES, Update, with_planned
 from controller.fleet.attestation.policy import expected_in
 from controller.fleet.attestation.record import baseline_of
@@ -18,6 +16,7 @@ from controller.fleet.command.desired_state import DesiredStates
 from controller.fleet.facts import Facts, timestamp
 from controller.replica.journal import Journal
 from controller.replica.retrying_commits import commit
+from federation.events.aspects import ATTESTATION_BASELINE
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.v1 import attestation_pb2, command_pb2

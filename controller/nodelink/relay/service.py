@@ -10,8 +10,6 @@ from collections.abc import AsyncGenerator, AsyncIterator
 from datetime import timedelta
 from typing import Any
 
-from federation.events.aspects import NODE_SPEC
-
 from controller.auth.client_identity import check_client
 from controller.nodelink.handshake import (
     REJECTED_RETRY_S,
@@ -26,6 +24,7 @@ from controller.nodelink.relay.deposits import Deposits
 from controller.nodelink.relay.stream import MAX_NODES_PER_RELAY, RelayStream
 from controller.nodelink.reports import ProtocolBroken
 from controller.replica.journal import Journal
+from federation.events.aspects import NODE_SPEC
 from souverix.agent.v1 import nodelink_pb2, relay_pb2, relay_pb2_grpc
 from souverix.trust.identity import Kind
 from souverix.v1 import node_pb2
