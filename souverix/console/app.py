@@ -212,7 +212,7 @@ class Console:
         return View("empty", "Not found", {})
 
     async def _content(self, address: str) -> str:
-        """Renders the changing part of a page. If the controller is unreachable, it shows what was known, and says so."""
+        """Renders the changing part of a page. Without a controller, it shows what was known, and says so."""
         try:
             view = await self._load(address)
         except ClientError as error:

@@ -1,4 +1,4 @@
-"""The metrics of agents and relays, and the start of their telemetry. docs/reference/metrics.md is generated from them."""
+"""The metrics of agents and relays, and the start of their telemetry. docs/reference/metrics.md lists them."""
 
 from __future__ import annotations
 

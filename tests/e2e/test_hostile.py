@@ -1,4 +1,4 @@
-"""The quick version of `python -m tests.hostile` for bundles and runs, with real processes, and proof that it notices."""
+"""A share of `python -m tests.hostile` for bundles and runs, with real processes, and proof that it notices."""
 
 from __future__ import annotations
 

@@ -86,7 +86,7 @@ def level(pair: Pair) -> bool:
     return all(there.get(stream) == at for stream, at in pair.zone.streams(ZONE).items())
 
 
-def test_periodic_sessions_level_both_sides_and_close(tmp_path: Path) -> None:
+def test_periodic_sessions_sync_both_sides_and_close(tmp_path: Path) -> None:
     with pair_in(tmp_path, "periodic", 1.0) as pair:
         for number in range(2):
             pair.zone.create_policy(ZONE, f"below-{number}", "v1")
@@ -95,20 +95,20 @@ def test_periodic_sessions_level_both_sides_and_close(tmp_path: Path) -> None:
             pair.zone.wait_for_policy(REGION, f"above-{number}", "v1")
             wait_until(lambda: not pair.connected(), "the end of the session")
         ended = pair.peer(pair.zone).last_error
-        assert "level" in ended, ended
-        assert "level" in pair.peer(pair.region).last_error
+        assert "in sync" in ended, ended
+        assert "in sync" in pair.peer(pair.region).last_error
 
 
 def test_an_opportunistic_link_levels_when_it_appears_and_closes(tmp_path: Path) -> None:
     with pair_in(tmp_path, "opportunistic", 1.0) as pair:
-        wait_until(lambda: "level" in pair.peer(pair.zone).last_error, "the first levelling")
+        wait_until(lambda: "in sync" in pair.peer(pair.zone).last_error, "the first sync")
         pair.link.cut()
         pair.zone.create_policy(ZONE, "while-away", "v1")
         wait_until(lambda: pair.peer(pair.zone).HasField("next_attempt_time"), "a failed attempt")
         assert not pair.region.policy_version(ZONE, "while-away")
         pair.link.heal()
         pair.region.wait_for_policy(ZONE, "while-away", "v1")
-        wait_until(lambda: "level" in pair.peer(pair.zone).last_error, "the end by level")
+        wait_until(lambda: "in sync" in pair.peer(pair.zone).last_error, "the end of the sync")
 
 
 def test_a_manual_link_waits_for_the_operator_and_ends_level(tmp_path: Path) -> None:

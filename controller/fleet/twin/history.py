@@ -76,7 +76,7 @@ class Histories:
     # Hand-over to the store.
 
     def take_unsaved(self) -> Transitions:
-        """Returns the transitions added since the last call, to be saved. They are kept until `mark_saved` is called."""
+        """Returns the transitions added since the last call, to be saved. They are kept until `mark_saved`."""
         self._saving, self._unsaved = self._unsaved, {}
         return self._saving
 

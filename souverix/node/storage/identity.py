@@ -81,7 +81,7 @@ class Identity:
         )
 
     def reported_state(self) -> str:
-        """The fingerprint of the last state put in the backlog (`souverix.node.work.reported_state`). Empty: none was."""
+        """The fingerprint of the last state put in the backlog (`reported_state.py`). Empty: none was."""
         return self._database.node(self.node)["reported_state"] or ""
 
     def store_reported_state(self, fingerprint: str) -> None:

@@ -79,7 +79,7 @@ def fingerprint_of(state: node_pb2.ActualState) -> str:
 
 
 def needs_report(fingerprint: str, reported: str, max_age_s: float) -> bool:
-    """Tells whether a state is worth a report. `reported` is the fingerprint of the last reported one; empty: none was."""
+    """Whether a state is worth a report. `reported` is the fingerprint of the last reported one; empty: none was."""
     if not reported:
         return True
     now, before = json.loads(fingerprint), json.loads(reported)

@@ -9,7 +9,15 @@ from typing import Any, NamedTuple
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from federation.events.aspects import ACTUAL_STATE, AUTHORITY, POLICY
+from federation.events.aspects import (
+    ACTUAL_STATE,
+    AUDIT,
+    AUTHORITY,
+    DESIRED_STATE,
+    EXISTENCE,
+    LIFECYCLE,
+    POLICY,
+)
 from federation.events.codec import EventDecoder, Write
 from federation.events.identifiers import Aspect, Dot, Key, StreamId
 from federation.state.applied import Applied
@@ -24,13 +32,13 @@ from tests.federation_store import contents
 ZONE = "zone"
 
 #: Two values for an aspect of each kind: contested or not, of each lane, with transitions, and a deletion.
-BODIES: dict[str, Sequence[Any]] = {
-    "policy": [policy_pb2.PolicySpec(version=v) for v in "ab"],
-    "existence": [facts_pb2.Existence(exists=exists) for exists in (True, False)],
-    "desired_state": [node_pb2.DesiredState(target_version=v) for v in "ab"],
-    "actual_state": [node_pb2.ActualState(reported_version=v) for v in "ab"],
-    "lifecycle": [lifecycle_pb2.LifecycleState(reason=v) for v in "ab"],
-    "audit": [audit_pb2.AuditRecord(action=v) for v in "ab"],
+BODIES: dict[Aspect, Sequence[Any]] = {
+    POLICY: [policy_pb2.PolicySpec(version=v) for v in "ab"],
+    EXISTENCE: [facts_pb2.Existence(exists=exists) for exists in (True, False)],
+    DESIRED_STATE: [node_pb2.DesiredState(target_version=v) for v in "ab"],
+    ACTUAL_STATE: [node_pb2.ActualState(reported_version=v) for v in "ab"],
+    LIFECYCLE: [lifecycle_pb2.LifecycleState(reason=v) for v in "ab"],
+    AUDIT: [audit_pb2.AuditRecord(action=v) for v in "ab"],
 }
 
 

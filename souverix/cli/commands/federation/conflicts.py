@@ -15,7 +15,7 @@ from souverix.cli.results import Columns, columns_of, present_details, present_w
 from souverix.cli.session import Session
 from souverix.cli.waiting import add_wait
 from souverix.settings.options import option
-from souverix.v1 import conflict_pb2
+from souverix.v1 import aspect_names, conflict_pb2
 
 
 def _winner(conflict: conflict_pb2.Conflict) -> str:
@@ -104,4 +104,6 @@ def restore(session: Session, **given: Any) -> None:
 def _can_change_many_nodes(conflict: conflict_pb2.Conflict) -> bool:
     """Tells whether it is about a policy, a rollout or the spec of a domain, which apply to a whole subtree."""
     path = conflict.resource.removeprefix(f"domains/{conflict.domain}/")
-    return path.startswith(("policies/", "rollouts/")) or conflict.aspect == "domain_spec"
+    return (
+        path.startswith(("policies/", "rollouts/")) or conflict.aspect == aspect_names.DOMAIN_SPEC
+    )
