@@ -142,7 +142,7 @@ def secrets_in(manifest: str) -> list[str]:
         ("edge-zone", "controller.tlsSecret=x", "either controller.authoritySecret or"),
         ("region", "controller.sharedStorage.accessMode=ReadWriteOnce", "ReadWriteMany"),
         ("region", "controller.settings.controller.id=A_1", "controller/id"),
-        ("region", "souverix.console.settings.public_url=console.example", "public_url"),
+        ("region", "console.settings.public_url=console.example", "public_url"),
         ("region", "controller.replica=3", "replica"),
     ],
 )
