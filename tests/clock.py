@@ -44,6 +44,9 @@ class Clock:
         patch.setattr(selector, "select", self._wait_for_events)
         patch.setattr(self._loop, "run_in_executor", self._run_in_thread)
         patch.setattr(self._loop, "clock", self, raising=False)
+        # Since Python 3.12 a loop that closes waits for its threads with a timeout, to which the clock would jump.
+        join_threads = loop.shutdown_default_executor
+        patch.setattr(loop, "shutdown_default_executor", lambda _timeout_s=None: join_threads())
         wall_ns = self._from(time.time_ns())
         for name, read_ns in (
             ("time", lambda: wall_ns() + self._wall_ahead_ns),
