@@ -11,10 +11,10 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from souverix.client import Client, Context
+from souverix.client import Client, ClientError, Context
 from souverix.trust.identity import Kind
 from souverix.v1 import domain_pb2
-from tools.demo.links import serve_links
+from tools.demo.links import serve_links, sync_now
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.link_proxy import LinkProxy
@@ -90,8 +90,7 @@ def running_demo(directory: Path) -> Iterator[Demo]:
         federation.start_all()
         _start_nodes(federation)
         console_url = _start_console(federation, tls)
-        with Client(Context(server=federation.server(ROOT), tls=tls)) as client:
-            _wait_for_nodes(client)
+        _wait_for_nodes(federation, tls)
         yield Demo(federation, _write_shell_files(federation, tls), console_url, uses_etcd)
 
 
@@ -124,13 +123,22 @@ def _start_console(federation: LocalFederation, tls: str) -> str:
     return url
 
 
-def _wait_for_nodes(client: Client) -> None:
+def _wait_for_nodes(federation: LocalFederation, tls: str) -> None:
     """Raises `AssertionError`, with the domains that lack nodes, if the root does not learn of all in time."""
-    try:
-        wait_until(lambda: not _missing_nodes(client), f"{NODES} nodes at {ROOT}")
-    except AssertionError as error:
-        if missing := _missing_nodes(client):
-            raise AssertionError(f"{error}; missing: {', '.join(missing)}") from None
+
+    def all_are_known() -> bool:
+        for plan in TREE:
+            if plan.sync_mode == _OPPORTUNISTIC.sync_mode:
+                with contextlib.suppress(ClientError):  # It syncs by itself later.
+                    sync_now(Context(server=federation.server(plan.domain), tls=tls))
+        return not _missing_nodes(client)
+
+    with Client(Context(server=federation.server(ROOT), tls=tls)) as client:
+        try:
+            wait_until(all_are_known, f"{NODES} nodes at {ROOT}")
+        except AssertionError as error:
+            if missing := _missing_nodes(client):
+                raise AssertionError(f"{error}; missing: {', '.join(missing)}") from None
 
 
 def _missing_nodes(client: Client) -> list[str]:

@@ -68,12 +68,20 @@ def main(path: str, action: str, domain: str) -> None:
 
 
 def _sync(domain: str) -> str:
-    """Makes the domain dial at once: after a long cut, it would pause first."""
+    state = "in sync" if sync_now(Context.load(domain)) else "still catching up"
+    return f"{domain} is connected again, and {state}"
+
+
+def sync_now(context: Context) -> bool:
+    """Makes a controller dial its parent without the usual pause. Returns whether they are in sync.
+
+    Raises `ClientError`.
+    """
     request = controller_pb2.SyncNowRequest()
     request.timeout.FromSeconds(int(DEADLINE_S))
-    with Client(Context.load(domain)) as client:
+    with Client(context) as client:
         *_, last = client.stream(request)
-    return f"{domain} is connected again, and {'in sync' if last.in_sync else 'still catching up'}"
+    return last.in_sync
 
 
 if __name__ == "__main__":
