@@ -44,8 +44,9 @@ FIRST_CONTACT_RETRY_S = 1.0
 REJECTED_RETRY_S = 30.0
 
 
-#: Time limit for each frame of a handshake. A silent stream takes a place that another agent could use.
-HANDSHAKE_TIMEOUT_S = 10.0
+#: Time limit for each frame of a handshake. It is fixed, because the caller is not authenticated yet. It is generous,
+#: because a challenge and its proof have some KiB, and may share a far, thin line with those of a whole site.
+HANDSHAKE_TIMEOUT_S = 120.0
 
 
 class ConnectionRejected(Exception):

@@ -17,11 +17,13 @@ from souverix.agent.v1 import nodelink_pb2
 from souverix.node.clock import Clock, duration, timestamp
 from souverix.node.errors import CommandRefused, DiskUnwritable, SequenceReset
 from souverix.node.host.inventory import Host
-from souverix.node.link import link
+from souverix.node.link import effects
 from souverix.node.link.authentication import Authenticator
 from souverix.node.link.certificates import sign_key_binding
 from souverix.node.link.connection import DIAL_INSECURE, Connection, Dialler
 from souverix.node.link.dialling import DialPlan
+from souverix.node.link.fences import fence_text
+from souverix.node.link.link import Link
 from souverix.node.link.link_states import LinkState, Trigger
 from souverix.node.link.replay import Replay
 from souverix.node.logs import EventLog
@@ -113,7 +115,7 @@ class Agent:
         self._backlog = Backlog(database, self._identity)
         self._ledger = Ledger(database, node)
         plan = DialPlan(settings.controllers, chance)
-        self._link = link.Link(plan, self._identity.fence, settings.heartbeat_s)
+        self._link = Link(plan, self._identity.fence, settings.heartbeat_s)
         self._connection = Connection(
             self._link,
             self._apply,
@@ -173,7 +175,7 @@ class Agent:
             version=AGENT_VERSION,
             source=self._identity.source,
             domain=self._identity.domain,
-            fence=fence and link.fence_text(fence),
+            fence=fence and fence_text(fence),
             backlog=self._backlog.waiting,
         )
         async with asyncio.TaskGroup() as tasks:
@@ -214,15 +216,15 @@ class Agent:
             "component_updated", update.reason, values, INFO if is_good else WARNING
         )
 
-    def _apply(self, effect: link.Effect) -> None:
+    def _apply(self, effect: effects.Effect) -> None:
         match effect:
-            case link.FrameAccepted():
+            case effects.FrameAccepted():
                 self._handle_frame(effect.frame, effect.delay_s)
-            case link.StoreFence():
+            case effects.StoreFence():
                 self._identity.store_fence(effect.fence)
                 self._link.fence_stored(effect.fence)
-                self._log.info("fence_stored", fence=link.fence_text(effect.fence))
-            case link.LinkClosed():
+                self._log.info("fence_stored", fence=fence_text(effect.fence))
+            case effects.LinkClosed():
                 self._replay = None
                 is_refused = effect.trigger in (Trigger.STALE_FENCE, Trigger.NOT_AUTHENTIC)
                 if is_refused:
@@ -236,7 +238,7 @@ class Agent:
                     cause=effect.trigger.value,
                     detail=effect.detail,
                 )
-            case link.Dial():
+            case effects.Dial():
                 self._welcome, self._frames_signed = nodelink_pb2.Welcome(), 0
                 if self._credentials is not None:
                     self._authenticator = Authenticator(self._credentials())
@@ -278,15 +280,15 @@ class Agent:
                 nonce = frame.attestation_challenge.nonce
                 self._attestations.challenged(frame.fence.controller, nonce)
 
-    def _build_frame(self, send: link.Send) -> nodelink_pb2.ConnectRequest | None:
+    def _build_frame(self, send: effects.Send) -> nodelink_pb2.ConnectRequest | None:
         match send:
-            case link.SendHello():
+            case effects.SendHello():
                 return _frame(hello=self._build_hello())
-            case link.SendProof():
+            case effects.SendProof():
                 return _frame(proof=self._build_proof(send))
-            case link.SendReplayChunk():
+            case effects.SendReplayChunk():
                 return _frame(replay_chunk=self._replay and self._replay.next_chunk(send.max_bytes))
-            case link.SendHeartbeat():
+            case effects.SendHeartbeat():
                 heartbeat = nodelink_pb2.AgentHeartbeat(
                     ping_ms=send.ping_ms,
                     rtt=None if send.rtt_s is None else duration(send.rtt_s),
@@ -294,20 +296,20 @@ class Agent:
                     nonce=send.nonce,
                 )
                 return _frame(heartbeat=heartbeat)
-            case link.SendResult():
+            case effects.SendResult():
                 return _frame(result=self._ledger.result(send.command_id))
-            case link.SendAttestation():
+            case effects.SendAttestation():
                 return _frame(attestation=self._attestations.statement(send.nonce))
-            case link.SendReport():
+            case effects.SendReport():
                 report = self._try_write(lambda: self._backlog.next_after(send.after))
                 return _frame(report=report)
-            case link.SendChunk():
+            case effects.SendChunk():
                 data = self._backlog.chunk(send.digest)
                 if data is None:
                     self._log.error("chunk_missing", digest=send.digest)
                     return None
                 return _frame(chunk=nodelink_pb2.ValueChunk(digest=send.digest, data=data))
-            case link.SendGoodbye():
+            case effects.SendGoodbye():
                 return _frame(goodbye=nodelink_pb2.AgentGoodbye(reason="the agent stops"))
 
     def _open_frame(self, frame: nodelink_pb2.ConnectResponse) -> nodelink_pb2.ConnectResponse:
@@ -333,7 +335,7 @@ class Agent:
             self._log.error("disk_write_failed", cause=error)
             return None
 
-    def _build_proof(self, send: link.SendProof) -> nodelink_pb2.AgentProof:
+    def _build_proof(self, send: effects.SendProof) -> nodelink_pb2.AgentProof:
         identity = self._identity
         fields = (send.controller, self._settings.node, identity.source, self._run)
         key_binding = key_binding_message(*fields, identity.public_key, send.nonce)

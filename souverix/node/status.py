@@ -7,7 +7,7 @@ from pathlib import Path
 
 from souverix.agent.v1 import nodelink_pb2
 from souverix.node.clock import timestamp
-from souverix.node.link.link import fence_text
+from souverix.node.link.fences import fence_text
 from souverix.node.storage.ledger import EntryState
 from souverix.node.storage.node_secrets import NodeSecrets
 from souverix.node.storage.statedir import Database, Row, open_to_read

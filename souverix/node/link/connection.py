@@ -19,7 +19,8 @@ from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc
 from souverix.node.clock import Clock, first_set
 from souverix.node.errors import NotAuthentic, ReplayRefused, SequenceReset, StateUnavailable
 from souverix.node.link.certificates import AgentCertificate
-from souverix.node.link.link import CLOSING_TIMEOUT_S, Dial, Effect, Link, Send, SendGoodbye
+from souverix.node.link.effects import Dial, Effect, Send, SendGoodbye
+from souverix.node.link.link import CLOSING_TIMEOUT_S, Link
 from souverix.node.link.link_states import LinkState, Trigger
 from souverix.trust.channels import open_channel
 

@@ -16,12 +16,29 @@ import math
 import secrets
 from collections import deque
 from collections.abc import Iterator
-from dataclasses import dataclass
 
 from souverix.agent.v1 import nodelink_pb2
 from souverix.node.clock import span_s
 from souverix.node.link.congestion_window import CongestionWindow
 from souverix.node.link.dialling import DialPlan
+from souverix.node.link.effects import (
+    Dial,
+    Effect,
+    FrameAccepted,
+    LinkClosed,
+    Send,
+    SendAttestation,
+    SendChunk,
+    SendGoodbye,
+    SendHeartbeat,
+    SendHello,
+    SendProof,
+    SendReplayChunk,
+    SendReport,
+    SendResult,
+    StoreFence,
+)
+from souverix.node.link.fences import fence_text, is_lower
 from souverix.node.link.link_states import (
     ALLOWED_FRAMES,
     ESTABLISHED,
@@ -31,8 +48,12 @@ from souverix.node.link.link_states import (
     Trigger,
 )
 
-HANDSHAKE_TIMEOUT_S = 5.0
-"""Time limit for a dialled address to connect and welcome us. Satellite links need seconds, not minutes."""
+HANDSHAKE_TIMEOUT_S = 120.0
+"""Time limit for a dialled address to connect and challenge us, and again for its welcome.
+
+Nothing is measured yet, so it is generous. A far link needs many round trips. A controller to which a whole zone
+returns lets agents wait, and its work for those who give up is lost.
+"""
 
 CLOSING_TIMEOUT_S = 2.0
 """Time limit for sending the goodbye when the agent stops, so that it does not delay a shutdown."""
@@ -73,119 +94,6 @@ MAX_WANTED_CHUNKS = 1024
 
 NONCE_BYTES = 32
 """Length of the nonce in an attestation challenge, and in a heartbeat."""
-
-
-@dataclass(frozen=True, slots=True)
-class Dial:
-    """Effect: open a stream to this address."""
-
-    address: str
-
-
-@dataclass(frozen=True, slots=True)
-class StoreFence:
-    """Effect: store this fence durably before any later effect is carried out."""
-
-    fence: nodelink_pb2.Fence
-
-
-@dataclass(frozen=True, slots=True)
-class FrameAccepted:
-    """Effect: do what this frame of the controller says. A command was under way for at most `delay_s`."""
-
-    frame: nodelink_pb2.ConnectResponse
-    delay_s: float = 0.0
-
-
-@dataclass(frozen=True, slots=True)
-class LinkClosed:
-    """Effect: close the stream. `was_established` is true if the controller had welcomed us."""
-
-    address: str
-    trigger: Trigger
-    detail: str
-    was_established: bool
-
-
-Effect = Dial | StoreFence | FrameAccepted | LinkClosed
-
-
-@dataclass(frozen=True, slots=True)
-class SendHello:
-    """Permission: send the hello, which identifies the node."""
-
-
-@dataclass(frozen=True, slots=True)
-class SendProof:
-    """Permission: prove to this controller that we hold the node's key."""
-
-    controller: str
-    nonce: bytes
-
-
-@dataclass(frozen=True, slots=True)
-class SendReplayChunk:
-    """Permission: send the next part of the backlog, of about `max_bytes`."""
-
-    max_bytes: int
-
-
-@dataclass(frozen=True, slots=True)
-class SendHeartbeat:
-    """Permission: send a heartbeat. `rtt_s` is the last measured round trip; None before the first.
-
-    With a `nonce`, it asks the controller itself to answer.
-    """
-
-    ping_ms: int
-    rtt_s: float | None
-    nonce: bytes = b""
-
-
-@dataclass(frozen=True, slots=True)
-class SendResult:
-    """Permission: send the recorded result of this command."""
-
-    command_id: str
-
-
-@dataclass(frozen=True, slots=True)
-class SendAttestation:
-    """Permission: send the statement for the challenge with this nonce."""
-
-    nonce: bytes
-
-
-@dataclass(frozen=True, slots=True)
-class SendReport:
-    """Permission: send the first report numbered above `after`."""
-
-    after: int
-
-
-@dataclass(frozen=True, slots=True)
-class SendChunk:
-    """Permission: send the chunk with this digest."""
-
-    digest: str
-
-
-@dataclass(frozen=True, slots=True)
-class SendGoodbye:
-    """Permission: say goodbye."""
-
-
-Send = (
-    SendHello
-    | SendProof
-    | SendHeartbeat
-    | SendReplayChunk
-    | SendResult
-    | SendAttestation
-    | SendReport
-    | SendChunk
-    | SendGoodbye
-)
 
 
 class Link:
@@ -294,6 +202,7 @@ class Link:
         """Processes a frame that is in place. Returns how it breaks the protocol; empty if it does not."""
         match frame.WhichOneof("kind"):
             case "challenge":
+                self._silent_at_s = now_s + HANDSHAKE_TIMEOUT_S
                 self._challenge = SendProof(frame.fence.controller, frame.challenge.nonce)
             case "welcome":
                 self._on_welcome(frame.welcome, now_s)
@@ -474,23 +383,3 @@ def parse_goodbye(goodbye: nodelink_pb2.LinkGoodbye) -> tuple[str, float | None]
     reason = nodelink_pb2.LinkEnd.Name(goodbye.reason) if known else str(goodbye.reason)
     retry_after_s = span_s(goodbye.retry_after) if goodbye.HasField("retry_after") else None
     return f"{reason} {goodbye.message}".rstrip(), retry_after_s
-
-
-def is_lower(offered: nodelink_pb2.Fence, highest: nodelink_pb2.Fence) -> bool:
-    """Whether `offered` is lower than the highest fence met. A node refuses the frames of a former master by it.
-
-    The placement decides first. Within one placement only one controller may speak. So the fence of another controller
-    is lower, whatever its numbers: the tokens of two controllers come from two etcds and cannot be compared.
-    """
-    if offered.placement_epoch != highest.placement_epoch:
-        return offered.placement_epoch < highest.placement_epoch
-    offered_term = (offered.incarnation, offered.fencing_token)
-    return offered.controller != highest.controller or offered_term < (
-        highest.incarnation,
-        highest.fencing_token,
-    )
-
-
-def fence_text(fence: nodelink_pb2.Fence) -> str:
-    """The fence for log lines: placement, controller, incarnation of its log, token of its lease."""
-    return f"{fence.placement_epoch}/{fence.controller}/{fence.incarnation}/{fence.fencing_token}"

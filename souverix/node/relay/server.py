@@ -27,14 +27,12 @@ from souverix.node.errors import StateUnavailable
 from souverix.node.link.certificates import AgentCertificate
 from souverix.node.link.dialling import DialPlan
 from souverix.node.link.joining import CALL_TIMEOUT_S, DETAILS
+from souverix.node.link.link import HANDSHAKE_TIMEOUT_S
 from souverix.node.logs import EventLog
 from souverix.node.relay.session import AgentStream, RelaySession, RelaySessionFull, unsealed
 from souverix.node.relay.store import RelayStore, StoredBatch, StoredWelcome
 from souverix.node.relay.upstream import Upstream
 from souverix.trust.agent_proofs import MAX_CUSTODY_REPORTS
-
-HANDSHAKE_TIMEOUT_S = 10.0
-"""Time limit for an agent's hello."""
 
 UNAVAILABLE_RETRY_S = 1.0
 """When an agent should try again that cannot be served now. The relay's own stream is usually back within seconds."""

@@ -18,14 +18,11 @@ from souverix.node.clock import Clock, first_done, first_set
 from souverix.node.link.certificates import AgentCertificate
 from souverix.node.link.connection import channel_options
 from souverix.node.link.dialling import DialPlan
-from souverix.node.link.link import STEADY_LINK_S, parse_goodbye
+from souverix.node.link.link import HANDSHAKE_TIMEOUT_S, STEADY_LINK_S, parse_goodbye
 from souverix.node.logs import EventLog
 from souverix.node.relay.session import RelaySession, RelaySessionBroken
 from souverix.node.version import AGENT_VERSION
 from souverix.trust.channels import ClientTls, open_channel
-
-HANDSHAKE_TIMEOUT_S = 10.0
-"""Time limit for a dialled address to connect and welcome the relay."""
 
 BATCH_DELAY_S = 0.02
 """Pause before data is sent, so that many nodes share messages. It is short compared to a round trip."""

@@ -16,7 +16,8 @@ from souverix.node.link.congestion_window import (
     CongestionWindow,
 )
 from souverix.node.link.dialling import DialPlan
-from souverix.node.link.link import Link, SendHeartbeat, SendHello, SendReplayChunk
+from souverix.node.link.effects import SendHeartbeat, SendHello, SendReplayChunk
+from souverix.node.link.link import Link
 from souverix.node.link.link_states import LinkState
 
 STEP_S = 0.01

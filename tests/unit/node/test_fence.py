@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from souverix.agent.v1.nodelink_pb2 import Fence
-from souverix.node.link.link import is_lower
+from souverix.node.link.fences import is_lower
 
 
 def fence(epoch: int, controller: str, incarnation: int, token: int) -> Fence:

@@ -7,18 +7,9 @@ import pytest
 from souverix.agent.v1 import nodelink_pb2
 from souverix.node.clock import duration
 from souverix.node.link.dialling import DialPlan
-from souverix.node.link.link import (
-    CLOSING_TIMEOUT_S,
-    CONFIRMATION_INTERVAL_S,
-    CONFIRMATION_TIMEOUT_S,
-    DEFAULT_LEASE_TTL_S,
-    HANDSHAKE_TIMEOUT_S,
-    MAX_WANTED_CHUNKS,
-    REPORT_WINDOW,
-    STEADY_LINK_S,
+from souverix.node.link.effects import (
     Dial,
     FrameAccepted,
-    Link,
     LinkClosed,
     Send,
     SendAttestation,
@@ -30,6 +21,17 @@ from souverix.node.link.link import (
     SendReport,
     SendResult,
     StoreFence,
+)
+from souverix.node.link.link import (
+    CLOSING_TIMEOUT_S,
+    CONFIRMATION_INTERVAL_S,
+    CONFIRMATION_TIMEOUT_S,
+    DEFAULT_LEASE_TTL_S,
+    HANDSHAKE_TIMEOUT_S,
+    MAX_WANTED_CHUNKS,
+    REPORT_WINDOW,
+    STEADY_LINK_S,
+    Link,
 )
 from souverix.node.link.link_states import TRANSITIONS, LinkState, Trigger
 from tests.unit.node.made_up import command
@@ -238,6 +240,13 @@ def test_a_dialled_address_that_never_answers_is_given_up() -> None:
     link = dialled()
     assert link.deadline_s() == HANDSHAKE_TIMEOUT_S
     assert left(link, link.tick(HANDSHAKE_TIMEOUT_S + 0.1)) is Trigger.SILENCE
+
+
+def test_the_challenge_restarts_the_time_for_the_handshake() -> None:
+    link, late_s = dialled(), HANDSHAKE_TIMEOUT_S - 1
+    link.receive(frame(challenge={"nonce": b"n"}), late_s)
+    link.receive(welcome(), 2 * late_s)
+    assert link.state is LinkState.LINKED
 
 
 @pytest.mark.parametrize(
