@@ -31,6 +31,7 @@ from controller.nodelink.incidents import Incidents
 from controller.nodelink.link import Link, Newcomer
 from controller.nodelink.links import Links
 from controller.nodelink.replays import Replays
+from controller.nodelink.reports import report_pacer
 from controller.nodelink.staging import SuspendedReplays
 from controller.replica.blobs import BlobStore
 from controller.replica.journal import Journal
@@ -85,6 +86,7 @@ class LinkManager:
         self.duplicate_agents = DuplicateAgents()
         self.verifier = Ed25519Verifier()
         self.budgets = Budgets(replica)
+        self.report_pacer = report_pacer()
         self.attestation = AttestationScheduler(replica, self.links, self.verifier, self.budgets)
         self.drift_corrector = DriftCorrector(replica, self.links)
         self.journal: Journal | None = None

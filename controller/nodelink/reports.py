@@ -3,12 +3,17 @@
 Exactly once rests on two things. A link's reports are committed in the order of their gapless numbers. And each commit
 looks up the highest report number among the node's facts. So a repeated report (after a lost acknowledgement, over
 another link, or to another master) is acknowledged but not written again.
+
+The reports of all links share commits (decision 112). Each link still makes its own request to the journal, so one
+node's fault fails no other's reports.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
+import math
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -29,6 +34,7 @@ from controller.replica.blobs import DIGEST_PATTERN, BlobStore, StoreFull
 from controller.replica.journal import Journal
 from controller.replica.owners import Owned
 from controller.replica.retrying_commits import commit, wait_for_log_space
+from controller.scheduling.pacer import Pacer
 from federation.writes.proposal import MAX_EVENT_BYTES
 from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import observation_pb2
@@ -47,6 +53,22 @@ MAX_CHUNKS_WANTED = 1024
 #: Delay before a chunk is requested again after the store had no room for it. The agent must send it once more.
 ASK_AGAIN_S = 5.0
 
+#: Longest wait of a report for others that share its commit. A commit costs more than several reports do.
+COMMIT_INTERVAL_S = 0.25
+
+#: The same for a backlog. It is shorter, because the node is locked meanwhile, and holds a replay slot.
+REPLAY_DELAY_S = 0.05
+
+#: Commits that are not delayed after a quiet time: enough for the reports of a few nodes that start or are updated.
+COMMITS_BURST = 8
+
+#: Reports that are committed without further delay. It is an agent's window, so no agent is slowed down. And their
+#: commit is short enough not to hold up other writes.
+REPORTS_PER_COMMIT = 64
+
+#: How long an agent that says goodbye is kept for the commit of its last reports. It waits two seconds itself.
+LAST_COMMIT_TIMEOUT_S = 1.0
+
 
 class ProtocolBroken(Exception):
     """The agent violates the protocol. Its link ends."""
@@ -57,6 +79,11 @@ class _Waiting:
     checked: CheckedReport
     #: Chunks that the node's domain has not sent yet. None: not looked up yet.
     missing: set[str] | None
+
+
+def report_pacer() -> Pacer:
+    """Returns a pacer for the commits of reports. All links of a replica share one."""
+    return Pacer(COMMIT_INTERVAL_S, COMMITS_BURST, REPORTS_PER_COMMIT)
 
 
 class ReportIntake:
@@ -71,6 +98,7 @@ class ReportIntake:
         highest: int,
         blobs: BlobStore,
         budgets: Budgets,
+        pacer: Pacer,
         durable: Callable[[int], None],
         storage: Callable[[], LogStorage | None],
     ) -> None:
@@ -78,6 +106,7 @@ class ReportIntake:
         self._durable = durable
         self._link = link
         self._budgets = budgets
+        self._pacer = pacer
         self._blobs = blobs
         self._offered = highest
         self._waiting: deque[_Waiting] = deque()
@@ -92,8 +121,11 @@ class ReportIntake:
         """Number of the last accepted report."""
         return self._offered
 
-    def offer(self, report: nodelink_pb2.Report) -> None:
-        """Queues the next report. Raises `ProtocolBroken` if its number or its contents are wrong."""
+    def offer(self, report: nodelink_pb2.Report, max_delay_s: float = math.inf) -> None:
+        """Queues the next report. It waits for others to share a commit, but at most `max_delay_s`.
+
+        Raises `ProtocolBroken` if its number or its contents are wrong.
+        """
         if report.sequence != self._offered + 1:
             raise ProtocolBroken(
                 f"report {report.sequence} came where {self._offered + 1} was expected"
@@ -104,14 +136,26 @@ class ReportIntake:
         names_chunks = body == "inventory" and bool(chunks_of(report.inventory))
         self._waiting.append(_Waiting(checked(report), None if names_chunks else set()))
         self._offered += 1
-        self._wake.set()
+        self._pacer.add(self._wake, max_delay_s)
+
+    def flush(self) -> None:
+        """Commits the waiting reports now, so that what the node has sent after them does not overtake them."""
+        if self._waiting:
+            self._wake.set()
+
+    async def finish(self) -> None:
+        """Commits the last reports of an agent that stops. If this takes long, they wait for its next link."""
+        self.flush()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(LAST_COMMIT_TIMEOUT_S):
+                await self._all_durable()
 
     async def replay(self, reports: Iterable[bytes]) -> None:
         """Returns when the reports of a backlog are durable. `run` must be running. Raises `ProtocolBroken`."""
         for raw in reports:
             if len(self._waiting) >= MAX_REPORTS_IN_FLIGHT:
                 await self._all_durable()
-            self.offer(nodelink_pb2.Report.FromString(raw))
+            self.offer(nodelink_pb2.Report.FromString(raw), REPLAY_DELAY_S)
         await self._all_durable()
 
     async def _all_durable(self) -> None:
@@ -150,15 +194,17 @@ class ReportIntake:
             await self._wake.wait()
             self._wake.clear()
             await self._look_up_chunks()
-            while batch := self._ready():
-                await wait_for_log_space(self._storage)
-                newest = newest_values(waiting.checked for waiting in self._waiting)
-                drafted = await commit(journal, partial(draft, reports=batch, newest=newest))
-                if drafted.reports:
-                    self._acknowledge(batch[: drafted.reports])
-                if drafted.wait_s:
-                    await asyncio.sleep(drafted.wait_s)
-                await self._look_up_chunks()
+            batch = self._ready()
+            if not batch:
+                continue
+            await wait_for_log_space(self._storage)
+            newest = newest_values(waiting.checked for waiting in self._waiting)
+            drafted = await commit(journal, partial(draft, reports=batch, newest=newest))
+            if drafted.reports:
+                self._acknowledge(batch[: drafted.reports])
+            if drafted.reports < len(batch):
+                await asyncio.sleep(drafted.wait_s)
+                self._wake.set()
 
     def _acknowledge(self, reports: list[CheckedReport]) -> None:
         for _ in reports:

@@ -306,12 +306,14 @@ class AgentSession:
                 case "chunk":
                     await reconnect.intake.take_chunk(request.chunk)
                 case "result":
+                    reconnect.intake.flush()
                     link_manager.dispatcher.answered(link, request.result)
                 case "replay_chunk":
                     reconnect.take(request.replay_chunk)
                 case "attestation":
                     link_manager.attestation.answered(link, request.attestation, self._peer)
                 case "goodbye":
+                    await reconnect.intake.finish()
                     link.left(End("agent_stopped", request.goodbye.reason[:200]))
                     return
         link.left(End("connection_lost", "the agent closed the stream"))

@@ -50,6 +50,7 @@ class Reconnect:
             highest,
             link_manager.blobs,
             link_manager.budgets,
+            link_manager.report_pacer,
             self._durable,
             lambda: link_manager.replica.log_storage,
         )

@@ -12,8 +12,11 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from souverix.agent.v1.nodelink_pb2 import Fence
 from souverix.node.storage.statedir import Database
 
-SOURCE_BYTES = 16
-"""Random bytes in a source id, so that two state directories never have the same one."""
+SOURCE_BYTES = 6
+"""Random bytes in a source id, so that two state directories of one node never have the same one.
+
+They are few, because the event of each report carries them to every level, and they cannot be compressed.
+"""
 
 
 class Identity:

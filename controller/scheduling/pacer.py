@@ -1,0 +1,42 @@
+"""Wakes many tasks at the same moment, so that their writes share a commit (decision 112)."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+
+from controller.scheduling.token_bucket import TokenBucket
+
+
+class Pacer:
+    """Collects work into batches, and starts one batch every `interval_s` in the long run.
+
+    After a quiet time, `burst` batches start without delay. So does a batch that has `batch_size` items: the pacer adds
+    delay, but never limits the throughput.
+    """
+
+    def __init__(self, interval_s: float, burst: int, batch_size: int) -> None:
+        self._batches = TokenBucket(1 / interval_s, burst, time.monotonic())
+        self._batch_size = batch_size
+        self._waiting: list[asyncio.Event] = []
+        self._timer: asyncio.TimerHandle | None = None
+
+    def add(self, wake: asyncio.Event, max_delay_s: float = math.inf) -> None:
+        """Adds one item to the next batch. Sets `wake` when this starts, at the latest after `max_delay_s`."""
+        self._waiting.append(wake)
+        is_full = len(self._waiting) >= self._batch_size
+        delay_s = 0.0 if is_full else min(max_delay_s, self._batches.wait_s(time.monotonic()))
+        loop = asyncio.get_running_loop()
+        due_s = loop.time() + delay_s
+        if self._timer is not None:
+            if self._timer.when() <= due_s:
+                return
+            self._timer.cancel()
+        self._timer = loop.call_at(due_s, self._start_batch)
+
+    def _start_batch(self) -> None:
+        self._batches.take(time.monotonic())
+        waiting, self._waiting, self._timer = self._waiting, [], None
+        for wake in waiting:
+            wake.set()

@@ -1,0 +1,40 @@
+"""The pacer: when batches start."""
+
+from __future__ import annotations
+
+import asyncio
+
+from controller.scheduling.pacer import Pacer
+from tests.clock import Clock
+
+
+async def added(pacer: Pacer, clock: Clock, **limit: float) -> asyncio.Event:
+    pacer.add(wake := asyncio.Event(), **limit)
+    await clock.idle()
+    return wake
+
+
+async def test_a_burst_starts_at_once_and_later_items_start_together(clock: Clock) -> None:
+    pacer = Pacer(interval_s=1, burst=2, batch_size=10)
+    wakes = [await added(pacer, clock) for _ in range(4)]
+    await clock.advance(seconds=0.9)
+    assert [wake.is_set() for wake in wakes] == [True, True, False, False]
+    await clock.advance(seconds=0.11)
+    assert all(wake.is_set() for wake in wakes)
+    await clock.advance(seconds=1)
+    assert (await added(pacer, clock)).is_set()
+
+
+async def test_a_full_batch_never_waits(clock: Clock) -> None:
+    pacer = Pacer(interval_s=1, burst=1, batch_size=3)
+    wakes = [await added(pacer, clock) for _ in range(1 + 3 + 3 + 2)]
+    assert [wake.is_set() for wake in wakes] == [True] * 7 + [False] * 2
+
+
+async def test_an_urgent_item_takes_its_batch_along(clock: Clock) -> None:
+    pacer = Pacer(interval_s=1, burst=1, batch_size=10)
+    await added(pacer, clock)
+    wakes = [await added(pacer, clock, max_delay_s=delay_s) for delay_s in (5, 0.1, 5)]
+    assert not any(wake.is_set() for wake in wakes)
+    await clock.advance(seconds=0.11)
+    assert all(wake.is_set() for wake in wakes)
