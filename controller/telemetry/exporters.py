@@ -19,6 +19,6 @@ def start_telemetry(config: ControllerConfig) -> Telemetry:
         "souverix.domain": identity.domain,
     }
     try:
-        return start(config.telemetry, SERVICE_NAME, resource)
+        return start(config.telemetry, SERVICE_NAME, resource, identity.data_dir)
     except TelemetryUnavailable as error:
         raise ConfigError(str(error)) from error

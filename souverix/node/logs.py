@@ -16,6 +16,9 @@ from souverix.telemetry.context import log_fields
 
 LOGGER_NAME = "souverix.node"
 
+#: The attributes of every record. Packages that agent and controller share give their fields as further ones.
+_NO_FIELDS = frozenset({*vars(logging.makeLogRecord({})), "fields", "message"})
+
 
 class EventLines(logging.Formatter):
     """Formats a record as one line: time, level, event, fields."""
@@ -24,6 +27,7 @@ class EventLines(logging.Formatter):
         """The line for one record."""
         time = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds")
         fields = dict(getattr(record, "fields", {}))
+        fields |= {key: value for key, value in vars(record).items() if key not in _NO_FIELDS}
         fields |= log_fields()
         parts = [time.replace("+00:00", "Z"), record.levelname.lower(), record.getMessage()]
         parts += [f"{key}={_value(value)}" for key, value in fields.items()]
@@ -49,7 +53,7 @@ def set_up_logs(level: str) -> None:
     """Send log lines of `level` and above ("info", "warning", "error") to standard error."""
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(EventLines())
-    logger = logging.getLogger(LOGGER_NAME)
+    logger = logging.getLogger("souverix")
     logger.handlers = [handler]
     logger.propagate = False
     logger.setLevel(level.upper())

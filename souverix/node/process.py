@@ -65,7 +65,7 @@ async def run_node(settings: Settings, settings_file: Path | None = None) -> Non
         certificate = None
         if settings.tls is not None:
             certificate = certificate_of(settings.tls, node, (Kind.NODE, Kind.RELAY))
-        telemetry = start_telemetry(settings.telemetry, node)
+        telemetry = start_telemetry(settings.telemetry, node, state.path)
         try:
             agent = host_agent(
                 replace(settings, node=node),

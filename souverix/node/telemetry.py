@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 from souverix.node.errors import SettingsInvalid
 from souverix.telemetry.port import Metric, Telemetry, TelemetryUnavailable
 from souverix.telemetry.settings import TelemetrySettings
@@ -38,10 +40,10 @@ RELAY_METRICS = (CARRIED, KEPT_REPORTS, KEPT_BYTES)
 
 
 def start_telemetry(
-    settings: TelemetrySettings, node: str, service_name: str = SERVICE_NAME
+    settings: TelemetrySettings, node: str, state_dir: Path, service_name: str = SERVICE_NAME
 ) -> Telemetry:
     """Starts telemetry for one node's agent, or for a relay. Raises SettingsInvalid if it is not available here."""
     try:
-        return start(settings, service_name, {"service.instance.id": node})
+        return start(settings, service_name, {"service.instance.id": node}, state_dir)
     except TelemetryUnavailable as error:
         raise SettingsInvalid(str(error)) from error

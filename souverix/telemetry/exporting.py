@@ -1,6 +1,6 @@
 """Exports spans and metrics with OpenTelemetry: by OTLP, or to Prometheus.
 
-The only module that imports OpenTelemetry. It is imported only if telemetry is on.
+Only this module and `otlp` import OpenTelemetry. They are imported only if telemetry is on.
 """
 
 from __future__ import annotations
@@ -8,19 +8,16 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from importlib import metadata
+from pathlib import Path
 
 from opentelemetry import metrics, trace
 from opentelemetry.context import Context
 from opentelemetry.metrics import CallbackOptions, Observation
 from opentelemetry.sdk.metrics import MeterProvider
-from opentelemetry.sdk.metrics.export import (
-    MetricExporter,
-    MetricReader,
-    PeriodicExportingMetricReader,
-)
+from opentelemetry.sdk.metrics.export import MetricReader, PeriodicExportingMetricReader
 from opentelemetry.sdk.resources import Resource
 from opentelemetry.sdk.trace import TracerProvider
-from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter
+from opentelemetry.sdk.trace.export import BatchSpanProcessor
 from opentelemetry.sdk.trace.sampling import ParentBased, TraceIdRatioBased
 
 from souverix.telemetry.context import CURRENT
@@ -38,17 +35,22 @@ from souverix.telemetry.settings import TelemetrySettings
 
 SCOPE = "souverix"
 
-#: Most spans that wait to be sent. Further ones are dropped, because telemetry must never delay the program.
+#: Most spans that wait for the buffer. Further ones are dropped, because telemetry must never delay the program.
 MAX_WAITING_SPANS = 8192
 
 #: Time between two exports of spans, so that an operator finds a trace within seconds.
 SPAN_DELAY_MS = 1_000
 
-#: Time limit of one export, and of the last export when the process ends.
-EXPORT_TIMEOUT_S = 5.0
+#: Time limit for each part to stop when the process ends.
+STOP_TIMEOUT_S = 5.0
 
 
-def start(settings: TelemetrySettings, service_name: str, resource: Mapping[str, str]) -> Telemetry:
+def start(
+    settings: TelemetrySettings,
+    service_name: str,
+    resource: Mapping[str, str],
+    directory: Path | None,
+) -> Telemetry:
     """See `started.start`; here telemetry is on. Raises `TelemetryUnavailable`, and `ImportError` for a package."""
     process = Resource.create(
         {
@@ -64,7 +66,9 @@ def start(settings: TelemetrySettings, service_name: str, resource: Mapping[str,
         if settings.prometheus_address:
             readers.append(_serve_prometheus(settings.prometheus_address, cleanup))
         if settings.endpoint:
-            spans, values = _otlp_exporters(settings)
+            from souverix.telemetry import otlp
+
+            spans, values = otlp.new_exporters(settings, directory and directory / "telemetry")
             readers.append(PeriodicExportingMetricReader(values, settings.interval_s * 1000))
             sampler = ParentBased(TraceIdRatioBased(settings.sampling_ratio))
             traces = TracerProvider(sampler, process, shutdown_on_exit=False)
@@ -72,23 +76,8 @@ def start(settings: TelemetrySettings, service_name: str, resource: Mapping[str,
             cleanup.callback(traces.shutdown)
             tracer = traces.get_tracer(SCOPE)
         meters = MeterProvider(readers, process, shutdown_on_exit=False)
-        cleanup.callback(meters.shutdown, EXPORT_TIMEOUT_S * 1000)
+        cleanup.callback(meters.shutdown, STOP_TIMEOUT_S * 1000)
         return _Exported(meters.get_meter(SCOPE), tracer, cleanup.pop_all().close)
-
-
-def _otlp_exporters(settings: TelemetrySettings) -> tuple[SpanExporter, MetricExporter]:
-    url, timeout_s = settings.endpoint.rstrip("/"), EXPORT_TIMEOUT_S
-    if settings.protocol == "grpc":
-        from opentelemetry.exporter.otlp.proto.grpc.metric_exporter import OTLPMetricExporter
-        from opentelemetry.exporter.otlp.proto.grpc.trace_exporter import OTLPSpanExporter
-
-        return OTLPSpanExporter(url, timeout=timeout_s), OTLPMetricExporter(url, timeout=timeout_s)
-    from opentelemetry.exporter.otlp.proto.http import metric_exporter, trace_exporter
-
-    return (
-        trace_exporter.OTLPSpanExporter(f"{url}/v1/traces", timeout=timeout_s),
-        metric_exporter.OTLPMetricExporter(f"{url}/v1/metrics", timeout=timeout_s),
-    )
 
 
 def _serve_prometheus(address: str, cleanup: ExitStack) -> MetricReader:
@@ -104,7 +93,7 @@ def _serve_prometheus(address: str, cleanup: ExitStack) -> MetricReader:
         raise TelemetryUnavailable(
             f"prometheus_address {address} cannot be bound ({error.strerror}); is it in use?"
         ) from error
-    cleanup.callback(thread.join, EXPORT_TIMEOUT_S)
+    cleanup.callback(thread.join, STOP_TIMEOUT_S)
     cleanup.callback(server.server_close)
     cleanup.callback(server.shutdown)
     return PrometheusMetricReader(registry=registry)

@@ -39,6 +39,9 @@ class TelemetrySettings:
     ] = ()
     #: Seconds between two exports of metrics, when gauges are also read.
     interval_s: Annotated[float, at_least(0.1, 3600)] = 15.0
+    #: Disk space for what the receiver has not taken yet, half each for spans and metrics. Beyond it, the oldest data
+    #: is dropped. 0: only a little waits, in memory.
+    buffer_mib: Annotated[float, at_least(0, 1024)] = 64.0
 
     @property
     def is_on(self) -> bool:

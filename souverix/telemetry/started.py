@@ -3,19 +3,28 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from pathlib import Path
 
 from souverix.telemetry.port import OFF, Telemetry, TelemetryUnavailable
 from souverix.telemetry.settings import TelemetrySettings
 
 
-def start(settings: TelemetrySettings, service_name: str, resource: Mapping[str, str]) -> Telemetry:
-    """Starts telemetry; returns `OFF` if the settings request none. Raises `TelemetryUnavailable`."""
+def start(
+    settings: TelemetrySettings,
+    service_name: str,
+    resource: Mapping[str, str],
+    directory: Path | None = None,
+) -> Telemetry:
+    """Starts telemetry; returns `OFF` if the settings request none. Raises `TelemetryUnavailable`.
+
+    What the receiver has not taken waits below `directory`; without one, in memory.
+    """
     if not settings.is_on:
         return OFF
     try:
         from souverix.telemetry import exporting  # its dependencies are optional
 
-        return exporting.start(settings, service_name, resource)
+        return exporting.start(settings, service_name, resource, directory)
     except ImportError as error:
         exporters = {"otlp": settings.endpoint, "prometheus": settings.prometheus_address}
         extras = ",".join(extra for extra, address in exporters.items() if address)

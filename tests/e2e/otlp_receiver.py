@@ -30,7 +30,7 @@ class SeenSpan:
 class OtlpReceiver:
     """The receiver. Use it as a context manager. `address` is where it listens."""
 
-    def __init__(self) -> None:
+    def __init__(self, port: int = 0) -> None:
         self._lock = threading.Lock()
         self._spans: list[SeenSpan] = []
         self._metrics: set[tuple[str, str]] = set()
@@ -41,7 +41,7 @@ class OtlpReceiver:
         metrics_service_pb2_grpc.add_MetricsServiceServicer_to_server(  # type: ignore[no-untyped-call]
             _Metrics(self), self._server
         )
-        self.address = f"127.0.0.1:{self._server.add_insecure_port('127.0.0.1:0')}"
+        self.address = f"127.0.0.1:{self._server.add_insecure_port(f'127.0.0.1:{port}')}"
 
     def __enter__(self) -> Self:
         self._server.start()

@@ -59,7 +59,9 @@ async def run_relay(settings: Settings) -> None:
             return
         try:
             store = RelayStore(database, settings.node)
-            telemetry = start_telemetry(settings.telemetry, settings.node, RELAY_SERVICE_NAME)
+            telemetry = start_telemetry(
+                settings.telemetry, settings.node, state.path, RELAY_SERVICE_NAME
+            )
             await _run_parts(settings, state, store, telemetry, stop)
         finally:
             database.close()
