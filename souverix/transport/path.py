@@ -97,7 +97,8 @@ class PathEstimate:
         """
         self._smooth(took_s)
         is_small = in_flight_bytes < MIN_FRAGMENT_BYTES
-        may_rise = is_small or self.window_bytes == MIN_WINDOW_BYTES
+        is_drained = in_flight_bytes <= MIN_WINDOW_BYTES + MIN_FRAGMENT_BYTES
+        may_rise = is_small or (is_drained and self.window_bytes == MIN_WINDOW_BYTES)
         base_s = self._note_minimum(took_s, now_s, may_rise=may_rise)
         if is_small:
             return
