@@ -14,6 +14,7 @@ from itertools import islice
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from controller.fleet.command.targets import delivered_domains
+from controller.fleet.connectivity.due import connect_s
 from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.connectivity.table import Change, Disconnect
 from controller.fleet.facts import exists, home_of, timestamp
@@ -72,11 +73,13 @@ class ConnectivityRecorder:
         self._wake = asyncio.Event()
 
     def link_opened(self, link: Link) -> None:
-        """Notes that a node has connected."""
+        """Notes that a node has connected: it got the welcome, and has answered."""
         if link.node not in self._table:
             self._load_node(link.node, link.domain, 0.0)
         now_s = time.monotonic()
-        change = self._table.linked(link.node, link.domain, link.backlog_reports, now_s)
+        change = self._table.linked(
+            link.node, link.domain, link.backlog_reports, now_s, link.handshake_rtt_s
+        )
         self._enqueue(change if change is not None else self._new_path(link, now_s))
 
     def staged(self, link: Link, reports: int) -> None:
@@ -85,16 +88,22 @@ class ConnectivityRecorder:
 
     def reconciled(self, link: Link) -> None:
         """Notes that a node's whole backlog is applied."""
-        self._enqueue(self._table.reconciled(link.node, time.monotonic()))
+        self._enqueue(self._table.reconciled(link.node, time.monotonic(), link.handshake_rtt_s))
 
     def link_closed(self, link: Link) -> None:
         """Notes that a node has disconnected, unless its link ended for a reason on the controller's side."""
         ended = link.end_reason
         if ended is None or not ended.is_transition:
             return
-        gone = Disconnect(ended.reason, ended.evidence)
-        stopped = ended.reason == "agent_stopped"
-        self._enqueue(self._table.unlinked(link.node, gone, time.monotonic(), stopped=stopped))
+        self.unlinked(link.node, Disconnect(ended.reason, ended.evidence))
+
+    def unlinked(self, node: str, gone: Disconnect) -> None:
+        """Notes that a node has no link. Links that it never answered do not shorten its absence."""
+        now_s = time.monotonic()
+        measured = self._table.measured(node, now_s)
+        if measured is not None and measured.linked:
+            stopped = gone.reason == "agent_stopped"
+            self._enqueue(self._table.unlinked(node, gone, now_s, stopped=stopped))
 
     async def run(self, journal: Journal) -> None:
         """Records transitions until cancelled. Nodes that were linked to an earlier master get time to come back."""
@@ -103,7 +112,8 @@ class ConnectivityRecorder:
         try:
             await self._read_recorded(journal)
             for link in self._links:
-                self.link_opened(link)
+                if link.has_answered:
+                    self.link_opened(link)
             while True:
                 for changes in self._table.sweep(time.monotonic()):
                     for change in changes:
@@ -203,6 +213,7 @@ class ConnectivityRecorder:
         if node in self._table or recorded is None or recorded.mode not in _MODES:
             return
         now_s = time.monotonic()
+        grace_s += int(connect_s(recorded.quality.rtt.ToMilliseconds() / 1000))
         seen = recorded.last_seen_time if recorded.HasField("last_seen_time") else recorded.since
         interval_s = None
         if recorded.HasField("sync_interval"):

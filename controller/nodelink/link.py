@@ -45,6 +45,14 @@ class Newcomer:
     at_s: float
 
 
+def idle_clock_s() -> float:
+    """Returns the time of a clock that stands while this process works.
+
+    A busy controller reads answers late. By this clock, that does not make a node seem far away.
+    """
+    return time.monotonic() - time.process_time()
+
+
 class Link:
     """One stream. `has_lease` returns whether the mastership lease is valid. Without it, only goodbyes are sent."""
 
@@ -75,6 +83,11 @@ class Link:
         #: certificate must be checked separately.
         self.relayed_certificate: ClientIdentity | None = None
         self.heard_s = now_s
+        #: Whether a frame has come after the welcome. Only then the node is known to be connected.
+        self.has_answered = False
+        self.on_answer: Callable[[Link], None] = lambda link: None
+        #: The shortest round trip of the handshake, by `idle_clock_s`.
+        self.handshake_rtt_s = 0.0
         self.rtt_s: float | None = None
         self.backlog_reports = 0
         #: Digest of the desired state that the agent holds: b"" for none, and None if it is not known which.
@@ -89,6 +102,7 @@ class Link:
         #: ended.
         self.hand_over: Callable[[], None] = lambda: None
         self._opened_s = now_s
+        self._welcomed_s = idle_clock_s()
         self._has_lease = has_lease
         self._outbox: deque[nodelink_pb2.ConnectResponse] = deque()
         self._goodbye: nodelink_pb2.ConnectResponse | None = None
@@ -100,6 +114,15 @@ class Link:
     def is_open(self) -> bool:
         """Returns whether frames can still be sent and received."""
         return self.end_reason is None
+
+    def heard(self, now_s: float) -> None:
+        """Notes that a frame has come from the agent."""
+        self.heard_s = now_s
+        if not self.has_answered and self.is_open:
+            self.has_answered = True
+            rtt_s = min(self.handshake_rtt_s, idle_clock_s() - self._welcomed_s)
+            self.handshake_rtt_s = max(0.0, rtt_s)
+            self.on_answer(self)
 
     def send(self, frame: nodelink_pb2.ConnectResponse) -> bool:
         """Queues a frame. Returns False if the link has ended, or ends now because the agent reads too slowly."""

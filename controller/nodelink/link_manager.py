@@ -13,6 +13,7 @@ from typing import Any
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.eventlog.errors import LogError
 from controller.fleet.command.targets import delivering_controller
+from controller.fleet.connectivity.table import Disconnect
 from controller.fleet.facts import home_of
 from controller.nodelink.admission import ReconnectLimiter
 from controller.nodelink.attestation import AttestationScheduler
@@ -170,6 +171,7 @@ class LinkManager:
             current.hand_over()
             self.links.remove(current)
             self.dispatcher.link_closed(current)
+            self.connectivity.unlinked(current.node, Disconnect("connection_lost", message))
             self.attestation.link_closed(current)
         if self.links.is_full:
             raise ConnectionRejected(

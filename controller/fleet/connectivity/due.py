@@ -25,6 +25,17 @@ MIN_VISITS = 3
 #: Number of intervals without a visit after which a node is overdue. It may miss one visit.
 OVERDUE_INTERVALS = 2.0
 
+#: Round trips in which a node connects: TCP, TLS, hello, proof and its first answer, and one for their bytes.
+CONNECT_ROUND_TRIPS = 6
+
+#: Most time that they add to a limit. A node says itself how long its round trips are.
+MAX_CONNECT_S = 120.0
+
+
+def connect_s(rtt_s: Any) -> Any:
+    """Returns how long nodes with these round-trip times need to connect; 0 where none was measured."""
+    return np.minimum(CONNECT_ROUND_TRIPS * np.fmax(rtt_s, 0.0), MAX_CONNECT_S)
+
 
 def evidence_due(
     columns: Columns, limits: Columns, now_s: float
@@ -37,6 +48,8 @@ def evidence_due(
     cached = mode == Mode.EDGE_CACHED
     reachable = live | delayed | (mode == Mode.RETURNING) | (mode == Mode.REPLAYING)
     lost = ~linked & reachable & (absent_s >= limits["autonomous_after_s"])
+    if lost.any():
+        lost &= absent_s >= limits["autonomous_after_s"] + connect_s(columns["rtt"])
     visits = lost & (live | delayed) & (columns["visits"] >= MIN_VISITS)
     overdue = ~linked & cached & (absent_s >= OVERDUE_INTERVALS * columns["interval"])
     silent_s = now_s - columns["last_seen"]
@@ -69,7 +82,8 @@ def format_measurement(
     match evidence:
         case Evidence.LOST:
             text = f"{disconnect_reason}; " if disconnect_reason else ""
-            return f"{text}{absent}, limit {limits.autonomous_after_s:g} s"
+            limit_s = limits.autonomous_after_s + int(connect_s(columns["rtt"][row]))
+            return f"{text}{absent}, limit {limit_s:g} s"
         case Evidence.VISITS:
             return f"{columns['visits'][row]} short visits, {columns['interval'][row]:.1f} s apart"
         case Evidence.VISIT_OVERDUE:

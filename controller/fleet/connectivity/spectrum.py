@@ -32,9 +32,13 @@ class Evidence(enum.Enum):
     """The observations that change the mode of a node."""
 
     LINKED = "a link stands, and nothing much waits at the node"
+    LINKED_FAR = "a link with long round trips stands, and nothing much waits at the node"
     LINKED_WITH_BACKLOG = "a link stands, and a backlog waits at the node"
     BACKLOG_ARRIVES = "the first report of the backlog has arrived"
     BACKLOG_REPLAYED = "all reports that waited are in effect"
+    BACKLOG_REPLAYED_FAR = (
+        "all reports that waited are in effect, over a link with long round trips"
+    )
     ROUND_TRIP_LONG = "round trips have been long for a while"
     ROUND_TRIP_SHORT = "round trips have been short for a while"
     VISITS = "the link ended again soon: the node comes by at intervals"
@@ -63,6 +67,7 @@ _BACK = Transition(
 _REPLAYED = Transition(
     _M.LIVE, "all that waited has arrived and is in effect", reason="replay_completed"
 )
+_FAR = Transition(_M.DELAYED, "connected, but not in real time", reason="latency_high")
 
 #: All transitions.
 TRANSITIONS: Final[Transitions[Mode, Evidence]] = {
@@ -70,9 +75,9 @@ TRANSITIONS: Final[Transitions[Mode, Evidence]] = {
         _M.LIVE, "heard for the first time", reason="first_contact"
     ),
     (_M.UNKNOWN, _E.LINKED_WITH_BACKLOG): _BACK,
-    (_M.LIVE, _E.ROUND_TRIP_LONG): Transition(
-        _M.DELAYED, "connected, but not in real time", reason="latency_high"
-    ),
+    (_M.LIVE, _E.ROUND_TRIP_LONG): _FAR,
+    **{(mode, _E.LINKED_FAR): _FAR for mode in (_M.UNKNOWN, _M.AUTONOMOUS, _M.DISCONNECTED)},
+    **{(mode, _E.BACKLOG_REPLAYED_FAR): _FAR for mode in (_M.RETURNING, _M.REPLAYING)},
     (_M.DELAYED, _E.ROUND_TRIP_SHORT): Transition(
         _M.LIVE, "in real time again", reason="latency_normal"
     ),
@@ -137,6 +142,7 @@ class Thresholds:
     rtt_settle_s: float = 10.0
     #: Time without a link after which a node is AUTONOMOUS. An agent that lost its stream reconnects at once and tries
     #: all addresses within seconds. A change of master takes one lease time. Shorter interruptions are ignored.
+    #: A far node also gets the round trips that it needs to connect.
     autonomous_after_s: float = AUTONOMOUS_AFTER_S
     #: Time without contact after which a node is DISCONNECTED, that is, no longer assumed to be working. The
     #: requirements have an example of a node that is away for 17 hours.

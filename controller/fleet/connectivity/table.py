@@ -14,7 +14,12 @@ from typing import Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from controller.fleet.connectivity.due import MIN_VISITS, evidence_due, format_measurement
+from controller.fleet.connectivity.due import (
+    MIN_VISITS,
+    connect_s,
+    evidence_due,
+    format_measurement,
+)
 from controller.fleet.connectivity.spectrum import TRANSITIONS, Evidence, Mode, Thresholds
 
 
@@ -180,14 +185,19 @@ class ConnectivityTable:
 
     # Events of links.
 
-    def linked(self, node: str, domain: str, backlog: int, now_s: float) -> Change | None:
-        """Notes that a link opened. `backlog` is the number of reports at the node that are not durable here yet."""
+    def linked(
+        self, node: str, domain: str, backlog: int, now_s: float, rtt_s: float = 0.0
+    ) -> Change | None:
+        """Notes that a link opened. `backlog` is the number of reports at the node that are not durable here yet.
+
+        `rtt_s` is the least that a round trip of the handshake took.
+        """
         row = self._row(node, domain)
         columns = self._columns
         limits = self._profiles[columns["profile"][row]]
         absent_s = now_s - columns["left_at"][row]
         is_first = math.isnan(absent_s) and math.isnan(columns["linked_at"][row])
-        if is_first or absent_s >= limits.autonomous_after_s:
+        if is_first or absent_s >= limits.autonomous_after_s + connect_s(rtt_s):
             self._note_visit(row, now_s)
         columns["linked_at"][row] = now_s
         columns["left_at"][row] = _NAN
@@ -198,15 +208,17 @@ class ConnectivityTable:
         columns["replay_total"][row] = backlog if with_backlog else 0
         columns["replay_done"][row] = 0
         columns["replay_at"][row] = now_s
-        text = "1 report waits" if backlog == 1 else f"{backlog} reports wait"
-        evidence = Evidence.LINKED_WITH_BACKLOG if with_backlog else Evidence.LINKED
-        change = self._transition(row, evidence, f"a link opened; {text} at the node", now_s)
+        text = f"{'1 report waits' if backlog == 1 else f'{backlog} reports wait'} at the node"
+        linked, replayed = Evidence.LINKED, Evidence.BACKLOG_REPLAYED
+        if rtt_s > limits.delayed_rtt_s:
+            linked, replayed = Evidence.LINKED_FAR, Evidence.BACKLOG_REPLAYED_FAR
+            columns["rtt"][row], text = rtt_s, f"{text}; round trip {rtt_s:.3f} s"
+        evidence = Evidence.LINKED_WITH_BACKLOG if with_backlog else linked
+        change = self._transition(row, evidence, f"a link opened; {text}", now_s)
         if change is None and not with_backlog:
             # The node is back within the grace period. The reports of its running replay arrived over the previous
             # link.
-            change = self._transition(
-                row, Evidence.BACKLOG_REPLAYED, "nothing waits any more", now_s
-            )
+            change = self._transition(row, replayed, "nothing waits any more", now_s)
         return change
 
     def heard(self, node: str, rtt_s: float | None, backlog: int, now_s: float) -> None:
@@ -277,8 +289,8 @@ class ConnectivityTable:
         evidence = f"{done} of {total} reports have arrived"
         return self._transition(row, Evidence.BACKLOG_ARRIVES, evidence, now_s)
 
-    def reconciled(self, node: str, now_s: float) -> Change | None:
-        """Notes that all reports which waited at the node are in effect."""
+    def reconciled(self, node: str, now_s: float, rtt_s: float = 0.0) -> Change | None:
+        """Notes that all reports which waited at the node are in effect. `rtt_s` is that of `linked`."""
         row = self._rows.get(node)
         if row is None:
             return None
@@ -287,7 +299,9 @@ class ConnectivityTable:
         columns["replay_total"][row] = columns["replay_done"][row] = 0
         took_s = max(0.0, now_s - columns["replay_at"][row])
         text = f"all {total} reports are in effect, {took_s:.1f} s after the replay began"
-        return self._transition(row, Evidence.BACKLOG_REPLAYED, text, now_s)
+        is_far = rtt_s > self._profiles[columns["profile"][row]].delayed_rtt_s
+        evidence = Evidence.BACKLOG_REPLAYED_FAR if is_far else Evidence.BACKLOG_REPLAYED
+        return self._transition(row, evidence, text, now_s)
 
     def unlinked(
         self, node: str, disconnect: Disconnect, now_s: float, *, stopped: bool

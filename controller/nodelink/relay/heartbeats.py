@@ -75,6 +75,15 @@ class RelayHeartbeats:
         if batch.backlogs:
             reported = np.fromiter(batch.backlogs, np.uint64, count)
             waiting = np.minimum(reported, MAX_BACKLOG).astype(np.int64)
+        links = self._links
+        for index in batch.nodes:
+            link = links[index]
+            if link is not None:
+                link.heard(now_s)
+        for index in nodes[self._linked[nodes] & (self._rows[nodes] < 0)].tolist():
+            # A new node gets its row with its first answer.
+            if (link := links[index]) is not None:
+                self.opened(index, link)
         if self._layout != self._table.layout:
             self._look_up()
         rows = self._rows[nodes]
@@ -82,11 +91,6 @@ class RelayHeartbeats:
         if not known.all():
             rows, rtts_s, waiting = rows[known], rtts_s[known], waiting[known]
         self._table.heard_all(rows, rtts_s, waiting, now_s)
-        links = self._links
-        for index in batch.nodes:
-            link = links[index]
-            if link is not None:
-                link.heard_s = now_s
 
     def _check(self, nodes: npt.NDArray[np.int64]) -> None:
         inside = nodes < len(self._links)

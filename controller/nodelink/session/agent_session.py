@@ -26,7 +26,7 @@ from controller.nodelink.agent_keys import (
 )
 from controller.nodelink.handshake import ConnectionRejected, check_hello, next_frame, waiting
 from controller.nodelink.incidents import is_backlog_refused
-from controller.nodelink.link import NOT_MASTER_MESSAGE, End, Link, Newcomer, goodbye
+from controller.nodelink.link import NOT_MASTER_MESSAGE, End, Link, Newcomer, goodbye, idle_clock_s
 from controller.nodelink.link_manager import BUSY_RETRY_S, LinkManager
 from controller.nodelink.report_events import NodeMoved, highest_report
 from controller.nodelink.reports import ProtocolBroken
@@ -76,6 +76,8 @@ class AgentSession:
         self._sealer: Sealer | None = None
         #: Verifies signed frames. Set only if the stream was opened with a relay's certificate.
         self._signed_frames: SignedFrames | None = None
+        #: The round trip of challenge and proof.
+        self._rtt_s = 0.0
         self._reader: asyncio.Task[None] | None = None
 
     async def frames(self) -> AsyncGenerator[Response, None]:
@@ -89,8 +91,10 @@ class AgentSession:
             )
             home = await identification.check_hello()
             nonce = secrets.token_bytes(NONCE_BYTES)
+            challenged_s = idle_clock_s()
             yield self._challenge(hello, home, nonce)
             proof = await next_frame(self._requests, "proof")
+            self._rtt_s = max(0.0, idle_clock_s() - challenged_s)
             await identification.prove(home, nonce, proof)
             reconnect = await self._open(identification, home)
         except ConnectionRejected as refusal:
@@ -209,7 +213,7 @@ class AgentSession:
         if certificate_owner is not None and client is not None:
             is_own = client.fingerprint == certificate_owner.fingerprint
             link.relayed_certificate = None if is_own else certificate_owner
-        link.backlog_reports = backlog
+        link.backlog_reports, link.handshake_rtt_s = backlog, self._rtt_s
         link.desired_state = None if hello.has_desired_state else b""
         link_manager.links.add(link)
         reconnect = self._reconnect = Reconnect(
@@ -245,7 +249,7 @@ class AgentSession:
             )
             link.send(Response(isolated=isolated))
         link_manager.dispatcher.link_opened(link)
-        link_manager.connectivity.link_opened(link)
+        link.on_answer = link_manager.connectivity.link_opened
         link_manager.attestation.link_opened(link)
         link_manager.drift_corrector.link_opened(link)
 
@@ -285,7 +289,7 @@ class AgentSession:
         async for received in self._requests:
             if not link.is_open:
                 return
-            link.heard_s = time.monotonic()
+            link.heard(time.monotonic())
             if link.challenger is not None:
                 await link_manager.record_duplicate_agent(link, reconnect.journal)
             request = (

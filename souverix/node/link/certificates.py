@@ -31,8 +31,8 @@ from souverix.v1 import reconnect_pb2
 POLL_S = 5.0
 """How often the files are checked, in seconds: a renewed certificate is in use within this time."""
 
-PROBE_TIMEOUT_S = 10.0
-"""Time limit for the other side to accept a renewed certificate."""
+PROBE_TIMEOUT_S = 120.0
+"""Time limit for the other side to accept a renewed certificate. It includes a new connection over a far, full line."""
 
 _LEAF, _CHAIN = "x509_pem_cert", "x509_pem_cert_chain"
 """gRPC's names for the certificates that a client presented, in PEM: its leaf, and the chain above it."""

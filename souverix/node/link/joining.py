@@ -49,7 +49,7 @@ KEY_FILE = "enrolling-key.pem"
 RETRY_S = 2.0
 """Pause, in seconds, between two rounds through the addresses if none answers."""
 
-CALL_TIMEOUT_S = 20.0
+CALL_TIMEOUT_S = 120.0
 """Time limit for one call: a commit at the controller, over a slow link."""
 
 OPTIONS = channel_options(256 * 1024)

@@ -59,8 +59,11 @@ class ScriptedAgent:
         fields.setdefault("public_key", self.key.public_key)
         return nodelink_pb2.AgentHello(node=self.node, **fields)
 
-    async def greet(self, **fields: Any) -> Any:
-        """Sends the handshake, and the proof if it is asked for. Returns the answer."""
+    async def greet(self, *, answers: bool = True, **fields: Any) -> Any:
+        """Sends the handshake, and the proof if it is asked for. Returns the controller's answer.
+
+        With `answers`, an empty frame answers a welcome. Unlike a heartbeat, it gets no answer itself.
+        """
         await self.say(hello=self.hello(**fields))
         answer = await self.hear()
         if answer is None or not answer.HasField("challenge"):
@@ -68,6 +71,8 @@ class ScriptedAgent:
         await self.say(proof=self.proof(answer))
         welcome = await self.hear()
         self.token = welcome.welcome.session_token if welcome is not None else b""
+        if self.token and answers:
+            await self.say()
         return welcome
 
     def proof(self, challenge: nodelink_pb2.ConnectResponse) -> nodelink_pb2.AgentProof:
@@ -217,7 +222,10 @@ class ScriptedRelay:
         words = (answer.fence.controller, node, hello.source, hello.run)
         proof = proof_of(key, vouching, words, answer.challenge.nonce)
         await self.request(index, proof=proof)
-        return (await self.hear_node(index)).response
+        answer = (await self.hear_node(index)).response
+        if answer.HasField("welcome"):
+            await self.requests((index, nodelink_pb2.ConnectRequest()))
+        return answer
 
     async def close(self, index: int) -> None:
         """Reports that a node has disconnected."""

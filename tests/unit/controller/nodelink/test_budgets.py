@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from controller.fleet.connectivity.due import MAX_CONNECT_S
 from controller.nodelink import report_events
 from federation.events.aspects import ACTUAL_STATE, DROPPED_REPORTS, LINK_STATE
 from federation.events.identifiers import Key
@@ -260,6 +261,7 @@ async def test_absurd_numbers_in_a_hello_and_a_heartbeat_break_nothing(served: C
     await agent.say(heartbeat=heartbeat)
     assert await agent.hear("heartbeat_ack")
     await leave(served, agent)
+    await served.clock.advance(seconds=MAX_CONNECT_S)
     await until(
         lambda: (state := served.body(ROOT, "nodes/n1", LINK_STATE)) and "lost" in state.reason
     )

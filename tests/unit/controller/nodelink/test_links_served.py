@@ -85,6 +85,25 @@ async def test_coming_and_going_are_recorded_with_their_reasons(served: Controll
     assert gone.previous_mode == LIVE
 
 
+async def test_a_node_is_live_only_when_it_has_answered_the_welcome(served: Controller) -> None:
+    agent = ScriptedAgent(served)
+    await agent.greet(answers=False)
+    assert served.replica.connectivity.measured("n1", time.monotonic()) is None
+    await agent.say(heartbeat={})
+    await until(lambda: mode_of(served) == LIVE)
+
+
+async def test_handshakes_that_are_never_answered_keep_no_node_live(served: Controller) -> None:
+    await ScriptedAgent(served, run="same").greet()
+    await until(lambda: mode_of(served) == LIVE)
+
+    async def is_lost_after_another_handshake() -> bool:
+        await ScriptedAgent(served, run="same").greet(answers=False)
+        return mode_of(served) == AUTONOMOUS
+
+    await until(is_lost_after_another_handshake)
+
+
 async def test_a_broken_stream_frees_the_nodes_place_at_once(served: Controller) -> None:
     agent = ScriptedAgent(served)
     await agent.greet()

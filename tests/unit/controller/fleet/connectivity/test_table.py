@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.fleet.connectivity.due import MIN_VISITS, OVERDUE_INTERVALS
+from controller.fleet.connectivity.due import CONNECT_ROUND_TRIPS, MIN_VISITS, OVERDUE_INTERVALS
 from controller.fleet.connectivity.spectrum import TRANSITIONS, Evidence, Mode, Thresholds
 from controller.fleet.connectivity.table import (
     FIRST_ROWS,
@@ -393,7 +393,8 @@ class Model:
 
     def _sweep_absent(self, now_s: float) -> None:
         absent_s = now_s - self.left_s if self.left_s is not None else math.nan
-        if self.mode in (Mode.LIVE, Mode.DELAYED) and absent_s >= LIMITS.autonomous_after_s:
+        grace_s = LIMITS.autonomous_after_s + CONNECT_ROUND_TRIPS * (self.rtt_s or 0)
+        if self.mode in (Mode.LIVE, Mode.DELAYED) and absent_s >= grace_s:
             pattern = self.visits >= MIN_VISITS
             self.move(Evidence.VISITS if pattern else Evidence.LOST, now_s)
         elif self.mode is Mode.EDGE_CACHED:
