@@ -249,8 +249,12 @@ class AgentsSection:
     #: "known": a node must have been created before its agent connects. "open": an unknown node is created when it
     #: connects.
     enrollment: Annotated[str, one_of("known", "open")] = "known"
-    #: How often agents send a heartbeat. Nearly all bytes of an idle link are heartbeats.
+    #: How often agents send a heartbeat, as long as `max_heartbeats_per_s` allows it. Nearly all bytes of an idle link
+    #: are heartbeats.
     heartbeat_interval_s: Annotated[float, at_least(0.1)] = 2.5
+    #: Heartbeats per second of all nodes together. With more nodes the interval grows, up to a minute, and a lost node
+    #: is noticed later. The default takes about a tenth of a core: 2.5 s up to 625 nodes, and 40 s for 10,000.
+    max_heartbeats_per_s: Annotated[float, at_least(0.1)] = 250.0
     #: Most nodes that are connected at once.
     max_links: int = 10_000
     #: How many nodes with a backlog may reconnect per second. Each costs a handshake, a replay and some commits, eight

@@ -6,7 +6,10 @@ Modes are decided in `controller/fleet/connectivity`. A heartbeat alone writes n
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import logging
 import time
+from collections.abc import AsyncGenerator, Container
 from datetime import timedelta
 from functools import cache
 from itertools import islice
@@ -16,12 +19,12 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from controller.fleet.command.targets import delivered_domains
 from controller.fleet.connectivity.due import connect_s
 from controller.fleet.connectivity.spectrum import Mode
-from controller.fleet.connectivity.table import Change, Disconnect
+from controller.fleet.connectivity.table import ABSENT_MODES, Change, Disconnect
 from controller.fleet.facts import exists, home_of, timestamp
 from controller.fleet.twin.node_flags import HAS_LINK, may_be
 from controller.nodelink.connectivity_history import ChangeQueue, PendingChange
 from controller.nodelink.link import Link
-from controller.nodelink.links import Links
+from controller.nodelink.links import RETIME_FACTOR, Links
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.replica.retrying_commits import MAX_SUBMISSION_FACTS, commit
@@ -34,6 +37,8 @@ from federation.state.scan import Scan
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import connectivity_pb2
+
+_log = logging.getLogger(__name__)
 
 #: Time that nodes get to come back after a change of master, in lease times: one to leave the old stream, two for the
 #: retry delay.
@@ -71,6 +76,7 @@ class ConnectivityRecorder:
         self._queue = ChangeQueue()
         self._commits = TokenBucket(COMMITS_PER_S, COMMITS_BURST, time.monotonic())
         self._wake = asyncio.Event()
+        self._logged_interval_s = links.timing.interval_s
 
     def link_opened(self, link: Link) -> None:
         """Notes that a node has connected: it got the welcome, and has answered."""
@@ -115,6 +121,7 @@ class ConnectivityRecorder:
                 if link.has_answered:
                     self.link_opened(link)
             while True:
+                self._follow(self._table.expected())
                 for changes in self._table.sweep(time.monotonic()):
                     for change in changes:
                         self._enqueue(change)
@@ -167,14 +174,39 @@ class ConnectivityRecorder:
             link.node, mode, mode, reason, detail, now_s, now_s, None, None, measured.backlog
         )
 
+    def _follow(self, nodes: int) -> None:
+        """Sets the timing of heartbeats and the thresholds for a number of nodes."""
+        self._links.expect(nodes)
+        timing = self._links.timing
+        self._table.follow(timing)
+        if not 1 / RETIME_FACTOR < timing.interval_s / self._logged_interval_s < RETIME_FACTOR:
+            self._logged_interval_s = timing.interval_s
+            fields = {"nodes": timing.nodes, "interval_s": round(timing.interval_s, 1)}
+            _log.info("heartbeat interval changed", extra=fields)
+
     async def _read_recorded(self, journal: Journal) -> None:
-        """Loads the recorded modes of all nodes: first from the local store, then from memory.
+        """Loads the recorded modes of all nodes. They are counted first: their number sets their time to come back.
 
         Nodes that have connected meanwhile are skipped, because their state is newer than the record.
         """
+        expected: set[str] = set()
+        async with contextlib.aclosing(self._records(journal, expected)) as records:
+            async for subject, _, recorded in records:
+                if int(recorded.mode) not in ABSENT_MODES:
+                    expected.add(subject.partition("/")[2])
+                if len(expected) >= self._links.max_links:
+                    break
+        self._follow(len(expected))
+        timing = self._links.timing
+        grace_s = max(MIN_RECONNECT_S, RECONNECT_LEASES * timing.lease_ttl_s, timing.failover_s)
+        async for subject, domain, recorded in self._records(journal, self._table):
+            self._load(subject, domain, recorded, grace_s)
+
+    async def _records(
+        self, journal: Journal, known: Container[str]
+    ) -> AsyncGenerator[tuple[str, str, connectivity_pb2.LinkState], None]:
+        """Yields subject, domain and link state of nodes: first from the store, then those not `known` from memory."""
         state = self._replica.state
-        lease_ttl_s = self._replica.config.log.lease_ttl_s
-        grace_s = max(MIN_RECONNECT_S, RECONNECT_LEASES * lease_ttl_s)
         domains = delivered_domains(state.authority, journal.identity.controller)
         async for page in self._replica.store.links():
             for at in range(0, len(page), NODES_PER_SLICE):
@@ -183,17 +215,18 @@ class ConnectivityRecorder:
                     if raw is not None and cold and domain in domains:
                         stored = event_pb2.Event.FromString(raw).link_state
                         remove_invalid(stored)
-                        self._load(subject, domain, stored, grace_s)
+                        yield subject, domain, stored
                 await asyncio.sleep(0)
         for domain in domains:
             subjects = state.subjects_of(domain, "nodes")
             while batch := list(islice(subjects, NODES_PER_SLICE)):
                 scan = Scan(state)
                 for subject in batch:
-                    known = subject.partition("/")[2] in self._table
-                    if not known and may_be(state, domain, subject, HAS_LINK):
+                    is_known = subject.partition("/")[2] in known
+                    if not is_known and may_be(state, domain, subject, HAS_LINK):
                         recorded = LINK_STATE.read(scan, domain, subject)
-                        self._load(subject, domain, recorded, grace_s)
+                        if recorded is not None:
+                            yield subject, domain, recorded
                 await asyncio.sleep(0)
 
     def _load_node(self, node: str, domain: str, grace_s: float) -> None:

@@ -10,14 +10,15 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import NamedTuple
 
+from controller.fleet.connectivity.timing import MAX_NOTICE_S
 from controller.fleet.facts import Facts
 from federation.events.aspects import LINK_STATE
 from federation.events.identifiers import Key
 from souverix.v1 import connectivity_pb2
 
-#: Least time between these two calls. By then, a controller that lost the node has noticed it (after three missed
-#: heartbeats), and the news has arrived here.
-APART_S = 60.0
+#: Least time between these two calls. By then, a controller that lost the node has noticed it, and the news has
+#: arrived here.
+APART_S = MAX_NOTICE_S + 45.0
 
 #: Number of remembered nodes. If more call the wrong controller at once, the fleet is misconfigured, which shows
 #: elsewhere.

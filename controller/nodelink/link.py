@@ -7,8 +7,10 @@ import time
 from collections import deque
 from collections.abc import AsyncGenerator, Callable
 from dataclasses import dataclass
+from datetime import timedelta
 
 from controller.auth.identities import ClientIdentity
+from controller.fleet.connectivity.timing import Timing
 from controller.nodelink.session_states import Session
 from souverix.agent.v1 import nodelink_pb2
 
@@ -66,6 +68,7 @@ class Link:
         fence: nodelink_pb2.Fence,
         now_s: float,
         has_lease: Callable[[], bool],
+        timing: Timing,
     ) -> None:
         self.node = node
         self.domain = domain
@@ -82,6 +85,13 @@ class Link:
         #: The same, but only if the stream was opened with another certificate, as a relay does. Then the end of this
         #: certificate must be checked separately.
         self.relayed_certificate: ClientIdentity | None = None
+        #: The heartbeat interval that the agent was told last, and whether it can be told another.
+        self.interval_s = timing.interval_s
+        self.takes_timing = False
+        #: Time without a frame after which the link counts as dead, on a fast path.
+        self.silence_limit_s = timing.node_silence_s
+        #: Until then the link is not dead, because the agent may still keep to an earlier, slower timing.
+        self.excused_until_s = now_s
         self.heard_s = now_s
         #: Whether a frame has come after the welcome. Only then the node is known to be connected.
         self.has_answered = False
@@ -138,6 +148,19 @@ class Link:
         self._outbox.append(frame if frame.HasField("heartbeat_ack") else self._fenced(frame))
         self._to_send.set()
         return True
+
+    def retime(self, timing: Timing, now_s: float) -> None:
+        """Tells the agent a timing, if it takes one. It answers with a heartbeat."""
+        if not self.takes_timing:
+            return
+        if timing.node_silence_s < self.silence_limit_s:
+            self.excused_until_s = max(self.excused_until_s, now_s + self.silence_limit_s)
+        self.interval_s, self.silence_limit_s = timing.interval_s, timing.node_silence_s
+        frame = nodelink_pb2.HeartbeatTiming(
+            heartbeat_interval=timedelta(seconds=timing.interval_s),
+            silence_limit=timedelta(seconds=timing.master_silence_s),
+        )
+        self.send(nodelink_pb2.ConnectResponse(heartbeat_timing=frame))
 
     def end(
         self,

@@ -8,12 +8,14 @@ import logging
 import random
 import time
 from collections.abc import Coroutine
+from dataclasses import replace
 from typing import Any
 
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.eventlog.errors import LogError
 from controller.fleet.command.targets import delivering_controller
 from controller.fleet.connectivity.table import Disconnect
+from controller.fleet.connectivity.timing import Timing
 from controller.fleet.facts import home_of
 from controller.nodelink.admission import ReconnectLimiter
 from controller.nodelink.attestation import AttestationScheduler
@@ -68,7 +70,9 @@ class LinkManager:
         #: Verifies the certificates that are bound to agents' keys. None without TLS; then no certificate is required.
         self.authenticator = authenticator
         self.controller = replica.config.controller.id
-        self.links = Links(agents.max_links, agents.heartbeat_interval_s)
+        lease_ttl_s = replica.config.log.lease_ttl_s
+        timing = Timing(0, agents.heartbeat_interval_s, agents.max_heartbeats_per_s, lease_ttl_s)
+        self.links = Links(agents.max_links, timing)
         self.dispatcher = Dispatcher(replica, self.links)
         self.connectivity = ConnectivityRecorder(replica, self.links)
         self.enrollment = Enrollment(
@@ -98,16 +102,6 @@ class LinkManager:
     def is_serving(self) -> bool:
         """Returns whether agents are accepted: this replica is the master and the service's `run` runs."""
         return self.journal is not None and self.replica.is_master
-
-    @property
-    def reconnect_spread_s(self) -> float:
-        """Seconds over which this controller's nodes should spread their attempts to reconnect.
-
-        They could not be admitted faster. Each hello costs about a millisecond of CPU time, whether it is accepted or
-        not.
-        """
-        agents = self.replica.config.agents
-        return min(len(self.replica.connectivity), agents.max_links) / agents.arrivals_per_s
 
     def reset(self) -> None:
         """Clears measurements and staged backlogs of an earlier mastership."""
@@ -150,7 +144,10 @@ class LinkManager:
             same_run = (current.run, current.source) == (hello.run, hello.source)
             if self.links.is_alive(current, now_s) and not same_run:
                 current.challenger = newcomer
-                wait_s = self.links.silence_limit_s - (now_s - current.heard_s)
+                # If its host has restarted, this frame makes the old connection break, long before it is silent.
+                current.retime(self.links.timing, now_s)
+                wait_s = current.silence_limit_s - (now_s - current.heard_s)
+                wait_s = min(wait_s, replace(self.links.timing, nodes=0).node_silence_s)
                 raise ConnectionRejected(
                     nodelink_pb2.LINK_END_DUPLICATE,
                     f"an agent of {hello.node} is linked already (last heard {now_s - current.heard_s:.1f} s ago); "

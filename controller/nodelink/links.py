@@ -2,22 +2,30 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator
+from dataclasses import replace
+from itertools import islice
 
+from controller.fleet.connectivity.timing import Timing
 from controller.nodelink.link import Link
 from souverix.agent.v1 import nodelink_pb2
 
-#: Missed heartbeats after which a link counts as dead. One is easily lost, three are not.
-MISSED_HEARTBEATS = 3
+#: An agent is told a new interval when its own differs by more than this factor. So a zone whose size changes a little
+#: sends nothing.
+RETIME_FACTOR = 1.2
+
+#: Pauses between two sweeps after which this process counts as having stood still.
+STALL_SWEEPS = 3
 
 
 class Links:
-    """The links of one replica, at most one for each node."""
+    """The links of one replica, at most one for each node. `timing` is that of the present number of nodes."""
 
-    def __init__(self, max_links: int, heartbeat_interval_s: float) -> None:
+    def __init__(self, max_links: int, timing: Timing) -> None:
         self._links: dict[str, Link] = {}
-        self._max_links = max_links
-        self.silence_limit_s = MISSED_HEARTBEATS * heartbeat_interval_s
+        self.max_links = max_links
+        self.timing = timing
         self._swept_s: float | None = None
 
     def __iter__(self) -> Iterator[Link]:
@@ -29,7 +37,7 @@ class Links:
     @property
     def is_full(self) -> bool:
         """Returns whether the table has no room for another link."""
-        return len(self._links) >= self._max_links
+        return len(self._links) >= self.max_links
 
     def get(self, node: str) -> Link | None:
         """Returns the link of a node, or None."""
@@ -37,7 +45,9 @@ class Links:
 
     def is_alive(self, link: Link, now_s: float) -> bool:
         """Returns whether the link is open and the agent was heard recently."""
-        return link.is_open and now_s - link.heard_s <= self.silence_limit_s
+        return link.is_open and (
+            now_s - link.heard_s <= link.silence_limit_s or now_s <= link.excused_until_s
+        )
 
     def add(self, link: Link) -> None:
         """Adds a link. The node must not have one."""
@@ -52,7 +62,8 @@ class Links:
 
     def sweep(self, now_s: float) -> None:
         """Ends the links that were silent for too long. A delay of this process itself does not count as silence."""
-        if self._swept_s is not None and now_s - self._swept_s > self.silence_limit_s:
+        stall_s = STALL_SWEEPS * self.timing.min_interval_s
+        if self._swept_s is not None and now_s - self._swept_s > stall_s:
             for link in self._links.values():
                 link.heard_s += now_s - self._swept_s
         self._swept_s = now_s
@@ -62,8 +73,29 @@ class Links:
                     nodelink_pb2.LINK_END_UNSPECIFIED,
                     "heartbeats_missed",
                     "no heartbeat came in time",
-                    f"nothing heard for {now_s - link.heard_s:.1f} s, limit {self.silence_limit_s:g} s",
+                    f"nothing heard for {now_s - link.heard_s:.1f} s, limit {link.silence_limit_s:g} s",
                 )
+
+    def expect(self, nodes: int) -> None:
+        """Sets the timing for this number of nodes, or for as many as may be linked."""
+        self.timing = replace(self.timing, nodes=min(nodes, self.max_links))
+
+    def retime(self, now_s: float) -> None:
+        """Tells some of the agents whose interval is out of date the present one. Call it once for each sweep.
+
+        Each answers at once. So no more are told than may send a heartbeat until the next sweep.
+        """
+        timing = self.timing
+        low_s, high_s = timing.interval_s / RETIME_FACTOR, timing.interval_s * RETIME_FACTOR
+        if timing.interval_s == timing.min_interval_s:
+            high_s = timing.interval_s
+        outdated = (
+            link for link in self if link.takes_timing and not low_s <= link.interval_s <= high_s
+        )
+        for link in islice(
+            outdated, math.ceil(timing.max_heartbeats_per_s * timing.min_interval_s)
+        ):
+            link.retime(timing, now_s)
 
     def end_all(
         self,

@@ -83,6 +83,7 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
     async def _sweep(self, journal: Journal) -> None:
         while True:
             self.links.sweep(time.monotonic())
+            self.links.retime(time.monotonic())
             self._end_expired()
             for link in self.links:
                 if link.challenger is not None and link.heard_s > link.challenger.at_s:

@@ -23,7 +23,7 @@ from souverix.node.link.certificates import sign_key_binding
 from souverix.node.link.connection import DIAL_INSECURE, Connection, Dialler
 from souverix.node.link.dialling import DialPlan
 from souverix.node.link.fences import fence_text
-from souverix.node.link.link import Link
+from souverix.node.link.link import HANDSHAKE_TIMEOUT_S, Link
 from souverix.node.link.link_states import LinkState, Trigger
 from souverix.node.link.replay import Replay
 from souverix.node.logs import EventLog
@@ -360,6 +360,8 @@ class Agent:
             run=self._run,
             has_desired_state=self._applier.has_desired_state,
             highest_fence=self._identity.fence,
+            takes_heartbeat_timing=True,
+            handshake_timeout=duration(HANDSHAKE_TIMEOUT_S),
         )
         if self._authenticator is not None:
             self._authenticator.complete(hello)

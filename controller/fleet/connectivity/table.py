@@ -21,6 +21,7 @@ from controller.fleet.connectivity.due import (
     format_measurement,
 )
 from controller.fleet.connectivity.spectrum import TRANSITIONS, Evidence, Mode, Thresholds
+from controller.fleet.connectivity.timing import Timing
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,6 +89,9 @@ FIRST_ROWS = 64
 #: Most rows checked without a pause, when other tasks must get time in between. This takes about two milliseconds.
 SWEEP_BATCH_ROWS = 65_536
 
+#: Modes in which a node is not expected to hold a link.
+ABSENT_MODES = (Mode.UNKNOWN, Mode.EDGE_CACHED, Mode.DISCONNECTED)
+
 _NAN = math.nan
 
 _COLUMNS: dict[str, tuple[Any, float]] = {
@@ -120,12 +124,10 @@ class ConnectivityTable:
     ) -> None:
         domains = domains or {}
         self.default = default or Thresholds()
-        self._profiles = [self.default, *domains.values()]
+        self._configured = [self.default, *domains.values()]
+        self._set_profiles(self._configured)
+        self._rtt_weight = RTT_WEIGHT
         self._profile_of = {domain: number for number, domain in enumerate(domains, 1)}
-        self._limits = {
-            field.name: np.array([getattr(p, field.name) for p in self._profiles], np.float64)
-            for field in fields(Thresholds)
-        }
         self._rows: dict[str, int] = {}
         self._nodes: list[str] = []
         self._disconnects: list[Disconnect] = []
@@ -138,7 +140,7 @@ class ConnectivityTable:
     def __len__(self) -> int:
         return len(self._rows)
 
-    def __contains__(self, node: str) -> bool:
+    def __contains__(self, node: object) -> bool:
         return node in self._rows
 
     def clear(self) -> None:
@@ -150,6 +152,23 @@ class ConnectivityTable:
         self._free.clear()
         self._domains: dict[str, int] = {"": 0}
         self._columns = {n: np.full(FIRST_ROWS, v, k) for n, (k, v) in _COLUMNS.items()}
+
+    def follow(self, timing: Timing) -> None:
+        """Adapts the thresholds to a timing. The round-trip time is smoothed over the same time at any interval."""
+        self._set_profiles([timing.adapted(profile) for profile in self._configured])
+        self._rtt_weight = 1 - (1 - RTT_WEIGHT) ** (timing.interval_s / timing.min_interval_s)
+
+    def _set_profiles(self, profiles: list[Thresholds]) -> None:
+        self._profiles = profiles
+        self._limits = {
+            field.name: np.array([getattr(p, field.name) for p in profiles], np.float64)
+            for field in fields(Thresholds)
+        }
+
+    def expected(self) -> int:
+        """Returns how many nodes have a link, or may come back at any moment."""
+        absent = np.isin(self._columns["mode"], ABSENT_MODES)
+        return int(np.count_nonzero(~absent | ~np.isnan(self._columns["linked_at"])))
 
     def restore(
         self,
@@ -233,7 +252,7 @@ class ConnectivityTable:
             columns["rtt"][row] = (
                 rtt_s
                 if math.isnan(previous_rtt)
-                else previous_rtt + RTT_WEIGHT * (rtt_s - previous_rtt)
+                else previous_rtt + self._rtt_weight * (rtt_s - previous_rtt)
             )
         self._note_backlog(row, backlog, now_s)
 
@@ -255,7 +274,7 @@ class ConnectivityTable:
         if measured.any():
             new_rtts, measured_rows = rtts_s[measured], rows[measured]
             previous_rtts = columns["rtt"][measured_rows]
-            smoothed = previous_rtts + RTT_WEIGHT * (new_rtts - previous_rtts)
+            smoothed = previous_rtts + self._rtt_weight * (new_rtts - previous_rtts)
             columns["rtt"][measured_rows] = np.where(np.isnan(previous_rtts), new_rtts, smoothed)
         columns["backlog"][rows] = backlog
         columns["level_at"][rows[backlog == 0]] = now_s

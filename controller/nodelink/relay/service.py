@@ -7,6 +7,7 @@ import contextlib
 import logging
 import time
 from collections.abc import AsyncGenerator, AsyncIterator
+from dataclasses import replace
 from datetime import timedelta
 from typing import Any
 
@@ -40,9 +41,6 @@ MAX_RELAYS = 1_000
 #: Deposits of one relay that may be committed at once.
 MAX_CONCURRENT_DEPOSITS = 4
 
-#: Heartbeats that a relay may miss before another relay with the same name may replace it.
-MISSED_HEARTBEATS = 3
-
 #: Retry delay for a relay that is rejected for no fault of its own.
 BUSY_RETRY_S = 5.0
 
@@ -52,9 +50,10 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
 
     def __init__(self, link_manager: LinkManager) -> None:
         self._link_manager = link_manager
-        self._replica = replica = link_manager.replica
+        self._replica = link_manager.replica
         self._deposits = Deposits(link_manager)
-        self._heartbeat_s = replica.config.agents.heartbeat_interval_s
+        #: There are few relays, so they keep the timing of a small zone.
+        self._timing = replace(link_manager.links.timing, nodes=0)
         #: The streams of the connected relays, by the relay's id.
         self.streams: dict[str, RelayStream] = {}
 
@@ -62,10 +61,10 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
         """Ends the streams of relays that are silent for too long. Ends all streams when the mastership ends."""
         try:
             while True:
-                await asyncio.sleep(self._heartbeat_s)
+                await asyncio.sleep(self._timing.interval_s)
                 now_s = time.monotonic()
                 for stream in list(self.streams.values()):
-                    if now_s - stream.heard_s > MISSED_HEARTBEATS * self._heartbeat_s:
+                    if now_s - stream.heard_s > self._timing.node_silence_s:
                         stream.end(nodelink_pb2.LINK_END_UNSPECIFIED, "no heartbeat came in time")
         finally:
             for stream in list(self.streams.values()):
@@ -112,8 +111,8 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
         stream = self.streams[hello.relay] = RelayStream(self._link_manager, hello, peer, now_s)
         welcome = relay_pb2.RelayWelcome(
             fence=self._link_manager.fence(0),
-            heartbeat_interval=timedelta(seconds=self._heartbeat_s),
-            lease_ttl=timedelta(seconds=self._replica.config.log.lease_ttl_s),
+            heartbeat_interval=timedelta(seconds=self._timing.interval_s),
+            silence_limit=timedelta(seconds=self._timing.master_silence_s),
             max_nodes=MAX_NODES_PER_RELAY,
         )
         stream.answer(Response(welcome=welcome))
@@ -140,7 +139,7 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
         existing = self.streams.get(hello.relay)
         if existing is not None:
             silent_s = now_s - existing.heard_s
-            grace_s = MISSED_HEARTBEATS * self._heartbeat_s
+            grace_s = self._timing.node_silence_s
             if existing.source != hello.source and not existing.is_over and silent_s <= grace_s:
                 raise ConnectionRejected(
                     nodelink_pb2.LINK_END_DUPLICATE,

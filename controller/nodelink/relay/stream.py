@@ -31,8 +31,8 @@ MAX_BATCH_BYTES = 1024 * 1024
 MAX_OUTBOX_FRAMES = 4 * MAX_BATCH_FRAMES
 
 #: Answers to the relay itself that may wait: fifty seconds of heartbeats of the largest relay, and its deposits.
-#: A relay that receives nothing for a lease time disconnects long before. A relay that stays connected but does not
-#: read is disconnected. Nothing is lost, because the relay offers its stored reports again.
+#: A relay that receives nothing for its silence limit disconnects long before. A relay that stays connected but does
+#: not read is disconnected. Nothing is lost, because the relay offers its stored reports again.
 MAX_ANSWERS = 1024
 
 #: Retry delay for a relay that read too slowly.

@@ -207,7 +207,9 @@ class AgentSession:
             link_manager.fence(home.epoch),
             now_s,
             link_manager.replica.lease_valid,
+            link_manager.links.timing,
         )
+        link.takes_timing = hello.takes_heartbeat_timing
         link.peer, link.relay, link.certificate_owner = self._peer, self._relay, certificate_owner
         client = current_client()
         if certificate_owner is not None and client is not None:
@@ -230,16 +232,16 @@ class AgentSession:
 
     def _welcome(self, link: Link, highest: int) -> None:
         link_manager = self._link_manager
-        config = link_manager.replica.config
+        timing = link_manager.links.timing
         welcome = nodelink_pb2.Welcome(
             domain=link.domain,
-            heartbeat_interval=timedelta(seconds=config.agents.heartbeat_interval_s),
-            lease_ttl=timedelta(seconds=config.log.lease_ttl_s),
+            heartbeat_interval=timedelta(seconds=timing.interval_s),
+            silence_limit=timedelta(seconds=timing.master_silence_s),
             reports_acknowledged=highest,
             session_token=self._session.token,
             locked=self._session.state is not SessionState.LIVE,
             signed=self._signed_frames is not None,
-            return_spread=timedelta(seconds=link_manager.reconnect_spread_s),
+            return_spread=timedelta(seconds=timing.spread_s),
         )
         link.send(Response(welcome=welcome))
         if self._session.state is SessionState.QUARANTINED:

@@ -4,9 +4,9 @@ The module is sans-IO: time and random numbers are arguments. It does not know w
 steady and which pause the other side asked for.
 
 Within one round through the addresses, the next one is dialled almost at once, because another replica may be the
-master. After a round without success the pause doubles. It has jitter (as in "Exponential Backoff And Jitter", AWS
-2015), so that the nodes of a zone do not all return at the same moment. Only the controller knows how many nodes there
-are, so it names the time over which they spread their attempts.
+master. After a round without success the longest pause doubles. The pause is a random part of it ("full jitter" in
+"Exponential Backoff And Jitter", AWS 2015), so that the nodes of a zone do not all return at the same moment. Only the
+controller knows how many nodes there are, so it names the time over which they spread their attempts.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 INITIAL_PAUSE_S = 0.25
-"""Pause after the first failed round. It is short, because most outages are fail-overs."""
+"""Longest pause after the first failed round. It is short, because most outages are fail-overs."""
 
 MAX_PAUSE_S = 10.0
 """Longest pause of our own back-off: a controller that is back is found within this time."""
 
 NEXT_ADDRESS_PAUSE_S = 0.1
-"""Pause before the next address of the same round, so that a list of dead addresses causes no busy loop."""
+"""Longest pause before the next address of the same round, so that dead addresses cause no busy loop."""
 
 MAX_RETRY_AFTER_S = 300.0
 """Longest retry_after accepted from a controller, so that a wrong value cannot silence a node for days."""
@@ -80,7 +80,7 @@ class DialPlan:
             self._failed_rounds = min(self._failed_rounds + 1, 16)
         else:
             pause_s = NEXT_ADDRESS_PAUSE_S
-        self._pause_until_s = now_s + pause_s * (0.5 + self._chance() / 2)
+        self._pause_until_s = now_s + pause_s * self._chance()
         if retry_after_s is None:
             if steady or round_over:
                 self._pause_until_s += self._spread_s * self._chance()

@@ -58,20 +58,20 @@ returns lets agents wait, and its work for those who give up is lost.
 CLOSING_TIMEOUT_S = 2.0
 """Time limit for sending the goodbye when the agent stops, so that it does not delay a shutdown."""
 
-DEFAULT_LEASE_TTL_S = 10.0
-"""Lease TTL if the controller sets none."""
+DEFAULT_SILENCE_LIMIT_S = 10.0
+"""Silence limit if the controller sets none."""
 
 MIN_HEARTBEAT_S = 0.05
 """Shortest heartbeat interval accepted, so that a wrong value cannot make the node flood its controller."""
 
-MIN_LEASE_TTL_S = 0.2
-"""Shortest lease TTL accepted. Below it, ordinary scheduling delays would look like silence."""
+MIN_SILENCE_LIMIT_S = 0.2
+"""Shortest silence limit accepted. Below it, ordinary scheduling delays would look like silence."""
 
-MAX_LEASE_TTL_S = 300.0
-"""Longest lease TTL accepted. So a dead stream is closed within this time, whatever the controller says."""
+MAX_SILENCE_LIMIT_S = 300.0
+"""Longest silence limit accepted. So a dead stream is closed within this time, whatever the controller says."""
 
-HEARTBEATS_PER_LEASE = 2
-"""Least number of heartbeats within a lease TTL, so that a healthy stream is never silent."""
+MAX_HEARTBEAT_SHARE = 2 / 3
+"""Longest heartbeat interval as a share of the silence limit, so that a healthy stream is never silent."""
 
 STEADY_LINK_S = 5.0
 """How long a link must stand before the back-off is reset. Otherwise links that end at once would cause a busy loop."""
@@ -84,7 +84,7 @@ combine these heartbeats: 100,000 nodes cause 400 a second.
 """
 
 CONFIRMATION_TIMEOUT_S = 60.0
-"""Time limit for that answer, unless the lease TTL is longer. On a slow link, it waits behind other frames."""
+"""Time limit for that answer, unless the silence limit is longer. On a slow link, it waits behind other frames."""
 
 REPORT_WINDOW = 64
 """Most reports sent but not acknowledged: enough to fill a slow link, and few for the controller to hold."""
@@ -112,7 +112,7 @@ class Link:
         self.address = ""
         self._linked_at_s = 0.0
         self._silent_at_s = 0.0
-        self._lease_ttl_s = DEFAULT_LEASE_TTL_S
+        self._silence_limit_s = DEFAULT_SILENCE_LIMIT_S
         self._heartbeat_s = heartbeat_s
         self._heartbeat_at_s = 0.0
         #: When the controller must be asked to confirm the link, and the nonce that it must return.
@@ -161,7 +161,7 @@ class Link:
     def receive(self, frame: nodelink_pb2.ConnectResponse, now_s: float) -> list[Effect]:
         """Process a frame that `souverix.node.link.authentication` has opened. Returns its effects, in their order.
 
-        A frame that comes after a lease TTL of silence is ignored: it may have been written before a successor was
+        A frame that comes after the silence limit is ignored: it may have been written before a successor was
         elected. A goodbye is accepted under any fence, and its fence is not kept: it can only end the stream, and
         replicas that are not the master send it, too.
         """
@@ -189,7 +189,7 @@ class Link:
             if frame.fence != self._fence:
                 effects.append(StoreFence(frame.fence))
         if self.state in ESTABLISHED:
-            self._silent_at_s = now_s + self._lease_ttl_s
+            self._silent_at_s = now_s + self._silence_limit_s
         problem = self._handle_frame(frame, now_s)
         if problem:
             return effects + self.leave(Trigger.PROTOCOL_BROKEN, problem, now_s)
@@ -206,9 +206,11 @@ class Link:
                 self._challenge = SendProof(frame.fence.controller, frame.challenge.nonce)
             case "welcome":
                 self._on_welcome(frame.welcome, now_s)
+            case "heartbeat_timing":
+                self._set_timing(frame.heartbeat_timing, now_s)
             case "custody_offer":
                 self._transition(Trigger.CUSTODY_OFFERED)
-                self._silent_at_s, self._has_turn = now_s + self._lease_ttl_s, True
+                self._silent_at_s, self._has_turn = now_s + self._silence_limit_s, True
             case "replay_turn":
                 self._has_turn = True
             case "lock_released":
@@ -218,7 +220,7 @@ class Link:
             case "heartbeat_ack":
                 ping_ms = frame.heartbeat_ack.ping_ms
                 self.rtt_s = max(0.0, now_s - ping_ms / 1000)
-                self._window.answered(ping_ms, now_s, self._lease_ttl_s)
+                self._window.answered(ping_ms, now_s, self._silence_limit_s)
                 if frame.heartbeat_ack.nonce == self._nonce:
                     # The two clocks drift apart on a link that stands for months.
                     self._opened_s = self._nonce_sent_s - span_s(frame.link_age)
@@ -245,29 +247,36 @@ class Link:
 
     def _on_welcome(self, welcome: nodelink_pb2.Welcome, now_s: float) -> None:
         self._transition(Trigger.WELCOMED_LOCKED if welcome.locked else Trigger.WELCOMED)
-        ttl_s = span_s(welcome.lease_ttl) if welcome.HasField("lease_ttl") else DEFAULT_LEASE_TTL_S
-        self._lease_ttl_s = min(max(ttl_s, MIN_LEASE_TTL_S), MAX_LEASE_TTL_S)
         self._plan.spread_over(span_s(welcome.return_spread))
-        heartbeat_s = self._default_heartbeat_s
-        if welcome.HasField("heartbeat_interval"):
-            heartbeat_s = span_s(welcome.heartbeat_interval)
-        heartbeat_s = min(heartbeat_s, self._lease_ttl_s / HEARTBEATS_PER_LEASE)
-        self._heartbeat_s = max(heartbeat_s, MIN_HEARTBEAT_S)
-        self._heartbeat_at_s = self._linked_at_s = now_s
+        self._set_timing(welcome, now_s)
+        self._linked_at_s = now_s
         self._on_confirmed(now_s)
-        self._silent_at_s = now_s + self._lease_ttl_s
         self._reports_acknowledged = self._reports_sent = welcome.reports_acknowledged
         self._has_turn = False
         self._attestation, self._has_attested = b"", False
         self._results.clear()
         self._requested_chunks.clear()
 
+    def _set_timing(
+        self, timing: nodelink_pb2.Welcome | nodelink_pb2.HeartbeatTiming, now_s: float
+    ) -> None:
+        limit_s, heartbeat_s = DEFAULT_SILENCE_LIMIT_S, self._default_heartbeat_s
+        if timing.HasField("silence_limit"):
+            limit_s = span_s(timing.silence_limit)
+        if timing.HasField("heartbeat_interval"):
+            heartbeat_s = span_s(timing.heartbeat_interval)
+        self._silence_limit_s = min(max(limit_s, MIN_SILENCE_LIMIT_S), MAX_SILENCE_LIMIT_S)
+        heartbeat_s = min(heartbeat_s, self._silence_limit_s * MAX_HEARTBEAT_SHARE)
+        self._heartbeat_s = max(heartbeat_s, MIN_HEARTBEAT_S)
+        self._heartbeat_at_s = now_s
+        self._silent_at_s = now_s + self._silence_limit_s
+
     def _on_confirmed(self, now_s: float) -> None:
         self._confirm_at_s = now_s + CONFIRMATION_INTERVAL_S
         self._nonce, self._nonce_sent_s = secrets.token_bytes(NONCE_BYTES), math.inf
 
     def _is_unconfirmed(self, now_s: float) -> bool:
-        return now_s > self._confirm_at_s + max(CONFIRMATION_TIMEOUT_S, self._lease_ttl_s)
+        return now_s > self._confirm_at_s + max(CONFIRMATION_TIMEOUT_S, self._silence_limit_s)
 
     def fence_stored(self, fence: nodelink_pb2.Fence) -> None:
         """Tells the link that the fence is durable. Until then, each frame with it causes another StoreFence."""

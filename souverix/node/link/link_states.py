@@ -71,7 +71,10 @@ TRANSITIONS: Final[Transitions[LinkState, Trigger]] = {
         (_K, trigger): Transition(_D, because)
         for trigger, because in (
             (Trigger.STREAM_ENDED, "the stream broke or the relay closed it"),
-            (Trigger.SILENCE, "a lease TTL has passed: another address may lead to the controller"),
+            (
+                Trigger.SILENCE,
+                "the silence limit has passed: another address may lead to the controller",
+            ),
             (Trigger.NOT_AUTHENTIC, "a relay must not speak for the controller"),
             (Trigger.SENT_AWAY, "the relay's controller is back, or it stores no more"),
             (Trigger.PROTOCOL_BROKEN, "only a goodbye may follow the offer"),
@@ -87,7 +90,7 @@ TRANSITIONS: Final[Transitions[LinkState, Trigger]] = {
         for state in (_R, _L, _I)
         for trigger, because in (
             (Trigger.STREAM_ENDED, "the stream broke or the controller closed it"),
-            (Trigger.SILENCE, "silent for a lease TTL: another may be master by now"),
+            (Trigger.SILENCE, "silent for too long: another may be master by now"),
             (Trigger.STALE_FENCE, "the sender has been superseded"),
             (Trigger.NOT_AUTHENTIC, "somebody in between makes, changes or withholds frames"),
             (Trigger.SENT_AWAY, "the controller said goodbye"),
@@ -106,14 +109,16 @@ TRANSITIONS: Final[Transitions[LinkState, Trigger]] = {
 }
 """All transitions. A trigger that has no edge in a state changes nothing."""
 
-_ANSWERS = frozenset({"heartbeat_ack", "report_ack", "result_ack", "want_values"})
+_ALWAYS = frozenset(
+    {"heartbeat_ack", "heartbeat_timing", "report_ack", "result_ack", "want_values"}
+)
 
 ALLOWED_FRAMES: dict[LinkState, frozenset[str | None]] = {
     _G: frozenset({"challenge", "welcome", "custody_offer"}),
     _K: frozenset(),
-    _R: _ANSWERS | {"replay_turn", "lock_released", "isolated"},
-    _L: _ANSWERS | {"command", "cancel", "attestation_challenge", "desired_state", None},
-    _I: _ANSWERS | {"command", "cancel", "attestation_challenge", None},
+    _R: _ALWAYS | {"replay_turn", "lock_released", "isolated"},
+    _L: _ALWAYS | {"command", "cancel", "attestation_challenge", "desired_state", None},
+    _I: _ALWAYS | {"command", "cancel", "attestation_challenge", None},
 }
 """Frames allowed in each state, besides a goodbye; None: a kind that this version does not know.
 

@@ -155,7 +155,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
     async def _store_reports(
         self, hello: nodelink_pb2.AgentHello, requests: AsyncIterator[Request]
     ) -> AsyncGenerator[Response, None]:
-        """Stores the reports of an agent. It gets no answer, and leaves the stream after a lease TTL."""
+        """Stores the reports of an agent. It gets no answer, and leaves the stream at its silence limit."""
         back = self._controller_back
         if not self._stores_for(hello):
             yield _goodbye(

@@ -13,7 +13,7 @@ from collections.abc import AsyncGenerator, Callable, Iterator
 
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
 from souverix.node.clock import span_s
-from souverix.node.link.link import HEARTBEATS_PER_LEASE
+from souverix.node.link.link import MAX_HEARTBEAT_SHARE
 
 Request = relay_pb2.RelayLinkServiceConnectRequest
 Response = relay_pb2.RelayLinkServiceConnectResponse
@@ -116,9 +116,9 @@ class RelaySession:
     ) -> None:
         self._wake = wake
         self.max_nodes = welcome.max_nodes
-        self.lease_ttl_s = span_s(welcome.lease_ttl)
+        self.silence_limit_s = span_s(welcome.silence_limit)
         self.heartbeat_s = min(
-            span_s(welcome.heartbeat_interval), self.lease_ttl_s / HEARTBEATS_PER_LEASE
+            span_s(welcome.heartbeat_interval), self.silence_limit_s * MAX_HEARTBEAT_SHARE
         )
         self.heard_s = now_s
         self._streams: dict[int, AgentStream | None] = {}
@@ -139,8 +139,8 @@ class RelaySession:
         return len(self._frames) < MAX_SESSION_FRAMES
 
     def is_silent(self, now_s: float) -> bool:
-        """Whether nothing was heard for a lease TTL. Then another replica may be master."""
-        return now_s - self.heard_s > self.lease_ttl_s
+        """Whether nothing was heard for too long. Then another replica may be master."""
+        return now_s - self.heard_s > self.silence_limit_s
 
     # Frames from nodes.
 

@@ -156,7 +156,7 @@ class Upstream:
         while (response := await call.read()) is not grpc.aio.EOF:
             now_s = self._now_s()
             if session.is_silent(now_s):
-                return "no message for a lease TTL", None
+                return "the controller did not answer in time", None
             match response.WhichOneof("kind"):
                 case "goodbye":
                     return parse_goodbye(response.goodbye)
@@ -176,7 +176,7 @@ class Upstream:
             self._wake.clear()
             now_s = self._now_s()
             if session.is_silent(now_s):
-                return "no message for a lease TTL", None
+                return "the controller did not answer in time", None
             if stop.is_set():
                 goodbye = nodelink_pb2.AgentGoodbye(reason="the relay stops")
                 await call.write(relay_pb2.RelayLinkServiceConnectRequest(goodbye=goodbye))

@@ -32,7 +32,7 @@ class Script:
 
     fence: nodelink_pb2.Fence = field(default_factory=fence)
     heartbeat_s: float = 0.2
-    lease_ttl_s: float = 5.0
+    silence_limit_s: float = 5.0
     answers_heartbeats: bool = True
     acknowledges_reports: bool = True
     acknowledges_results: bool = True
@@ -95,7 +95,7 @@ class ScriptedController(nodelink_pb2_grpc.NodeLinkServiceServicer):
         welcome = nodelink_pb2.Welcome(
             domain="edge-zone-a1",
             heartbeat_interval=_span(self.script.heartbeat_s),
-            lease_ttl=_span(self.script.lease_ttl_s),
+            silence_limit=_span(self.script.silence_limit_s),
             reports_acknowledged=self.durable(hello.source)
             if acknowledged is None
             else acknowledged,

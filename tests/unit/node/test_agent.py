@@ -243,7 +243,7 @@ async def test_a_successor_on_another_address_is_found_and_the_old_master_refuse
 
 async def test_a_silent_stream_is_left(tmp_path: Path) -> None:
     controller = ScriptedController()
-    controller.script.lease_ttl_s = 0.4
+    controller.script.silence_limit_s = 0.4
     async with serving(controller), running_agent(tmp_path, controller.address):
         await until(lambda: len(controller.heartbeats) >= 3)
         assert len(controller.hellos) == 1

@@ -33,7 +33,7 @@ def returning(lease_ttl_s: float) -> Link:
     link = Link(DialPlan(["a"], lambda: 0.0), FENCE, heartbeat_s=5.0)
     link.tick(0.0)
     link.sent(SendHello(), 0.0)
-    welcome = nodelink_pb2.Welcome(lease_ttl=duration(lease_ttl_s), locked=True)
+    welcome = nodelink_pb2.Welcome(silence_limit=duration(lease_ttl_s), locked=True)
     link.receive(said(welcome=welcome), 0.0)
     link.receive(said(replay_turn=nodelink_pb2.ReplayTurn(first_sequence=1)), 0.0)
     return link

@@ -46,10 +46,10 @@ def test_the_pause_grows_to_a_bound_and_shrinks_after_a_steady_link() -> None:
     assert plan.next().not_before_s == INITIAL_PAUSE_S
 
 
-def test_chance_spreads_the_pause_over_its_upper_half() -> None:
-    plan = DialPlan(["a"], lambda: 0.0)
+def test_chance_spreads_the_pause_over_its_whole_length() -> None:
+    plan = DialPlan(["a"], lambda: 0.125)
     fail(plan, 0.0)
-    assert plan.next().not_before_s == INITIAL_PAUSE_S / 2
+    assert plan.next().not_before_s == INITIAL_PAUSE_S / 8
 
 
 def test_an_address_that_asked_for_patience_is_passed_over() -> None:

@@ -26,7 +26,7 @@ from souverix.node.link.link import (
     CLOSING_TIMEOUT_S,
     CONFIRMATION_INTERVAL_S,
     CONFIRMATION_TIMEOUT_S,
-    DEFAULT_LEASE_TTL_S,
+    DEFAULT_SILENCE_LIMIT_S,
     HANDSHAKE_TIMEOUT_S,
     MAX_WANTED_CHUNKS,
     REPORT_WINDOW,
@@ -37,7 +37,7 @@ from souverix.node.link.link_states import TRANSITIONS, LinkState, Trigger
 from tests.unit.node.made_up import command
 from tests.unit.node.scripted_controller import fence
 
-LEASE_TTL_S = 9.0
+SILENCE_LIMIT_S = 9.0
 MET = fence(5)
 
 
@@ -51,14 +51,14 @@ def welcome(token: int = 5, reports: int = 0) -> nodelink_pb2.ConnectResponse:
         welcome=nodelink_pb2.Welcome(
             domain="edge-zone-a1",
             heartbeat_interval=duration(2),
-            lease_ttl=duration(LEASE_TTL_S),
+            silence_limit=duration(SILENCE_LIMIT_S),
             reports_acknowledged=reports,
         ),
     )
 
 
 def dialled(met: nodelink_pb2.Fence | None = MET) -> Link:
-    link = Link(DialPlan(["a"], lambda: 0.0), met, heartbeat_s=5.0)
+    link = Link(DialPlan(["a"], lambda: 0.5), met, heartbeat_s=5.0)
     assert link.tick(0.0) == [Dial("a")]
     return link
 
@@ -184,7 +184,7 @@ def test_a_relay_that_offers_custody_gets_one_batch_and_cannot_hold_the_node() -
         return link
 
     link = offered()
-    assert left(link, link.tick(DEFAULT_LEASE_TTL_S + 0.1)) is Trigger.SILENCE
+    assert left(link, link.tick(DEFAULT_SILENCE_LIMIT_S + 0.1)) is Trigger.SILENCE
     for again in (frame(custody_offer={}), frame(heartbeat_ack={})):
         link = offered()
         assert left(link, link.receive(again, 1.0)) is Trigger.PROTOCOL_BROKEN
@@ -218,20 +218,20 @@ def test_a_goodbye_is_heard_under_any_fence_and_its_patience_honoured() -> None:
     assert effects == [
         LinkClosed("a", Trigger.SENT_AWAY, "LINK_END_NOT_MASTER ask b", was_established=False)
     ]
-    assert link.tick(6.9) == []
-    assert link.tick(7.0) == [Dial("a")]
+    assert link.tick(7.6) == []
+    assert link.tick(7.8) == [Dial("a")]
 
 
 def test_silence_ends_a_stream_and_any_frame_breaks_it() -> None:
     link = linked()
     link.receive(frame(heartbeat_ack={}), 5.0)
-    assert link.tick(LEASE_TTL_S + 1) == []
-    assert left(link, link.tick(5.1 + LEASE_TTL_S)) is Trigger.SILENCE
+    assert link.tick(SILENCE_LIMIT_S + 1) == []
+    assert left(link, link.tick(5.1 + SILENCE_LIMIT_S)) is Trigger.SILENCE
 
 
 def test_a_frame_after_a_lease_of_silence_is_not_looked_at() -> None:
     link = linked()
-    effects = link.receive(frame(command=command("c")), LEASE_TTL_S + 0.1)
+    effects = link.receive(frame(command=command("c")), SILENCE_LIMIT_S + 0.1)
     assert left(link, effects) is Trigger.SILENCE
     assert not any(isinstance(effect, FrameAccepted) for effect in effects)
 
@@ -276,7 +276,7 @@ def test_heartbeats_fit_into_the_lease_whatever_the_wish() -> None:
     slow = welcome()
     slow.welcome.heartbeat_interval.CopyFrom(duration(3600))
     link.receive(slow, 0.0)
-    assert without_heartbeat(link).heartbeat_due_s() == LEASE_TTL_S / 2
+    assert without_heartbeat(link).heartbeat_due_s() == SILENCE_LIMIT_S * 2 / 3
 
 
 def test_results_go_before_reports_and_reports_before_chunks() -> None:

@@ -41,7 +41,7 @@ class Told(AgentStream):
 
 def new_session(max_nodes: int = 10) -> RelaySession:
     welcome = relay_pb2.RelayWelcome(
-        max_nodes=max_nodes, lease_ttl=duration(6.0), heartbeat_interval=duration(5.0)
+        max_nodes=max_nodes, silence_limit=duration(6.0), heartbeat_interval=duration(5.0)
     )
     return RelaySession(welcome, 0.0)
 
@@ -98,13 +98,13 @@ def test_each_node_is_answered_with_its_own_ping() -> None:
     assert [passage.heard for passage in passages] == [[70], [71]]
 
 
-def test_a_silent_relay_sends_empty_batches_within_half_of_the_lease() -> None:
+def test_a_silent_relay_sends_empty_batches_well_within_the_silence_limit() -> None:
     session = new_session()
-    assert sent(session, 2.9) == []
-    assert session.heartbeat_due_s() == 3.0
-    (message,) = sent(session, 3.0)
+    assert sent(session, 3.9) == []
+    assert session.heartbeat_due_s() == 4.0
+    (message,) = sent(session, 4.0)
     assert len(message.heartbeats.nodes) == 0
-    assert sent(session, 5.9) == []
+    assert sent(session, 7.9) == []
 
 
 def test_a_controller_silent_for_a_lease_is_noticed() -> None:

@@ -8,6 +8,7 @@ import pytest
 
 from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.connectivity.table import Change
+from controller.fleet.connectivity.timing import Timing
 from controller.nodelink import connectivity_history
 from controller.nodelink.connectivity_history import (
     TRANSITIONS_BURST,
@@ -23,6 +24,8 @@ from souverix.agent.v1 import nodelink_pb2
 
 DAY_S = 86_400
 
+TIMING = Timing(0, 1.0, 250.0, 2.0)
+
 
 def change(number: int, node: str = "n1") -> Change:
     before, mode = Mode.LIVE, Mode.AUTONOMOUS
@@ -33,7 +36,15 @@ def change(number: int, node: str = "n1") -> Change:
 
 def link(node: str, heard_s: float) -> Link:
     return Link(
-        node, "zone", "s1", "run", Session(b"t"), nodelink_pb2.Fence(), heard_s, lambda: True
+        node,
+        "zone",
+        "s1",
+        "run",
+        Session(b"t"),
+        nodelink_pb2.Fence(),
+        heard_s,
+        lambda: True,
+        TIMING,
     )
 
 
@@ -87,7 +98,7 @@ def test_no_more_are_taken_than_asked_for() -> None:
 
 
 def test_a_sweep_ends_links_of_silent_nodes_only() -> None:
-    links = Links(10, heartbeat_interval_s=1.0)
+    links = Links(10, TIMING)
     for node, heard_s in (("silent", 100.0), ("lively", 102.0)):
         links.add(link(node, heard_s))
     links.sweep(101.0)
@@ -130,7 +141,7 @@ def test_a_fleet_that_changes_at_once_costs_each_node_a_few_looks(
 
 
 def test_a_sweep_that_comes_late_does_not_take_its_own_sleep_for_silence() -> None:
-    links = Links(10, heartbeat_interval_s=1.0)
+    links = Links(10, TIMING)
     links.sweep(100.0)
     links.add(link("n1", 100.5))
     links.sweep(160.0)
@@ -141,7 +152,7 @@ def test_a_sweep_that_comes_late_does_not_take_its_own_sleep_for_silence() -> No
 
 
 def test_a_link_is_removed_once_and_not_in_place_of_its_successor() -> None:
-    links = Links(10, 1.0)
+    links = Links(10, TIMING)
     old, new = link("n1", 1.0), link("n1", 2.0)
     links.add(old)
     assert links.remove(old)

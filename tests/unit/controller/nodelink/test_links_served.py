@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from controller.eventlog.sqlite_log import SqliteMastershipLease
+from controller.fleet.connectivity.timing import DIALS_PER_S
 from controller.nodelink.connectivity import COMMITS_BURST, COMMITS_PER_S
 from controller.nodelink.link import MAX_OUTBOX_FRAMES
 from federation.events.aspects import EXISTENCE, LINK_STATE, NODE_SPEC, PLACEMENT
@@ -39,7 +40,7 @@ async def test_a_known_node_is_welcome_under_the_masters_fence(served: Controlle
     welcome = await ScriptedAgent(served).greet()
     assert (welcome.welcome.domain, welcome.welcome.reports_acknowledged) == (ROOT, 0)
     assert welcome.welcome.heartbeat_interval.ToMilliseconds() == 10_000
-    assert welcome.welcome.lease_ttl.ToMilliseconds() == 5000
+    assert welcome.welcome.silence_limit.ToMilliseconds() == 20_000
     fence = welcome.fence
     assert (fence.placement_epoch, fence.controller, fence.incarnation) == (1, CONTROLLER, 1)
     assert fence.fencing_token == served.replica.journal().fencing_token > 0
@@ -50,9 +51,9 @@ async def test_a_welcome_names_a_spread_that_grows_with_the_nodes_known(served: 
         await served.create_node(f"n{number}0")
         await ScriptedAgent(served, f"n{number}0").greet()
         await until(lambda: mode_of(served, f"n{number}0") == LIVE)  # noqa: B023 awaited here
+    await until(lambda: served.host.node_links.links.timing.nodes == 4)
     welcome = await ScriptedAgent(served).greet()
-    let_in_per_s = served.replica.config.agents.arrivals_per_s
-    assert welcome.welcome.return_spread.ToMilliseconds() == int(4 * 1000 / let_in_per_s)
+    assert welcome.welcome.return_spread.ToMilliseconds() == int(4 * 1000 / DIALS_PER_S)
 
 
 async def test_heartbeats_are_answered_and_are_no_events(served: Controller) -> None:

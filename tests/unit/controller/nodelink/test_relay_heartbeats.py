@@ -8,6 +8,7 @@ import random
 import pytest
 
 from controller.fleet.connectivity.table import MAX_BACKLOG, ConnectivityTable
+from controller.fleet.connectivity.timing import Timing
 from controller.nodelink.link import Link
 from controller.nodelink.relay.heartbeats import RelayHeartbeats
 from controller.nodelink.reports import ProtocolBroken
@@ -19,7 +20,10 @@ NODES = 100
 
 def link_of(number: int) -> Link:
     session = Session(b"t")
-    return Link(f"n{number}", "zone", "s", "r", session, nodelink_pb2.Fence(), 0.0, lambda: True)
+    timing = Timing(0, 1.0, 250.0, 2.0)
+    return Link(
+        f"n{number}", "zone", "s", "r", session, nodelink_pb2.Fence(), 0.0, lambda: True, timing
+    )
 
 
 def linked_table() -> ConnectivityTable:

@@ -29,7 +29,7 @@ async def test_a_relay_is_welcome_under_the_masters_fence(served: Controller) ->
     welcome = (await ScriptedRelay(served).greet()).welcome
     assert welcome.fence.fencing_token == served.replica.journal().fencing_token
     assert welcome.max_nodes == MAX_NODES_PER_RELAY
-    assert welcome.lease_ttl.ToMilliseconds() == 5000
+    assert welcome.silence_limit.ToMilliseconds() == 20_000
 
 
 async def test_nodes_behind_a_relay_are_welcomed_and_recorded_with_their_path(
