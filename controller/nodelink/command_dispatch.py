@@ -10,7 +10,7 @@ import contextlib
 import logging
 import random
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 
@@ -70,7 +70,7 @@ _log = logging.getLogger(__name__)
 MAX_INPUTS_PER_ROUND = 256
 
 #: Inputs that may wait while the log is slow. Above this, the dispatcher starts again from the facts. Nodes repeat the
-#: answers that were dropped over their next links.
+#: answers that were dropped when the command is sent again, or over their next links.
 MAX_INBOX = 50_000
 
 #: Facts read between pauses when the dispatcher starts again from the facts.
@@ -89,6 +89,7 @@ class Dispatcher:
         self._changed_commands: deque[tuple[str, str]] = deque()
         self._wake = asyncio.Event()
         self._start_over = False
+        self._has_dropped_inputs = False
         self._knows_past = True
         self._domains: frozenset[str] = frozenset()
         #: Made again for each round, because it caches facts.
@@ -99,7 +100,7 @@ class Dispatcher:
     def link_opened(self, link: Link) -> None:
         """Notes that a node is reachable or was unlocked. Ignores a node that is still locked."""
         if self._may_be_sent(link):
-            self._put(LinkOpened(link.node, link.domain))
+            self._put(_opened(link))
 
     def link_closed(self, link: Link) -> None:
         """Notes that a node is no longer reachable."""
@@ -121,26 +122,31 @@ class Dispatcher:
             listening.enter_context(self._replica.changes.listen(self._on_commit))
             if self._replica.telemetry.is_on:
                 listening.enter_context(self._replica.changes.listen(self._traces.note))
-            deliverer = await self._new_deliverer(journal)
+            deliverer = await self._new_deliverer(journal, {})
             while True:
-                self._desired = DesiredStates(self._replica.state)
                 if self._start_over or self._knows_past != self._clock.has_recovered():
-                    deliverer = await self._new_deliverer(journal)
-                effects = deliverer.tick(self._clock.now_ms())
+                    link_ids = {} if self._has_dropped_inputs else deliverer.link_ids()
+                    deliverer = await self._new_deliverer(journal, link_ids)
+                self._desired = DesiredStates(self._replica.state)
+                effects: list[Effect] = []
                 for item in self._next_inputs(journal):
                     effects += deliverer.step(item, self._clock.now_ms())
+                effects += deliverer.tick(self._clock.now_ms())
                 await self._apply(journal, effects)
                 deliverer.committed()
                 await self._wait_until(deliverer.next_due_ms())
 
-    async def _new_deliverer(self, journal: Journal) -> Deliverer:
-        """Returns a new deliverer, built from the current facts and links."""
+    async def _new_deliverer(
+        self, journal: Journal, link_ids: Mapping[Target, bytes | None]
+    ) -> Deliverer:
+        """Returns a new deliverer, built from the current facts and links. `link_ids` are those of the last one."""
         state = self._replica.state
-        self._desired = DesiredStates(state)
         self._start_over = False
         self._knows_past = self._clock.has_recovered()
         answers = [item for item in self._inbox if isinstance(item, Answered)]
-        self._inbox = deque(answers if len(answers) < MAX_INBOX // 2 else ())
+        if len(answers) >= MAX_INBOX // 2:
+            answers, link_ids = [], {}
+        self._inbox, self._has_dropped_inputs = deque(answers), False
         self._changed_commands.clear()
         self._domains = delivered_domains(state.authority, journal.identity.controller)
         deliverer = Deliverer(
@@ -156,13 +162,13 @@ class Dispatcher:
         effects: list[Effect] = []
         commands = [(w.stamp, key) for key, w in _commands_of(state, self._domains)]
         for number, (_, key) in enumerate(sorted(commands), 1):
-            seen = self._seen(key.domain, key.subject.partition("/")[2], journal)
+            seen = self._seen(key.domain, key.subject.partition("/")[2], journal, link_ids)
             if seen is not None:
                 effects += deliverer.step(seen, self._clock.now_ms())
             if number % FACTS_PER_SLICE == 0:
                 await asyncio.sleep(0)
         for link in filter(self._may_be_sent, self._links):
-            effects += deliverer.step(LinkOpened(link.node, link.domain), self._clock.now_ms())
+            effects += deliverer.step(_opened(link), self._clock.now_ms())
         _log.info("command dispatch started", extra={"open": deliverer.open_count()})
         await self._apply(journal, effects)
         deliverer.committed()
@@ -183,7 +189,7 @@ class Dispatcher:
 
     def _put(self, item: Input) -> None:
         if len(self._inbox) >= MAX_INBOX:
-            self._start_over = True
+            self._start_over = self._has_dropped_inputs = True
         else:
             self._inbox.append(item)
         self._wake.set()
@@ -198,7 +204,7 @@ class Dispatcher:
             yield item
         for _ in range(min(len(self._changed_commands), MAX_INPUTS_PER_ROUND)):
             domain, command_id = self._changed_commands.popleft()
-            seen = self._seen(domain, command_id, journal)
+            seen = self._seen(domain, command_id, journal, {})
             if seen is not None:
                 yield seen
                 if seen.cancel_requested:
@@ -241,7 +247,13 @@ class Dispatcher:
         link = self._links.get(node)
         return link is not None and not link.session.is_unlocked
 
-    def _seen(self, domain: str, command_id: str, journal: Journal) -> CommandSeen | None:
+    def _seen(
+        self,
+        domain: str,
+        command_id: str,
+        journal: Journal,
+        link_ids: Mapping[Target, bytes | None],
+    ) -> CommandSeen | None:
         state = self._replica.state
         subject = subject_of_command(command_id)
         write = state.winner(Key(domain, subject, COMMAND))
@@ -255,7 +267,9 @@ class Dispatcher:
                 delivery, by = record
                 by_incarnation = by.origin == journal.identity.origin
                 by_mastership = by_incarnation and delivery.fencing_token == journal.fencing_token
-                recorded[node] = Recorded(delivery, by_mastership, by_incarnation)
+                recorded[node] = Recorded(
+                    delivery, by_mastership, by_incarnation, link_ids.get(delivery.target)
+                )
         cancel = state.winner(Key(domain, subject, COMMAND_CANCEL))
         return CommandSeen(command, recorded, cancel is not None)
 
@@ -282,7 +296,11 @@ class Dispatcher:
 
         for group in submissions(records, lambda record: record[1].ByteSize()):
             await commit(journal, partial(draft, group=group))
-        sends = [self._resolve_action(each) for each in effects if not isinstance(each, Record)]
+        sends = [
+            self._resolve_action(each)
+            for each in effects
+            if not isinstance(each, Record) and self._link_for(each) is not None
+        ]
         updates = [
             PlannedApply(each.target.domain, each.target.node, each.command.action.apply_config)
             for each in sends
@@ -302,11 +320,21 @@ class Dispatcher:
             return effect
         target, command = effect.target, effect.command
         action = action_for(self._replica.state, target.domain, target.node, command.action)
+        if action is command.action:
+            return effect
         return replace(effect, command=replace(command, action=action))
 
-    def _send(self, effect: SendCommand | SendCancel | AcknowledgeAnswer) -> None:
+    def _link_for(self, effect: SendCommand | SendCancel | AcknowledgeAnswer) -> Link | None:
+        """Returns the link for an effect, or None if it has ended since the effect was decided."""
         link = self._links.get(effect.target.node)
-        if link is None or link.domain != effect.target.domain:
+        if link is None or not link.is_open or link.domain != effect.target.domain:
+            return None
+        is_other = isinstance(effect, SendCommand) and effect.link_id != link.session.token
+        return None if is_other else link
+
+    def _send(self, effect: SendCommand | SendCancel | AcknowledgeAnswer) -> None:
+        link = self._link_for(effect)
+        if link is None:
             return
         frame = nodelink_pb2.ConnectResponse()
         match effect:
@@ -321,6 +349,10 @@ class Dispatcher:
             case AcknowledgeAnswer():
                 frame.result_ack.command_id = effect.target.command_id
         link.send(frame)
+
+
+def _opened(link: Link) -> LinkOpened:
+    return LinkOpened(link.node, link.domain, link.session.token, link.keeps_commands)
 
 
 def _command_frame(effect: SendCommand) -> nodelink_pb2.CommandFrame:

@@ -104,6 +104,8 @@ class Link:
         self.desired_state: bytes | None = b""
         #: The content of the desired version depends on the component that the node's next report names.
         self.awaits_component = False
+        #: As in the agent's hello: a command need not be repeated over this link.
+        self.keeps_commands = False
         #: Another agent with the node's key, until it is known which of the two is alive.
         self.challenger: Newcomer | None = None
         #: Set once, by the first of these: the agent leaves, the stream breaks, or the controller ends it.

@@ -269,7 +269,7 @@ class Agent:
             case "report_ack":
                 self._try_write(lambda: self._backlog.acknowledge(frame.report_ack.sequence))
             case "command":
-                self._try_write(lambda: self._commands.receive(frame.command, delay_s))
+                self._commands.receive(frame.command, delay_s)
             case "desired_state":
                 self._applier.receive(frame.desired_state)
             case "cancel":
@@ -358,6 +358,7 @@ class Agent:
             clock=timestamp(self._clock.wall_us()),
             public_key=self._identity.public_key,
             run=self._run,
+            keeps_commands=True,
             has_desired_state=self._applier.has_desired_state,
             highest_fence=self._identity.fence,
             takes_heartbeat_timing=True,

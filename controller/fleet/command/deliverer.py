@@ -4,6 +4,9 @@ The dispatcher in `controller/nodelink` carries out the effects. For each batch 
 in a commit, and performs the other effects only when the commit is durable. So nothing is sent before its record is
 durable. After a crash in between, a command may be recorded as sent although it was not; an at-most-once command is
 then not sent again.
+
+Inputs only queue the nodes that they concern. When a node has its turn (`window.py`), all its deliveries take their
+next step, the oldest first. So a command that overtakes a larger one keeps the order at each node.
 """
 
 from __future__ import annotations
@@ -24,15 +27,19 @@ from controller.fleet.command.delivery import (
     advance,
 )
 from controller.fleet.command.messages import CommandForNodes
+from controller.fleet.command.window import CommandKey, Window
 from federation.sync.backoff import Backoff
 
 #: Most commands that are sent to one node and not answered yet. This is below the agent's own queue limit, so that the
 #: agent does not refuse commands, and enough to use a satellite link fully.
 MAX_IN_FLIGHT_PER_NODE = 32
 
-#: Time between repeated sendings of an at-least-once command. It is longer than most actions take, and limits the log
-#: to some hundred records a day.
-RESEND_BACKOFF = Backoff(initial_ms=5_000, maximum_ms=300_000)
+#: Turns and effects after which a tick ends. Their commit is short, so a new command and other writes soon get theirs.
+MAX_WORK_PER_TICK = 256
+
+#: Time until an at-least-once command is repeated over the same link, for an agent that drops what it cannot record.
+#: It is longer than a busy controller or a thin link delays an answer, and shorter than a command's default lifetime.
+RESEND_BACKOFF = Backoff(initial_ms=240_000, maximum_ms=3_600_000)
 
 #: Shortest time between sendings over a link that reconnects often.
 RESEND_AFTER_RELINK_MS = 2_000
@@ -49,11 +56,15 @@ MAX_TIMERS_IDLE = 10_000
 
 @dataclass(frozen=True, slots=True)
 class Recorded:
-    """A delivery as recorded in the log, and whether this mastership and this incarnation recorded it."""
+    """A delivery as recorded in the log, and whether this mastership and this incarnation recorded it.
+
+    `link_id` names the link over which it was sent last, if that is known.
+    """
 
     delivery: Delivery
     by_this_mastership: bool
     by_this_incarnation: bool
+    link_id: bytes | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,10 +86,12 @@ class CancelSeen:
 
 @dataclass(frozen=True, slots=True)
 class LinkOpened:
-    """Input: a node of a domain can be reached."""
+    """Input: a node of a domain can be reached over a link. `keeps_commands` is as in the agent's hello."""
 
     node: str
     domain: str
+    link_id: bytes
+    keeps_commands: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,9 +122,10 @@ class Record:
 
 @dataclass(frozen=True, slots=True)
 class SendCommand:
-    """Effect: send a command to a node."""
+    """Effect: send a command to a node, over this link only."""
 
     target: Target
+    link_id: bytes
     command: CommandForNodes
     attempt: int
 
@@ -141,9 +155,11 @@ class _Open:
     delivery: Delivery
     is_recorded: bool
     cancel_requested: bool
-    #: Earliest time of the next sending. Not used for at-most-once commands that were sent.
+    #: The links over which the command and its cancel were sent last.
+    link_id: bytes | None = None
+    cancel_link_id: bytes | None = None
+    #: When the node needs a turn for this delivery, other than for its expiry.
     due_ms: int = 0
-    on_this_link: bool = False
 
 
 class Deliverer:
@@ -181,8 +197,9 @@ class Deliverer:
         self._chance = chance
         self._open: dict[Target, _Open] = {}
         self._by_node: dict[str, dict[Target, _Open]] = {}
-        self._by_command: dict[tuple[str, str], dict[str, _Open]] = {}
-        self._linked: dict[str, str] = {}
+        self._by_command: dict[CommandKey, dict[str, _Open]] = {}
+        self._links: dict[str, LinkOpened] = {}
+        self._window = Window()
         self._ended: dict[Target, Delivery] = {}
         self._timers: list[tuple[int, Target]] = []
 
@@ -194,43 +211,45 @@ class Deliverer:
         """Returns the number of deliveries that are not terminal."""
         return len(self._open)
 
+    def link_ids(self) -> dict[Target, bytes | None]:
+        """Returns the link over which each open delivery was sent last, for a deliverer that replaces this one."""
+        return {target: tracked.link_id for target, tracked in self._open.items()}
+
     def next_due_ms(self) -> int | None:
-        """Returns when `tick` must be called next, in milliseconds since the epoch; None if no timer is set."""
-        return self._timers[0][0] if self._timers else None
+        """Returns when `tick` must be called next, in milliseconds since the epoch; None if nothing waits for a time."""
+        times_ms = (self._window.next_turn_ms(), self._timers[0][0] if self._timers else None)
+        return min((each for each in times_ms if each is not None), default=None)
 
     def step(self, event: Input, now_ms: int) -> list[Effect]:
-        """Handles an input and returns its effects."""
+        """Handles an input, and returns the effects that need no turn. `tick` must follow."""
         match event:
             case CommandSeen():
                 return list(self._command_seen(event, now_ms))
             case CancelSeen():
-                return list(self._cancel_seen(event, now_ms))
+                for tracked in self._by_command.get((event.domain, event.command_id), {}).values():
+                    tracked.cancel_requested = True
+                    self._window.enqueue(tracked.delivery.target)
             case LinkOpened():
-                return list(self._link_opened(event, now_ms))
+                self._links[event.node] = event
+                self._enqueue(event.node)
             case LinkClosed():
-                self._linked.pop(event.node, None)
-                for delivery in self._by_node.get(event.node, {}).values():
-                    delivery.on_this_link = False
-                return []
+                self._links.pop(event.node, None)
             case Answered():
                 return list(self._answered(event, now_ms))
+        return []
 
     def tick(self, now_ms: int) -> list[Effect]:
-        """Expires deliveries and repeats sendings that are due. Returns the effects."""
-        effects: list[Effect] = []
-        nodes: dict[str, None] = {}
+        """Gives nodes their turns, as far as the window allows, and returns the effects."""
         while self._timers and self._timers[0][0] <= now_ms:
             _, target = heapq.heappop(self._timers)
-            delivery = self._open.get(target)
-            if delivery is None:
-                continue
-            if now_ms >= delivery.command.expire_ms:
-                is_forbidden = delivery.delivery.reason == MUST_NOT_CHANGE
-                trigger = Trigger.EXPIRY_FORBIDDEN if is_forbidden else Trigger.EXPIRY
-                effects.extend(self._transition(delivery, trigger, now_ms))
-            nodes[target.node] = None
-        for node in nodes:
-            effects.extend(self._pump(node, now_ms))
+            if target in self._open:
+                self._window.enqueue(target)
+        effects: list[Effect] = []
+        for turns, node in enumerate(self._window.turns(now_ms), 1):
+            effects += self._end_overdue(node, now_ms)
+            effects += self._send_due(node, now_ms)
+            if max(turns, len(effects)) >= MAX_WORK_PER_TICK:
+                break
         return effects
 
     def _command_seen(self, command_seen: CommandSeen, now_ms: int) -> Iterator[Effect]:
@@ -238,24 +257,19 @@ class Deliverer:
         for node in command.nodes:
             target = Target(command.domain, command.command_id, node)
             recorded = command_seen.recorded.get(node)
-            if target in self._open or (recorded is not None and recorded.delivery.is_terminal):
+            has_ended = target in self._ended or (recorded and recorded.delivery.is_terminal)
+            if has_ended or target in self._open:
                 continue
             if not self._has_recovered and self._may_have_lost(command, recorded):
                 continue
             delivery = recorded.delivery if recorded else Delivery(target, update_ms=now_ms)
             tracked = _Open(command, delivery, recorded is not None, command_seen.cancel_requested)
+            tracked.link_id = recorded.link_id if recorded else None
             self._track(tracked)
             if self._is_unconfirmed(command, recorded):
                 yield from self._transition(tracked, Trigger.DISPATCH_UNCONFIRMED, now_ms)
-            elif now_ms >= command.expire_ms:
-                yield from self._transition(tracked, Trigger.EXPIRY, now_ms)
-            elif command_seen.cancel_requested and delivery.state is DeliveryState.PENDING:
-                yield from self._transition(tracked, Trigger.CANCEL, now_ms)
-            elif self._is_blocked(tracked):
-                yield from self._transition(tracked, Trigger.NODE_ISOLATED, now_ms)
             else:
-                yield from self._pump(node, now_ms)
-                yield from self._note_waiting(tracked)
+                self._window.enqueue(target)
 
     def _is_unconfirmed(self, command: CommandForNodes, recorded: Recorded | None) -> bool:
         """Tells whether an at-most-once command may have been sent without a record by this mastership."""
@@ -271,58 +285,10 @@ class Deliverer:
             return False
         return recorded is None or not recorded.by_this_incarnation
 
-    def _is_blocked(self, delivery: _Open) -> bool:
-        """Tells whether a command that was not sent yet must not be sent any more."""
-        if delivery.delivery.state is not DeliveryState.PENDING:
-            return False
-        target = delivery.delivery.target
-        action = delivery.command.action.WhichOneof("action") or ""
-        return not self._takes(target.domain, target.node, action)
-
-    def _note_waiting(self, delivery: _Open) -> Iterator[Effect]:
-        """Records a command that cannot be sent at once, so that its issuer sees why it waits."""
-        if delivery.is_recorded or delivery.delivery.state is not DeliveryState.PENDING:
-            return
-        if self._is_linked(delivery.delivery.target):
-            yield from self._wait(delivery, "WAITS_FOR_EARLIER_COMMANDS")
-        elif self._is_returning(delivery.delivery.target.node):
-            yield from self._wait(delivery, "NODE_RETURNING")
-        else:
-            yield from self._wait(delivery, "NODE_NOT_LINKED")
-
-    def _wait(self, delivery: _Open, reason: str) -> Iterator[Effect]:
-        if delivery.delivery.reason != reason:
-            delivery.delivery = replace(delivery.delivery, reason=reason)
-            delivery.is_recorded = True
-            yield Record(delivery.delivery)
-
-    def _cancel_seen(self, cancel_seen: CancelSeen, now_ms: int) -> Iterator[Effect]:
-        for delivery in list(
-            self._by_command.get((cancel_seen.domain, cancel_seen.command_id), {}).values()
-        ):
-            delivery.cancel_requested = True
-            target = delivery.delivery.target
-            if delivery.delivery.state is DeliveryState.PENDING:
-                yield from self._transition(delivery, Trigger.CANCEL, now_ms)
-            elif self._is_linked(target):
-                yield SendCancel(target)
-
-    def _link_opened(self, opened: LinkOpened, now_ms: int) -> Iterator[Effect]:
-        self._linked[opened.node] = opened.domain
-        for delivery in self._by_node.get(opened.node, {}).values():
-            delivery.on_this_link = False
-            dispatched = delivery.delivery.state is DeliveryState.DISPATCHED
-            if not dispatched or not self._is_linked(delivery.delivery.target):
-                continue
-            if delivery.cancel_requested:
-                yield SendCancel(delivery.delivery.target)
-            elif delivery.command.semantics is Semantics.AT_LEAST_ONCE:
-                delivery.due_ms = max(now_ms, delivery.delivery.update_ms + RESEND_AFTER_RELINK_MS)
-                self._wake_at(delivery.due_ms, delivery.delivery.target)
-        yield from self._pump(opened.node, now_ms)
-
-    def _is_linked(self, target: Target) -> bool:
-        return self._linked.get(target.node) == target.domain
+    def _enqueue(self, node: str) -> None:
+        """Lets a node wait for a turn in the shortest queue among its commands, if it has any."""
+        if targets := self._by_node.get(node):
+            self._window.enqueue(min(targets, key=self._window.queue_length))
 
     def _answered(self, answered: Answered, now_ms: int) -> Iterator[Effect]:
         trigger = ANSWERS.get(answered.answer.state)
@@ -340,58 +306,123 @@ class Deliverer:
             self._ended[answered.target] = moved
             yield Record(moved)
         yield AcknowledgeAnswer(answered.target)
-        yield from self._pump(answered.target.node, now_ms)
+        self._enqueue(answered.target.node)
 
-    def _pump(self, node: str, now_ms: int) -> Iterator[Effect]:
-        """Sends the commands that are due to a node, oldest first, up to the limit for unanswered commands."""
-        waiting = [
-            tracked
-            for tracked in self._by_node.get(node, {}).values()
-            if self._is_linked(tracked.delivery.target)
-        ]
-        free_slots = MAX_IN_FLIGHT_PER_NODE - sum(delivery.on_this_link for delivery in waiting)
-        for delivery in waiting:
-            if (
-                delivery.due_ms > now_ms
-                or delivery.cancel_requested
-                or now_ms >= delivery.command.expire_ms
-            ):
+    # The turn of a node.
+
+    def _end_overdue(self, node: str, now_ms: int) -> Iterator[Effect]:
+        """Ends the deliveries to a node that have expired, or were cancelled before they were sent."""
+        for tracked in list(self._by_node.get(node, {}).values()):
+            if now_ms >= tracked.command.expire_ms:
+                is_forbidden = tracked.delivery.reason == MUST_NOT_CHANGE
+                trigger = Trigger.EXPIRY_FORBIDDEN if is_forbidden else Trigger.EXPIRY
+                yield from self._transition(tracked, trigger, now_ms)
+            elif tracked.cancel_requested:
+                yield from self._transition(tracked, Trigger.CANCEL, now_ms)
+
+    def _send_due(self, node: str, now_ms: int) -> Iterator[Effect]:
+        """Sends what is due to a node, oldest first, up to the limit for unanswered commands."""
+        deliveries, linked = list(self._by_node.get(node, {}).values()), self._links.get(node)
+        free_slots = 0
+        if linked is not None:
+            in_flight = sum(tracked.link_id == linked.link_id for tracked in deliveries)
+            free_slots = MAX_IN_FLIGHT_PER_NODE - in_flight
+        for tracked in deliveries:
+            link = linked if linked and linked.domain == tracked.command.domain else None
+            if now_ms >= tracked.command.expire_ms:
                 continue
-            if self._is_blocked(delivery):
-                yield from self._transition(delivery, Trigger.NODE_ISOLATED, now_ms)
-                continue
-            if not self._admits(delivery.command, node):
-                # One that was sent before is not sent again, and waits for its answer.
-                yield from self._transition(delivery, Trigger.NOT_ADMITTED, now_ms)
-                continue
-            if delivery.delivery.state is DeliveryState.PENDING:
-                if delivery.command.needs_permission and not self._may_change(
-                    delivery.command, node
-                ):
-                    # Jitter spreads the rechecks of a command's nodes.
-                    delivery.due_ms = now_ms + int(PERMISSION_RECHECK_MS * (0.5 + self._chance()))
-                    self._wake_at(delivery.due_ms, delivery.delivery.target)
-                    yield from self._wait(delivery, MUST_NOT_CHANGE)
-                    continue
-                trigger = Trigger.DISPATCH
-            elif delivery.command.semantics is Semantics.AT_LEAST_ONCE:
-                trigger = Trigger.RESEND
+            if tracked.cancel_requested:
+                yield from self._send_cancel(tracked, link)
+            elif link is not None and tracked.link_id == link.link_id:
+                yield from self._repeat(tracked, link, now_ms)
+            elif link is None or free_slots <= 0:
+                yield from self._note_waiting(tracked, link, now_ms)
+            elif self._is_too_soon(tracked, now_ms):
+                free_slots = 0  # It may not have arrived, and later commands must not overtake it.
             else:
-                continue
-            if not delivery.on_this_link:
-                if free_slots <= 0:
-                    continue
-                free_slots -= 1
-            yield from self._send(delivery, trigger, now_ms)
+                yield from self._send(tracked, link, now_ms)
+                free_slots -= tracked.link_id == link.link_id
 
-    def _send(self, delivery: _Open, trigger: Trigger, now_ms: int) -> Iterator[Effect]:
-        yield from self._transition(delivery, trigger, now_ms)
-        delivery.on_this_link = True
-        attempt = delivery.delivery.attempts
-        if delivery.command.semantics is Semantics.AT_LEAST_ONCE:
-            delivery.due_ms = now_ms + RESEND_BACKOFF.delay_ms(attempt - 1, self._chance())
-            self._wake_at(delivery.due_ms, delivery.delivery.target)
-        yield SendCommand(delivery.delivery.target, delivery.command, attempt)
+    def _send_cancel(self, tracked: _Open, link: LinkOpened | None) -> Iterator[Effect]:
+        was_sent = tracked.delivery.state is DeliveryState.DISPATCHED
+        if was_sent and link is not None and tracked.cancel_link_id != link.link_id:
+            tracked.cancel_link_id = link.link_id
+            yield SendCancel(tracked.delivery.target)
+
+    def _repeat(self, tracked: _Open, link: LinkOpened, now_ms: int) -> Iterator[Effect]:
+        """Sends a command over the same link again, if the agent may have dropped it. The link loses nothing."""
+        if link.keeps_commands or tracked.command.semantics is Semantics.AT_MOST_ONCE:
+            return
+        if now_ms >= _repeat_ms(tracked.delivery):
+            yield from self._send(tracked, link, now_ms)
+        else:
+            self._set_due(tracked, _repeat_ms(tracked.delivery))
+
+    def _note_waiting(
+        self, tracked: _Open, link: LinkOpened | None, now_ms: int
+    ) -> Iterator[Effect]:
+        """Records a command that cannot be sent in its first turn, so that its issuer sees why it waits."""
+        if tracked.is_recorded:
+            return
+        if self._is_blocked(tracked):
+            yield from self._transition(tracked, Trigger.NODE_ISOLATED, now_ms)
+        elif link is not None:
+            yield from self._wait(tracked, "WAITS_FOR_EARLIER_COMMANDS")
+        elif self._is_returning(tracked.delivery.target.node):
+            yield from self._wait(tracked, "NODE_RETURNING")
+        else:
+            yield from self._wait(tracked, "NODE_NOT_LINKED")
+
+    def _is_too_soon(self, tracked: _Open, now_ms: int) -> bool:
+        """Tells whether a command must be sent again, but was sent just now. If so, sets its timer."""
+        sent_ms = tracked.delivery.update_ms
+        is_too_soon = (
+            tracked.delivery.state is DeliveryState.DISPATCHED
+            and tracked.command.semantics is Semantics.AT_LEAST_ONCE
+            and abs(now_ms - sent_ms) < RESEND_AFTER_RELINK_MS
+        )
+        if is_too_soon:
+            self._set_due(tracked, sent_ms + RESEND_AFTER_RELINK_MS)
+        return is_too_soon
+
+    def _send(self, tracked: _Open, link: LinkOpened, now_ms: int) -> Iterator[Effect]:
+        """Sends a command, unless its semantics, the node's state or a policy forbid it."""
+        command, target = tracked.command, tracked.delivery.target
+        is_first = tracked.delivery.state is DeliveryState.PENDING
+        may_repeat = command.semantics is Semantics.AT_LEAST_ONCE
+        if (tracked.due_ms > now_ms) if is_first else not may_repeat:
+            return
+        if is_first and self._is_blocked(tracked):
+            yield from self._transition(tracked, Trigger.NODE_ISOLATED, now_ms)
+        elif not self._admits(command, target.node):
+            # One that was sent before is not sent again, and waits for its answer.
+            yield from self._transition(tracked, Trigger.NOT_ADMITTED, now_ms)
+        elif is_first and command.needs_permission and not self._may_change(command, target.node):
+            # Jitter spreads the rechecks of a command's nodes.
+            self._set_due(tracked, now_ms + int(PERMISSION_RECHECK_MS * (0.5 + self._chance())))
+            yield from self._wait(tracked, MUST_NOT_CHANGE)
+        else:
+            trigger = Trigger.DISPATCH if is_first else Trigger.RESEND
+            yield from self._transition(tracked, trigger, now_ms)
+            tracked.link_id = link.link_id
+            self._window.take(target, now_ms)
+            if may_repeat and not link.keeps_commands:
+                self._set_due(tracked, _repeat_ms(tracked.delivery))
+            yield SendCommand(target, link.link_id, command, tracked.delivery.attempts)
+
+    def _is_blocked(self, tracked: _Open) -> bool:
+        """Tells whether the node takes no new command of this kind."""
+        target = tracked.delivery.target
+        action = tracked.command.action.WhichOneof("action") or ""
+        return not self._takes(target.domain, target.node, action)
+
+    # Bookkeeping.
+
+    def _wait(self, delivery: _Open, reason: str) -> Iterator[Effect]:
+        if delivery.delivery.reason != reason:
+            delivery.delivery = replace(delivery.delivery, reason=reason)
+            delivery.is_recorded = True
+            yield Record(delivery.delivery)
 
     def _transition(self, delivery: _Open, trigger: Trigger, now_ms: int) -> Iterator[Effect]:
         moved = advance(delivery.delivery, trigger, now_ms, fencing_token=self._fencing_token)
@@ -414,6 +445,7 @@ class Deliverer:
     def _untrack(self, delivery: _Open) -> None:
         target = delivery.delivery.target
         command = (target.domain, target.command_id)
+        self._window.release(target)
         del self._open[target]
         del self._by_node[target.node][target]
         if not self._by_node[target.node]:
@@ -421,6 +453,11 @@ class Deliverer:
         del self._by_command[command][target.node]
         if not self._by_command[command]:
             del self._by_command[command]
+
+    def _set_due(self, tracked: _Open, due_ms: int) -> None:
+        if tracked.due_ms != due_ms:
+            tracked.due_ms = due_ms
+            self._wake_at(due_ms, tracked.delivery.target)
 
     def _wake_at(self, due_ms: int, target: Target) -> None:
         """Sets a timer. Outdated timers are removed in bulk when they become too many."""
@@ -435,3 +472,8 @@ class Deliverer:
             ]
             heapq.heapify(self._timers)
         heapq.heappush(self._timers, (due_ms, target))
+
+
+def _repeat_ms(delivery: Delivery) -> int:
+    """Returns when a command is repeated over the same link. It has no jitter: the window spreads the nodes."""
+    return delivery.update_ms + RESEND_BACKOFF.delay_ms(delivery.attempts - 1, 0.0)

@@ -42,7 +42,7 @@ class Trigger(enum.Enum):
     """The events that change the state of a delivery."""
 
     DISPATCH = "the node can be reached"
-    RESEND = "no answer to a command that may be repeated"
+    RESEND = "a command that may be repeated has no answer, and may have been lost"
     NODE_SUCCEEDED = "the node did it"
     NODE_FAILED = "the node tried and failed"
     NODE_EXPIRED = "the node found it expired"

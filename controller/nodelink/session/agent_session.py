@@ -216,6 +216,7 @@ class AgentSession:
             is_own = client.fingerprint == certificate_owner.fingerprint
             link.relayed_certificate = None if is_own else certificate_owner
         link.backlog_reports, link.handshake_rtt_s = backlog, self._rtt_s
+        link.keeps_commands = hello.keeps_commands
         link.desired_state = None if hello.has_desired_state else b""
         link_manager.links.add(link)
         reconnect = self._reconnect = Reconnect(

@@ -1,6 +1,8 @@
 """Accepts commands, runs them in order, and makes sure that each has exactly one result.
 
 It decides which commands are accepted or refused, and what happens to commands that a restart interrupted.
+
+The controller repeats nothing over a link that lives. So a command or a cancel that cannot be recorded waits in memory.
 """
 
 from __future__ import annotations
@@ -11,7 +13,13 @@ from dataclasses import dataclass
 
 from souverix.agent.v1 import nodelink_pb2
 from souverix.node.clock import US_PER_S, first_set, timestamp
-from souverix.node.errors import CommandRefused, StateUnavailable, StepFailed, UpdateFailed
+from souverix.node.errors import (
+    CommandRefused,
+    DiskUnwritable,
+    StateUnavailable,
+    StepFailed,
+    UpdateFailed,
+)
 from souverix.node.logs import EventLog
 from souverix.node.storage.ledger import INTERRUPTED, MAX_OPEN, Entry, EntryState, Ledger, outcome
 from souverix.node.work.actions import Handler, Workers, handler_of
@@ -36,6 +44,16 @@ STORAGE_RETRY_S = 2.0
 """Pause before the next write to the ledger after the disk refused one."""
 
 
+@dataclass(frozen=True, slots=True)
+class _Arrival:
+    """A command as it has arrived. Times are microseconds since 1970 by the agent's clock."""
+
+    frame: nodelink_pb2.CommandFrame
+    receive_us: int
+    #: None: the frame has no valid times.
+    expire_us: int | None
+
+
 @dataclass(eq=False)
 class Commands:
     """One node's commands. `finished` is called with the id of each command whose result is ready to be sent."""
@@ -48,6 +66,9 @@ class Commands:
     def __post_init__(self) -> None:
         #: The traceparent of each waiting command. Lost at a restart; a repeat of the command brings it again.
         self._traces: dict[str, str] = {}
+        #: What the ledger has not taken yet: commands in the order of arrival, and the ids of cancelled ones.
+        self._unrecorded: dict[str, _Arrival] = {}
+        self._cancels: set[str] = set()
         self._reporter = self.workers.applier.reporter
         self._clock = self._reporter.clock
         self._node = self._reporter.identity.node
@@ -71,9 +92,10 @@ class Commands:
             self._log.warning("command_interrupted", command=entry.command_id)
 
     def receive(self, frame: nodelink_pb2.CommandFrame, delay_s: float = 0.0) -> None:
-        """Record a new command, or answer a repeated one from the ledger. Raises StateUnavailable.
+        """Record a new command, or answer a repeated one from the ledger.
 
-        `delay_s` is the time that the frame was under way. It counts, or a relay could outlast the expiry.
+        `delay_s` is the time that the frame was under way. It counts, or a relay could outlast the expiry. Raises
+        StateUnavailable if the command can be neither recorded nor kept. The agent must then leave the stream.
         """
         command_id = frame.command_id
         if not command_id or len(command_id.encode()) > MAX_COMMAND_ID_BYTES:
@@ -84,28 +106,28 @@ class Commands:
             if self.ledger.result(command_id) is not None:
                 self.finished(command_id)
             return
-        now_us = self._clock.wall_us()
-        if frame.traceparent and len(self._traces) < MAX_OPEN:
-            self._traces[command_id] = parse(frame.traceparent)
-        self.ledger.purge(now_us)
-        if not self.ledger.has_room(now_us):
-            self._log.error("ledger_full", command=command_id)
-            return
+        now_us, expire_us = self._clock.wall_us(), None
         times = (frame.send_time.seconds, frame.expire_time.seconds)
-        if not 0 < min(times) <= max(times) <= LAST_VALID_SECOND:
-            self._reject(frame, now_us, "a command needs a send_time and an expire_time")
-        elif self.ledger.open_commands() >= MAX_OPEN:
-            self._reject(frame, now_us, f"{MAX_OPEN} commands wait already; issue it later")
-        else:
+        if 0 < min(times) <= max(times) <= LAST_VALID_SECOND:
             left_us = frame.expire_time.ToMicroseconds() - frame.send_time.ToMicroseconds()
-            self.ledger.record(frame, now_us, now_us + left_us - round(delay_s * US_PER_S))
-            self._log.info("command_accepted", command=command_id, attempt=frame.attempt)
-            self._wake.set()
+            expire_us = now_us + left_us - round(delay_s * US_PER_S)
+        self._unrecorded.setdefault(command_id, _Arrival(frame, now_us, expire_us))
+        self._wake.set()
+        if cause := self._record_arrivals():
+            self._log.error("command_write_failed", command=command_id, cause=cause)
+        if len(self._unrecorded) > MAX_OPEN:
+            self._unrecorded.popitem()
+            raise StateUnavailable(f"{MAX_OPEN} commands cannot be recorded: {cause}")
 
     def cancel(self, command_id: str) -> None:
-        """Cancel a command if it still waits. Otherwise its result tells what happened. Raises StateUnavailable."""
-        granted = self._end(command_id, command_pb2.DELIVERY_STATE_CANCELLED)
-        self._log.info("cancel_requested", command=command_id, granted=granted)
+        """Cancel a command if it still waits. Otherwise its result tells what happened.
+
+        Raises StateUnavailable. No command begins then before the cancel is recorded.
+        """
+        if command_id in self._unrecorded or self.ledger.knows(command_id):
+            self._cancels.add(command_id)
+            self._wake.set()
+            self._record_cancels()
 
     async def run(self, stop: asyncio.Event) -> None:
         """Run commands in the order of arrival until `stop` is set. A running command may finish first.
@@ -117,6 +139,9 @@ class Commands:
                 self._wake.clear()
                 pause_s: float | None = None
                 try:
+                    if self._record_arrivals():
+                        pause_s = STORAGE_RETRY_S
+                    self._record_cancels()
                     entry = self.ledger.next_pending()
                     if entry is not None:
                         await self._execute(entry, stop, long_running)
@@ -197,6 +222,47 @@ class Commands:
             if stop.is_set():
                 return
             await asyncio.sleep(STORAGE_RETRY_S)
+
+    def _record_arrivals(self) -> str:
+        """Records the commands that wait in memory, in order. Returns why some are left; empty if none is."""
+        now_us = self._clock.wall_us()
+        try:
+            for command_id, arrival in list(self._unrecorded.items()):
+                self._record(arrival, now_us)
+                del self._unrecorded[command_id]
+        except DiskUnwritable as error:
+            self._unrecorded = {
+                command_id: arrival
+                for command_id, arrival in self._unrecorded.items()
+                if (arrival.expire_us or 0) > now_us
+            }
+            return str(error)
+        return ""
+
+    def _record(self, arrival: _Arrival, now_us: int) -> None:
+        """Records a command as waiting or as rejected. Raises DiskUnwritable, also if the ledger is full."""
+        frame = arrival.frame
+        if self.ledger.knows(frame.command_id):
+            return
+        self.ledger.purge(now_us)
+        if not self.ledger.has_room(now_us):
+            raise DiskUnwritable("the ledger is full of commands that have not expired")
+        if frame.traceparent and len(self._traces) < MAX_OPEN:
+            self._traces[frame.command_id] = parse(frame.traceparent)
+        if arrival.expire_us is None:
+            self._reject(frame, now_us, "a command needs a send_time and an expire_time")
+        elif self.ledger.open_commands() >= MAX_OPEN:
+            self._reject(frame, now_us, f"{MAX_OPEN} commands wait already; issue it later")
+        else:
+            self.ledger.record(frame, arrival.receive_us, arrival.expire_us)
+            self._log.info("command_accepted", command=frame.command_id, attempt=frame.attempt)
+
+    def _record_cancels(self) -> None:
+        """Cancels the recorded commands for which this was asked. Raises StateUnavailable."""
+        for command_id in self._cancels - self._unrecorded.keys():
+            granted = self._end(command_id, command_pb2.DELIVERY_STATE_CANCELLED)
+            self._cancels.remove(command_id)
+            self._log.info("cancel_requested", command=command_id, granted=granted)
 
     def _reject(self, frame: nodelink_pb2.CommandFrame, now_us: int, reason: str) -> None:
         self.ledger.record(frame, now_us, now_us)

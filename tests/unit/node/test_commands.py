@@ -9,12 +9,13 @@ from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 from souverix.agent.v1 import nodelink_pb2
 from souverix.fleetsim.host import SyntheticHost
-from souverix.node.errors import CommandRefused
+from souverix.node.errors import CommandRefused, DiskUnwritable, StateUnavailable
 from souverix.node.settings import DecommissioningSettings
 from souverix.node.storage.backlog import Backlog
 from souverix.node.storage.configuration import MAX_DOCUMENT_BYTES, ConfigurationStore
@@ -32,6 +33,7 @@ from souverix.node.work.reporter import Reporter
 from souverix.node.work.scripts import MAX_OUTPUT_BYTES, Scripts
 from souverix.payloads.download import download
 from souverix.v1 import command_pb2, lifecycle_pb2, node_pb2
+from tests.clock import Clock
 from tests.unit.node.made_up import NODE, NOW_US, SetClock, command, database
 from tools.lab.waiting import until
 
@@ -363,3 +365,33 @@ async def test_only_components_of_the_node_restart(desk: Desk) -> None:
     result = await desk.result_of(command("c", restart=command_pb2.Restart(component="modem")))
     assert result.state == REJECTED
     assert result.error_message == "this node has no component 'modem'; it has: none"
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [("record", {"side_effect": DiskUnwritable("full")}), ("has_room", {"return_value": False})],
+)
+async def test_commands_that_cannot_be_recorded_are_kept_in_order_with_their_cancels(
+    desk: Desk, clock: Clock, fault: tuple[str, dict[str, Any]]
+) -> None:
+    async with desk.working():
+        with patch.object(desk.ledger, fault[0], **fault[1]):
+            for command_id in ("first", "cancelled", "first", "last"):
+                desk.commands.receive(command(command_id))
+            desk.commands.cancel("cancelled")
+            await clock.advance(seconds=10)
+            assert desk.finished == []
+        await until(lambda: len(desk.finished) == 3)
+    assert desk.finished == ["cancelled", "first", "last"]
+    result = desk.ledger.result("cancelled")
+    assert result is not None
+    assert result.state == command_pb2.DELIVERY_STATE_CANCELLED
+
+
+def test_too_many_commands_that_cannot_be_recorded_end_the_stream(desk: Desk) -> None:
+    with patch.object(desk.ledger, "record", side_effect=DiskUnwritable("full")):
+        desk.commands.receive(command("expired", left_us=0))
+        for number in range(MAX_OPEN):
+            desk.commands.receive(command(str(number)))
+        with pytest.raises(StateUnavailable, match="cannot be recorded: full"):
+            desk.commands.receive(command("one more"))

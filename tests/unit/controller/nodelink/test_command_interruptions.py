@@ -69,6 +69,22 @@ async def test_what_waits_survives_a_change_of_master(directory: Directory) -> N
         assert (frame.command.command_id, frame.command.attempt) == (command.id, 1)
 
 
+async def test_a_command_is_sent_once_over_a_link_also_if_the_dispatcher_starts_again(
+    served: Controller,
+) -> None:
+    agent = ScriptedAgent(served)
+    await agent.greet(keeps_commands=True)
+    command = await issue(served, "n1")
+    await agent.hear("command")
+    await served.declare("another-domain")
+    for ping_ms in range(100):
+        await served.clock.advance(seconds=2)
+        await agent.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=ping_ms))
+        await agent.hear("heartbeat_ack")
+    (delivery,) = await deliveries(served, command.name)
+    assert (delivery.state, delivery.attempts) == (DISPATCHED, 1)
+
+
 async def test_commands_are_refused_at_a_standby(directory: Directory) -> None:
     async with directory.served("r1"), directory.served("r2", standby=True) as standby:
         await standby.replica.replayed()
