@@ -40,6 +40,7 @@ from controller.rpc.host import Feature, Host
 from controller.sync.links import Links
 from controller.telemetry.exporters import start_telemetry
 from federation.rules.bounds import KnownInvalidations
+from souverix.settings.open_files import allow_connections
 
 _log = logging.getLogger(__name__)
 
@@ -133,6 +134,8 @@ async def serve(config: ControllerConfig, config_file: Path | None = None) -> No
 
     Raises `ConfigError`, `LogError`, `StoreError`, `OSError`.
     """
+    if (links := allow_connections(config.agents.max_links)) < config.agents.max_links:
+        _log.warning("limit of open files is too low for max_links", extra={"direct_links": links})
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):

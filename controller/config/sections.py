@@ -255,14 +255,14 @@ class AgentsSection:
     #: Heartbeats per second of all nodes together. With more nodes the interval grows, up to a minute, and a lost node
     #: is noticed later. The default takes about a tenth of a core: 2.5 s up to 625 nodes, and 40 s for 10,000.
     max_heartbeats_per_s: Annotated[float, at_least(0.1)] = 250.0
-    #: Most nodes that are connected at once.
+    #: Most nodes that are connected at once, directly or through relays. A relay's own node is one of them.
     max_links: int = 10_000
-    #: How many nodes with a backlog may reconnect per second. Each costs a handshake, a replay and some commits, eight
-    #: milliseconds of CPU time in all. So they take a quarter of a core, and live nodes notice little.
-    reconnect_limit_per_s: Annotated[float, at_least(0.1)] = 30.0
-    #: How many nodes without a backlog may connect per second. Each costs a handshake.
-    arrivals_per_s: Annotated[float, at_least(0.1)] = 300.0
-    #: How many replays may run at once: enough to fill the log's commits, and a bound on the memory for staged events.
+    #: Most nodes with a backlog that are admitted per second. Absent: as many as the controller can take. Set it only
+    #: to spare something else, such as a thin uplink.
+    reconnect_limit_per_s: Annotated[float, at_least(0.1)] | None = None
+    #: The same for nodes without a backlog.
+    arrivals_per_s: Annotated[float, at_least(0.1)] | None = None
+    #: How many replays of more than 64 reports may run at once. It bounds the memory for staged reports.
     max_replays: Annotated[int, at_least(1)] = 32
     #: What one node may add to the logs in the long run, in KiB per second. It has this much for reports, and as much
     #: for blobs. The default is above what an agent with the default interval and the largest state sends.

@@ -1,106 +1,174 @@
-"""Limits the rate at which nodes reconnect. Each node gets a reserved time.
+"""Bounds the work for nodes that connect, so that a storm of them delays neither linked nodes nor the lease.
 
-If there is no room now, the node is told a time that is reserved for it. A node that comes at its time is admitted,
-however many others ask, so none starves. Reserved times are one slot apart, plus a random delay of a part of a second.
-Nodes without a backlog have their own schedule, because they cost little and do not need to wait for a replay.
+A return has up to three steps in which the controller works, and it waits for the network between them. Each step needs
+a place. No place is held between steps, so a slow or silent caller delays nobody. Later steps go first: begun returns
+are finished before others begin. Nodes wait on their open streams, and one that has left costs nothing more.
+Decision 110 has the reasons.
 """
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable
+import asyncio
+import contextlib
+import enum
+import random
+import time
+from collections import OrderedDict
+from collections.abc import AsyncIterator, Hashable
 
+from controller.fleet.connectivity.timing import RETURNS_PER_S
+from controller.nodelink.handshake import ConnectionRejected
+from controller.nodelink.links import Links
 from controller.scheduling.token_bucket import TokenBucket
+from souverix.agent.v1 import nodelink_pb2
 
-#: Seconds' worth of the rate that may be admitted at once after an idle time.
-BURST_S = 0.5
+#: Steps in progress at once: enough to fill the log's commits.
+PLACES = 128
 
-#: Largest random delay added to a reserved time, in seconds. The differences between clocks and links are larger
-#: anyway.
-JITTER_S = 0.5
+#: Longest time that a step keeps its place. One that takes longer waits for something else than the processor, such as
+#: a blob from its node, or its node's budget. It goes on without a place.
+MAX_HOLD_S = 1.0
 
-#: Seconds that a reserved time is kept for a node that does not come. An agent waits up to a fifth longer than told,
-#: and it obeys at most five minutes.
-RESERVATION_TTL_S = 120.0
+#: Steps that start in one turn of the event loop. Each takes about a millisecond, and all other work waits meanwhile.
+STEPS_PER_TURN = 4
 
-#: Rate limit for nodes whose reserved time has come, as a multiple of the normal rate. It is above 1 because many can
-#: be due at once, for instance after many said hello in one second and the controller was busy.
-DUE_RATE_FACTOR = 1.5
+#: Hellos that may wait: twice the nodes of a full zone.
+MAX_WAITING = 20_000
 
-#: Seconds that a node may come too early, because its clock rounds.
-EARLY_S = 0.05
+#: The handshake timeout of agents that name none.
+DEFAULT_HANDSHAKE_TIMEOUT_S = 5.0
 
-#: Longest wait that a node is told: agents obey no longer one. The node then asks again and keeps its slot.
+#: A hello waits for at most this share of its agent's timeout, less `HANDSHAKE_RESERVE_S`, and at most `MAX_WAIT_S`.
+#: The rest is for the time before the hello has arrived, and for the answer.
+WAIT_SHARE = 0.8
+HANDSHAKE_RESERVE_S = 2.5
 MAX_WAIT_S = 300.0
 
-
-class SlotSchedule:
-    """Slots at a steady rate. Times are monotonic seconds. `chance` returns random numbers in [0, 1)."""
-
-    def __init__(self, per_s: float, max_reserved: int, chance: Callable[[], float]) -> None:
-        self._slot_s = 1 / per_s
-        self._burst_s = max(BURST_S, self._slot_s)
-        self._max_reserved = max_reserved
-        self._chance = chance
-        self._due = TokenBucket(
-            DUE_RATE_FACTOR * per_s, max(1, round(per_s * BURST_S)), float("-inf")
-        )
-        self._next_s = float("-inf")
-        self._reserved: dict[str, float] = {}
-        self._by_time: deque[tuple[float, str]] = deque()
-
-    @property
-    def reserved(self) -> int:
-        """Number of nodes with a reserved time."""
-        return len(self._reserved)
-
-    def reserve(self, node: str, now_s: float) -> float:
-        """Returns the seconds that a node must wait. 0 admits it now and uses up its slot."""
-        self._forget_missed(now_s)
-        due_s = self._reserved.get(node)
-        if due_s is None:
-            slot_s = max(self._next_s, now_s - self._burst_s)
-            if slot_s <= now_s:
-                self._next_s = slot_s + self._slot_s
-                return 0.0
-            due_s = slot_s + JITTER_S * self._chance()
-            if len(self._reserved) >= self._max_reserved:
-                return min(due_s - now_s, MAX_WAIT_S)
-            self._next_s = slot_s + self._slot_s
-            self._reserved[node] = due_s
-            self._by_time.append((due_s, node))
-        if now_s >= due_s - EARLY_S:
-            if not self._due.take(now_s):
-                return self._due.wait_s(now_s) + JITTER_S * self._chance()
-            del self._reserved[node]
-            return 0.0
-        return min(due_s - now_s, MAX_WAIT_S)
-
-    def _forget_missed(self, now_s: float) -> None:
-        while self._by_time and self._by_time[0][0] + RESERVATION_TTL_S < now_s:
-            due_s, node = self._by_time.popleft()
-            if self._reserved.get(node) == due_s:
-                del self._reserved[node]
+#: Shortest time after which an agent that was sent away comes again.
+MIN_RETRY_S = 1.0
 
 
-class ReconnectLimiter:
-    """The two schedules of one replica: nodes with a backlog, and nodes without one."""
+class Stage(enum.IntEnum):
+    """The steps of a return, most urgent first."""
+
+    REPLAY = enum.auto()
+    PROOF = enum.auto()
+    #: The hello of an agent that gives up after seconds.
+    URGENT_HELLO = enum.auto()
+    HELLO = enum.auto()
+
+
+class Places:
+    """Gives out the places: by stage, and within a stage in the order of arrival."""
+
+    def __init__(self) -> None:
+        self._queues = {stage: OrderedDict[asyncio.Future[None], None]() for stage in Stage}
+        self._held: set[asyncio.Future[None]] = set()
+        self._is_scheduled = False
+
+    @contextlib.asynccontextmanager
+    async def take(self, stage: Stage) -> AsyncIterator[None]:
+        """Waits for a place, and holds it during the block, for at most `MAX_HOLD_S`."""
+        loop = asyncio.get_running_loop()
+        place: asyncio.Future[None] = loop.create_future()
+        self._queues[stage][place] = None
+        self._schedule()
+        try:
+            await place
+            expiry = loop.call_later(MAX_HOLD_S, self._release, place)
+            try:
+                yield
+            finally:
+                expiry.cancel()
+        finally:
+            self._queues[stage].pop(place, None)
+            self._release(place)
+
+    def _release(self, place: asyncio.Future[None]) -> None:
+        self._held.discard(place)
+        self._schedule()
+
+    def _schedule(self) -> None:
+        if not self._is_scheduled and len(self._held) < PLACES and any(self._queues.values()):
+            self._is_scheduled = True
+            asyncio.get_running_loop().call_soon(self._grant)
+
+    def _grant(self) -> None:
+        self._is_scheduled = False
+        limit = min(PLACES, len(self._held) + STEPS_PER_TURN)
+        for queue in self._queues.values():
+            while queue and len(self._held) < limit:
+                place, _ = queue.popitem(last=False)
+                if not place.cancelled():
+                    self._held.add(place)
+                    place.set_result(None)
+        self._schedule()
+
+
+class _RateLimit:
+    """A limit that an operator has set on the nodes admitted per second. Nodes pass in the order of arrival."""
+
+    def __init__(self, per_s: float) -> None:
+        self.per_s = per_s
+        self._tokens = TokenBucket(per_s, max(1, round(per_s / 2)), time.monotonic())
+        self._queue = asyncio.Lock()
+
+    async def wait(self) -> None:
+        async with self._queue:
+            # This waits for a rate limit, not for an event.
+            while not self._tokens.take(now_s := time.monotonic()):  # noqa: ASYNC110
+                await asyncio.sleep(self._tokens.wait_s(now_s))
+
+
+class Admission:
+    """The nodes that wait to connect to one replica. The rates limit those with and without a backlog; None: no limit."""
 
     def __init__(
-        self,
-        reconnect_limit_per_s: float,
-        arrivals_per_s: float,
-        max_reserved: int,
-        chance: Callable[[], float],
+        self, links: Links, behind_per_s: float | None, in_sync_per_s: float | None
     ) -> None:
-        self._behind = SlotSchedule(reconnect_limit_per_s, max_reserved, chance)
-        self._in_sync = SlotSchedule(arrivals_per_s, max_reserved, chance)
+        self.places = Places()
+        self._links = links
+        self._behind = _RateLimit(behind_per_s) if behind_per_s else None
+        self._in_sync = _RateLimit(in_sync_per_s) if in_sync_per_s else None
+        self._waiting: dict[Hashable, asyncio.Timeout] = {}
 
     @property
-    def deferred(self) -> int:
-        """Number of nodes with a reserved time."""
-        return self._behind.reserved + self._in_sync.reserved
+    def waiting(self) -> int:
+        """Number of hellos that wait."""
+        return len(self._waiting)
 
-    def reserve(self, node: str, *, is_behind: bool, now_s: float) -> float:
-        """Like `SlotSchedule.reserve`, on the schedule for nodes with or without a backlog."""
-        return (self._behind if is_behind else self._in_sync).reserve(node, now_s)
+    async def admit(self, hello: nodelink_pb2.AgentHello, caller: str, *, is_behind: bool) -> None:
+        """Returns when it is the turn of a hello. `caller` is who has opened its stream; "" without TLS.
+
+        A caller has one waiting hello for a node. Another replaces it, because the agent has left the earlier stream.
+        Raises `ConnectionRejected` then, if too many wait, and before the agent would give up.
+        """
+        key, rate = (caller, hello.node), self._behind if is_behind else self._in_sync
+        earlier = self._waiting.pop(key, None)
+        if earlier is not None and not earlier.expired():
+            earlier.reschedule(asyncio.get_running_loop().time())
+        if len(self._waiting) >= MAX_WAITING:
+            raise self._busy(hello.node, rate)
+        is_patient = hello.HasField("handshake_timeout")
+        timeout_s = hello.handshake_timeout.seconds if is_patient else DEFAULT_HANDSHAKE_TIMEOUT_S
+        wait_s = min(max(WAIT_SHARE * timeout_s - HANDSHAKE_RESERVE_S, MIN_RETRY_S), MAX_WAIT_S)
+        timeout = self._waiting[key] = asyncio.timeout(wait_s)
+        try:
+            async with timeout:
+                if rate is not None:
+                    await rate.wait()
+                async with self.places.take(Stage.HELLO if is_patient else Stage.URGENT_HELLO):
+                    return
+        except TimeoutError:
+            raise self._busy(hello.node, rate) from None
+        finally:
+            if self._waiting.get(key) is timeout:
+                del self._waiting[key]
+
+    def _busy(self, node: str, rate: _RateLimit | None) -> ConnectionRejected:
+        """Returns a refusal. It spreads the nodes that are not linked over the time in which all can be admitted."""
+        absent = max(self._links.timing.nodes - len(self._links), len(self._waiting) + 1)
+        per_s = RETURNS_PER_S if rate is None else min(rate.per_s, RETURNS_PER_S)
+        retry_s = MIN_RETRY_S + random.random() * absent / per_s  # noqa: S311 it is no secret
+        message = f"many nodes are reconnecting; {node} may try again in {retry_s:.1f} s"
+        return ConnectionRejected(nodelink_pb2.LINK_END_BUSY, message, retry_s)

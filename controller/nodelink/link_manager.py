@@ -1,11 +1,10 @@
-"""State that all agent sessions of one replica share: links, the reconnect limit, replay slots and staged backlogs."""
+"""State that all agent sessions of one replica share: links, admission, replay slots and staged backlogs."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import logging
-import random
 import time
 from collections.abc import Coroutine
 from dataclasses import replace
@@ -17,7 +16,7 @@ from controller.fleet.command.targets import delivering_controller
 from controller.fleet.connectivity.table import Disconnect
 from controller.fleet.connectivity.timing import Timing
 from controller.fleet.facts import home_of
-from controller.nodelink.admission import ReconnectLimiter
+from controller.nodelink.admission import Admission
 from controller.nodelink.attestation import AttestationScheduler
 from controller.nodelink.budgets import Budgets
 from controller.nodelink.command_dispatch import Dispatcher
@@ -39,7 +38,6 @@ from controller.nodelink.staging import SuspendedReplays
 from controller.replica.blobs import BlobStore
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
-from controller.scheduling.time_slices import JobLimiter
 from controller.scheduling.token_bucket import TokenBucket
 from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.identity import Identity, Kind
@@ -80,11 +78,9 @@ class LinkManager:
             TokenBucket(ENROLLMENTS_PER_S, ENROLLMENTS_BURST, time.monotonic()),
             replica.state,
         )
-        self.reconnect_limiter = ReconnectLimiter(
-            agents.reconnect_limit_per_s, agents.arrivals_per_s, agents.max_links, random.random
-        )
-        #: Replay slots, given in the order of requests.
-        self.replay_slots = JobLimiter(agents.max_replays)
+        self.admission = Admission(self.links, agents.reconnect_limit_per_s, agents.arrivals_per_s)
+        #: Slots for the replays of large backlogs, given in the order of requests.
+        self.replay_slots = asyncio.Semaphore(agents.max_replays)
         self.suspended_replays = SuspendedReplays()
         self.replays = Replays()
         self.incidents = Incidents(time.monotonic())
@@ -170,7 +166,11 @@ class LinkManager:
             self.dispatcher.link_closed(current)
             self.connectivity.unlinked(current.node, Disconnect("connection_lost", message))
             self.attestation.link_closed(current)
-        if self.links.is_full:
+        self.check_room(hello.node)
+
+    def check_room(self, node: str) -> None:
+        """Raises `ConnectionRejected` if a link of this node would exceed the limit of links."""
+        if self.links.is_full and self.links.get(node) is None:
             raise ConnectionRejected(
                 nodelink_pb2.LINK_END_UNSPECIFIED,
                 f"{len(self.links)} nodes are linked, as many as this controller may hold (agents.max_links)",

@@ -54,7 +54,7 @@ TRANSITIONS: Final[Transitions[SessionState, Step]] = {
         _S.CHALLENGED, "the node is known here and may come in"
     ),
     (_S.GREETED, _T.RATE_LIMITED): Transition(
-        _S.DEFERRED, "linked nodes must not suffer: a later slot is reserved"
+        _S.DEFERRED, "its turn did not come before its agent would give up"
     ),
     (_S.GREETED, _T.REJECTED): Transition(_S.REFUSED, "the goodbye says why, and what to do"),
     (_S.CHALLENGED, _T.PROVED_IN_SYNC): Transition(_S.LIVE, "there is nothing to reconcile"),

@@ -23,6 +23,7 @@ from controller.rpc.health_listener import HealthListener
 from controller.rpc.listening import STOP_GRACE_S, GenericRegistration, listen, new_server
 from controller.rpc.reflection import DescribedPool
 from controller.rpc.services import Part, Services
+from souverix.transport.pending_calls import PENDING_CALL_OPTIONS
 from souverix.trust.channels import ListenerTls
 
 S = TypeVar("S")
@@ -47,14 +48,15 @@ class Listeners:
         self._probes = HealthListener(replica.freshness, self._addresses.health_address)
         reads = CurrentReads(replica)
 
-        def server_for(callers: Authenticator | None) -> grpc.aio.Server:
+        def server_for(callers: Authenticator | None, *options: tuple[str, int]) -> grpc.aio.Server:
             return new_server(
                 CallInterceptor(
                     refusals, replica.telemetry, callers, authorizer=replica.authorizer, reads=reads
-                )
+                ),
+                options,
             )
 
-        self._main = server_for(authenticator)
+        self._main = server_for(authenticator, *PENDING_CALL_OPTIONS)
         self._people: grpc.aio.Server | None = None
         if authenticator is not None and self._addresses.people_address:
             domain = replica.config.controller.domain

@@ -54,8 +54,10 @@ class GenericRegistration:
         self.names.append(service_name)
 
 
-def new_server(interceptor: CallInterceptor) -> grpc.aio.Server:
-    """Returns a server without ports or services."""
+def new_server(
+    interceptor: CallInterceptor, options: Sequence[tuple[str, int]] = ()
+) -> grpc.aio.Server:
+    """Returns a server without ports or services. `options` are further ones of gRPC."""
     return grpc.aio.server(
         interceptors=[interceptor],
         options=[
@@ -66,6 +68,7 @@ def new_server(interceptor: CallInterceptor) -> grpc.aio.Server:
             ("grpc.http2.bdp_probe", 0),
             ("grpc.http2.lookahead_bytes", READ_AHEAD_BYTES),
             ("grpc.so_reuseport", 0),
+            *options,
         ],
     )
 

@@ -26,12 +26,6 @@ BUSY_LOAD = 0.6
 #: Above this many calls a second, a client is always waiting for an answer, although each call takes little CPU time.
 BUSY_CALLS_PER_S = 20.0
 
-#: Seconds over which the load is measured before a job starts.
-LOAD_WINDOW_S = 0.02
-
-#: Longest delay of a job, in seconds. So ten jobs a second start even if the loop is busy for minutes.
-LONGEST_WAIT_S = 0.1
-
 
 class Calls:
     """Counts the calls to this process. All event loops of the process share it."""
@@ -59,39 +53,3 @@ class TimeSlices:
         new_calls = self._calls.count - began_calls
         busy = cpu_s > BUSY_LOAD * passed_s or new_calls > BUSY_CALLS_PER_S * passed_s
         self._share = BUSY_SHARE if busy else SHARE
-
-
-class JobLimiter:
-    """Limits how many jobs run at once; first come, first served. While the loop is busy, they start one by one."""
-
-    def __init__(self, max_concurrent: int) -> None:
-        self._slots = asyncio.Semaphore(max_concurrent)
-        self._queue = asyncio.Lock()
-        self._sampled_s, self._sampled_cpu_s = time.monotonic(), time.thread_time()
-        self._busy = False
-
-    async def __aenter__(self) -> None:
-        await self._slots.acquire()
-        try:
-            async with self._queue:
-                await self._wait_until_idle()
-        except asyncio.CancelledError:
-            self._slots.release()
-            raise
-
-    async def __aexit__(self, *_: object) -> None:
-        self._slots.release()
-
-    async def _wait_until_idle(self) -> None:
-        end_s = time.monotonic() + LONGEST_WAIT_S
-        # asyncio has no event for an idle loop, so this polls.
-        while self._is_busy() and time.monotonic() < end_s:  # noqa: ASYNC110
-            await asyncio.sleep(LOAD_WINDOW_S)
-
-    def _is_busy(self) -> bool:
-        now_s, cpu_s = time.monotonic(), time.thread_time()
-        passed_s = now_s - self._sampled_s
-        if passed_s >= LOAD_WINDOW_S:
-            self._busy = cpu_s - self._sampled_cpu_s > BUSY_LOAD * passed_s
-            self._sampled_s, self._sampled_cpu_s = now_s, cpu_s
-        return self._busy

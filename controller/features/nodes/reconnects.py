@@ -41,7 +41,7 @@ class Reconnects(Part):
             and (not request.domain or within(replay.domain, request.domain))
             and not (request.running_only and replay.ended_s is not None)
         }
-        deferred = self._link_manager.reconnect_limiter.deferred
+        deferred = self._link_manager.admission.waiting
         return listed(
             request, sorted(replays), lambda node: _message(replays[node]), deferred_nodes=deferred
         )

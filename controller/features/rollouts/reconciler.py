@@ -6,6 +6,7 @@ Each domain updates its own nodes. It needs no other controller for this, as lon
 
 from __future__ import annotations
 
+import time
 from collections.abc import Collection, Iterator, Sequence
 from functools import partial
 
@@ -15,6 +16,7 @@ from controller.features.rollouts.run import Run, RunDecision, holder_of, next_r
 from controller.features.rollouts.updates import begin_updates, lives_in, why_overruled
 from controller.fleet.command.delivery import Target
 from controller.fleet.command.messages import delivery_to
+from controller.fleet.connectivity.timing import LATE_INTERVALS
 from controller.fleet.facts import Facts, exists, set_time
 from controller.fleet.rollout.attempts import (
     MAX_REFUSED,
@@ -266,6 +268,8 @@ class RolloutReconciler(Reconciler[Run | str]):
         now_ms = wall_clock_ms()
         limits = limits_of(spec_of(facts, attempt))
         observation = observe(attempt, report, limits, now_ms, live_since_ms)
+        if observation is Observation.SOAKED and not self._was_just_heard(subject):
+            observation = None
         if attempt.command_id:
             target = Target(domain, attempt.command_id, subject.partition("/")[2])
             observation = observe_command(
@@ -288,6 +292,15 @@ class RolloutReconciler(Reconciler[Run | str]):
         attempt.state = transition.to.value  # type: ignore[assignment]
         attempt.reason = observation.value
         return domain, attempt
+
+    def _was_just_heard(self, subject: str) -> bool:
+        """Tells whether a node has given a sign of life now. In a large zone, a dead one stays LIVE for a while."""
+        now_s = time.monotonic()
+        measured = self.replica.connectivity.measured(subject.partition("/")[2], now_s)
+        if measured is None or measured.last_seen_s is None:
+            return True
+        interval_s = self.replica.config.agents.heartbeat_interval_s
+        return now_s - measured.last_seen_s <= (1 + LATE_INTERVALS) * interval_s
 
     def _nodes_of(self, run: Run, spec: rollout_pb2.RolloutSpec, target: str) -> RolloutNodes:
         """Returns the nodes of a run. Reads their attempts if the rollout has changed."""

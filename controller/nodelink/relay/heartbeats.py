@@ -47,6 +47,10 @@ class RelayHeartbeats:
         self._linked[index] = True
         self._rows[index] = self._table.rows_of([link.node])[0]
 
+    def has_link(self, index: int) -> bool:
+        """Returns whether the handshake under an index is over, and its link is open."""
+        return self._links[index] is not None
+
     def ended(self, index: int) -> None:
         """Notes that the link of an index has ended. Later heartbeats for it are ignored."""
         self._links[index] = None

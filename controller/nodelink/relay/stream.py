@@ -186,6 +186,10 @@ class RelayStream:
         else:
             stream.state = _IndexState.CLOSED_REMOTE
             stream.close()
+            if stream.task is not None and not self._heartbeats.has_link(index):
+                # The node may wait for its turn, and reads nothing meanwhile. The task must have begun, to free the
+                # index.
+                asyncio.get_running_loop().call_soon(stream.task.cancel)
 
     def _free(self, index: int) -> None:
         del self._streams[index]

@@ -16,6 +16,7 @@ from datetime import timedelta
 from controller.auth.client_identity import current_client
 from controller.fleet.connectivity.table import MAX_BACKLOG, MAX_RTT_S
 from controller.fleet.facts import Home
+from controller.nodelink.admission import Stage
 from controller.nodelink.agent_keys import (
     draft_pin,
     draft_trust_chain,
@@ -90,13 +91,17 @@ class AgentSession:
                 self._link_manager, journal, hello, self._peer, self._relay
             )
             home = await identification.check_hello()
+            await identification.wait_for_turn(home)
+            identification.check_unchanged(home)
             nonce = secrets.token_bytes(NONCE_BYTES)
             challenged_s = idle_clock_s()
             yield self._challenge(hello, home, nonce)
             proof = await next_frame(self._requests, "proof")
             self._rtt_s = max(0.0, idle_clock_s() - challenged_s)
-            await identification.prove(home, nonce, proof)
-            reconnect = await self._open(identification, home)
+            async with self._link_manager.admission.places.take(Stage.PROOF):
+                identification.check_unchanged(home)
+                await identification.prove(home, nonce, proof)
+                reconnect = await self._open(identification, home)
         except ConnectionRejected as refusal:
             busy = refusal.reason == nodelink_pb2.LINK_END_BUSY
             self._session.move(Step.RATE_LIMITED if busy else Step.REJECTED)
@@ -187,11 +192,10 @@ class AgentSession:
                 journal,
                 lambda p: draft_trust_chain(p, home.domain, hello.node, certificate_owner, chain),
             )
+        identification.check_unchanged(home)
         now_s = time.monotonic()
         fingerprint = certificate_owner.fingerprint if certificate_owner is not None else ""
         link_manager.make_room(hello, Newcomer(self._peer, self._relay, fingerprint, now_s))
-        if link_manager.journal is not journal:
-            raise ConnectionRejected(nodelink_pb2.LINK_END_NOT_MASTER, NOT_MASTER_MESSAGE)
         highest = highest_report(facts, home.domain, hello.node, hello.source)
         backlog = waiting(hello, highest)
         if is_backlog_refused(facts, home.domain, hello.node):

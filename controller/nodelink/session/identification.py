@@ -23,7 +23,7 @@ from controller.nodelink.handshake import (
     find_home,
     waiting,
 )
-from controller.nodelink.link import Link
+from controller.nodelink.link import NOT_MASTER_MESSAGE, Link
 from controller.nodelink.link_manager import LinkManager
 from controller.nodelink.report_events import highest_report
 from controller.replica.journal import Journal
@@ -86,17 +86,27 @@ class Identification:
             # With TLS, the pinned key is checked later, once the key's certificate is known: a changed key with a valid
             # certificate can mean that the certificate was stolen.
             await self._check_pinned(home, None)
-        highest = highest_report(facts, home.domain, hello.node, hello.source)
-        wait_s = link_manager.reconnect_limiter.reserve(
-            hello.node, is_behind=waiting(hello, highest) > 0, now_s=now_s
-        )
-        if wait_s > 0:
-            raise ConnectionRejected(
-                nodelink_pb2.LINK_END_BUSY,
-                f"many nodes are reconnecting; a slot is reserved for {hello.node} in {wait_s:.1f} s",
-                wait_s,
-            )
         return home
+
+    async def wait_for_turn(self, home: Home) -> None:
+        """Returns when the controller has time for this agent. Raises `ConnectionRejected`."""
+        link_manager, hello, client = self._link_manager, self.hello, current_client()
+        link_manager.check_room(hello.node)
+        highest = highest_report(link_manager.replica.state, home.domain, hello.node, hello.source)
+        caller = client.principal if client is not None else ""
+        await link_manager.admission.admit(hello, caller, is_behind=waiting(hello, highest) > 0)
+
+    def check_unchanged(self, home: Home) -> None:
+        """Raises `ConnectionRejected` if the mastership has ended, or the node has moved or is deleted, since its
+        hello.
+        """
+        link_manager, node = self._link_manager, self.hello.node
+        if link_manager.journal is not self.journal:
+            raise ConnectionRejected(nodelink_pb2.LINK_END_NOT_MASTER, NOT_MASTER_MESSAGE)
+        present = find_home(link_manager.replica.state, link_manager.controller, node)
+        if present is not None and present != home:
+            message = f"{node} lives in {present.domain} now"
+            raise ConnectionRejected(nodelink_pb2.LINK_END_MOVED, message)
 
     async def prove(self, home: Home, nonce: bytes, proof: nodelink_pb2.AgentProof) -> None:
         """Checks the answer to the challenge. Raises `ConnectionRejected`."""

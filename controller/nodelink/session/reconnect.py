@@ -7,11 +7,13 @@ node is isolated. The checks of a backlog are in `staging.py`.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import time
 
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.node import find_node
+from controller.nodelink.admission import Stage
 from controller.nodelink.incidents import open_incident
 from controller.nodelink.link import Link
 from controller.nodelink.link_manager import BUSY_RETRY_S, LinkManager
@@ -28,7 +30,11 @@ _log = logging.getLogger(__name__)
 
 Response = nodelink_pb2.ConnectResponse
 
-#: How long a node may be silent during its turn. Other nodes wait for the place.
+#: Most reports of a backlog that needs no replay slot. Slots bound memory, and a live node may have this many in
+#: flight.
+SMALL_BACKLOG = 64
+
+#: How long a node may be silent during its turn. Other nodes may wait for its slot.
 STALLED_AFTER_S = 30.0
 
 
@@ -60,6 +66,7 @@ class Reconnect:
         self._result: asyncio.Future[int | Violation] | None = None
         self._heard_s = 0.0
         self._is_resumed = False
+        self._remaining = link.backlog_reports
         #: Evidence from a refused chunk.
         self._evidence: reconnect_pb2.BacklogEvidence | None = None
         self._replay = Replay(link.node, link.domain, link.backlog_reports, time.monotonic())
@@ -70,7 +77,8 @@ class Reconnect:
     async def run(self) -> None:
         """Replays the node's backlog if the session is locked, then waits until cancelled."""
         while self.link.session.state is SessionState.ADMITTED:
-            async with self._link_manager.replay_slots:
+            is_small = self._remaining <= SMALL_BACKLOG
+            async with contextlib.nullcontext() if is_small else self._link_manager.replay_slots:
                 await self._replay_backlog()
         if self.link.session.state is SessionState.LIVE:
             await self._resolve()
@@ -141,7 +149,9 @@ class Reconnect:
         elif result is not None:
             self._move(Step.END_VERIFIED)
             self._staging = None
-            await self.intake.replay(staging.reports)
+            self._remaining = result
+            async with link_manager.admission.places.take(Stage.REPLAY):
+                await self.intake.replay(staging.reports)
             if result:
                 self._move(Step.MORE_BACKLOG)
             else:

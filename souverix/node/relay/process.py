@@ -37,12 +37,17 @@ from souverix.node.telemetry import (
 from souverix.node.version import AGENT_VERSION
 from souverix.payloads.link_limits import NO_LIMITS
 from souverix.settings.addresses import NOT_BOUND
+from souverix.settings.open_files import allow_connections
 from souverix.telemetry.port import OFF, Telemetry
+from souverix.transport.pending_calls import PENDING_CALL_OPTIONS
 from souverix.trust.identity import Kind
 from souverix.v1 import node_pb2, payload_pb2_grpc
 
 STOP_GRACE_S = 1.0
 """How long agents' streams may take to end when the relay stops."""
+
+MAX_AGENTS = 20_000
+"""Most agents that a controller lets one relay carry."""
 
 MAX_STREAMS_PER_CONNECTION = 20_000
 """Most streams on one connection. Many nodes may share one, as simulated nodes do."""
@@ -133,11 +138,13 @@ def _listener(
     certificate: AgentCertificate | None,
 ) -> grpc.aio.Server:
     """The server for the relay's agents. Raises AddressUnavailable if the address cannot be bound."""
+    allow_connections(MAX_AGENTS)
     server = grpc.aio.server(
         options=[
             ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
             ("grpc.max_concurrent_streams", MAX_STREAMS_PER_CONNECTION),
             ("grpc.so_reuseport", 0),
+            *PENDING_CALL_OPTIONS,
         ]
     )
     nodelink_pb2_grpc.add_NodeLinkServiceServicer_to_server(relay, server)

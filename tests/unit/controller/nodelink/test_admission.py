@@ -1,111 +1,151 @@
-"""A storm of returns: nobody comes early, everyone comes, and the rate stays what it is."""
+"""Admission of returning nodes: the order of their steps, and who holds no place."""
 
 from __future__ import annotations
 
-import heapq
-import random
+import asyncio
+from datetime import timedelta
 
+import pytest
+
+from controller.fleet.connectivity.timing import RETURNS_PER_S, Timing
+from controller.nodelink import admission as admission_module
 from controller.nodelink.admission import (
-    BURST_S,
-    DUE_RATE_FACTOR,
-    JITTER_S,
-    MAX_WAIT_S,
-    RESERVATION_TTL_S,
-    ReconnectLimiter,
-    SlotSchedule,
+    MAX_HOLD_S,
+    MIN_RETRY_S,
+    PLACES,
+    STEPS_PER_TURN,
+    Admission,
+    Places,
+    Stage,
 )
+from controller.nodelink.handshake import ConnectionRejected
+from controller.nodelink.links import Links
+from souverix.agent.v1 import nodelink_pb2
+from tools.lab.waiting import until
 
 
-def storm(
-    nodes: int, per_s: float, late: float = 0.2, deaf_s: tuple[float, float] = (0.0, 0.0)
-) -> dict[str, float]:
-    """When each of many nodes is let in that all ask at once; each comes back when told, up to a fifth late. From one
-    time to another nobody is heard: who asks meanwhile is heard after it.
-    """
-    chance = random.Random(1)
-    schedule = SlotSchedule(per_s, nodes, chance.random)
-    asking = [(chance.random(), f"n{number}") for number in range(nodes)]
-    heapq.heapify(asking)
-    admitted: dict[str, float] = {}
-    while asking:
-        now_s, node = heapq.heappop(asking)
-        if deaf_s[0] < now_s < deaf_s[1]:
-            heapq.heappush(asking, (deaf_s[1], node))
-            continue
-        wait_s = schedule.reserve(node, now_s)
-        if wait_s == 0:
-            admitted[node] = now_s
-        else:
-            heapq.heappush(asking, (now_s + wait_s * (1 + late * chance.random()), node))
-    assert schedule.reserved == 0
-    return admitted
+class Step:
+    """Takes a place, and keeps it until it is told to end."""
+
+    def __init__(self, places: Places, stage: Stage, begun: list[Step]) -> None:
+        self.end = asyncio.Event()
+        self.task = asyncio.create_task(self._run(places, stage, begun))
+
+    async def _run(self, places: Places, stage: Stage, begun: list[Step]) -> None:
+        async with places.take(stage):
+            begun.append(self)
+            await self.end.wait()
 
 
-def test_everyone_comes_in_and_the_peak_is_no_more_than_thrice_the_mean() -> None:
-    admitted = storm(10_000, 100.0)
-    assert len(admitted) == 10_000
-    seconds = [0] * (int(max(admitted.values())) + 1)
-    for at_s in admitted.values():
-        seconds[int(at_s)] += 1
-    mean = len(admitted) / len(seconds)
-    assert max(seconds) <= 3 * mean
-    assert max(seconds) <= 100.0 * (1 + BURST_S)
+async def occupy(places: Places) -> list[Step]:
+    begun: list[Step] = []
+    steps = [Step(places, Stage.REPLAY, begun) for _ in range(PLACES)]
+    await until(lambda: len(begun) == PLACES)
+    return steps
 
 
-def test_those_whose_times_passed_unheard_do_not_come_in_all_at_once() -> None:
-    admitted = storm(10_000, 40.0, deaf_s=(1.0, 9.0))
-    seconds = [0] * (int(max(admitted.values())) + 1)
-    for at_s in admitted.values():
-        seconds[int(at_s)] += 1
-    assert len(admitted) == 10_000
-    assert max(seconds) <= 40.0 * (DUE_RATE_FACTOR + BURST_S)
+def admission_of(nodes: int = 0, behind_per_s: float | None = None) -> Admission:
+    return Admission(Links(10_000, Timing(nodes, 2.5, 250.0, 5.0)), behind_per_s, None)
 
 
-def test_the_wait_is_bounded_by_the_place_in_the_line() -> None:
-    nodes, per_s = 2_000, 50.0
-    admitted = storm(nodes, per_s)
-    assert max(admitted.values()) <= (nodes / per_s + JITTER_S + 1) * 1.2 + 1
+def hello(
+    admission: Admission,
+    node: str,
+    caller: str = "",
+    *,
+    timeout_s: float | None = 120.0,
+    is_behind: bool = False,
+) -> asyncio.Task[None]:
+    timeout = None if timeout_s is None else timedelta(seconds=timeout_s)
+    frame = nodelink_pb2.AgentHello(node=node, handshake_timeout=timeout)
+    return asyncio.create_task(admission.admit(frame, caller, is_behind=is_behind))
 
 
-def test_few_come_in_at_once() -> None:
-    schedule = SlotSchedule(100.0, 10, lambda: 0.5)
-    assert [schedule.reserve(f"n{number}", 5.0) for number in range(50)] == [0.0] * 50
-    assert schedule.reserve("n50", 5.0) == 0.0
-    assert schedule.reserve("n51", 5.0) > 0
+@pytest.fixture
+def held_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(admission_module, "MAX_HOLD_S", 1e6)
 
 
-def test_who_comes_early_is_told_the_rest_and_keeps_its_place() -> None:
-    schedule = SlotSchedule(1.0, 10, lambda: 0.0)
-    assert schedule.reserve("n0", 0.0) == 0.0
-    while schedule.reserve("first", 0.0) == 0.0:
-        pass
-    wait_s = schedule.reserve("first", 0.0)
-    schedule.reserve("second", 0.0)
-    assert schedule.reserve("first", 0.25) == wait_s - 0.25
-    assert schedule.reserve("first", wait_s) == 0.0
+@pytest.mark.usefixtures("held_for_ever")
+async def test_later_stages_go_first_and_each_in_the_order_of_arrival() -> None:
+    places, begun = Places(), list[Step]()
+    holders = await occupy(places)
+    stages = (Stage.HELLO, Stage.URGENT_HELLO, Stage.PROOF, Stage.HELLO, Stage.REPLAY)
+    steps = [Step(places, stage, begun) for stage in stages]
+    for count, holder in enumerate(holders[: len(steps)], 1):
+        holder.end.set()
+        await until(lambda: len(begun) == count)  # noqa: B023 awaited here
+    assert [steps.index(step) for step in begun] == [4, 2, 1, 0, 3]
 
 
-def test_a_place_that_is_missed_for_long_is_given_up_and_one_missed_a_little_is_not() -> None:
-    schedule = SlotSchedule(1.0, 10, lambda: 0.0)
-    for number in range(5):
-        schedule.reserve(f"n{number}", 0.0)
-    kept = schedule.reserved
-    assert kept > 0
-    assert schedule.reserve("n4", RESERVATION_TTL_S) == 0.0
-    schedule.reserve("other", 1000.0)
-    assert schedule.reserved == 0
+async def test_other_work_runs_between_a_few_steps() -> None:
+    places, begun = Places(), list[Step]()
+    steps = [Step(places, Stage.HELLO, begun) for _ in range(PLACES)]
+    while (before := len(begun)) < len(steps):
+        await asyncio.sleep(0)
+        assert len(begun) - before <= STEPS_PER_TURN
 
 
-def test_places_beyond_the_bound_are_named_and_not_kept() -> None:
-    schedule = SlotSchedule(0.001, 1, lambda: 0.0)
-    waits = [schedule.reserve(f"n{number}", 0.0) for number in range(4)]
-    assert schedule.reserved == 1
-    assert waits[-1] == MAX_WAIT_S
+async def test_steps_that_wait_for_their_nodes_lose_their_places() -> None:
+    places, begun = Places(), list[Step]()
+    began_s = asyncio.get_running_loop().time()
+    holders = await occupy(places)
+    step = Step(places, Stage.HELLO, begun)
+    await until(lambda: begun == [step])
+    assert asyncio.get_running_loop().time() - began_s >= 0.9 * MAX_HOLD_S
+    assert not any(holder.task.done() for holder in holders)
 
 
-def test_nodes_without_a_backlog_do_not_wait_for_those_with_one() -> None:
-    reconnect_limiter = ReconnectLimiter(1.0, 100.0, 100, lambda: 0.0)
-    for number in range(20):
-        reconnect_limiter.reserve(f"b{number}", is_behind=True, now_s=0.0)
-    assert reconnect_limiter.deferred > 10
-    assert reconnect_limiter.reserve("level", is_behind=False, now_s=0.0) == 0.0
+@pytest.mark.usefixtures("held_for_ever")
+async def test_callers_that_have_left_take_no_place() -> None:
+    admission = admission_of()
+    holders = await occupy(admission.places)
+    *left, last = (hello(admission, f"n{number}") for number in range(300))
+    await until(lambda: admission.waiting == 300)
+    for task in left:
+        task.cancel()
+    holders[0].task.cancel()
+    await last
+    assert admission.waiting == 0
+
+
+@pytest.mark.usefixtures("held_for_ever")
+async def test_a_caller_replaces_its_own_hello_but_not_that_of_another() -> None:
+    admission = admission_of()
+    holders = await occupy(admission.places)
+    own, first, second = (hello(admission, "n1", by) for by in ("node:n1", "relay:r", "relay:r"))
+    with pytest.raises(ConnectionRejected):
+        await first
+    assert admission.waiting == 2
+    holders[0].end.set()
+    await asyncio.gather(own, second)
+
+
+@pytest.mark.usefixtures("held_for_ever")
+async def test_an_agent_of_an_earlier_release_is_answered_before_it_gives_up() -> None:
+    admission = admission_of(nodes=10_000)
+    await occupy(admission.places)
+    patient = hello(admission, "patient")
+    earlier = [hello(admission, f"n{number}", timeout_s=None) for number in range(100)]
+    async with asyncio.timeout(5):
+        refusals = await asyncio.gather(*earlier, return_exceptions=True)
+    busy = [each for each in refusals if isinstance(each, ConnectionRejected)]
+    assert [each.reason for each in busy] == [nodelink_pb2.LINK_END_BUSY] * 100
+    retries_s = sorted(each.retry_after_s - MIN_RETRY_S for each in busy)
+    assert 0 <= retries_s[0] < 10_000 / RETURNS_PER_S / 2 < retries_s[-1] <= 10_000 / RETURNS_PER_S
+    assert not patient.done()
+
+
+async def test_hellos_beyond_the_bound_are_sent_away(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(admission_module, "MAX_WAITING", 2)
+    admission = admission_of()
+    hellos = [hello(admission, f"n{number}") for number in range(3)]
+    answers = await asyncio.gather(*hellos, return_exceptions=True)
+    assert [isinstance(each, ConnectionRejected) for each in answers] == [False, False, True]
+
+
+async def test_an_operators_limit_for_backlogs_holds_only_those_nodes() -> None:
+    admission = admission_of(behind_per_s=0.1)
+    first, second = (hello(admission, node, is_behind=True) for node in ("n1", "n2"))
+    await asyncio.gather(first, *(hello(admission, f"in-sync-{number}") for number in range(50)))
+    assert not second.done()

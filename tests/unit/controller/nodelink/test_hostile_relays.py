@@ -177,7 +177,7 @@ async def test_a_relay_cannot_hold_a_node_by_answering_its_heartbeats(
     """As a relay would that is revoked while it carries the node."""
     monkeypatch.setattr(link, "CONFIRMATION_INTERVAL_S", 0.0)
     monkeypatch.setattr(link, "CONFIRMATION_TIMEOUT_S", 0.0)
-    monkeypatch.setattr(link, "MAX_LEASE_TTL_S", 2.0)
+    monkeypatch.setattr(link, "MAX_SILENCE_LIMIT_S", 2.0)
     channel = served.channel_as(served.leaf(Kind.RELAY, "relay-1"))
 
     async def hold(requests: AsyncIterator[Request], context: Any) -> AsyncIterator[Response]:

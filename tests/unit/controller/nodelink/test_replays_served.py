@@ -149,17 +149,16 @@ async def test_returns_are_listed_by_domain_with_what_lies_below(served: Control
     assert nodes_of(await listed(served, domain=ROOT)) == ["n1", "n2"]
 
 
-async def test_nodes_that_were_sent_away_are_counted(directory: Directory) -> None:
+async def test_nodes_that_wait_to_connect_are_counted(directory: Directory) -> None:
     directory.agents["reconnect_limit_per_s"] = 0.1
     async with directory.served() as controller:
-        for node in ("n1", "n2", "n3"):
+        for node in ("n1", "n2"):
             await controller.create_node(node)
         await come(controller, "n1")
-        # The first second place lies in the past, so that one more comes in at once.
-        await come(controller, "n2")
-        agent = ScriptedAgent(controller, "n3")
-        away = await agent.greet(backlog_reports=1, oldest_report=1)
-        assert away.goodbye.reason == nodelink_pb2.LINK_END_BUSY
+        agent = ScriptedAgent(controller, "n2")
+        hello = agent.hello(backlog_reports=1, oldest_report=1, handshake_timeout={"seconds": 120})
+        await agent.say(hello=hello)
+        await until(lambda: controller.host.node_links.link_manager.admission.waiting == 1)
         assert (await listed(controller)).deferred_nodes == 1
 
 

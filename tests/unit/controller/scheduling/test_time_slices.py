@@ -9,12 +9,9 @@ import pytest
 from controller.scheduling.time_slices import (
     BUSY_LOAD,
     BUSY_SHARE,
-    LOAD_WINDOW_S,
     LONGEST_REST_S,
-    LONGEST_WAIT_S,
     SHARE,
     Calls,
-    JobLimiter,
     TimeSlices,
 )
 
@@ -94,70 +91,3 @@ async def test_work_gives_way_to_calls_that_follow_one_another_though_each_takes
     await pace.rest(0.004)
     await pace.rest(0.004)
     assert loop.pauses == pytest.approx([IDLE_PAUSE_S, IDLE_PAUSE_S, BUSY_PAUSE_S, IDLE_PAUSE_S])
-
-
-class Asker:
-    """Takes a turn and keeps it until it is told to end."""
-
-    def __init__(self, turns: JobLimiter, begun: list[str], name: str) -> None:
-        self.end = asyncio.Event()
-        self.task = asyncio.create_task(self._run(turns, begun, name))
-
-    async def _run(self, turns: JobLimiter, begun: list[str], name: str) -> None:
-        async with turns:
-            begun.append(name)
-            await self.end.wait()
-
-
-async def others_run() -> None:
-    for _ in range(10):
-        await sleep(0)
-
-
-@pytest.mark.usefixtures("loop")
-async def test_turns_are_given_in_order_and_no_more_than_so_many_at_once() -> None:
-    turns, begun = JobLimiter(2), list[str]()
-    askers = [Asker(turns, begun, name) for name in "abcd"]
-    await others_run()
-    assert begun == ["a", "b"]
-    askers[1].end.set()
-    await others_run()
-    assert begun == ["a", "b", "c"]
-    for asker in askers:
-        asker.end.set()
-    await asyncio.gather(*(asker.task for asker in askers))
-    assert begun == ["a", "b", "c", "d"]
-
-
-async def test_a_turn_begins_when_the_loop_has_time_again(loop: Loop) -> None:
-    turns = JobLimiter(2)
-    loop.load = 1.0
-    await loop.sleep(LOAD_WINDOW_S)
-    loop.pauses.clear()
-    loop.load = BUSY_LOAD - 0.01
-    async with turns:
-        assert loop.pauses == [LOAD_WINDOW_S]
-    async with turns:
-        assert loop.pauses == [LOAD_WINDOW_S]
-
-
-async def test_a_turn_is_put_off_for_a_bounded_time(loop: Loop) -> None:
-    turns = JobLimiter(2)
-    loop.load = 1.0
-    await loop.sleep(LOAD_WINDOW_S)
-    loop.pauses.clear()
-    async with turns:
-        assert sum(loop.pauses) == pytest.approx(LONGEST_WAIT_S, abs=LOAD_WINDOW_S)
-
-
-@pytest.mark.usefixtures("loop")
-async def test_who_gives_up_waiting_leaves_its_turn_to_the_next() -> None:
-    turns, begun = JobLimiter(1), list[str]()
-    first, second, third = (Asker(turns, begun, name) for name in "abc")
-    await others_run()
-    second.task.cancel()
-    await asyncio.gather(second.task, return_exceptions=True)
-    first.end.set()
-    third.end.set()
-    await asyncio.gather(first.task, third.task)
-    assert begun == ["a", "c"]
