@@ -18,6 +18,7 @@ from controller.replica.replica import Replica
 from controller.scheduling.tasks import cancel_and_wait
 from controller.sync.driver import SessionDriver, wall_ms
 from controller.sync.links import Links
+from controller.sync.strategy import Strategy, strategy_of
 from federation.state.names import is_declined
 from federation.state.state import Applied
 from federation.sync.backoff import Backoff
@@ -30,9 +31,6 @@ from souverix.trust.files import Credentials
 from souverix.v1 import authority_pb2
 
 _log = logging.getLogger(__name__)
-
-#: Interval in seconds of periodic and opportunistic sessions, unless the strategy sets another one (15 minutes).
-DEFAULT_FREQUENCY_S = 900.0
 
 #: A session that lasted longer, in seconds, was stable. When it ends, the back-off starts from the beginning.
 STABLE_AFTER_S = 10.0
@@ -56,43 +54,6 @@ CHANNEL_OPTIONS = [
     ("grpc.max_reconnect_backoff_ms", 2_000),
 ]
 
-_MODES = {
-    "continuous": authority_pb2.SYNC_MODE_CONTINUOUS,
-    "periodic": authority_pb2.SYNC_MODE_PERIODIC,
-    "opportunistic": authority_pb2.SYNC_MODE_OPPORTUNISTIC,
-    "manual": authority_pb2.SYNC_MODE_MANUAL,
-}
-
-
-@dataclass(frozen=True, slots=True)
-class Strategy:
-    """When sessions with the parent are open."""
-
-    mode: int
-    frequency_s: float
-    batch_events: int
-
-    @property
-    def keep_open(self) -> bool:
-        """Whether a session stays open when both sides are in sync."""
-        return self.mode == authority_pb2.SYNC_MODE_CONTINUOUS
-
-
-def strategy_of(replica: Replica) -> Strategy:
-    """Returns the strategy in force: that of the replica's configuration, or else of its domain's authority record."""
-    section = replica.config.sync
-    if section is not None:
-        frequency_s = section.frequency_s or DEFAULT_FREQUENCY_S
-        return Strategy(_MODES[section.mode], frequency_s, section.batch_size)
-    record = replica.state.authority.records.get(replica.config.controller.domain)
-    if record is None or not record.sync.mode:
-        return Strategy(authority_pb2.SYNC_MODE_CONTINUOUS, DEFAULT_FREQUENCY_S, 0)
-    sync = record.sync
-    frequency_s = (
-        sync.frequency.ToTimedelta().total_seconds() if sync.HasField("frequency") else 0.0
-    )
-    return Strategy(sync.mode, frequency_s or DEFAULT_FREQUENCY_S, sync.batch_size)
-
 
 class Dialer:
     """Connects to the parent's addresses in turn."""
@@ -104,6 +65,7 @@ class Dialer:
         self._backoff = Backoff()
         self._dial_now = asyncio.Event()
         self._address_index = 0
+        self._master_since_s = 0.0
         links.dial_now = self._dial_now.set
         #: Set when a newer certificate than the one in use is available.
         self._renewed = asyncio.Event()
@@ -112,7 +74,7 @@ class Dialer:
 
     async def run(self, journal: Journal) -> None:
         """Keeps the link while this replica is master, until cancelled."""
-        attempt = 0
+        attempt, self._master_since_s = 0, time.monotonic()
         while True:
             strategy = strategy_of(self._replica)
             if strategy.mode == authority_pb2.SYNC_MODE_MANUAL:
@@ -208,6 +170,8 @@ class Dialer:
                 peer_role=PeerRole.PARENT,
                 peers={self._parent.controller: ""},
                 keep_open=strategy.keep_open,
+                sync_interval_ms=int(strategy.interval_s * 1000),
+                master_for_ms=int((time.monotonic() - self._master_since_s) * 1000),
                 batch_events=strategy.batch_events,
                 heartbeat_ms=min(HEARTBEAT_MS, int(strategy.frequency_s * 1000)),
                 backlog_events=self._backlog_events(),

@@ -6,25 +6,33 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
 from controller.auth.caller import Caller
 from controller.errors.exceptions import AccessDenied
-from controller.fleet.connectivity.peer_links import InSyncPeriod, known_until_s, with_latest
+from controller.fleet.connectivity.peer_links import (
+    InSyncPeriod,
+    NextSync,
+    known_until_s,
+    with_latest,
+)
 from controller.replica.blobs import BlobStore
 from controller.replica.replica import Replica
 from controller.sync.blobs import BlobExchange
 from controller.sync.child_budgets import ChildBudgets
 from controller.sync.driver import SessionDriver, monotonic_ms, wall_ms
 from controller.sync.forwarded_writes import Forwards, LocalExecutor
+from controller.sync.strategy import interval_of_child_s, strategy_of
 from federation.events.identifiers import StreamId
 from federation.sync.child_limits import Use, Wait
 from federation.sync.lag import SyncDebt
 from federation.sync.phases import Phase
 from federation.sync.session import Session
 from federation.sync.settings import PeerRole
+from souverix.formatting import format_whole_duration
 from souverix.internal.v1 import event_pb2, sync_pb2
 
 _log = logging.getLogger(__name__)
@@ -63,6 +71,8 @@ class PeerView:
     uses: Sequence[Use] = ()
     #: What waits because a limit is used up: at the child, or here if the peer is the parent.
     waits: Sequence[Wait] = ()
+    #: When the next periodic sync is due, if the link is closed and on time.
+    next_sync_ms: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,6 +103,10 @@ class Links:
         self._heard_s: dict[str, float] = {}
         #: By peer, the periods in which earlier sessions had delivered everything.
         self._in_sync_periods: dict[str, list[InSyncPeriod]] = {}
+        #: By peer, its next periodic sync. The recorder of links adds what an earlier master knew.
+        self.next_syncs: dict[str, NextSync] = {}
+        #: Set when a sync has ended as planned.
+        self.synced = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
         #: Asks the dialer to open a session now. The dialer sets this function.
         self.dial_now: Callable[[], None] = lambda: None
@@ -127,10 +141,15 @@ class Links:
         peer = driver.session.peer
         if self._last_session.get(peer) is driver.session and driver.heard_s is not None:
             self._heard_s[peer] = driver.heard_s
-        if driver.in_sync_period is not None:
-            self._in_sync_periods[peer] = with_latest(
-                self._in_sync_periods.get(peer, ()), driver.in_sync_period
-            )
+        period = driver.in_sync_period
+        if self._note_next_sync(driver):
+            message = ""
+            if period is not None:
+                # The visit was short, but the child has watched its own links since it became master.
+                watched_s = driver.session.peer_hello.master_for_ms / 1000
+                period = period._replace(since_s=min(period.since_s, period.until_s - watched_s))
+        if period is not None:
+            self._in_sync_periods[peer] = with_latest(self._in_sync_periods.get(peer, ()), period)
         if peer:
             earlier = self._history.get(peer, _PeerHistory())
             self._history[peer] = _PeerHistory(
@@ -141,6 +160,27 @@ class Links:
             )
         self._blob_exchange.ended(driver)
         self._forwards.ended(driver)
+
+    def _note_next_sync(self, driver: SessionDriver) -> bool:
+        """Notes when the next session is due, if this one has ended as planned. Returns whether it has."""
+        session, replica = driver.session, self._replica
+        interval_s = (
+            interval_of_child_s(replica, session.peer_hello)
+            if driver.is_child
+            else strategy_of(replica).interval_s
+        )
+        is_level = (
+            driver.closed is not None and driver.closed.reason == sync_pb2.GOODBYE_REASON_LEVEL
+        )
+        # A child's goodbye can get lost.
+        was_in_sync = driver.is_child and session.last_in_sync_ms is not None
+        if interval_s and (is_level or was_in_sync):
+            self.next_syncs[session.peer] = NextSync.after(interval_s, time.monotonic())
+            self.synced.set()
+            return True
+        if not interval_s:
+            self.next_syncs.pop(session.peer, None)
+        return is_level
 
     def attempt_failed(self, controller: str, message: str, next_attempt_ms: int) -> None:
         """Records that the parent could not be reached."""
@@ -341,7 +381,7 @@ class Links:
         elif driver is not None:
             view = replace(view, waits=[_in_wall_time(wait) for wait in driver.session.waits])
         if driver is None:
-            return view
+            return self._with_schedule(view)
         clock_ms = driver.peer_clock_ms
         return replace(
             view,
@@ -353,6 +393,16 @@ class Links:
             next_attempt_ms=None,
             last_in_sync_ms=driver.last_in_sync_wall_ms or history.last_in_sync_ms,
         )
+
+    def _with_schedule(self, view: PeerView) -> PeerView:
+        """Adds to the view of a closed link when its next sync is due, or that it is overdue."""
+        next_sync, now_s = self.next_syncs.get(view.controller), time.monotonic()
+        if next_sync is None or view.last_error:
+            return view
+        if now_s >= next_sync.overdue_s:
+            late = format_whole_duration(now_s - next_sync.due_s)
+            return replace(view, last_error=f"its sync is overdue by {late}")
+        return replace(view, next_sync_ms=wall_ms() + int((next_sync.due_s - now_s) * 1000))
 
     # Forwarding (writes.Forwarder).
 

@@ -9,8 +9,8 @@ import grpc
 
 from controller.config.sections import ParentSection
 from controller.replica.replica import Replica
-from controller.sync.dialer import strategy_of
 from controller.sync.links import Links
+from controller.sync.strategy import strategy_of
 from souverix.payloads.download import OPTIONS, Pieces, download
 from souverix.payloads.errors import PayloadUnavailable
 from souverix.payloads.link_limits import NO_LIMITS, LinkLimits

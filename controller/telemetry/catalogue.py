@@ -86,6 +86,13 @@ STREAMS = Metric("souverix.streams", "gauge", "{stream}", "Known event streams")
 SYNC_SESSIONS = Metric(
     "souverix.sync.sessions", "gauge", "{session}", "Open sync sessions", ("souverix.peer",)
 )
+SYNC_NEXT = Metric(
+    "souverix.sync.next",
+    "gauge",
+    "s",
+    "Time until the next sync with a peer that syncs periodically; absent unless it is on time",
+    ("souverix.peer",),
+)
 SYNC_DEBT = Metric(
     "souverix.sync.debt", "gauge", "s", "Replication lag of a peer", ("souverix.peer",)
 )

@@ -68,11 +68,13 @@ groups:
           description: "See which: souverixctl get attention --kind controller-cut-off"
 
       - alert: SouverixReplicationLag
-        expr: max by (souverix_peer) (souverix_sync_debt_seconds) > 900
+        expr: |
+          max by (souverix_peer) (souverix_sync_debt_seconds) > 900
+          unless on (souverix_peer) souverix_sync_next_seconds
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.souverix_peer }} is connected, and {{ $value | humanizeDuration }} behind"
+          summary: "{{ $labels.souverix_peer }} is {{ $value | humanizeDuration }} behind"
           description: "See what waits: souverixctl get peers"
 
       - alert: SouverixCertificateEnding

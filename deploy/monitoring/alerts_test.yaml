@@ -58,3 +58,21 @@ tests:
             exp_annotations:
               summary: A controller has another history than its peers (stream-quarantined)
               description: "See what it is: souverixctl get attention --kind stream-quarantined"
+  # A peer that syncs once an hour is behind as planned, until its sync is overdue.
+  - interval: 1m
+    input_series:
+      - series: 'souverix_sync_debt_seconds{instance="r1", souverix_peer="region-a-control"}'
+        values: 0+60x90
+      - series: 'souverix_sync_next_seconds{instance="r1", souverix_peer="region-a-control"}'
+        values: 3600-60x60 stale
+    alert_rule_test:
+      - eval_time: 59m
+        alertname: SouverixReplicationLag
+        exp_alerts: []
+      - eval_time: 80m
+        alertname: SouverixReplicationLag
+        exp_alerts:
+          - exp_labels: {severity: warning, souverix_peer: region-a-control}
+            exp_annotations:
+              summary: region-a-control is 1h 20m 0s behind
+              description: "See what waits: souverixctl get peers"

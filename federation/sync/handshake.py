@@ -30,6 +30,8 @@ def hello_of(state: State, settings: Settings, clock: int) -> sync_pb2.Hello:
         clock=clock,
         credit_bytes=CREDIT_BYTES,
         backlog_events=settings.backlog_events,
+        sync_interval_ms=settings.sync_interval_ms,
+        master_for_ms=settings.master_for_ms,
     )
 
 

@@ -72,6 +72,7 @@ class Session:
         self.peer = ""
         self.peer_domain = ""
         self.peer_replica = ""
+        self.peer_hello = sync_pb2.Hello()
         self.peer_in_sync = False
         #: What the parent does not accept from this controller now, and why.
         self.waits: tuple[Wait, ...] = ()
@@ -330,7 +331,7 @@ class Session:
         refusal = refusal_of(hello, self._settings)
         if refusal is not None:
             return self._end(Step.REFUSED, refusal)
-        self.peer = hello.controller
+        self.peer, self.peer_hello = hello.controller, hello
         self.peer_domain = hello.domain
         self.peer_replica = hello.replica
         self.scope.peer, self.scope.peer_domain = hello.controller, hello.domain

@@ -43,8 +43,11 @@ class Settings:
     peers: Mapping[str, str]
     #: Configured peers that may not connect: controller -> why.
     refused: Mapping[str, str] = field(default_factory=dict)
-    #: True in continuous mode. False if the session ends when both sides are in sync.
+    #: False if the session ends when both sides are in sync.
     keep_open: bool = True
+    #: As in `Hello`. Only the side that dials sets them.
+    sync_interval_ms: int | None = None
+    master_for_ms: int = 0
     batch_events: int = 0
     heartbeat_ms: int = HEARTBEAT_MS
     #: Longest time between two frames of the peer. Its strategy may set a shorter time, never a longer one.

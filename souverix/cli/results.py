@@ -23,9 +23,10 @@ Columns = Mapping[str, str | Callable[[Any], Cell]]
 
 # The style of a word is the same in all tables.
 _STYLES = {
-    "green": {"LIVE", "ACTIVE", "OK", "SUCCEEDED", "ALLOWED", "intact", "IN_SPEC", "VERIFIED"},
+    "green": {"LIVE", "ACTIVE", "OK", "SUCCEEDED", "ALLOWED", "intact", "IN_SPEC", "VERIFIED", "SCHEDULED"},
+    "blue": {"EDGE_CACHED"},
     "yellow": {
-        "DELAYED", "EDGE_CACHED", "AUTONOMOUS", "RETURNING", "REPLAYING", "CATCHING_UP", "HANDSHAKE",
+        "DELAYED", "AUTONOMOUS", "RETURNING", "REPLAYING", "CATCHING_UP", "HANDSHAKE",
         "ADMITTED", "RECONCILING",
         "DRIFTING", "MEDIUM", "UPDATING", "DEGRADED", "PENDING", "DISPATCHED", "OBSERVED", "PROVISIONING", "ENROLLED",
     },
@@ -64,6 +65,12 @@ def age(message: Message, field: str) -> str:
     """Returns a cell with the age of a time field."""
     time: Timestamp | None = getattr(message, field) if message.HasField(field) else None
     return format_age(time)
+
+
+def due(message: Message, field: str) -> str:
+    """Returns a cell with the time until something is expected: "in 5m", or "now" once that time has come."""
+    text = age(message, field)
+    return text if text.startswith("in ") else "now" if message.HasField(field) else ""
 
 
 def columns_of(*fields: str) -> Columns:

@@ -16,7 +16,7 @@ from souverix.cli.global_options import settings_of
 from souverix.cli.output.times import seconds_of
 from souverix.cli.resources import Resource
 from souverix.cli.session import Session
-from souverix.client import Client, StatusCode
+from souverix.client import Client, Context, StatusCode
 from souverix.client.errors import BadInput, Refused, WaitedTooLong
 from souverix.formatting import enum_name, format_duration
 from souverix.settings.options import option
@@ -38,8 +38,17 @@ def check_fields(kind: Resource, client: Client, name: str, conditions: Sequence
     return ", ".join(filter(None, (each.mismatch(resource) for each in comparisons)))
 
 
-def add_wait(kind: Resource, example: str, check: Check | None = None, syntax: str = "") -> None:
-    """Adds `wait KIND NAME --for CONDITION`. `check` and its `syntax` replace the comparison of fields."""
+def add_wait(
+    kind: Resource,
+    example: str,
+    check: Check | None = None,
+    syntax: str = "",
+    *,
+    current: bool = True,
+) -> None:
+    """Adds `wait KIND NAME --for CONDITION`. `check` and its `syntax` replace the comparison of fields. Unless
+    `current` is set, `check` also gets answers that may be old, and decides whether they count.
+    """
 
     def run(session: Session, name: str, conditions: Sequence[str], wait_timeout: Duration) -> None:
         if DELETE in conditions and len(conditions) > 1:
@@ -53,6 +62,7 @@ def add_wait(kind: Resource, example: str, check: Check | None = None, syntax: s
         subject = f"{kind.noun} {options.short_name(name)}"
         _wait(
             session,
+            replace(session.connection.context, current=current, retry_for_s=0),
             check or partial(check_fields, kind),
             name,
             subject,
@@ -90,6 +100,7 @@ def add_wait(kind: Resource, example: str, check: Check | None = None, syntax: s
 
 def _wait(
     session: Session,
+    context: Context,
     check: Check,
     name: str,
     subject: str,
@@ -100,7 +111,7 @@ def _wait(
     deadline_s = time.monotonic() + timeout_s
     for_deletion = DELETE in conditions
     reported = ""
-    with Client(replace(session.connection.context, current=True, retry_for_s=0)) as client:
+    with Client(context) as client:
         while True:
             try:
                 unmet = check(client, name, () if for_deletion else conditions)

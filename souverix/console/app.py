@@ -122,6 +122,7 @@ class Renderer:
         }
         self._templates.filters |= {
             "age": _age,
+            "due": _due,
             "rfc3339": display.format_time,
             "in_present": in_present,
             "number": display.format_number,
@@ -303,6 +304,13 @@ def _age(context: jinja2.runtime.Context, time: Timestamp) -> str:
     """Returns how long ago a time was, as seen from the time that the page shows."""
     past = context.get("past")
     return display.format_age(time, past.ToDatetime(UTC) if past else None)
+
+
+@jinja2.pass_context
+def _due(context: jinja2.runtime.Context, time: Timestamp) -> str:
+    """Returns how long it is until a time, as seen from the time that the page shows."""
+    past = context.get("past")
+    return display.format_due(time, past.ToDatetime(UTC) if past else None)
 
 
 def address_of(request: Request) -> str:

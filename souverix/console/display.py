@@ -51,6 +51,18 @@ def format_age(time: Timestamp, now: datetime | None = None) -> str:
     return format_whole_duration(age_s) if age_s >= 60 else "< 1m"
 
 
+def format_due(time: Timestamp, now: datetime | None = None) -> str:
+    """Returns how long it is until something is expected, such as "in 4m"; "now" once that time has come."""
+    left_s = time.seconds - (now or datetime.now(UTC)).timestamp()
+    return (
+        f"in {format_whole_duration(left_s)}"
+        if left_s >= 60
+        else "in < 1m"
+        if left_s > 0
+        else "now"
+    )
+
+
 def parse_time(text: str) -> Timestamp | None:
     """Parses a time in UTC as browsers send it, such as "2026-12-24T08:00". Returns None if it is empty. Raises
     `ValueError`.

@@ -18,10 +18,10 @@ ZONE = "edge-zone-b1"
 
 
 @pytest.fixture
-def opportunistic(tmp_path: Path) -> Iterator[LocalFederation]:
+def periodic(tmp_path: Path) -> Iterator[LocalFederation]:
     plans = [
         DomainPlan("region-b", log="sqlite"),
-        DomainPlan(ZONE, "region-b", sync_mode="opportunistic", log="sqlite"),
+        DomainPlan(ZONE, "region-b", sync_mode="periodic", log="sqlite"),
     ]
     with LocalFederation(tmp_path, plans) as running:
         running.start_all()
@@ -43,19 +43,19 @@ def _parent(zone: Clients) -> controller_pb2.Peer:
 
 
 def _is_closed(zone: Clients) -> bool:
-    return _parent(zone).state == controller_pb2.PEER_STATE_DISCONNECTED
+    return _parent(zone).state == controller_pb2.PEER_STATE_SCHEDULED
 
 
 def _backlog(zone: Clients) -> int:
     return sum(count for _, count in _parent(zone).lag.backlog.ListFields())
 
 
-def test_an_opportunistic_zone_closes_its_link_and_opens_it_when_asked(
-    opportunistic: LocalFederation,
+def test_a_periodic_zone_closes_its_link_and_opens_it_when_asked(
+    periodic: LocalFederation,
 ) -> None:
     with (
-        Clients(opportunistic.address("region-b")) as region,
-        Clients(opportunistic.address(ZONE)) as zone,
+        Clients(periodic.address("region-b")) as region,
+        Clients(periodic.address(ZONE)) as zone,
     ):
         # The first session brings the record that says how the zone is to sync, and must not outlive it.
         wait_until(lambda: _is_closed(zone), "the link is closed once both sides are level")

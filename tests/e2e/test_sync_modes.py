@@ -41,7 +41,8 @@ class Pair:
 
     def connected(self) -> bool:
         """Tells whether the zone has a session now."""
-        return self.peer(self.zone).state != controller_pb2.PEER_STATE_DISCONNECTED
+        closed = (controller_pb2.PEER_STATE_DISCONNECTED, controller_pb2.PEER_STATE_SCHEDULED)
+        return self.peer(self.zone).state not in closed
 
     def sync_now(self, timeout_s: int) -> list[controller_pb2.SyncNowResponse]:
         request = controller_pb2.SyncNowRequest()
@@ -94,21 +95,24 @@ def test_periodic_sessions_sync_both_sides_and_close(tmp_path: Path) -> None:
             pair.region.wait_for_policy(ZONE, f"below-{number}", "v1")
             pair.zone.wait_for_policy(REGION, f"above-{number}", "v1")
             wait_until(lambda: not pair.connected(), "the end of the session")
-        ended = pair.peer(pair.zone).last_error
-        assert "in sync" in ended, ended
-        assert "in sync" in pair.peer(pair.region).last_error
+        for side in (pair.zone, pair.region):
+            wait_until(lambda s=side: pair.peer(s).HasField("next_sync_time"), "the next sync")  # type: ignore[misc]
+            assert not pair.peer(side).last_error
 
 
-def test_an_opportunistic_link_levels_when_it_appears_and_closes(tmp_path: Path) -> None:
-    with pair_in(tmp_path, "opportunistic", 1.0) as pair:
-        wait_until(lambda: "in sync" in pair.peer(pair.zone).last_error, "the first sync")
+def test_an_opportunistic_link_syncs_whenever_it_is_there(tmp_path: Path) -> None:
+    with pair_in(tmp_path, "opportunistic", 3600.0) as pair:
+        pair.zone.create_policy(ZONE, "first", "v1")
+        pair.region.wait_for_policy(ZONE, "first", "v1")
         pair.link.cut()
         pair.zone.create_policy(ZONE, "while-away", "v1")
         wait_until(lambda: pair.peer(pair.zone).HasField("next_attempt_time"), "a failed attempt")
         assert not pair.region.policy_version(ZONE, "while-away")
         pair.link.heal()
         pair.region.wait_for_policy(ZONE, "while-away", "v1")
-        wait_until(lambda: "in sync" in pair.peer(pair.zone).last_error, "the end of the sync")
+        pair.region.create_policy(REGION, "later", "v1")
+        pair.zone.wait_for_policy(REGION, "later", "v1")
+        assert pair.connected()
 
 
 def test_a_manual_link_waits_for_the_operator_and_ends_level(tmp_path: Path) -> None:

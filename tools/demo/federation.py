@@ -11,10 +11,10 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from souverix.client import Client, ClientError, Context
+from souverix.client import Client, Context
 from souverix.trust.identity import Kind
 from souverix.v1 import domain_pb2
-from tools.demo.links import serve_links, sync_now
+from tools.demo.links import serve_links
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.link_proxy import LinkProxy
@@ -24,8 +24,8 @@ from tools.lab.waiting import wait_until
 ROOT = "global"
 USER = "operator"
 
-#: Zones that connect only from time to time do so this often. In production it would be minutes or hours.
-_OPPORTUNISTIC = DomainPlan("", level="autonomous", sync_mode="opportunistic", sync_frequency_s=15)
+#: Zones that sync whenever their link is there.
+_OPPORTUNISTIC = DomainPlan("", level="autonomous", sync_mode="opportunistic")
 
 #: Parents before children.
 TREE = (
@@ -125,17 +125,9 @@ def _start_console(federation: LocalFederation, tls: str) -> str:
 
 def _wait_for_nodes(federation: LocalFederation, tls: str) -> None:
     """Raises `AssertionError`, with the domains that lack nodes, if the root does not learn of all in time."""
-
-    def all_are_known() -> bool:
-        for plan in TREE:
-            if plan.sync_mode == _OPPORTUNISTIC.sync_mode:
-                with contextlib.suppress(ClientError):  # It syncs by itself later.
-                    sync_now(Context(server=federation.server(plan.domain), tls=tls))
-        return not _missing_nodes(client)
-
     with Client(Context(server=federation.server(ROOT), tls=tls)) as client:
         try:
-            wait_until(all_are_known, f"{NODES} nodes at {ROOT}")
+            wait_until(lambda: not _missing_nodes(client), f"{NODES} nodes at {ROOT}")
         except AssertionError as error:
             if missing := _missing_nodes(client):
                 raise AssertionError(f"{error}; missing: {', '.join(missing)}") from None

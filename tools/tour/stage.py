@@ -60,7 +60,7 @@ TREE = (
     DomainPlan(REGION_B, parent=GLOBAL, kind="region", level="regional"),
     DomainPlan(ZONE_A1, parent=REGION_A),
     DomainPlan(ZONE_A2, parent=REGION_A),
-    DomainPlan(ZONE_B1, parent=REGION_B, level="autonomous", sync_mode="opportunistic"),
+    DomainPlan(ZONE_B1, parent=REGION_B, level="autonomous", sync_mode="periodic"),
     DomainPlan(
         ISLAND,
         parent=REGION_B,

@@ -78,7 +78,7 @@ async def _masters(stage: Stage) -> Seen[bool]:
 
 
 async def _level(stage: Stage) -> Seen[bool]:
-    """Continuous links must be live. The parent of an opportunistic child must have heard from it."""
+    """Continuous links must be live. The parent of a periodic child must have heard from it."""
     known = {domain.id for domain in await domains_of(stage.client(GLOBAL))}
     waiting = []
     for plan in LINKED:
@@ -99,7 +99,7 @@ async def _level(stage: Stage) -> Seen[bool]:
 
 
 async def _sync_when_enrolled(stage: Stage, zone: str) -> None:
-    """Waits until all nodes of an opportunistic zone are enrolled, and then makes the zone sync."""
+    """Waits until all nodes of a periodic zone are enrolled, and then makes the zone sync."""
     client = stage.client(zone)
     while True:
         counts = {d.id: d.summary.node_count for d in await domains_of(client)}

@@ -26,7 +26,7 @@ from tools.tour.roles import hold_to_roles
 from tools.tour.rolling_out import roll_out
 from tools.tour.stage import Stage, StepFailed
 from tools.tour.start import start
-from tools.tour.syncing import sync_opportunistically
+from tools.tour.syncing import sync_ahead_of_schedule
 from tools.tour.takeover import kill_the_master
 from tools.tour.tampering import refuse_a_tampered_backlog
 from tools.tour.updating import update_a_program
@@ -129,9 +129,9 @@ STEPS: Sequence[Step] = (
         restore_and_verify,
     ),
     Step(
-        "A zone that syncs when it can",
-        "Zone b1 closes its link once both sides are level, and opens it when asked.",
-        sync_opportunistically,
+        "A zone that syncs every 15 minutes",
+        "Zone b1 closes its link once both sides are level, and opens it early when asked.",
+        sync_ahead_of_schedule,
     ),
     Step(
         "An island that never has a link",

@@ -36,7 +36,7 @@ async def sync_now(stage: Stage, zone: str) -> float:
     return took_s
 
 
-async def sync_opportunistically(stage: Stage) -> str:
+async def sync_ahead_of_schedule(stage: Stage) -> str:
     """A write at zone b1 is unknown at global until the zone is asked to sync."""
     zone, above = stage.client(ZONE_B1), stage.client(GLOBAL)
     name = f"domains/{ZONE_B1}/policies/night-shift"
@@ -54,8 +54,8 @@ async def sync_opportunistically(stage: Stage) -> str:
     peers = await peers_of(zone)
     state = peers[stage.federation.plan("region-b").controller].state
     expect(
-        state == controller_pb2.PEER_STATE_DISCONNECTED,
-        f"{ZONE_B1} is opportunistic and level; its link should be closed",
+        state == controller_pb2.PEER_STATE_SCHEDULED,
+        f"{ZONE_B1} syncs periodically and is on time; its link should wait for the next sync",
     )
     try:
         await policy_at(above, name)

@@ -9,6 +9,7 @@ from contextlib import aclosing
 from controller.auth.authorizer import DomainVisibility, sees_all
 from controller.auth.caller import Caller
 from controller.features.commands.targets import forecast, matching_nodes
+from controller.features.commands.waits import Forecaster
 from controller.features.nodes.reads import snapshot_of
 from controller.fleet.command.delivery import Target
 from controller.fleet.command.issuing import command_id_of, facts_of
@@ -62,13 +63,18 @@ class CommandService(Part):
         nodes_by_domain = {
             domain: tuple(part.body().nodes) for domain, part in issued if sees(domain)
         }
+        nodes_by_domain = nodes_by_domain or await self._resolved(request.targets)
+        now_ms = wall_clock_ms()
+        forecaster = Forecaster(self._replica, now_ms)
+        latest_ms = max(forecaster.latest_ms(*each) for each in nodes_by_domain.items())
         facts = facts_of(
             request,
             command_id,
-            nodes_by_domain or await self._resolved(request.targets),
+            nodes_by_domain,
             self._replica.config.controller.id,
-            wall_clock_ms(),
+            now_ms,
             caller.traceparent,
+            max(0, latest_ms - now_ms),
         )
 
         def decide(context: WriteContext) -> None:
@@ -93,6 +99,12 @@ class CommandService(Part):
         reply: command_pb2.IssueCommandResponse = await write(
             self._replica, request, caller, domain, subject, decide, show, permissions=()
         )
+        if issued:
+            self._add_waits(reply.command, sees)
+        else:
+            expire_ms = reply.command.expire_time.ToMilliseconds()
+            for each in nodes_by_domain.items():
+                reply.command.waits.extend(forecaster.waits(*each, expire_ms))
         if request.validate_only:
             snapshot = await self._snapshot(list(facts))
             reply.forecasts.extend(
@@ -100,6 +112,21 @@ class CommandService(Part):
                 for domain, fact in facts.items()
             )
         return reply
+
+    def _add_waits(self, command: command_pb2.Command, sees: DomainVisibility) -> None:
+        """Adds what the pending targets of a committed command wait for."""
+        if not command.deliveries.pending:
+            return
+        forecaster = Forecaster(self._replica, command.issue_time.ToMilliseconds())
+        for domain, part in command_facts(self._state, command.id):
+            pending = [
+                node
+                for node in (part.body().nodes if sees(domain) else ())
+                if delivery_to(self._state, Target(domain, command.id, node)).state
+                == command_pb2.DELIVERY_STATE_PENDING
+            ]
+            expire_ms = command.expire_time.ToMilliseconds()
+            command.waits.extend(forecaster.waits(domain, pending, expire_ms))
 
     async def _resolved(self, targets: command_pb2.Targets) -> dict[str, tuple[str, ...]]:
         """Returns the ids of the target nodes by domain. Raises what `resolve` raises."""
@@ -151,9 +178,9 @@ class CommandService(Part):
         self, request: command_pb2.GetCommandRequest, caller: Caller
     ) -> command_pb2.GetCommandResponse:
         """Returns one command."""
-        return command_pb2.GetCommandResponse(
-            command=_view(self._state, id_in_name(request.name, "commands"))
-        )
+        command = _view(self._state, id_in_name(request.name, "commands"))
+        self._add_waits(command, self._replica.authorizer.sees(caller))
+        return command_pb2.GetCommandResponse(command=command)
 
     async def list_commands(
         self, request: command_pb2.ListCommandsRequest, caller: Caller

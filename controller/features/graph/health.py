@@ -140,7 +140,7 @@ class EdgeEvaluator:
             if unreachable is not None:
                 return unreachable
         since_ms = self.freshness.link_down_since_ms(Hop(near, far, domain))
-        if since_ms is not None:
+        if since_ms is not None and self.freshness.link_schedule(Hop(near, far, domain)) is None:
             return Condition(Health.DOWN, f"{near} has no session with {far}", since_ms)
         if near == me and far in self.catching_up:
             return Condition(Health.DEGRADED, f"the session with {far} is not level")
@@ -151,9 +151,12 @@ class EdgeEvaluator:
         since_ms = self.freshness.unreachable_since_ms(domain)
         if since_ms is None:
             return None
-        return Condition(
-            Health.UNKNOWN, f"the controller of {vertex} cannot be reached from here", since_ms
+        why = (
+            "is between two syncs"
+            if self.freshness.schedules(domain)
+            else "cannot be reached from here"
         )
+        return Condition(Health.UNKNOWN, f"the controller of {vertex} {why}", since_ms)
 
     def _mode(self, vertex: str, domain: str) -> tuple[Mode, int | None]:
         link = LINK_STATE.read(self.facts, domain, vertex)

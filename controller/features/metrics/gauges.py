@@ -17,6 +17,7 @@ from pathlib import Path
 from controller.errors.exceptions import JournalClosed
 from controller.eventlog.disk import space_at
 from controller.replica.replica import Replica
+from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.links import Links
 from controller.telemetry import catalogue
 from controller.telemetry.catalogue import GaugeValue
@@ -125,6 +126,9 @@ class Gauges:
     def _peer_gauges(self) -> Iterator[GaugeValue]:
         for peer in self._links.peers():
             yield catalogue.SYNC_SESSIONS, int(peer.phase is Phase.SYNCING), peer.controller
+            if peer.next_sync_ms is not None:
+                next_in_s = max(0, peer.next_sync_ms - wall_clock_ms()) / 1000
+                yield catalogue.SYNC_NEXT, next_in_s, peer.controller
             if peer.debt is not None:
                 yield catalogue.SYNC_DEBT, peer.debt.behind_ms / 1000, peer.controller
                 for kind, count in peer.debt.by_kind.items():

@@ -20,8 +20,8 @@ from controller.rpc.services import Part
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.bundle.ledger import Ledger
 from controller.sync.bundle.peers import peer_of
-from controller.sync.dialer import strategy_of
 from controller.sync.links import Links, PeerView
+from controller.sync.strategy import strategy_of
 from federation.errors import InvalidField, WrongState
 from federation.events.clock import wall_ms_of
 from federation.events.codec import stream_to_message
@@ -213,6 +213,7 @@ class ControllerService(Part):
                 for wait in view.waits
             ],
             next_attempt_time=optional_timestamp(view.next_attempt_ms),
+            next_sync_time=optional_timestamp(view.next_sync_ms),
             **{
                 field.name: value
                 for field, value in (exchanged.ListFields() if exchanged is not None else ())
@@ -233,6 +234,8 @@ class ControllerService(Part):
 
 def peer_state(view: PeerView) -> controller_pb2.PeerState:
     """Returns the state of a link. A live link counts as catching up while the peer has not acknowledged all events."""
+    if view.next_sync_ms is not None:
+        return controller_pb2.PEER_STATE_SCHEDULED
     if view.phase is Phase.CLOSED:
         return controller_pb2.PEER_STATE_DISCONNECTED
     if view.phase is not Phase.SYNCING:

@@ -3,10 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from collections.abc import Iterator
 
-from controller.fleet.connectivity.peer_links import Contact, PeerChange, PeerLinks, PeerLinkState
+from controller.fleet.connectivity.peer_links import (
+    Contact,
+    NextSync,
+    PeerChange,
+    PeerLinks,
+    PeerLinkState,
+)
 from controller.fleet.connectivity.spectrum import Thresholds
 from controller.fleet.facts import timestamp
 from controller.fleet.twin.hops import Hop, link_key
@@ -36,7 +43,9 @@ class PeerLinkRecorder:
     async def run(self, journal: Journal) -> None:
         """Records changes until cancelled. The records of an earlier master stay valid until a change is found."""
         peer_links = PeerLinks()
+        self._links.next_syncs.clear()
         while True:
+            self._links.synced.clear()
             now_s = time.monotonic()
             changes = [
                 (hop, change)
@@ -45,7 +54,8 @@ class PeerLinkRecorder:
             ]
             if changes:
                 await commit(journal, lambda p, changes=changes: self._write(p, changes))  # type: ignore[misc]
-            await asyncio.sleep(POLL_INTERVAL_S)
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._links.synced.wait(), POLL_INTERVAL_S)
 
     def _hops(self) -> Iterator[Hop]:
         """Yields all links: to the configured parent, and to children that are configured or have connected."""
@@ -65,7 +75,9 @@ class PeerLinkRecorder:
             self._load_state(peer_links, hop, now_s)
         driver = self._links.syncing().get(hop.far)
         in_sync = driver.session.last_in_sync_ms is not None if driver is not None else None
-        contact = Contact(self._links.heard_s(hop.far), in_sync)
+        contact = Contact(
+            self._links.heard_s(hop.far), in_sync, self._links.next_syncs.get(hop.far)
+        )
         limits = self._of_domain.get(hop.domain, self._default)
         return peer_links.update(hop.far, contact, limits.autonomous_after_s, now_s)
 
@@ -87,7 +99,14 @@ class PeerLinkRecorder:
             recorded = PeerLinkState.DOWN
             heard_ms = max(heard_ms or 0, link.last_heard_time.ToMilliseconds())
         heard_s = None if heard_ms is None else now_s - max(0, wall_clock_ms() - heard_ms) / 1000
-        peer_links.restore(hop.far, recorded, heard_s, now_s)
+        next_sync = None
+        if link is not None and link.HasField("next_sync_time"):
+            due_s = now_s + (link.next_sync_time.ToMilliseconds() - wall_clock_ms()) / 1000
+            interval_s = link.sync_interval.ToMilliseconds() / 1000
+            recorded = PeerLinkState.SCHEDULED
+            next_sync = NextSync.restored(min(due_s, now_s + interval_s), interval_s, now_s)
+            self._links.next_syncs.setdefault(hop.far, next_sync)
+        peer_links.restore(hop.far, recorded, heard_s, now_s, next_sync)
 
     def _write(self, proposal: Proposal, changes: list[tuple[Hop, PeerChange]]) -> None:
         for hop, change in changes:
@@ -95,10 +114,16 @@ class PeerLinkRecorder:
             # set later.
             silence_ms = max(0, int((time.monotonic() - change.heard_s) * 1000))
             link = facts_pb2.PeerLink(
-                state=facts_pb2.PeerLinkState.Name(change.state),
+                state=facts_pb2.PEER_LINK_STATE_UP
+                if change.state is PeerLinkState.UP
+                else facts_pb2.PEER_LINK_STATE_DOWN,
                 reason=change.reason,
                 evidence=change.evidence,
                 last_heard_time=timestamp(proposal.wall_ms - silence_ms),
                 time=timestamp(proposal.wall_ms),
             )
+            if change.next_sync is not None:
+                due_in_ms = int((change.next_sync.due_s - time.monotonic()) * 1000)
+                link.next_sync_time.FromMilliseconds(proposal.wall_ms + due_in_ms)
+                link.sync_interval.FromMilliseconds(int(change.next_sync.interval_s * 1000))
             proposal.write(*link_key(hop), link, principal=f"controller:{hop.near}")

@@ -8,17 +8,17 @@ from souverix.v1 import advice_pb2, policy_pb2
 
 
 def advise(
-    counts: policy_pb2.ExplainPolicyResponse, unreachable: Collection[str]
+    counts: policy_pb2.ExplainPolicyResponse, unknown: Collection[str]
 ) -> tuple[advice_pb2.Advice, list[str]]:
-    """Returns the answer and its reasons. `counts` has the numbers of nodes, and `unreachable` the domains below that
-    cannot be reached.
+    """Returns the answer and its reasons. `counts` has the numbers of nodes, and `unknown` says why the present
+    state of some domains below is not known.
     """
     if counts.failed_count:
         return advice_pb2.ADVICE_UNSAFE, [
             f"{counts.failed_count} of {counts.node_count} nodes that should follow it are not healthy"
         ]
-    if unreachable:
-        return advice_pb2.ADVICE_UNKNOWN, [f"{each} cannot be reached" for each in unreachable]
+    if unknown:
+        return advice_pb2.ADVICE_UNKNOWN, list(unknown)
     if not counts.node_count:
         return advice_pb2.ADVICE_WAIT, [
             "no node follows it: others override it, or no node matches"

@@ -41,7 +41,6 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         subtree = self._state.authority.subtree_of(policy.domain)
         await self._replica.nodes.caught_up()
         freshness = freshness_of(self._replica)
-        unreachable = freshness.cut_off(subtree)
         snapshot = snapshot_of(self._replica, freshness, subtree)
         governed = snapshot.columns.in_domains(set(subtree)) & _matching(
             snapshot, f'policy = "{policy.id}"'
@@ -51,7 +50,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
             following_count=int((governed & _matching(snapshot, "drift.state = IN_SPEC")).sum()),
             failed_count=int((governed & _matching(snapshot, "health = FAILED")).sum()),
         )
-        reply.advice, reasons = advise(reply, unreachable)
+        reply.advice, reasons = advise(reply, freshness.why_unknown(subtree))
         reply.reasons.extend(reasons)
         return reply
 

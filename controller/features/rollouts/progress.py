@@ -159,10 +159,10 @@ def advance(
 
 
 def advise(
-    run: facts_pb2.RolloutRun, spec: rollout_pb2.RolloutSpec, unreachable: Sequence[str]
+    run: facts_pb2.RolloutRun, spec: rollout_pb2.RolloutSpec, unknown: Sequence[str]
 ) -> tuple[advice_pb2.Advice, list[str]]:
     """Tells whether it is safe to go on with a rollout, and why. `run` is the record of the domain that declares it.
-    `unreachable` names the domains below that cannot be reached.
+    `unknown` says why the present state of some domains below is not known.
     """
     problems = {
         name: sum(getattr(wave, name) for wave in run.waves)
@@ -173,8 +173,8 @@ def advise(
         return advice_pb2.ADVICE_UNSAFE, [f"nodes after their update: {text}"]
     if run.reason:
         return advice_pb2.ADVICE_WAIT, [run.reason]
-    if unreachable:
-        return advice_pb2.ADVICE_UNKNOWN, [f"{each} cannot be reached" for each in unreachable]
+    if unknown:
+        return advice_pb2.ADVICE_UNKNOWN, list(unknown)
     if run.silent_domains:
         text = f"no report on this target yet from {counted(run.silent_domains, 'domain')}"
         return advice_pb2.ADVICE_UNKNOWN, [text]

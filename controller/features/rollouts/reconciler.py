@@ -162,8 +162,8 @@ class RolloutReconciler(Reconciler[Run | str]):
         return is_active and not (nodes.spec.HasField("action") or nodes.spec.undoes)
 
     def _unreachable_children(self, domain: str) -> Collection[str]:
-        """Returns the domains directly below whose controllers cannot be reached."""
-        return freshness_of(self.replica).cut_off(self.state.authority.children_of(domain))
+        """Returns the domains directly below whose controllers cannot be reached, and have no sync to come."""
+        return freshness_of(self.replica).lost(self.state.authority.children_of(domain))
 
     def _write(
         self,

@@ -97,8 +97,8 @@ class RolloutReports(Part):
         subtree = self._state.authority.subtree_of(owner)
         await self._replica.nodes.caught_up()
         freshness = freshness_of(self._replica)
-        unreachable_domains = freshness.cut_off(subtree)
-        advice, reasons = advise(run, rollout.spec, list(unreachable_domains))
+        unreachable_domains = freshness.lost(subtree)
+        advice, reasons = advise(run, rollout.spec, freshness.why_unknown(subtree))
         reply.advice = advice
         reply.reasons.extend(reasons)
         snapshot = snapshot_of(self._replica, freshness, subtree)

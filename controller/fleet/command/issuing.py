@@ -57,12 +57,14 @@ def facts_of(
     controller: str,
     now_ms: int,
     traceparent: str = "",
+    wait_ms: int = 0,
 ) -> dict[str, facts_pb2.CommandFact]:
     """Returns one fact for each domain in `nodes_by_domain`, which maps domains to node ids. Raises `InvalidWrite`.
-    `traceparent` is the trace context that the later steps of the command join; empty if there is none.
+    `traceparent` is the trace context that the later steps of the command join; empty if there is none. `wait_ms` is
+    how long schedules keep the command from its last target; the default ttl begins after it.
     """
     check_action(request.action)
-    ttl_ms = _ttl_ms(request)
+    ttl_ms = _ttl_ms(request, wait_ms)
     for name in ("reason", "override_constraints"):
         if len(getattr(request, name).encode()) > MAX_REASON_BYTES:
             raise InvalidWrite(f"{name} is longer than {MAX_REASON_BYTES} bytes")
@@ -129,9 +131,9 @@ def _check_apply_config(apply: command_pb2.ApplyConfig) -> None:
         raise InvalidWrite("action.apply_config.policy_version names no policy")
 
 
-def _ttl_ms(request: command_pb2.IssueCommandRequest) -> int:
+def _ttl_ms(request: command_pb2.IssueCommandRequest, wait_ms: int) -> int:
     if not request.HasField("ttl"):
-        return DEFAULT_TTL_S * 1000
+        return min(DEFAULT_TTL_S * 1000 + wait_ms, MAX_TTL_S * 1000)
     ttl_ms: int = request.ttl.ToMilliseconds()
     if not 0 < ttl_ms <= MAX_TTL_S * 1000:
         raise InvalidWrite("ttl must be positive and at most 30 days", field="ttl")

@@ -1,8 +1,8 @@
-"""A link between two controllers, as one end sees it: its state machine (up or down), and when it was in sync.
+"""A link between two controllers, as one end sees it: its state machine, and when it was in sync.
 
 A controller cannot see whether a link below its child is up. So each end of a link records the link's transitions, and
 the records travel like all other events (docs/concepts/connectivity.md). A link without any record counts as up, so a
-federation without failures writes no records.
+federation without failures writes no records, except one for each periodic sync.
 
 Times are monotonic seconds, given as arguments. None means "never".
 """
@@ -14,7 +14,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from controller.fleet.connectivity.schedule import grace_s
 from controller.scheduling.token_bucket import TokenBucket
+from souverix.formatting import format_exact_duration
 from souverix.state_machine import Transition, Transitions
 
 #: Most transitions of one link that are recorded at once, and the long-term rate. The limits for a node's transitions
@@ -24,10 +26,13 @@ RECORDS_PER_S = 1 / 30
 
 
 class PeerLinkState(enum.IntEnum):
-    """The state of a link. The numbers are those of the protocol (`souverix.internal.v1.PeerLinkState`)."""
+    """The state of a link. The numbers are those of the protocol (`souverix.internal.v1.PeerLinkState`). SCHEDULED is
+    recorded as DOWN with the time of the next sync, because earlier releases take any other state for UP.
+    """
 
     UP = 1
     DOWN = 2
+    SCHEDULED = 3
 
 
 class PeerEvidence(enum.Enum):
@@ -36,7 +41,12 @@ class PeerEvidence(enum.Enum):
     LOST = "no session has stood for a while"
     VISITED = "the peer came by, and has been gone again for a while"
     IN_SYNC = "a session stands, and what waited has arrived"
+    SYNCED = "a periodic sync is complete"
+    OVERDUE = "the next periodic sync did not come in time"
 
+
+#: The reason in the record of a link whose periodic sync did not come.
+SYNC_OVERDUE = "sync_overdue"
 
 #: All transitions.
 TRANSITIONS: Final[Transitions[PeerLinkState, PeerEvidence]] = {
@@ -50,10 +60,43 @@ TRANSITIONS: Final[Transitions[PeerLinkState, PeerEvidence]] = {
         "what is beyond was known for the time of the visit",
         reason="visit_over",
     ),
-    (PeerLinkState.DOWN, PeerEvidence.IN_SYNC): Transition(
-        PeerLinkState.UP, "what is beyond the link is known again", reason="connection_detected"
+    **{
+        (state, PeerEvidence.IN_SYNC): Transition(
+            PeerLinkState.UP, "what is beyond the link is known again", reason="connection_detected"
+        )
+        for state in (PeerLinkState.DOWN, PeerLinkState.SCHEDULED)
+    },
+    **{
+        (state, PeerEvidence.SYNCED): Transition(
+            PeerLinkState.SCHEDULED, "the link is closed until the next sync", reason="synced"
+        )
+        for state in PeerLinkState
+    },
+    (PeerLinkState.SCHEDULED, PeerEvidence.OVERDUE): Transition(
+        PeerLinkState.DOWN, "the schedule no longer explains the absence", reason=SYNC_OVERDUE
+    ),
+    (PeerLinkState.SCHEDULED, PeerEvidence.LOST): Transition(
+        PeerLinkState.DOWN, "the link has no schedule any more", reason="connection_lost"
     ),
 }
+
+
+class NextSync(NamedTuple):
+    """The next session of a link that syncs periodically."""
+
+    due_s: float
+    overdue_s: float
+    interval_s: float
+
+    @classmethod
+    def after(cls, interval_s: float, now_s: float) -> NextSync:
+        """Returns the sync that follows one which has ended now."""
+        return cls.restored(now_s + interval_s, interval_s, now_s)
+
+    @classmethod
+    def restored(cls, due_s: float, interval_s: float, now_s: float) -> NextSync:
+        """Returns a sync that was announced earlier. If it was due while this end was away, it gets its grace now."""
+        return cls(due_s, max(due_s, now_s) + grace_s(interval_s), interval_s)
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +107,8 @@ class Contact:
     heard_s: float | None
     #: True if everything that waited when the session began has arrived; None if there is no session.
     in_sync: bool | None
+    #: None if the link has no schedule.
+    next_sync: NextSync | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +122,8 @@ class PeerChange:
     reason: str
     evidence: str
     heard_s: float
+    #: Set with the state SCHEDULED.
+    next_sync: NextSync | None = None
 
 
 @dataclass(slots=True)
@@ -89,6 +136,8 @@ class _Peer:
     rate: TokenBucket
     absent_from_s: float | None = None
     linked_from_s: float | None = None
+    #: The next sync as last recorded.
+    next_sync: NextSync | None = None
 
 
 class PeerLinks:
@@ -97,10 +146,17 @@ class PeerLinks:
     def __init__(self) -> None:
         self._peers: dict[str, _Peer] = {}
 
-    def restore(self, peer: str, state: PeerLinkState, heard_s: float | None, now_s: float) -> None:
+    def restore(
+        self,
+        peer: str,
+        state: PeerLinkState,
+        heard_s: float | None,
+        now_s: float,
+        next_sync: NextSync | None = None,
+    ) -> None:
         """Adds a peer with its recorded state. `heard_s` is when the peer was last heard before that record."""
-        reported_s = heard_s if state is PeerLinkState.DOWN else None
-        self._peers[peer] = _Peer(state, heard_s, reported_s, _rate(now_s))
+        reported_s = None if state is PeerLinkState.UP else heard_s
+        self._peers[peer] = _Peer(state, heard_s, reported_s, _rate(now_s), next_sync=next_sync)
 
     def __contains__(self, peer: str) -> bool:
         return peer in self._peers
@@ -125,8 +181,11 @@ class PeerLinks:
         reported_s = link.reported_s if transition.to is PeerLinkState.UP else None
         link.state = transition.to
         link.reported_s = link.heard_s
+        next_sync = None
+        if transition.to is PeerLinkState.SCHEDULED:
+            next_sync = link.next_sync = contact.next_sync
         return PeerChange(
-            peer, transition.to, transition.reason, detail, reported_s or link.heard_s
+            peer, transition.to, transition.reason, detail, reported_s or link.heard_s, next_sync
         )
 
 
@@ -142,17 +201,26 @@ def _evidence(
             link.linked_from_s = now_s
         linked_s = now_s - link.linked_from_s
         # On a busy link the two sides may rarely be in sync at the same moment. So a session that lasts counts, too.
-        if contact.in_sync or linked_s >= limit_s:
+        # A periodic sync that is complete ends at once, and is recorded then.
+        if (contact.in_sync and contact.next_sync is None) or linked_s >= limit_s:
             return PeerEvidence.IN_SYNC, f"a session has stood for {linked_s:.1f} s"
         return None, ""
     link.linked_from_s = None
     if link.absent_from_s is None:
         link.absent_from_s = now_s
     absent_s = now_s - link.absent_from_s
+    next_sync = contact.next_sync
+    if next_sync is not None and next_sync != link.next_sync:
+        return PeerEvidence.SYNCED, f"it syncs every {format_exact_duration(next_sync.interval_s)}"
     if absent_s < limit_s:
         return None, ""
+    if next_sync is not None and link.state is PeerLinkState.SCHEDULED:
+        if now_s < next_sync.overdue_s:
+            return None, ""
+        every, late = format_exact_duration(next_sync.interval_s), now_s - next_sync.due_s
+        return PeerEvidence.OVERDUE, f"it syncs every {every}, and is {late:.0f} s late"
     detail = f"no sync session for {absent_s:.1f} s, limit {limit_s:g} s"
-    if link.state is PeerLinkState.UP:
+    if link.state is not PeerLinkState.DOWN:
         return PeerEvidence.LOST, detail
     if link.reported_s is None or (link.heard_s is not None and link.heard_s > link.reported_s):
         return PeerEvidence.VISITED, detail

@@ -68,13 +68,15 @@ def mode_now(
 
 def controller_mode(domain: str, freshness: Freshness) -> connectivity_pb2.ConnectivityMode:
     """Returns the connectivity mode of a domain's controller, seen from here. A controller that cannot be reached
-    continues on its own, so it is AUTONOMOUS.
+    continues on its own, so it is AUTONOMOUS. Between two periodic syncs it is EDGE_CACHED.
     """
     reachable = freshness.reachable(domain)
     if reachable is None:
         return connectivity_pb2.CONNECTIVITY_MODE_UNSPECIFIED
     if reachable:
         return connectivity_pb2.CONNECTIVITY_MODE_LIVE
+    if freshness.schedules(domain):
+        return connectivity_pb2.CONNECTIVITY_MODE_EDGE_CACHED
     return connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS
 
 
@@ -100,6 +102,8 @@ def fill_present_link(node: node_pb2.Node, freshness: Freshness) -> None:
         view.ClearField("link")
         set_time(view.unreachable_since_time, unreachable_since_ms)
         set_span(view.last_known_age, max(0, freshness.now_ms - unreachable_since_ms))
+        if (next_sync_ms := freshness.next_sync_ms(node.domain)) is not None:
+            set_time(view.next_sync_time, next_sync_ms)
         _fill_debt(view, view.last_known, None, unreachable_since_ms, freshness, is_known=False)
         return
     measured = freshness.measured(node.id)

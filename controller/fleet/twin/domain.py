@@ -121,6 +121,8 @@ def compose_domain(facts: Facts, domain: str, freshness: Freshness) -> domain_pb
     unreachable_since_ms = freshness.unreachable_since_ms(domain)
     if unreachable_since_ms is not None:
         set_time(resource.unreachable_since_time, unreachable_since_ms)
+    if (next_sync_ms := freshness.next_sync_ms(domain)) is not None:
+        set_time(resource.next_sync_time, next_sync_ms)
     spec_key = Key(domain, subject, DOMAIN_SPEC)
     spec = facts.winner(spec_key)
     if spec is not None:

@@ -19,12 +19,21 @@ from typing import Protocol
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from controller.fleet.connectivity.schedule import Schedule
 from controller.fleet.connectivity.spectrum import AUTONOMOUS_AFTER_S
 from controller.fleet.connectivity.table import ConnectivityTable, Measured
 from controller.fleet.facts import Facts, timestamp
-from controller.fleet.twin.hops import Hop, hops_between, is_kept_open, recorded_down_since_ms
+from controller.fleet.twin.hops import (
+    Hop,
+    hops_between,
+    is_kept_open,
+    recorded_down_since_ms,
+    recorded_link,
+    schedule_in,
+)
 from federation.state.data_policy import BLOBS, OBSERVATIONS, restricting_domain
 from federation.state.state import State
+from souverix.internal.v1 import facts_pb2
 from souverix.v1 import data_policy_pb2
 
 
@@ -86,6 +95,7 @@ class Freshness:
         self.known_ms = now_ms - log_age_ms
         self._live_view = live_view
         self._unreachable_since: dict[str, int | None] = {}
+        self._schedules: dict[str, Sequence[Schedule]] = {}
         self._state = state
         self.own_domain = own_domain
         self.now_ms = now_ms
@@ -133,8 +143,21 @@ class Freshness:
                 unreachable[domain] = since_ms
         return unreachable
 
+    def lost(self, domains: Sequence[str]) -> list[str]:
+        """Returns the domains that are `cut_off`, except those that sync periodically and are on time."""
+        return [domain for domain in self.cut_off(domains) if not self.schedules(domain)]
+
+    def why_unknown(self, domains: Sequence[str]) -> list[str]:
+        """Returns a sentence for each domain that is `cut_off`."""
+        return [
+            f"{domain} {'is between two syncs' if self.schedules(domain) else 'cannot be reached'}"
+            for domain in self.cut_off(domains)
+        ]
+
     def is_between_syncs(self, domain: str) -> bool:
         """Tells whether a domain's controller cannot be reached only because links are closed until the next sync."""
+        if self.schedules(domain):
+            return True
         hops = self._hops_to(domain)
         down = [
             hop
@@ -142,6 +165,23 @@ class Freshness:
             if self.link_down_since_ms(hop, hops[passed:]) is not None
         ]
         return bool(down) and not any(is_kept_open(self._state.authority, hop) for hop in down)
+
+    def schedules(self, domain: str) -> Sequence[Schedule]:
+        """Returns the schedules of the periodic links towards a domain's controller, nearest first. Empty unless they
+        are on time, and are the only reason why it cannot be reached.
+        """
+        if domain not in self._schedules:
+            is_closed = not self._is_old and self.unreachable_since_ms(domain) is not None
+            self._schedules[domain] = self._schedules_of(self._hops_to(domain)) if is_closed else ()
+        return self._schedules[domain]
+
+    def next_sync_ms(self, domain: str) -> int | None:
+        """Returns when the first of `schedules` is due, in milliseconds since the epoch; None if there is none."""
+        return next((schedule.next_ms for schedule in self.schedules(domain)), None)
+
+    def link_schedule(self, hop: Hop) -> Schedule | None:
+        """Returns the schedule of a link that is closed until its next periodic sync, as its nearer end recorded it."""
+        return schedule_in(recorded_link(self._past or self._state, hop))
 
     def kept_data(self, domain: str) -> Sequence[data_policy_pb2.KeptData]:
         """Returns what is missing here of a domain, because a data policy keeps it elsewhere."""
@@ -187,6 +227,8 @@ class Freshness:
             if since_s is not None and self._live_view.now_s - since_s >= report_delay_s:
                 return None
             heard_ms = self._last_heard().get((hop, *rest)[-1].far, 0)
+            if not rest and (schedule := self.link_schedule(hop)) is not None:
+                heard_ms = max(heard_ms, min(schedule.last_ms, self.known_ms))
             return max(heard_ms, self._known_until_ms(self._live_view, hop.far, report_delay_s))
         up_before_ms = self.now_ms - int(report_delay_s * 1000)
         return recorded_down_since_ms(self._state, hop, up_before_ms)
@@ -203,6 +245,23 @@ class Freshness:
             if (since_ms := self.link_down_since_ms(hop, hops[passed:])) is not None
         ]
         return min(since_times_ms, default=None)
+
+    def _schedules_of(self, hops: Sequence[Hop]) -> Sequence[Schedule]:
+        """Returns the schedules of the closed links on a path; none if one of its links has failed."""
+        schedules = []
+        for hop in hops:
+            link = recorded_link(self._past or self._state, hop)
+            if (schedule := schedule_in(link)) is not None:
+                schedules.append(schedule)
+            elif link.state == facts_pb2.PEER_LINK_STATE_DOWN or self._is_seen_down(hop):
+                return ()
+        return schedules
+
+    def _is_seen_down(self, hop: Hop) -> bool:
+        """Tells whether a hop is a link of this replica, and has no session now."""
+        live_view = self._live_view if self._past is None else None
+        is_own = hop.near == self._state.controller
+        return is_own and live_view is not None and not live_view.reach.link_up(hop.far)
 
     def _known_until_ms(self, live_view: LiveView, controller: str, report_delay_s: float) -> int:
         """Returns until when the next hop to a controller had delivered everything (ms since the epoch); 0: never."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from typing import Final, NamedTuple
 
+from controller.fleet.connectivity.schedule import Schedule
 from controller.fleet.facts import Facts, arrived_ms, effective_ms
 from federation.events.aspects import PEER_LINK
 from federation.events.identifiers import Key
@@ -72,6 +73,22 @@ def is_kept_open(table: AuthorityTable, hop: Hop) -> bool:
 def link_key(hop: Hop) -> Key[facts_pb2.PeerLink]:
     """Returns the key under which the nearer end records the hop."""
     return Key(hop.domain, f"controllers/{hop.far}", PEER_LINK)
+
+
+def recorded_link(facts: Facts, hop: Hop) -> facts_pb2.PeerLink:
+    """Returns what the nearer end has recorded about a hop; an empty record if there is nothing."""
+    write = facts.winner(link_key(hop))
+    if write is None or write.origin.controller != hop.near:
+        return facts_pb2.PeerLink()
+    return write.body()
+
+
+def schedule_in(link: facts_pb2.PeerLink) -> Schedule | None:
+    """Returns the schedule of a link that is closed until its next periodic sync; None for any other link."""
+    if not link.HasField("next_sync_time"):
+        return None
+    times = (link.last_heard_time, link.next_sync_time, link.sync_interval)
+    return Schedule(*(each.ToMilliseconds() for each in times))
 
 
 def recorded_down_since_ms(facts: Facts, hop: Hop, up_before_ms: float = math.inf) -> int | None:

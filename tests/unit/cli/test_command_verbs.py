@@ -69,7 +69,7 @@ async def test_a_command_carries_targets_semantics_and_ttl(
     assert list(first.targets.nodes) == ["n1", "n2"]
     assert first.action.ping.payload == "hi"
     assert first.semantics == command_pb2.DELIVERY_SEMANTICS_AT_LEAST_ONCE
-    assert first.ttl.seconds == 300
+    assert not first.HasField("ttl")
     assert (second.targets.domain, second.targets.include_subtree) == ("a", True)
     assert second.semantics == command_pb2.DELIVERY_SEMANTICS_AT_MOST_ONCE
     assert second.ttl.seconds == 13500

@@ -7,6 +7,7 @@ import math
 from controller.features.attention.conditions import AttentionKind, CheckResult, Condition
 from controller.features.attention.fact_check import CheckContext, domain_check, subject_check
 from controller.fleet.attention.rules import Severity
+from controller.fleet.connectivity.peer_links import SYNC_OVERDUE
 from controller.fleet.facts import authority_in, state_of
 from controller.fleet.set_back import (
     REPEATS_OF_A_REPAIR,
@@ -18,8 +19,8 @@ from controller.fleet.twin.hops import (
     CONTINUOUS,
     Hop,
     controller_chain,
-    link_key,
     recorded_down_since_ms,
+    recorded_link,
 )
 from federation.events import aspects
 from federation.events.clock import wall_ms_of
@@ -34,7 +35,7 @@ CONTROLLER_CUT_OFF = AttentionKind(
     group_step="get peers",
 )
 
-#: A periodic session is overdue after this many intervals without one: one session may be missed.
+#: A link that is up only at times, and has announced no sync, is missed after this many intervals.
 OVERDUE_INTERVALS = 2.0
 
 #: Default interval of periodic sessions: 15 minutes.
@@ -57,11 +58,10 @@ def check_parent_link(context: CheckContext, domain: str) -> CheckResult:
     since_ms = recorded_down_since_ms(facts, hop)
     if since_ms is None:
         return CheckResult()
-    due_ms = since_ms + _grace_period_ms(record)
+    link = recorded_link(facts, hop)
+    due_ms = since_ms + _grace_period_ms(record, link)
     if context.now_ms < due_ms:
         return CheckResult(requeue_at_ms=None if math.isinf(due_ms) else int(due_ms))
-    write = facts.winner(link_key(hop))
-    link = write.body() if write is not None else facts_pb2.PeerLink()
     reason = link.reason.replace("_", " ") or "no reason was recorded"
     evidence = f" ({link.evidence} at detection)" if link.evidence else ""
     nodes = 0
@@ -83,10 +83,15 @@ def check_parent_link(context: CheckContext, domain: str) -> CheckResult:
     return CheckResult((condition,))
 
 
-def _grace_period_ms(record: authority_pb2.AuthorityRecord) -> float:
-    """Returns how long a controller may be without its parent before this is an item; forever in manual mode."""
+def _grace_period_ms(record: authority_pb2.AuthorityRecord, link: facts_pb2.PeerLink) -> float:
+    """Returns how long a controller may be without its parent before this is an item; forever in manual mode.
+
+    Only the end of a link knows whether a periodic sync has come, so only its record makes the sync overdue.
+    """
     mode = record.sync.mode
-    if mode == authority_pb2.SYNC_MODE_MANUAL:
+    if link.reason == SYNC_OVERDUE:
+        return 0.0
+    if mode == authority_pb2.SYNC_MODE_MANUAL or link.HasField("next_sync_time"):
         return math.inf
     if mode in CONTINUOUS:
         return 0.0

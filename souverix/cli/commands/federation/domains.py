@@ -15,7 +15,7 @@ from souverix.cli.output.table import Minor, Wide
 from souverix.cli.output.times import parse_duration, parse_time
 from souverix.cli.requests import fill, send
 from souverix.cli.resources import NodeImpact, Resource
-from souverix.cli.results import labels, marks, note_freshness, present_rows
+from souverix.cli.results import due, labels, marks, note_freshness, present_rows
 from souverix.cli.session import Session
 from souverix.cli.waiting import add_wait, check_fields
 from souverix.client import Client
@@ -132,6 +132,7 @@ DOMAINS = Resource(
         "MASTER": "authority.record.master_of_record",
         Minor("TERM"): "authority.term_path",
         Minor("AS OF"): "as_of_time",
+        Minor("NEXT SYNC"): lambda domain: due(domain, "next_sync_time"),
         "MARKS": marks,
         Wide("LABELS"): labels,
     },

@@ -21,7 +21,16 @@ from souverix.cli.output.output import as_document, styled
 from souverix.cli.output.table import NOTHING, Key, Minor
 from souverix.cli.output.times import format_time, parse_duration, seconds_of
 from souverix.cli.requests import send
-from souverix.cli.results import Columns, age, columns_of, exact_time, present, present_rows, word
+from souverix.cli.results import (
+    Columns,
+    age,
+    columns_of,
+    due,
+    exact_time,
+    present,
+    present_rows,
+    word,
+)
 from souverix.cli.session import Session, Verbs
 from souverix.client import StatusCode
 from souverix.client.errors import Refused, WaitedTooLong
@@ -52,6 +61,7 @@ STREAM: Columns = {
 PEER_COLUMNS: Columns = {
     **columns_of("controller", "domain", "role", "state"),
     "SEEN": "last_seen_time",
+    "NEXT SYNC": lambda peer: due(peer, "next_sync_time"),
     "BEHIND": "lag.behind",
     "BACKLOG": lambda peer: str(backlog_of(peer.lag)) if peer.HasField("lag") else "",
     Minor("SKEW"): "clock_skew",
@@ -123,7 +133,7 @@ def _peer_text(peer: controller_pb2.Peer) -> Text:
     if lag == "in sync":
         text.append(f"; {lag}")
     else:
-        text.append(f"\n  {lag}", style="yellow")
+        text.append(f"\n  {lag}", style="" if peer.HasField("next_sync_time") else "yellow")
     if peer.limit_waits or peer.limit_uses:
         text.append("\n  limit used: ").append_text(_limit_used(peer))
     return text
@@ -149,7 +159,9 @@ def _label(domain: domain_pb2.Domain, peer: controller_pb2.Peer | None) -> Text:
         state.append((f"as of {age(domain, 'as_of_time')} ago", ""))
     else:
         state.append(("nothing received yet", "yellow"))
-    if domain.HasField("unreachable_since_time"):
+    if domain.HasField("next_sync_time"):
+        state.append((f"next sync {due(domain, 'next_sync_time')}", ""))
+    elif domain.HasField("unreachable_since_time"):
         state.append((f"out of reach for {age(domain, 'unreachable_since_time')}", "yellow"))
     lines = [
         Text("  ").join(styled(*part) for part in authority),

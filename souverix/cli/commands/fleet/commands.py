@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 import click
 
 from souverix.cli import listing, options, verbs
+from souverix.cli.commands.fleet.command_waits import note_waits, result_expected_s, wait_text
 from souverix.cli.confirmation import FEW_NODES, confirm, dry_run, yes_option
 from souverix.cli.documents import read_configuration, refuse_secret
 from souverix.cli.encryption import for_node
@@ -25,7 +27,8 @@ from souverix.cli.results import (
     show_table,
 )
 from souverix.cli.session import Session, Verbs
-from souverix.cli.waiting import add_wait
+from souverix.cli.waiting import add_wait, check_fields
+from souverix.client import Client
 from souverix.client.errors import BadInput, ClientError, WaitedTooLong
 from souverix.formatting import counted, enum_field_name, format_duration, whole_numbers
 from souverix.settings.options import combined, option
@@ -116,7 +119,19 @@ COMMANDS = Resource(
     metavar="COMMAND",
     example="6f3c…",
 )
-add_wait(COMMANDS, "done=true")
+
+
+def _check(client: Client, name: str, conditions: Sequence[str]) -> str:
+    """The `Check` of a command. A finished command cannot change, so then its last known state counts."""
+    unmet = check_fields(COMMANDS, client, name, conditions)
+    command = client.call(command_pb2.GetCommandRequest(name=name)).command
+    if unmet:
+        return wait_text(command.waits[0]) if command.waits else unmet
+    with Client(replace(client.context, current=not command.done)) as confirming:
+        return check_fields(COMMANDS, confirming, name, conditions)
+
+
+add_wait(COMMANDS, "done=true", _check, current=False)
 _issue_options = combined(
     click.argument("nodes", nargs=-1, metavar="[NODE]..."),
     options.target_options,
@@ -128,9 +143,8 @@ _issue_options = combined(
     ),
     option(
         "--ttl DURATION",
-        "When the command expires; at most 30d.",
+        "When the command expires; at most 30d. Default: 5m, after the next sync or visit if targets wait for one.",
         type=parse_duration,
-        default="5m",
     ),
     option(
         "--wait",
@@ -138,8 +152,8 @@ _issue_options = combined(
     ),
     option(
         "--wait-timeout DURATION",
-        "Longest wait with --wait. If it passes, the exit code is 7 and the command continues. Default: the"
-        f" ttl and {WAIT_MARGIN_S:g}s.",
+        "Longest wait with --wait. If it passes, the exit code is 7 and the command continues. Default:"
+        f" {WAIT_MARGIN_S:g}s after the command has expired and its results are expected.",
         type=parse_duration,
     ),
     options.reason_option,
@@ -170,6 +184,7 @@ def _issue(session: Session, action: command_pb2.Action, option_values: dict[str
     if not (has_few_targets or option_values.get("yes", True) or option_values["validate_only"]):
         confirm(session, dry_run(session, request).command.target_count, option_values)
     reply = session.connection.call(request)
+    note_waits(session, reply.command)
     if option_values["validate_only"]:
         present_rows(session, reply, FORECASTS, reply.forecasts)
         session.output.note(
@@ -183,7 +198,7 @@ def _issue(session: Session, action: command_pb2.Action, option_values: dict[str
             reply.command,
             seconds_of(wait_timeout)
             if wait_timeout
-            else seconds_of(option_values["ttl"]) + WAIT_MARGIN_S,
+            else result_expected_s(reply.command) + WAIT_MARGIN_S,
         )
         return
     present_write(session, reply, _issued(reply.command))
@@ -433,7 +448,9 @@ def describe_command(session: Session, name: str) -> None:
 
 
 def _watch(session: Session, name: str) -> None:
-    replies = (reply for reply, _ in _changes(session, _fetch(session, name)))
+    command = _fetch(session, name)
+    note_waits(session, command)
+    replies = (reply for reply, _ in _changes(session, command))
     listing.print_changes(session, replies, DELIVERIES)
     _require_success(_fetch(session, name))
 
@@ -471,4 +488,5 @@ def _present(
         session.output.line()
         empty_note = "all nodes succeeded" if only_failed else "the controller knows no targets yet"
         show_table(session, DELIVERIES, deliveries.deliveries, empty_note)
+        note_waits(session, command)
     return command

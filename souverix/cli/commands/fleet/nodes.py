@@ -55,6 +55,8 @@ def mode(node: node_pb2.Node) -> Cell:
     if not connectivity.HasField("unreachable_since_time"):
         return word(connectivity.link, "mode")
     since = age(connectivity, "unreachable_since_time")
+    if connectivity.HasField("next_sync_time"):
+        return word(connectivity.last_known, "mode").append(f" as of {since} ago")
     return styled(
         f"unknown {since} (was {enum_field_name(connectivity.last_known, 'mode')})", "magenta"
     )

@@ -15,7 +15,7 @@ from souverix.cli import listing, options, verbs
 from souverix.cli.commands.federation.domains import fetch_domains
 from souverix.cli.output.output import styled
 from souverix.cli.output.table import Minor
-from souverix.cli.results import Columns, coloured, note_freshness, present_rows, show_table
+from souverix.cli.results import Columns, coloured, due, note_freshness, present_rows, show_table
 from souverix.cli.session import Session
 from souverix.formatting import enum_field_name
 from souverix.v1 import domain_pb2
@@ -53,6 +53,7 @@ COLUMNS: Columns = {
     Minor("SEVERITY"): "summary.drift.severity",
     "CONFLICTS": "summary.open_conflict_count",
     "AS OF": "as_of_time",
+    Minor("NEXT SYNC"): lambda domain: due(domain, "next_sync_time"),
     # The wide columns come last, so that a narrow terminal keeps the numbers in the row.
     "CONNECTIVITY": lambda domain: _counts(domain.summary.modes, "mode"),
     Minor("PHASES"): lambda domain: _counts(domain.summary.phases, "phase"),
@@ -72,7 +73,8 @@ def overview(session: Session, domain: str, watch: bool, limit: int, **as_of: An
     """Count nodes by connectivity, phase, health, version and drift, for a domain and all domains below.
 
     Each line includes the domains below. CONTROLLER shows how the domain's controller is connected to the one that
-    you ask. If a controller cannot be reached, its nodes are UNKNOWN. Without DOMAIN, all domains are shown.
+    you ask. If a controller cannot be reached, its nodes are UNKNOWN. One that syncs periodically and is on time is
+    EDGE_CACHED; its nodes are UNKNOWN between two syncs. Without DOMAIN, all domains are shown.
 
     \b
     souverixctl get overview region-a

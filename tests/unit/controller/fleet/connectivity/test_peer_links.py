@@ -8,6 +8,7 @@ from controller.fleet.connectivity.peer_links import (
     RECORDS_BURST,
     TRANSITIONS,
     Contact,
+    NextSync,
     PeerChange,
     PeerEvidence,
     PeerLinks,
@@ -15,12 +16,20 @@ from controller.fleet.connectivity.peer_links import (
 )
 from souverix.internal.v1 import facts_pb2
 
-UP, DOWN = PeerLinkState.UP, PeerLinkState.DOWN
+UP, DOWN, SCHEDULED = PeerLinkState.UP, PeerLinkState.DOWN, PeerLinkState.SCHEDULED
 E = PeerEvidence
 LIMIT_S = 10.0
 CHILD = "edge-zone-a1-control"
 
-EXPECTED = {(UP, E.LOST): DOWN, (DOWN, E.VISITED): DOWN, (DOWN, E.IN_SYNC): UP}
+EXPECTED = {
+    (UP, E.LOST): DOWN,
+    (DOWN, E.VISITED): DOWN,
+    (DOWN, E.IN_SYNC): UP,
+    **{(state, E.SYNCED): SCHEDULED for state in PeerLinkState},
+    (SCHEDULED, E.IN_SYNC): UP,
+    (SCHEDULED, E.OVERDUE): DOWN,
+    (SCHEDULED, E.LOST): DOWN,
+}
 
 
 @pytest.mark.parametrize("state", PeerLinkState)
@@ -33,7 +42,7 @@ def test_every_state_by_every_piece_of_evidence(
 
 
 def test_numbers_are_the_wires() -> None:
-    assert {s.name: int(s) for s in PeerLinkState} == {
+    assert {s.name: int(s) for s in (UP, DOWN)} == {
         name.removeprefix("PEER_LINK_STATE_"): number
         for name, number in facts_pb2.PeerLinkState.items()
         if number
@@ -140,3 +149,24 @@ def test_a_flapping_link_is_recorded_at_a_bounded_rate_and_its_last_state_always
         change = linked(links, now_s)
         last = change.state if change is not None else last
     assert last is UP
+
+
+def test_a_periodic_link_is_recorded_once_for_each_sync_and_is_down_when_one_is_overdue() -> None:
+    links, changes = watched(), []
+    for now_s in range(3000):
+        synced_s = min(now_s // 900, 1) * 900.0
+        contact = Contact(synced_s, None, NextSync.after(900.0, synced_s))
+        if change := links.update(CHILD, contact, LIMIT_S, now_s):
+            changes.append((now_s, change.state, change.reason, change.heard_s))
+    assert changes == [
+        (0, SCHEDULED, "synced", 0.0),
+        (900, SCHEDULED, "synced", 900.0),
+        (1920, DOWN, "sync_overdue", 900.0),
+    ]
+
+
+def test_a_sync_that_was_due_while_this_end_was_away_gets_its_grace_after_the_start() -> None:
+    links, missed = PeerLinks(), NextSync.restored(-5000.0, 900.0, 0.0)
+    links.restore(CHILD, SCHEDULED, -5900.0, 0.0, missed)
+    contact = Contact(None, None, missed)
+    assert [s for s in range(300) if links.update(CHILD, contact, LIMIT_S, s)] == [120]

@@ -1,0 +1,49 @@
+"""When a controller or node that connects at intervals is expected, and when it is overdue."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from souverix.v1 import connectivity_pb2
+
+#: Longest interval that a peer or node can announce, in seconds. Commands do not live longer.
+MAX_INTERVAL_S = 30 * 86_400.0
+
+#: Seconds in which a far link is set up, with a failed attempt before it.
+CONNECT_S = 120.0
+
+#: Seconds by which any connection may be late, however short the interval is.
+MIN_GRACE_S = 10.0
+
+#: Share of a long interval by which a connection may be late. Timers drift, and machines restart.
+LATE_SHARE = 0.1
+
+
+def grace_s(interval_s: float) -> float:
+    """Returns the seconds by which a connection may be late. After that, the absence counts like a lost link."""
+    return max(MIN_GRACE_S, min(interval_s, CONNECT_S), LATE_SHARE * interval_s)
+
+
+class Schedule(NamedTuple):
+    """The connections of a controller or node. Times are in milliseconds since the epoch."""
+
+    last_ms: int
+    next_ms: int
+    interval_ms: int
+
+    def first_after(self, time_ms: int) -> int:
+        """Returns the first connection at or after a time, of the last one and those to come."""
+        if time_ms <= self.last_ms:
+            return self.last_ms
+        missed = max(0, -((self.next_ms - time_ms) // max(1, self.interval_ms)))
+        return self.next_ms + missed * self.interval_ms
+
+
+def schedule_of_node(link: connectivity_pb2.LinkState) -> Schedule | None:
+    """Returns the schedule of a node that is between two visits, and on time; None for any other node."""
+    if link.mode != connectivity_pb2.CONNECTIVITY_MODE_EDGE_CACHED or not link.HasField(
+        "return_time"
+    ):
+        return None
+    times = (link.last_seen_time, link.return_time, link.sync_interval)
+    return Schedule(*(each.ToMilliseconds() for each in times))

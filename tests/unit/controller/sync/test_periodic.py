@@ -1,0 +1,131 @@
+"""A region that syncs every 15 minutes, with a zone below it: what each level shows, and what commands are told."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from controller.config.sections import SyncSection
+from controller.replica.node_rules import freshness_of
+from souverix.v1 import attention_pb2, command_pb2, controller_pb2, domain_pb2
+from souverix.v1.connectivity_pb2 import ConnectivityMode
+from tests.unit.controller.harness import Controller, as_caller
+from tests.unit.controller.linked_federation import Tree, tree_in
+from tools.lab.waiting import until
+
+INTERVAL_S = 900
+
+
+@pytest.fixture
+async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
+    """global ── area ┄┄ region, with a node. Only the region's own settings say that it syncs periodically."""
+    async with tree_in(tmp_path) as running:
+        top = running.add("global")
+        running.add("area", "global")
+        region = running.add("region", "area")
+        region.config = dataclasses.replace(region.config, sync=SyncSection("periodic"))
+        await running.start()
+        await region.create_node("n1", "region")
+        await until(lambda: region.links.parent is None, "the end of the first sync")
+        await sync(running)
+        await until(lambda: len(top.replica.nodes.columns) == 1, "the node at the top")
+        yield running
+
+
+async def sync(tree: Tree) -> None:
+    """Makes the region sync now, and waits until the top knows of it."""
+    top, began_ms = tree["global"], freshness_of(tree["global"].replica).now_ms
+    async for _ in tree["region"].links.sync_now(20):
+        pass
+    due_ms = began_ms + INTERVAL_S * 1000 - 2
+    await until(
+        lambda: (freshness_of(top.replica).next_sync_ms("region") or 0) >= due_ms, "the sync"
+    )
+
+
+async def domain_at(place: Controller, domain: str) -> Any:
+    request = domain_pb2.GetDomainRequest(name=f"domains/{domain}")
+    return (await place.api.get_domain(request, as_caller())).domain
+
+
+async def peer_at(place: Controller, controller: str) -> Any:
+    reply = await place.api.list_peers(controller_pb2.ListPeersRequest(), as_caller())
+    return next(peer for peer in reply.peers if peer.controller == controller)
+
+
+async def cut_off_at(place: Controller) -> list[str]:
+    await place.idle()
+    reply = await place.stub.ListAttentionItems(attention_pb2.ListAttentionItemsRequest())
+    kind = attention_pb2.ATTENTION_KIND_CONTROLLER_CUT_OFF
+    return [item.cause for item in reply.items if item.kind == kind]
+
+
+async def issue(place: Controller, **fields: Any) -> Any:
+    request = command_pb2.IssueCommandRequest(
+        targets={"nodes": ["n1"]}, action={"ping": {}}, **fields
+    )
+    return (await place.api.issue_command(request, as_caller())).command
+
+
+async def test_every_level_shows_it_on_time_also_after_a_restart_of_the_parent(tree: Tree) -> None:
+    top, area, region = tree.places.values()
+    for _ in range(2):
+        for place, far in ((top, "region"), (area, "region"), (region, "area")):
+            shown = await domain_at(place, far)
+            assert shown.controller_mode == ConnectivityMode.CONNECTIVITY_MODE_EDGE_CACHED
+            assert abs(shown.next_sync_time.seconds - shown.as_of_time.seconds - INTERVAL_S) < 20
+            assert not await cut_off_at(place)
+        for place, peer in ((area, region), (region, area)):
+            shown = await peer_at(place, peer.name)
+            assert (shown.state, shown.last_error) == (controller_pb2.PEER_STATE_SCHEDULED, "")
+        await area.stop()
+        await area.start()
+        await until(lambda: area.session_up() and bool(area.links.next_syncs), "the area's start")
+        await until(lambda: top.links.link_up(area.name), "the link to the area")
+
+
+async def test_only_the_parent_finds_it_overdue_and_a_level_cut_off_from_it_does_not(
+    tree: Tree,
+) -> None:
+    top, area, region = tree.places.values()
+    await region.stop()
+    await top.stop()
+    await area.clock.advance(seconds=INTERVAL_S + 125)
+    await until(lambda: not freshness_of(area.replica).schedules("region"), "the record")
+    peer = await peer_at(area, region.name)
+    assert peer.state == controller_pb2.PEER_STATE_DISCONNECTED
+    assert "overdue" in peer.last_error
+    await area.clock.advance(seconds=5)
+    assert any("sync overdue" in cause for cause in await cut_off_at(area))
+    await area.stop()
+    await top.start()
+    assert not (await domain_at(top, "region")).HasField("next_sync_time")
+    assert not any("overdue" in cause for cause in await cut_off_at(top))
+
+
+async def test_a_command_outlasts_the_next_sync_by_default_and_a_shorter_one_is_warned_of(
+    tree: Tree,
+) -> None:
+    top = tree["global"]
+    short = await issue(top, ttl={"seconds": 300})
+    assert [(wait.node_count, wait.expires_first) for wait in short.waits] == [(1, True)]
+    assert "syncs only every 15m" in short.waits[0].cause
+    command = await issue(top)
+    (wait,) = command.waits
+    assert not wait.expires_first
+    assert command.expire_time.seconds >= wait.delivery_time.seconds + 300
+    assert wait.result_time.seconds - wait.delivery_time.seconds == INTERVAL_S
+    assert not (await issue(tree["region"])).waits
+    await until(lambda: has(tree["area"], short), "the command")
+    await sync(tree)
+    request = command_pb2.GetCommandRequest(name=short.name)
+    arrived = (await top.api.get_command(request, as_caller())).command
+    assert [wait.expires_first for wait in arrived.waits] == [False]
+
+
+def has(place: Controller, command: Any) -> bool:
+    return command.name in set(place.state.subjects_of("region", "commands"))
