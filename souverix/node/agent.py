@@ -158,13 +158,16 @@ class Agent:
         fetch_payload = fetch_payload or partial(
             payloads.fetch, source=partial(download, settings.controllers, lambda: None)
         )
-        self._applier = Applier(self._reporter, self._components, fetch_payload)
+        self._applier = Applier(self._reporter, self._components, fetch_payload, self._is_linked)
         programs = DecommissionHooks(settings.decommissioning, state_dir, node)
         scripts = Scripts(settings.scripts, state_dir)
         workers = Workers(self._applier, programs, scripts, logs, self._restart)
         self._commands = Commands(self._ledger, workers, self._result_ready, telemetry)
         telemetry.gauge(BACKLOG, lambda: [(self._backlog.waiting,)])
-        telemetry.gauge(LINKED, lambda: [(int(self._link.state is LinkState.LINKED),)])
+        telemetry.gauge(LINKED, lambda: [(int(self._is_linked()),)])
+
+    def _is_linked(self) -> bool:
+        return self._link.state is LinkState.LINKED
 
     async def run(self, stop: asyncio.Event) -> None:
         """Run the agent until `stop` is set. Starts without a controller, too. Raises StateUnavailable."""

@@ -26,6 +26,10 @@ class PayloadUnavailable(PayloadError):
     code, reason = grpc.StatusCode.UNAVAILABLE, "PAYLOAD_UNAVAILABLE"
 
 
+class PayloadPostponed(PayloadUnavailable):
+    """The limits of this process's own link forbid the download, usually for hours."""
+
+
 class PayloadDamaged(PayloadError):
     """The content does not match the digest, and was given up. Begin again."""
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from souverix.payloads.download import Pieces, Source
-from souverix.payloads.errors import PayloadUnavailable
+from souverix.payloads.errors import PayloadPostponed
 from souverix.payloads.files import on_disk
 from souverix.payloads.link_limits import MIB, NO_LIMITS, LinkBudget, LinkLimits
 from souverix.trust.durable_files import write_durably
@@ -66,7 +66,7 @@ class LimitedLink:
         obstacle = self._budget.obstacle(datetime.now(UTC))
         await self._save(f"{digest}: {obstacle}" if obstacle else "", SAVE_EVERY_BYTES)
         if obstacle:
-            raise PayloadUnavailable(obstacle)
+            raise PayloadPostponed(obstacle)
 
     async def _save(self, waits: str, min_bytes: int) -> None:
         """Writes the usage down if it is another day, something else waits, or so many bytes more were carried."""

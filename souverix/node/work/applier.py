@@ -8,6 +8,7 @@ configuration belong to none of them, the configuration is kept as a file for ot
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -22,14 +23,29 @@ from souverix.node.updates.records import RESTART, Target, Update
 from souverix.node.updates.states import State
 from souverix.node.work.components import Components
 from souverix.node.work.local_events import WARNING
+from souverix.node.work.payloads import held_bytes
 from souverix.node.work.reporter import Reporter
-from souverix.payloads.errors import PayloadAbsent, PayloadError
+from souverix.payloads.errors import (
+    PayloadAbsent,
+    PayloadError,
+    PayloadPostponed,
+    PayloadUnavailable,
+)
 from souverix.payloads.files import is_digest
 from souverix.trust.documents import Json, document_of, sha256_digest
 from souverix.v1 import command_pb2
 
 CHECK_S = 30.0
 """Seconds between two checks whether the node still has its desired state."""
+
+MAX_FETCH_PAUSE_S = 15.0
+"""Longest pause before a command asks again for content that did not arrive. The first one is a second."""
+
+MAX_STALL_S = 600.0
+"""How long a command waits for the next byte of content while the node is linked. Later commands wait behind it."""
+
+MAX_OUTAGE_S = 24 * 3600.0
+"""The same while the node is cut off. Its desired state waits meanwhile."""
 
 MAX_NAME_BYTES = 128
 """Longest id of a policy, and longest version, in bytes, by the protocol."""
@@ -46,10 +62,17 @@ Fetch = Callable[[str, Path], Awaitable[object]]
 class Applier:
     """Applies what is wanted of one node."""
 
-    def __init__(self, reporter: Reporter, components: Components, fetch: Fetch) -> None:
+    def __init__(
+        self,
+        reporter: Reporter,
+        components: Components,
+        fetch: Fetch,
+        is_linked: Callable[[], bool],
+    ) -> None:
         self.reporter = reporter
         self._components = components
         self._fetch = fetch
+        self._is_linked = is_linked
         self._log = EventLog(reporter.identity.node)
         self._desired: command_pb2.ApplyConfig | None = None
         self._received = asyncio.Event()
@@ -172,7 +195,7 @@ class Applier:
         """
         persistent = self._components.persistent_target(name)
         try:
-            target = await self._with_content(name, target)
+            target = await self._wait_for_content(name, target)
         finally:
             self._components.fetching.pop(name, None)
         update = await self._components.update_to(name, replace(target, standing=persistent))
@@ -181,6 +204,25 @@ class Applier:
         if update is not None and update.state is not State.SUCCEEDED:
             raise UpdateFailed(f"{update.state}: {update.reason}")
         return update
+
+    async def _wait_for_content(self, name: str, target: Target) -> Target:
+        """Like `_with_content`, but outlasts a cut, or the restart of a relay or controller. Raises UpdateFailed."""
+        directory = self._components.payloads(name)
+        most_bytes, pause_s, stalled_s, progress_s = -1, 0.0, 0.0, 0.0
+        while True:
+            try:
+                return await self._with_content(name, target)
+            except UpdateFailed as error:
+                if (held := held_bytes(target.payload, directory)) > most_bytes:
+                    most_bytes, pause_s, stalled_s, progress_s = held, 0.5, 0.0, time.monotonic()
+                is_over = stalled_s > MAX_STALL_S or time.monotonic() - progress_s > MAX_OUTAGE_S
+                cause = error.__cause__
+                may_come = isinstance(cause, PayloadUnavailable)
+                if is_over or not may_come or isinstance(cause, PayloadPostponed):
+                    raise
+            pause_s = min(2 * pause_s, MAX_FETCH_PAUSE_S)
+            await asyncio.sleep(pause_s)
+            stalled_s += pause_s * self._is_linked()
 
     async def _with_content(self, name: str, target: Target) -> Target:
         """Fetches the content of a version that the component does not have.

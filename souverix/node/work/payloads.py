@@ -28,6 +28,14 @@ async def fetch(digest: str, directory: Path, source: Source) -> Path:
     return path
 
 
+def held_bytes(digest: str, directory: Path) -> int:
+    """Returns how much of an incomplete payload is in a directory."""
+    try:
+        return (directory / name_of(digest)).with_suffix(".part").stat().st_size
+    except OSError:
+        return 0
+
+
 def _is_intact(path: Path, digest: str) -> bool:
     try:
         with path.open("rb") as file:

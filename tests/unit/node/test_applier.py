@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -17,9 +18,10 @@ from souverix.node.storage.identity import Identity
 from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, ComponentSettings
 from souverix.node.updates.records import Measured, Record, Target, Update, write_record
 from souverix.node.updates.states import State
-from souverix.node.work.applier import Applier
+from souverix.node.work.applier import MAX_OUTAGE_S, MAX_STALL_S, Applier
 from souverix.node.work.components import Components
 from souverix.node.work.reporter import Reporter
+from souverix.payloads.errors import NoRoom, PayloadError, PayloadPostponed, PayloadUnavailable
 from souverix.v1 import command_pb2, node_pb2
 from tests.unit.node.made_up import NODE, SetClock, database
 from tools.lab.waiting import until
@@ -47,11 +49,15 @@ class Node:
             components=self.components,
             max_report_age_s=3600.0,
         )
-        self.applier = Applier(reporter, self.components, self._fetch)
+        self.applier = Applier(reporter, self.components, self._fetch, lambda: self.is_linked)
+        self.is_linked = True
+        self.error: PayloadError | None = None
         self.asked: list[str] = []
 
     async def _fetch(self, digest: str, directory: Path) -> None:
         self.asked.append(digest)
+        if self.error:
+            raise self.error
         if digest == SLOW:
             await asyncio.Event().wait()
 
@@ -96,6 +102,27 @@ async def test_what_has_arrived_of_a_content_is_kept_for_the_next_attempt(tmp_pa
         await until(lambda: node.asked == [SLOW])
     assert part.exists()
     assert not old.exists()
+
+
+@pytest.mark.usefixtures("clock")
+@pytest.mark.parametrize(
+    ("error", "is_linked", "waits_s"),
+    [
+        (PayloadPostponed("it waits until 22:00"), True, 0.0),
+        (NoRoom("the disk is full"), True, 0.0),
+        (PayloadUnavailable("the parent is away"), True, MAX_STALL_S),
+        (PayloadUnavailable("the relay is away"), False, MAX_OUTAGE_S),
+    ],
+)
+async def test_a_command_waits_for_content_that_may_still_come_but_not_for_ever(
+    tmp_path: Path, error: PayloadError, is_linked: bool, waits_s: float
+) -> None:
+    node = Node(tmp_path)
+    node.error, node.is_linked = error, is_linked
+    began_s = time.monotonic()
+    with pytest.raises(UpdateFailed, match=str(error)):
+        await node.applier.apply(wanted("2", QUICK), "c1")
+    assert time.monotonic() - began_s == pytest.approx(waits_s, rel=0.05, abs=0.5)
 
 
 @pytest.mark.parametrize(

@@ -68,7 +68,10 @@ class Desk:
             collected_logs=logs.kept,
         )
         applier = Applier(
-            reporter, components, partial(fetch, source=partial(download, (), lambda: None))
+            reporter,
+            components,
+            partial(fetch, source=partial(download, (), lambda: None)),
+            lambda: True,
         )
         self.finished: list[str] = []
         self.ledger = Ledger(store, NODE)
