@@ -70,7 +70,8 @@ def test_a_periodic_zone_closes_its_link_and_opens_it_when_asked(
         assert steps[-1].in_sync
         assert region.policy_version(ZONE, "p") == "v1"
         wait_until(lambda: _is_closed(zone), "the link is closed again")
-        assert _backlog(zone) == 0
+        wait_until(lambda: _backlog(zone) == 1, "only the record of this sync waits")
+        assert _parent(zone).lag.backlog.policy_updates == 0
 
 
 def test_a_standby_sends_who_asks_for_links_to_the_master(replicated: LocalFederation) -> None:
