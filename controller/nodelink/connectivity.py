@@ -22,7 +22,7 @@ from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.connectivity.table import ABSENT_MODES, Change, Disconnect
 from controller.fleet.facts import exists, home_of, timestamp
 from controller.fleet.twin.node_flags import HAS_LINK, may_be
-from controller.nodelink.connectivity_history import ChangeQueue, PendingChange
+from controller.nodelink.connectivity_history import STORM_NODES, ChangeQueue, PendingChange
 from controller.nodelink.link import Link
 from controller.nodelink.links import RETIME_FACTOR, Links
 from controller.replica.journal import Journal
@@ -141,6 +141,10 @@ class ConnectivityRecorder:
                     await asyncio.sleep(self._commits.wait_s(now_s))
             if now_s >= end_s:
                 return
+            if len(self._queue) >= STORM_NODES:
+                # Each search for due changes visits all that wait, so do not search again for each new one.
+                await asyncio.sleep(1 / COMMITS_PER_S)
+                continue
             turn_s = self._queue.wait_s(now_s)
             wait_s = end_s - now_s if turn_s is None else min(turn_s, end_s - now_s)
             try:

@@ -10,6 +10,7 @@ from __future__ import annotations
 from itertools import islice
 from typing import NamedTuple
 
+from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.connectivity.table import Change
 from controller.scheduling.token_bucket import TokenBucket
 
@@ -22,6 +23,11 @@ TRANSITIONS_PER_S = 1 / 30
 #: Nodes whose rate is remembered before idle ones are dropped. If more nodes than this are active, the limit becomes
 #: twice their number.
 MAX_TRACKED_NODES = 20_000
+
+#: While this many nodes wait to be recorded, RETURNING and REPLAYING are recorded only once they have lasted for
+#: `PASSING_S`. Most returns are over by then, and cause one event or none.
+STORM_NODES = 10
+PASSING_S = 3.0
 
 
 class PendingChange(NamedTuple):
@@ -42,6 +48,9 @@ class ChangeQueue:
         #: node even if many nodes change at once.
         self._max_tracked = MAX_TRACKED_NODES
 
+    def __len__(self) -> int:
+        return len(self._waiting)
+
     def note(self, change: Change) -> None:
         """Adds a change. It replaces an earlier one of the same node."""
         earlier = self._waiting.pop(change.node, None)
@@ -50,16 +59,34 @@ class ChangeQueue:
 
     def take_due(self, now_s: float, limit: int) -> list[PendingChange]:
         """Removes and returns at most `limit` transitions that are due."""
-        due = (node for node in self._waiting if self._rate_of(node, now_s).take(now_s))
+        due = (
+            node
+            for node in self._waiting
+            if self._held_s(node, now_s) <= 0 and self._rate_of(node, now_s).take(now_s)
+        )
         return [self._waiting.pop(node) for node in list(islice(due, limit))]
 
     def wait_s(self, now_s: float) -> float | None:
         """Returns the seconds until the next transition is due, or None if none waits."""
-        return min((self._rate_of(n, now_s).wait_s(now_s) for n in self._waiting), default=None)
+        waits_s = (
+            max(self._held_s(node, now_s), self._rate_of(node, now_s).wait_s(now_s))
+            for node in self._waiting
+        )
+        return min(waits_s, default=None)
 
     def clear(self) -> None:
         """Drops all waiting transitions. The next mastership determines the modes itself."""
         self._waiting.clear()
+
+    def _held_s(self, node: str, now_s: float) -> float:
+        """Returns for how long a change is still held back because it will probably be replaced."""
+        change = self._waiting[node].change
+        is_passing = change.mode in (Mode.RETURNING, Mode.REPLAYING)
+        return (
+            change.at_s + PASSING_S - now_s
+            if is_passing and len(self._waiting) >= STORM_NODES
+            else 0.0
+        )
 
     def _rate_of(self, node: str, now_s: float) -> TokenBucket:
         rate = self._rates.get(node)

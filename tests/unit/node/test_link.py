@@ -384,3 +384,16 @@ def test_a_challenge_of_another_size_ends_the_stream() -> None:
     effects = link.receive(challenged(b"short"), 0.0)
     assert isinstance(effects[-1], LinkClosed)
     assert effects[-1].trigger is Trigger.PROTOCOL_BROKEN
+
+
+def test_a_new_timing_is_answered_at_once_and_then_kept() -> None:
+    link = without_heartbeat(linked())
+    timing = nodelink_pb2.HeartbeatTiming(
+        heartbeat_interval=duration(40), silence_limit=duration(60)
+    )
+    link.receive(frame(heartbeat_timing=timing), 1.0)
+    heartbeat = next(link.sendable(1.0))
+    assert isinstance(heartbeat, SendHeartbeat)
+    link.sent(heartbeat, 1.0)
+    assert link.heartbeat_due_s() == 41.0
+    assert link.tick(60.0) == []

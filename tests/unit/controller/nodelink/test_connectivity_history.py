@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import weakref
+from dataclasses import replace
 
 import pytest
 
@@ -11,6 +12,8 @@ from controller.fleet.connectivity.table import Change
 from controller.fleet.connectivity.timing import Timing
 from controller.nodelink import connectivity_history
 from controller.nodelink.connectivity_history import (
+    PASSING_S,
+    STORM_NODES,
     TRANSITIONS_BURST,
     TRANSITIONS_PER_S,
     ChangeQueue,
@@ -159,3 +162,48 @@ def test_a_link_is_removed_once_and_not_in_place_of_its_successor() -> None:
     links.add(new)
     assert not links.remove(old)
     assert links.get("n1") is new
+
+
+def test_in_a_storm_only_replays_that_last_are_recorded() -> None:
+    queue = ChangeQueue()
+    queue.note(replace(change(0, "alone"), mode=Mode.RETURNING))
+    assert len(queue.take_due(0.0, 100)) == 1
+    for number in range(STORM_NODES + 1):
+        queue.note(replace(change(0, f"n{number}"), mode=Mode.REPLAYING))
+    queue.note(change(0, "n0"))
+    assert [each.change.node for each in queue.take_due(0.0, 100)] == ["n0"]
+    assert queue.wait_s(0.0) == PASSING_S
+    assert len(queue.take_due(PASSING_S, 100)) == STORM_NODES
+
+
+def told_intervals(held: Link) -> list[int]:
+    return [frame.heartbeat_timing.heartbeat_interval.seconds for frame in held._outbox]  # noqa: SLF001
+
+
+def test_each_link_is_judged_by_the_interval_that_its_agent_was_told() -> None:
+    links = Links(10_000, TIMING)
+    earlier, present = link("earlier", 0.0), link("present", 0.0)
+    present.takes_timing = True
+    links.add(earlier)
+    links.add(present)
+    for nodes in (10_000, 9_000):
+        links.expect(nodes)
+        links.retime(0.0)
+    assert (told_intervals(earlier), told_intervals(present)) == ([], [40])
+    assert (links.is_alive(earlier, 4.0), links.is_alive(present, 59.0)) == (False, True)
+    links.expect(2)
+    links.retime(39.0)
+    assert told_intervals(present) == [40, 1]
+    assert links.is_alive(present, 45.0), "the new timing may still be under way"
+    assert not links.is_alive(present, 100.0)
+
+
+def test_no_more_agents_are_told_an_interval_than_may_answer() -> None:
+    links = Links(10_000, TIMING)
+    for number in range(600):
+        links.add(held := link(f"n{number}", 0.0))
+        held.takes_timing = True
+    links.expect(600)
+    for told in (250, 500, 600, 600):
+        links.retime(0.0)
+        assert sum(len(told_intervals(held)) for held in links) == told

@@ -1,0 +1,64 @@
+"""The timing of heartbeats by the number of nodes, and the thresholds that follow it."""
+
+from __future__ import annotations
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from controller.config.sections import AgentsSection, LogSection
+from controller.fleet.connectivity.spectrum import Mode, Thresholds
+from controller.fleet.connectivity.table import ConnectivityTable, Disconnect
+from controller.fleet.connectivity.timing import MAX_NOTICE_S, Timing
+from souverix.node.link.dialling import MAX_SPREAD_S
+from souverix.node.link.link import MAX_HEARTBEAT_SHARE, MAX_SILENCE_LIMIT_S
+
+
+def timing_of(nodes: int, lease_ttl_s: float = LogSection().lease_ttl_s) -> Timing:
+    agents = AgentsSection()
+    return Timing(nodes, agents.heartbeat_interval_s, agents.max_heartbeats_per_s, lease_ttl_s)
+
+
+def modes(table: ConnectivityTable, now_s: float) -> list[Mode]:
+    return [change.mode for changes in table.sweep(now_s) for change in changes]
+
+
+def large_zone() -> ConnectivityTable:
+    table = ConnectivityTable()
+    table.follow(timing_of(10_000))
+    table.linked("n1", "zone", 0, 0.0)
+    return table
+
+
+@given(st.integers(0, 625))
+def test_a_small_zone_keeps_the_configured_times(nodes: int) -> None:
+    timing = timing_of(nodes)
+    assert (timing.interval_s, timing.node_silence_s, timing.master_silence_s) == (2.5, 7.5, 5.0)
+    assert timing.adapted(Thresholds()) == Thresholds()
+
+
+@given(st.integers(0, 10**6), st.floats(1, 60))
+def test_agents_can_keep_to_every_timing_whatever_the_lease(nodes: int, lease_ttl_s: float) -> None:
+    timing = timing_of(nodes, lease_ttl_s)
+    assert timing.interval_s == timing_of(nodes).interval_s
+    assert timing.interval_s <= MAX_HEARTBEAT_SHARE * timing.master_silence_s + 1e-9
+    assert lease_ttl_s <= timing.master_silence_s <= MAX_SILENCE_LIMIT_S
+    assert timing.spread_s <= MAX_SPREAD_S
+    assert timing.master_silence_s + timing.spread_s <= timing.failover_s
+    assert timing.node_silence_s + timing.adapted(Thresholds()).autonomous_after_s <= MAX_NOTICE_S
+
+
+def test_a_node_is_not_autonomous_for_the_pause_that_it_was_told() -> None:
+    table = large_zone()
+    table.unlinked("n1", Disconnect("connection_lost", ""), 0.0, stopped=False)
+    assert modes(table, timing_of(10_000).spread_s + 1) == []
+    assert modes(table, 43.0) == [Mode.AUTONOMOUS]
+
+
+def test_one_late_heartbeat_delays_no_node_but_a_slow_link_does() -> None:
+    table, seen = large_zone(), []
+    rtts_s = [5.0, 0.01, 0.01, 0.01, 1.5, 1.5, 1.5, 1.5]
+    for second in range(40 * len(rtts_s)):
+        if second % 40 == 0:
+            table.heard("n1", rtts_s[second // 40], 0, second)
+        seen += [(second, mode) for mode in modes(table, second)]
+    assert seen == [(4 * 40 + 85, Mode.DELAYED)]

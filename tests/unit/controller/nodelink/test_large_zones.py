@@ -1,0 +1,122 @@
+"""A zone with many nodes, over real streams: the timing of heartbeats, and returns that cannot be held up."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from controller.nodelink import admission
+from federation.events.aspects import EXISTENCE
+from souverix.agent.v1 import nodelink_pb2
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import connectivity_pb2, node_pb2
+from tests.federation_fixture import ROOT
+from tests.unit.controller.agent_controllers import Directory, link_state
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, ScriptedRelay
+from tools.lab.waiting import until
+
+PATIENT = {"handshake_timeout": {"seconds": 120}}
+
+
+async def link(served: Controller, node: str, *, takes_timing: bool = True) -> ScriptedAgent:
+    await served.create_node(node)
+    agent = ScriptedAgent(served, node)
+    assert (await agent.greet(takes_heartbeat_timing=takes_timing)).HasField("welcome")
+    await until(lambda: link_state(served, node) is not None)
+    return agent
+
+
+async def test_the_interval_follows_the_zone_on_links_that_stand(tmp_path: Path) -> None:
+    directory = Directory(tmp_path, heartbeat_interval_s=1.0, max_heartbeats_per_s=0.1)
+    async with directory.served() as served:
+        await served.create_node("n1")
+        relay = ScriptedRelay(served)
+        assert (await relay.greet()).welcome.heartbeat_interval.seconds == 1
+        await relay.bring(0, "n1", takes_heartbeat_timing=True)
+        timing = (await relay.hear_node(0)).response.heartbeat_timing
+        assert (timing.heartbeat_interval.seconds, timing.silence_limit.seconds) == (10, 15)
+        await relay.say(heartbeats={"number": 1})
+        direct = await link(served, "n2")
+        assert (await direct.hear("heartbeat_timing")).heartbeat_timing.silence_limit.seconds == 30
+        await relay.request(0, goodbye={"reason": "the agent stops"})
+        assert (await direct.hear("heartbeat_timing")).heartbeat_timing.silence_limit.seconds == 15
+
+
+async def test_the_next_master_knows_the_size_of_the_zone_before_its_nodes_are_back(
+    tmp_path: Path,
+) -> None:
+    directory = Directory(tmp_path, max_heartbeats_per_s=0.1)
+    async with directory.served() as first:
+        agents = [await link(first, f"n{number}") for number in range(4)]
+        first.host.node_links.stop()
+        await agents[-1].hear("goodbye")
+    async with directory.served() as second:
+        await until(lambda: len(second.replica.connectivity) == 4)
+        welcome = (await ScriptedAgent(second).greet()).welcome
+        assert (welcome.heartbeat_interval.seconds, welcome.silence_limit.seconds) == (40, 60)
+        assert link_state(second, "n2").mode == connectivity_pb2.CONNECTIVITY_MODE_LIVE
+
+
+async def test_a_second_agent_makes_the_controller_ask_for_the_first(directory: Directory) -> None:
+    async with directory.served() as served:
+        first = await link(served, "n1")
+        refused = await ScriptedAgent(served).greet()
+        assert refused.goodbye.reason == nodelink_pb2.LINK_END_DUPLICATE
+        assert await first.hear("heartbeat_timing")
+
+
+async def test_silent_callers_hold_up_no_return(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(admission, "PLACES", 1)
+    monkeypatch.setattr(admission, "MAX_HOLD_S", 1e6)
+    async with Directory(tmp_path, max_replays=1).served() as served:
+        for node in ("no-proof", "no-backlog", "n1"):
+            await served.create_node(node)
+        no_proof, no_backlog = (ScriptedAgent(served, node) for node in ("no-proof", "no-backlog"))
+        await no_proof.say(hello=no_proof.hello())
+        await no_proof.hear("challenge")
+        await no_backlog.greet(backlog_reports=1000, oldest_report=1)
+        await no_backlog.hear("replay_turn")
+        agent = ScriptedAgent(served)
+        await agent.greet(backlog_reports=1, oldest_report=1)
+        await agent.replay(1, nodelink_pb2.Report(actual_state=node_pb2.ActualState()))
+        assert await agent.hear("lock_released")
+
+
+async def test_a_node_that_leaves_its_relay_waits_no_longer(tmp_path: Path) -> None:
+    async with Directory(tmp_path, arrivals_per_s=0.1).served() as served:
+        await link(served, "n1")
+        await served.create_node("n2")
+        waiting = served.host.node_links.link_manager.admission
+        relay = ScriptedRelay(served)
+        await relay.greet()
+        await relay.request(0, hello=ScriptedAgent(served, "n2").hello(**PATIENT))
+        await until(lambda: waiting.waiting == 1)
+        await relay.close(0)
+        assert (await relay.hear_node(0)).HasField("closed")
+        assert waiting.waiting == 0
+
+
+async def test_a_node_that_is_deleted_during_its_handshake_gets_no_link(served: Controller) -> None:
+    agent = ScriptedAgent(served)
+    await agent.say(hello=agent.hello())
+    challenge = await agent.hear("challenge")
+    gone = facts_pb2.Existence(exists=False)
+    await served.replica.journal().submit(
+        lambda p: p.write(ROOT, "nodes/n1", EXISTENCE, gone, principal="user:alice")
+    )
+    await agent.say(proof=agent.proof(challenge))
+    assert (await agent.hear()).goodbye.reason == nodelink_pb2.LINK_END_UNKNOWN_NODE
+
+
+async def test_a_full_zone_takes_its_own_nodes_back_and_challenges_no_other(tmp_path: Path) -> None:
+    async with Directory(tmp_path, max_links=2).served() as served:
+        agents = [await link(served, node) for node in ("n1", "n2")]
+        assert (await ScriptedAgent(served, run=agents[0].run).greet()).HasField("welcome")
+        await served.create_node("n3")
+        other = ScriptedAgent(served, "n3")
+        await other.say(hello=other.hello())
+        assert "max_links" in (await other.hear()).goodbye.message
