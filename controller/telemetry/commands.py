@@ -5,15 +5,15 @@ All belong to the trace that is named in the command's event.
 
 from __future__ import annotations
 
+from functools import cache
+
 from controller.fleet.command.delivery import TERMINAL, Target
 from controller.fleet.command.messages import subject_of_command
 from federation.events.aspects import COMMAND, DELIVERY
-from federation.events.identifiers import Key
 from federation.state.state import Applied, State
 from souverix.agent.v1 import nodelink_pb2
 from souverix.telemetry.context import parse
 from souverix.telemetry.port import Attributes, Kind, Telemetry
-from souverix.v1 import command_pb2
 
 _FINISHED = {int(state): state.name for state in TERMINAL}
 
@@ -38,20 +38,23 @@ class CommandTraces:
 
     def note(self, applied: Applied) -> None:
         """Records the outcomes, found in a commit, of commands that this controller issued."""
+        # A command names all its nodes, so it is read once for the commit.
+        traceparent_of = cache(self._own_traceparent)
         for key in applied.of(DELIVERY):
-            self._note_delivery(key)
+            _, command_id, node = key.subject.split("/", 2)
+            traceparent = traceparent_of(key.domain, command_id)
+            delivery = key.read(self._state) if traceparent else None
+            if delivery is not None and delivery.state in _FINISHED:
+                target = Target(key.domain, command_id, node)
+                detail = {"souverix.delivery.state": _FINISHED[delivery.state]}
+                self._record("command.outcome", "INTERNAL", target, traceparent, detail)
 
-    def _note_delivery(self, key: Key[command_pb2.Delivery]) -> None:
-        _, command_id, node = key.subject.split("/", 2)
-        written = self._state.winner(key)
-        fact = self._state.winner(Key(key.domain, subject_of_command(command_id), COMMAND))
-        if written is None or fact is None:
-            return
-        state, command = written.body().state, fact.body()
-        if state in _FINISHED and command.issuing_controller == self._controller:
-            target = Target(key.domain, command_id, node)
-            detail = {"souverix.delivery.state": _FINISHED[state]}
-            self._record("command.outcome", "INTERNAL", target, command.traceparent, detail)
+    def _own_traceparent(self, domain: str, command_id: str) -> str:
+        """Returns the trace context of a command that this controller issued; empty for any other."""
+        command = COMMAND.read(self._state, domain, subject_of_command(command_id))
+        if command is None or command.issuing_controller != self._controller:
+            return ""
+        return command.traceparent
 
     def _record(
         self, name: str, kind: Kind, target: Target, traceparent: str, detail: Attributes

@@ -39,6 +39,7 @@ from controller.rpc.writes import write
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import InvalidField, NotFound, OutOfReach, WrongState
 from federation.events.aspects import COMMAND, COMMAND_CANCEL
+from federation.events.codec import Write
 from federation.events.identifiers import Key
 from federation.state.state import Applied, State
 from souverix.internal.v1 import facts_pb2
@@ -271,6 +272,8 @@ class _DeliveryView:
         self._command_id = command_id
         self._subject = subject_of_command(command_id)
         self._targets: dict[str, Target] = {}
+        #: The write that each delivery had when it was last yielded as changed.
+        self._changes: dict[str, Write | None] = {}
         #: The nodes whose deliveries are in a terminal state.
         self.finished: set[str] = set()
 
@@ -288,7 +291,11 @@ class _DeliveryView:
                 previous_nodes = set(self._targets)
                 yield from (node for node in self.items() if node not in previous_nodes)
             elif key.subject.startswith(f"{self._subject}/"):
-                yield key.subject.rpartition("/")[2]
+                # A watch that lags shows the latest write already for an earlier commit.
+                node, write = key.subject.rpartition("/")[2], self._state.winner(key)
+                if node not in self._changes or self._changes[node] != write:
+                    self._changes[node] = write
+                    yield node
 
     def keys(self, item: str) -> Iterable[Key]:
         """Returns the keys that a delivery is composed of."""

@@ -106,9 +106,10 @@ class RolloutReconciler(Reconciler[Run | str]):
                 if key.subject.startswith("nodes/") and not lives_in(self.state, *key[:2]):
                     nodes.forget(key.subject.partition("/")[2])
                     self.queue.add(run)
-        for _, subject, _ in applied.of(DELIVERY):
-            self.queue.add(f"nodes/{subject.rpartition('/')[2]}")
         kinds = self.state.table.subjects
+        for domain, subject, _ in applied.of(DELIVERY):
+            if (domain, "attempts") in kinds:
+                self.queue.add(f"nodes/{subject.rpartition('/')[2]}")
         for domain, subject, _ in applied.of(ACTUAL_STATE, LINK_STATE):
             if (domain, "attempts") in kinds and self.state.siblings(attempt_key(domain, subject)):
                 self.queue.add(subject)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left, insort
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
@@ -39,11 +40,24 @@ NAMED_NODES = 3
 
 @dataclass(slots=True)
 class _Failures:
-    """The nodes at which a command ended badly, with the final state."""
+    """The nodes at which a command ended badly, with the final state. Nothing is sorted or counted again for each node."""
 
     first_ms: int
     last_ms: int
     nodes: dict[str, command_pb2.DeliveryState] = field(default_factory=dict)
+    sorted_nodes: list[str] = field(default_factory=list)
+    counts: Counter[command_pb2.DeliveryState] = field(default_factory=Counter)
+
+    def add(self, node: str, state: command_pb2.DeliveryState) -> None:
+        self.discard(node)
+        self.nodes[node] = state
+        self.counts[state] += 1
+        insort(self.sorted_nodes, node)
+
+    def discard(self, node: str) -> None:
+        if node in self.nodes:
+            self.counts[self.nodes.pop(node)] -= 1
+            del self.sorted_nodes[bisect_left(self.sorted_nodes, node)]
 
 
 class CommandFailures(Tracker):
@@ -80,7 +94,7 @@ class CommandFailures(Tracker):
         if context.now_ms >= end_ms or not failures.nodes:
             del self._failures[command]
             return CheckResult()
-        counts = Counter(failures.nodes.values())
+        counts = +failures.counts
         states = ", ".join(
             f"{enum_name(command_pb2.DeliveryState.DESCRIPTOR, state)} at {counts[state]}"
             for state in sorted(counts, key=lambda state: (-SEVERITIES[state], state))
@@ -92,7 +106,7 @@ class CommandFailures(Tracker):
             f"commands/{command_id}",
             max(SEVERITIES[state] for state in counts),
             failures.first_ms,
-            f"{states} of its nodes: {some_of(sorted(failures.nodes), NAMED_NODES)}",
+            f"{states} of its nodes: {some_of(failures.sorted_nodes, NAMED_NODES)}",
             f"souverixctl describe command {command_id}",
             nodes=len(failures.nodes),
         )
@@ -107,8 +121,8 @@ class CommandFailures(Tracker):
         if delivery.state in SEVERITIES:
             ended_ms = optional_ms(delivery, "update_time") or wall_ms_of(write.stamp)
             failures = self._failures.setdefault(command, _Failures(ended_ms, ended_ms))
-            failures.nodes[node] = delivery.state
+            failures.add(node, delivery.state)
             failures.first_ms = min(failures.first_ms, ended_ms)
             failures.last_ms = max(failures.last_ms, ended_ms)
         elif command in self._failures:
-            self._failures[command].nodes.pop(node, None)
+            self._failures[command].discard(node)
