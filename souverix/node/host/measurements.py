@@ -28,6 +28,7 @@ PROGRAM_PACKAGES = (
     "settings",
     "state_machine",
     "telemetry",
+    "transport",
     "trust",
     "v1",
 )
