@@ -26,6 +26,7 @@ from federation.sync.effects import Close
 from federation.sync.session import Session
 from federation.sync.settings import HEARTBEAT_MS, PeerRole, Settings
 from souverix.internal.v1 import sync_pb2, sync_pb2_grpc
+from souverix.transport.path import MAX_WINDOW_BYTES
 from souverix.trust.channels import ClientTls, open_channel
 from souverix.trust.files import Credentials
 from souverix.v1 import authority_pb2
@@ -41,15 +42,16 @@ MAX_PROBE_INTERVAL_S = 15.0
 #: Maximum size of a message on the link: one frame of joined runs and its envelope, with a reserve.
 MAX_MESSAGE_BYTES = 4 * 1024 * 1024
 
-#: Time in seconds for a session with a renewed certificate to begin exchanging events; also the pause before the next
-#: try.
-CHANGE_OVER_TIMEOUT_S = 15.0
+#: Pause in seconds before the next try to open a session with a renewed certificate.
+CHANGE_OVER_RETRY_S = 15.0
 
+#: gRPC sends no pings: on a thin link they wait behind data, and their timeout ends a link that lives. The session has
+#: its own heartbeats and its own window.
 CHANNEL_OPTIONS = [
     ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
     ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
-    ("grpc.keepalive_time_ms", 10_000),
-    ("grpc.keepalive_timeout_ms", 5_000),
+    ("grpc.http2.bdp_probe", 0),
+    ("grpc.http2.lookahead_bytes", MAX_WINDOW_BYTES),
     ("grpc.initial_reconnect_backoff_ms", 200),
     ("grpc.max_reconnect_backoff_ms", 2_000),
 ]
@@ -135,19 +137,15 @@ class Dialer:
         successor = self._begin(journal, strategy)
         live = asyncio.create_task(successor.driver.live.wait())
         try:
-            async with asyncio.timeout(CHANGE_OVER_TIMEOUT_S):
-                await asyncio.wait(
-                    {live, successor.task, current.task}, return_when=asyncio.FIRST_COMPLETED
-                )
-        except TimeoutError:
-            _log.warning(
-                "timed out connecting to the parent with the renewed certificate; will retry"
+            # The successor ends by itself if the parent is silent.
+            await asyncio.wait(
+                {live, successor.task, current.task}, return_when=asyncio.FIRST_COMPLETED
             )
         finally:
             live.cancel()
         if not successor.driver.live.is_set():
             await cancel_and_wait(successor.task)
-            await asyncio.wait({current.task}, timeout=CHANGE_OVER_TIMEOUT_S)
+            await asyncio.wait({current.task}, timeout=CHANGE_OVER_RETRY_S)
             self._renewed.set()
             return current
         await self._links.wait_until_drained(current.driver)
@@ -175,6 +173,7 @@ class Dialer:
                 batch_events=strategy.batch_events,
                 heartbeat_ms=min(HEARTBEAT_MS, int(strategy.frequency_s * 1000)),
                 backlog_events=self._backlog_events(),
+                path_of=self._links.path_of,
             ),
         )
         return SessionDriver(self._replica, journal, session, self._links, address)
@@ -256,7 +255,7 @@ async def _send_frames(
     driver: SessionDriver,
 ) -> None:
     try:
-        while (frame := await driver.outgoing.get()) is not None:
+        while (frame := await driver.next_frame()) is not None:
             await call.write(sync_pb2.ConnectRequest(frame=frame))
         await call.done_writing()
     except (grpc.aio.AioRpcError, asyncio.InvalidStateError):

@@ -39,14 +39,17 @@ from federation.sync.effects import (
     Live,
     Send,
 )
+from federation.sync.link.transport import PeerTooSlow
 from federation.sync.name_claims import receive_on_link
 from federation.sync.outbox import LogReading
+from federation.sync.pacing import holds_only_reports
 from federation.sync.session import Session
 from federation.sync.settings import PeerRole
 from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
 from federation.writes.run_verification import RunVerifier
 from souverix.internal.v1 import event_pb2, sync_pb2
+from souverix.transport.path import MAX_SILENCE_S
 
 _log = logging.getLogger(__name__)
 
@@ -59,67 +62,15 @@ COMPARE_AGAIN_MS = 1_000
 #: Frames with which two sides find where their versions of a stream diverge.
 COMPARING_FRAMES = frozenset({"find_fork", "fork_found", "truncate", "show_run", "run_shown"})
 
-#: Interval in seconds at which a session checks its timers. Heartbeats and silence are measured in seconds.
+#: Interval in seconds at which a session checks its timers, and sends the reports that wait.
 TICK_S = 1.0
 
 #: Pause in seconds before the next try after the log was unavailable.
 RETRY_S = 0.5
 
-#: Time in seconds for the goodbye to arrive, and for the peer to end its side. Callers that wait for the end are
-#: delayed by this time.
+#: Time in seconds, beyond the round trip, for the goodbye to arrive, and for the peer to end its side. Callers that
+#: wait for the end are delayed by this time.
 GOODBYE_TIMEOUT_S = 1.0
-
-#: Maximum number of waiting frames: all forwarded writes that may be in progress, and as many acknowledgements.
-MAX_FRAMES = 8192
-
-#: Maximum size in bytes of the waiting frames, without runs: four times the chunks that a peer requests at once.
-MAX_BYTES = 64 * 1024 * 1024
-
-
-class PeerTooSlow(Exception):
-    """The queue is full: the peer does not read, or reads too slowly."""
-
-
-class Outgoing:
-    """The outgoing frames of one session, in order, until the queue is closed.
-
-    The peer's credit limits runs, and its own requests limit the chunks of blobs. Nothing limits the other frames, such
-    as forwarded writes and acknowledgements. So a peer that reads too slowly could fill this process's memory. Above
-    the limits, the session ends. A later session continues from the positions of the streams.
-    """
-
-    def __init__(self) -> None:
-        self._frames: asyncio.Queue[tuple[sync_pb2.Frame, int] | None] = asyncio.Queue()
-        self._bytes = 0
-        self._closed = False
-
-    def put(self, frame: sync_pb2.Frame, size_bytes: int = 0) -> None:
-        """Adds a frame. Give `size_bytes` if nothing else limits such frames. Frames after `close` are dropped.
-
-        Raises `PeerTooSlow`.
-        """
-        if self._closed:
-            return
-        if self._frames.qsize() >= MAX_FRAMES or self._bytes + size_bytes > MAX_BYTES:
-            raise PeerTooSlow(
-                f"the peer reads too slowly: {self._frames.qsize()} frames wait to be sent"
-            )
-        self._bytes += size_bytes
-        self._frames.put_nowait((frame, size_bytes))
-
-    def close(self) -> None:
-        """Closes the queue. `get` still returns the frames in it."""
-        if not self._closed:
-            self._closed = True
-            self._frames.put_nowait(None)
-
-    async def get(self) -> sync_pb2.Frame | None:
-        """Returns the next frame, and waits for it if necessary; None after the last one."""
-        entry = await self._frames.get()
-        if entry is None:
-            return None
-        self._bytes -= entry[1]
-        return entry[0]
 
 
 class SessionListener(Protocol):
@@ -168,8 +119,7 @@ class SessionDriver:
         #: Set when the session exchanges events.
         self.live = asyncio.Event()
         self.closed: Close | None = None
-        #: The outgoing frames.
-        self.outgoing = Outgoing()
+        self._may_have_frames = asyncio.Event()
         self._replica = replica
         self._journal = journal
         self._links = links
@@ -183,6 +133,7 @@ class SessionDriver:
         self._ended = asyncio.Event()
         self._wake_scheduled = False
         self._tree_changed = False
+        self._only_reports = True
         self._trace = SessionTrace(replica.telemetry)
 
     async def run(self, incoming: AsyncIterator[sync_pb2.Frame]) -> Close:
@@ -194,11 +145,24 @@ class SessionDriver:
             try:
                 await self._ended.wait()
                 # Cancelling a read cancels the whole call, and with it the frames that were written last.
-                await asyncio.wait({receiving}, timeout=GOODBYE_TIMEOUT_S)
+                await asyncio.wait({receiving}, timeout=self.allow_s(GOODBYE_TIMEOUT_S))
             finally:
                 self._trace.end()
                 await cancel_and_wait(*self._tasks)
         return self.closed or Close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, "the connection was lost")
+
+    async def next_frame(self) -> sync_pb2.Frame | None:
+        """Returns what to write to the stream next, and waits for it if necessary; None after the last frame."""
+        while (frame := self.session.transport.next_frame(monotonic_ms())) is None:
+            if self._ended.is_set():
+                return None
+            self._may_have_frames.clear()
+            await self._may_have_frames.wait()
+        return frame
+
+    def allow_s(self, work_s: float, size_bytes: int = 0) -> float:
+        """Returns the time to allow for an exchange with the peer: `work_s`, and what the measured path adds."""
+        return work_s + min(self.session.transport.path.transfer_s(size_bytes), MAX_SILENCE_S)
 
     @property
     def is_child(self) -> bool:
@@ -207,8 +171,8 @@ class SessionDriver:
 
     @property
     def peer_clock_ms(self) -> int | None:
-        """The peer's time in milliseconds since the epoch; None until the peer has sent it."""
-        return self.session.peer_clock_ms(monotonic_ms())
+        """The time nearest to ours that the peer's clock can show, in milliseconds since the epoch; None: not known."""
+        return self.session.peer_clock_ms(monotonic_ms(), wall_ms())
 
     @property
     def last_in_sync_wall_ms(self) -> int | None:
@@ -218,7 +182,7 @@ class SessionDriver:
 
     def send(self, frame: sync_pb2.Frame) -> None:
         """Sends a frame that is not part of syncing."""
-        self._put(frame, frame.ByteSize())
+        self._put(frame)
 
     def durable_above(self, domain: str, positions: Mapping[StreamId, int]) -> None:
         """Passes on an acknowledgement from a higher level."""
@@ -240,7 +204,7 @@ class SessionDriver:
     def _execute(self, effects: Iterable[Effect]) -> None:
         for effect in effects:
             if isinstance(effect, Send):
-                self._put(effect.frame)
+                self._put(effect.frame, is_backlog=effect.is_backlog)
             elif isinstance(effect, LogReading):
                 self._spawn(self._read(effect))
             elif isinstance(effect, Ingest):
@@ -264,9 +228,10 @@ class SessionDriver:
                 self._end()
         self._trace.note(self.session)
 
-    def _put(self, frame: sync_pb2.Frame, size_bytes: int = 0) -> None:
+    def _put(self, frame: sync_pb2.Frame, *, is_backlog: bool = False) -> None:
+        self._may_have_frames.set()
         try:
-            self.outgoing.put(frame, size_bytes)
+            self.session.transport.put(frame, is_backlog=is_backlog)
         except PeerTooSlow as error:
             # Send no goodbye: it would wait behind all other frames.
             self.session.close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, str(error))
@@ -282,6 +247,7 @@ class SessionDriver:
                 self.heard_s = time.monotonic()
                 self._execute(self.session.received(frame, monotonic_ms(), self._clock()))
                 self._note_in_sync(self.heard_s)
+                self._may_have_frames.set()
         except OSError as error:
             message = str(error)
         except DecodeError as error:
@@ -390,6 +356,7 @@ class SessionDriver:
         # A domain's spec holds its data policy, which decides whether observations are sent.
         if applied.authority_changed or applied.of(DOMAIN_SPEC):
             self._tree_changed = True
+        self._only_reports = self._only_reports and holds_only_reports(applied)
         self._schedule_wake()
 
     def _schedule_wake(self) -> None:
@@ -401,10 +368,15 @@ class SessionDriver:
     def _wake(self) -> None:
         self._wake_scheduled = False
         tree_changed, self._tree_changed = self._tree_changed, False
+        only_reports, self._only_reports = self._only_reports, True
         if self._no_room and not self._no_room <= self._replica.state.blocked:
             self._fail("blocked streams can continue; reconnecting to compare positions")
             return
-        self._execute(self.session.advanced(monotonic_ms(), tree_changed=tree_changed))
+        self._execute(
+            self.session.advanced(
+                monotonic_ms(), tree_changed=tree_changed, only_reports=only_reports
+            )
+        )
         self._announce_in_sync()
 
     def _announce_in_sync(self) -> None:
@@ -417,7 +389,8 @@ class SessionDriver:
     def _end(self) -> None:
         if not self._ended.is_set():
             self._ended.set()
-            self.outgoing.close()
+            self.session.transport.close()
+            self._may_have_frames.set()
 
     def _clock(self) -> int:
         """Returns the clock reading that is sent to the peer. Children follow it; the parent checks it."""

@@ -36,7 +36,8 @@ MAX_FORWARD_BYTES = 3 * 1024 * 1024 + 512 * 1024
 MAX_METHOD_LENGTH = 128
 MAX_ID_LENGTH = 63
 
-#: Time in seconds to wait for the outcome of a forwarded write when the caller set no deadline.
+#: Time in seconds to wait for the outcome of a forwarded write when the caller set no deadline, beyond the time
+#: that the link needs.
 FORWARD_TIMEOUT_S = 10.0
 
 
@@ -113,7 +114,9 @@ class Forwards:
                 f"{MAX_FORWARD_BYTES}); split it, or ask {controller} itself",
                 {"master": controller},
             )
-        timeout_s = FORWARD_TIMEOUT_S if caller.remaining_s is None else caller.remaining_s
+        timeout_s = caller.remaining_s
+        if timeout_s is None:
+            timeout_s = driver.allow_s(FORWARD_TIMEOUT_S, len(request))
         self._next_number += 1
         number = self._next_number
         future: asyncio.Future[sync_pb2.ForwardReply] = asyncio.get_running_loop().create_future()

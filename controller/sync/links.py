@@ -29,6 +29,7 @@ from controller.sync.strategy import interval_of_child_s, strategy_of
 from federation.events.identifiers import StreamId
 from federation.sync.child_limits import Use, Wait
 from federation.sync.lag import SyncDebt
+from federation.sync.link.transport import PeerPath
 from federation.sync.phases import Phase
 from federation.sync.session import Session
 from federation.sync.settings import PeerRole
@@ -48,7 +49,7 @@ PROGRESS_S = 0.1
 #: may take.
 DRAIN_TIMEOUT_S = 10.0
 
-#: Interval in seconds between two checks whether the earlier session is still in use: some round trips of a slow link.
+#: Interval in seconds between two checks whether the earlier session is still in use, beyond the round trip.
 QUIET_S = 1.0
 
 
@@ -107,6 +108,7 @@ class Links:
         self.next_syncs: dict[str, NextSync] = {}
         #: Set when a sync has ended as planned.
         self.synced = asyncio.Event()
+        self._paths: dict[str, PeerPath] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         #: Asks the dialer to open a session now. The dialer sets this function.
         self.dial_now: Callable[[], None] = lambda: None
@@ -122,6 +124,10 @@ class Links:
         self._forwards = Forwards(replica, local, self._next_hop)
 
     # Sessions.
+
+    def path_of(self, controller: str) -> PeerPath:
+        """Returns what the sessions with a peer have measured, and left incomplete."""
+        return self._paths.setdefault(controller, PeerPath())
 
     def opened(self, driver: SessionDriver, role: PeerRole) -> None:
         """Registers a session. An earlier one with the parent stays in use until this one exchanges events."""
@@ -217,13 +223,13 @@ class Links:
         else:
             _inherit_in_sync_period(earlier, driver)
             loop = asyncio.get_running_loop()
-            loop.call_later(DRAIN_TIMEOUT_S, earlier.close, reason, message)
+            loop.call_later(earlier.allow_s(DRAIN_TIMEOUT_S), earlier.close, reason, message)
 
     async def wait_until_drained(self, driver: SessionDriver) -> None:
-        """Returns when a replaced session is no longer in use, or after `DRAIN_TIMEOUT_S`."""
+        """Returns when a replaced session is no longer in use, or after a limited time."""
         for _ in range(int(DRAIN_TIMEOUT_S / QUIET_S)):
             # Frames that the other side sent before it learned of the new session may still arrive.
-            await asyncio.sleep(QUIET_S)
+            await asyncio.sleep(driver.allow_s(QUIET_S))
             if not self._forwards.is_busy(driver):
                 return
 
@@ -382,14 +388,15 @@ class Links:
             view = replace(view, waits=[_in_wall_time(wait) for wait in driver.session.waits])
         if driver is None:
             return self._with_schedule(view)
-        clock_ms = driver.peer_clock_ms
+        own_ms = wall_ms()
+        clock_ms = driver.session.peer_clock_ms(monotonic_ms(), own_ms)
         return replace(
             view,
             domain=driver.session.peer_domain or domain,
             phase=driver.session.phase,
             address=driver.address,
             last_seen_ms=driver.last_seen_ms or history.last_seen_ms,
-            skew_ms=clock_ms - wall_ms() if clock_ms is not None else None,
+            skew_ms=clock_ms - own_ms if clock_ms is not None else None,
             next_attempt_ms=None,
             last_in_sync_ms=driver.last_in_sync_wall_ms or history.last_in_sync_ms,
         )

@@ -105,6 +105,7 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
                 refused=refused_children(config, self._replica.state),
                 replay_limit=replay_limit,
                 budget_of=self._links.budgets.of,
+                path_of=self._links.path_of,
             ),
         )
         client = current_client()
@@ -129,12 +130,12 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
         def on_session_end(_: asyncio.Task[None]) -> None:
             # A peer that no longer reads would keep the call open for as long as it stays connected.
             if call is not None:
-                loop.call_later(GOODBYE_TIMEOUT_S, call.cancel)
+                loop.call_later(driver.allow_s(GOODBYE_TIMEOUT_S), call.cancel)
 
         context.add_done_callback(on_call_done)
         running.add_done_callback(on_session_end)
         try:
-            while (frame := await driver.outgoing.get()) is not None:
+            while (frame := await driver.next_frame()) is not None:
                 yield sync_pb2.ConnectResponse(frame=frame)
         finally:
             await cancel_and_wait(running)

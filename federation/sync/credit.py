@@ -24,6 +24,11 @@ class Credit:
         """Tells whether a frame may be sent. The last frame may exceed the credit by its own size."""
         return self._left > 0
 
+    @property
+    def waiting_bytes(self) -> int:
+        """Bytes from the peer that are not durable here yet."""
+        return CREDIT_BYTES - self._granted
+
     def opened(self, size: int) -> None:
         """Records the peer's first grant, from its hello."""
         self._left = min(MAX_CREDIT_BYTES, size)

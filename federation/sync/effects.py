@@ -13,9 +13,10 @@ from souverix.internal.v1 import event_pb2, sync_pb2
 
 @dataclass(frozen=True, slots=True)
 class Send:
-    """Send a frame."""
+    """Send a frame (`Transport.put`). Others may overtake the frames of a backlog."""
 
     frame: sync_pb2.Frame
+    is_backlog: bool = False
 
 
 @dataclass(frozen=True, slots=True)

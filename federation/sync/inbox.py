@@ -1,6 +1,6 @@
 """Decodes the frames of runs that a peer sends.
 
-A frame refers to streams by number. Each number is announced once per session, together with the stream's name.
+A run in a packet names its stream. Others refer to it by a number, which is announced once per session.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ class Inbox:
         self._scope = scope
         self._streams: list[StreamId] = []
         self._index: dict[StreamId, int] = {}
+        self._named: set[StreamId] = set()
 
     def take(self, runs: sync_pb2.Runs) -> list[tuple[StreamId, event_pb2.Run]]:
         """Returns the runs of a frame with their stream names. Raises `PeerError` and `InvalidWrite`."""
@@ -33,7 +34,11 @@ class Inbox:
             stream = stream_from_message(intern.stream)
             self._index[stream] = intern.index
             self._streams.append(stream)
-        return [self._resolve(run) for run in runs.runs]
+        taken = [self._resolve(run) for run in runs.runs]
+        self._named.update(stream for stream, _ in taken)
+        if len(self._named) > limit:
+            raise PeerError(f"the peer has named more than {limit} streams")
+        return taken
 
     def ack(self, stream: StreamId, sequence: int) -> sync_pb2.StreamAck:
         """Returns an acknowledgement of a stream. It uses the stream's number if there is one, to save bytes."""
@@ -43,9 +48,12 @@ class Inbox:
         return sync_pb2.StreamAck(stream=stream_to_message(stream), sequence=sequence)
 
     def _resolve(self, run: sync_pb2.InternedRun) -> tuple[StreamId, event_pb2.Run]:
-        if run.stream_index >= len(self._streams):
+        if run.HasField("stream"):
+            stream = stream_from_message(run.stream)
+        elif run.stream_index < len(self._streams):
+            stream = self._streams[run.stream_index]
+        else:
             raise PeerError(f"stream number {run.stream_index} was not announced")
-        stream = self._streams[run.stream_index]
         if self._scope.is_forbidden(stream):
             raise PeerError(f"the peer may not send events of domain {stream.domain}")
         resolved = event_pb2.Run(

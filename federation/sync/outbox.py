@@ -7,6 +7,9 @@ a few of them are sent meanwhile, so that the line is not idle. If the runs held
 cursor reads ahead for control events only, and the rest is read again later. A file needs none of this, because it
 arrives as a whole. It is written in the order of the log.
 
+On a thin link, frames are small. Their size does not follow the rate more closely, because the next session must make
+the same frame again to continue it after a cut.
+
 Consecutive runs of a stream in one reading are joined into one run with the last seal. So a thousand commits of one
 event each are sent as one run with one signature to verify. A joined run is signed by one key only. The bytes of events
 never change.
@@ -27,6 +30,7 @@ from federation.events.chain import REMOVED
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import Lane, StreamId
 from federation.state.state import State
+from federation.sync.link.transport import Transport
 from souverix.internal.v1 import event_pb2, sync_pb2
 
 #: Largest joined run, in bytes. It is half the largest run that a receiver accepts, so that one more commit's run still
@@ -46,6 +50,12 @@ LEAD_BYTES = 1024 * 1024
 #: at a time. A receiver needs about ten milliseconds for one part.
 PART_BYTES = 32 * 1024
 
+#: Bytes of other events that may share a frame with control events, which then wait for them.
+SHARED_BYTES = 4 * 1024
+
+#: A link is thin if a full frame takes longer than this, or if its rate is not known yet.
+THIN_FRAME_S = 5.0
+
 #: If the next control fact is more than this number of commits ahead, it is read separately. For shorter distances,
 #: normal reading is as fast.
 FAR_COMMITS = 256
@@ -61,6 +71,14 @@ class LogReading:
 
     first_offset: int
     control_only: bool
+
+
+class RunsFrame(NamedTuple):
+    """A frame of runs, its bytes of events, and whether control events may overtake it."""
+
+    frame: sync_pb2.Frame
+    size: int
+    is_backlog: bool
 
 
 class _Cut(NamedTuple):
@@ -127,14 +145,14 @@ class _Queue:
         self.runs = deque(run for run in self.runs if run.stream.lane not in lanes)
         self.size = sum(run.size for run in self.runs)
 
-    def pop_frame_runs(self) -> list[_Joined]:
-        """Removes and returns the runs that fit into one frame, at least one."""
+    def pop_frame_runs(self, max_bytes: int = MAX_JOINED_BYTES) -> list[_Joined]:
+        """Removes and returns the runs that fit into one frame, at least one, or a part of one that is too large."""
+        if self.runs[0].size > max_bytes:
+            return self.next_part()
         taken = [self.runs.popleft()]
         size = taken[0].size
         while (
-            self.runs
-            and size + self.runs[0].size <= MAX_JOINED_BYTES
-            and len(taken) < MAX_RUNS_PER_FRAME
+            self.runs and size + self.runs[0].size <= max_bytes and len(taken) < MAX_RUNS_PER_FRAME
         ):
             taken.append(self.runs.popleft())
             size += taken[-1].size
@@ -153,7 +171,7 @@ class Outbox:
     """The sending direction of one session, or the content of one file.
 
     Reading continues until `max_deferred_bytes` of events are held back. If it is None, nothing is held back, and
-    everything is sent in the order of the log.
+    everything is sent in the order of the log. `transport` is None for a file.
     """
 
     def __init__(
@@ -162,7 +180,9 @@ class Outbox:
         is_selected: Callable[[StreamId], bool],
         batch_events: int,
         max_deferred_bytes: int | None,
+        transport: Transport | None = None,
     ) -> None:
+        self._transport = transport or Transport(None)
         self.sent: dict[StreamId, int] = {}
         #: False if the peer runs a release that refuses runs without their old events.
         self.may_lack_events = True
@@ -222,21 +242,27 @@ class Outbox:
 
     def next_frame(
         self, in_flight_bytes: int, *, control_is_live: bool = False
-    ) -> tuple[sync_pb2.Frame, int] | None:
-        """Returns the next frame and its bytes of events, or None if there is none or it must wait for control events.
+    ) -> RunsFrame | None:
+        """Returns the next frame, or None if there is none or it must wait for control events.
 
         `in_flight_bytes` are sent but not acknowledged. `control_is_live` says that new control events are expected at
         any moment.
         """
+        is_thin = self._is_thin
+        max_bytes = PART_BYTES if is_thin else MAX_JOINED_BYTES
         if self._ready.runs:
-            return self._frame(self._ready.pop_frame_runs())
+            return self._frame(self._ready.pop_frame_runs(max_bytes), is_backlog=False)
         if not self._deferred.runs:
             return None
-        if control_is_live:
-            return None if in_flight_bytes else self._frame(self._deferred.next_part())
+        # On a thin link, control events overtake in the transport. They only need credit to be left for them.
+        if control_is_live and not is_thin:
+            if in_flight_bytes:
+                return None
+            return self._frame(self._deferred.next_part(), is_backlog=True)
         control_lies_ahead = self._control_position() < self._state.next_offset
-        waits = in_flight_bytes >= LEAD_BYTES and control_lies_ahead
-        return None if waits else self._frame(self._deferred.pop_frame_runs())
+        if in_flight_bytes >= LEAD_BYTES and (is_thin or control_lies_ahead):
+            return None
+        return self._frame(self._deferred.pop_frame_runs(max_bytes), is_backlog=True)
 
     def ready_runs(self) -> Iterator[event_pb2.Run]:
         """Removes and returns the runs that are ready, each with its stream's full name."""
@@ -276,7 +302,9 @@ class Outbox:
         if reading.first_offset <= self._control_cursor < next_offset:
             self._control_cursor = next_offset
         overtaking = self._max_deferred_bytes is not None and (
-            bool(self._deferred.runs) or self._cursor < self._state.next_offset
+            bool(self._deferred.runs)
+            or self._cursor < self._state.next_offset
+            or self._transport.holds_events
         )
         joined: dict[StreamId, _Joined] = {}
         lasts: dict[StreamId, float] = {}
@@ -294,6 +322,11 @@ class Outbox:
             self._flush(joined, stream, overtaking)
         behind = bool(self._deferred.runs) or self._cursor < self._state.next_offset
         return behind and bool(self._ready.runs) and next_offset > self._live_from
+
+    @property
+    def _is_thin(self) -> bool:
+        rate = self._transport.path.bytes_per_s or 0.0
+        return self._transport.uses_packets and rate * THIN_FRAME_S < MAX_JOINED_BYTES
 
     def _control_position(self) -> int:
         """Returns the offset of the next commit with control runs, or the end of the log."""
@@ -354,23 +387,28 @@ class Outbox:
         self.sent[stream] = sequence
 
     def _flush(self, joined: dict[StreamId, _Joined], stream: StreamId, overtaking: bool) -> None:
-        waits = overtaking and stream.lane is not Lane.CONTROL
-        (self._deferred if waits else self._ready).put(joined.pop(stream))
+        run = joined.pop(stream)
+        is_large = self._transport.uses_packets and self._ready.size + run.size > SHARED_BYTES
+        waits = stream.lane is not Lane.CONTROL and (overtaking or is_large or self._deferred.runs)
+        (self._deferred if waits else self._ready).put(run)
 
-    def _frame(self, joined: list[_Joined]) -> tuple[sync_pb2.Frame, int]:
-        """Returns a frame of runs. The first run of a stream in this session announces the stream's name and number."""
+    def _frame(self, joined: list[_Joined], *, is_backlog: bool) -> RunsFrame:
+        """Without packets, the first run of a stream in this session announces the stream's name and number."""
         frame = sync_pb2.Frame()
         for run in joined:
-            index = self._index.get(run.stream)
-            if index is None:
-                index = self._index[run.stream] = len(self.interned)
-                self.interned.append(run.stream)
-                frame.runs.interns.add(index=index, stream=stream_to_message(run.stream))
-            frame.runs.runs.add(
-                stream_index=index,
+            added = frame.runs.runs.add(
                 first_sequence=run.first_sequence,
                 events=run.events,
                 seal=run.seal,
                 removed_stamp=run.removed_stamp,
             )
-        return frame, sum(run.size for run in joined)
+            if self._transport.uses_packets:
+                added.stream.CopyFrom(stream_to_message(run.stream))
+                continue
+            index = self._index.get(run.stream)
+            if index is None:
+                index = self._index[run.stream] = len(self.interned)
+                self.interned.append(run.stream)
+                frame.runs.interns.add(index=index, stream=stream_to_message(run.stream))
+            added.stream_index = index
+        return RunsFrame(frame, sum(run.size for run in joined), is_backlog)

@@ -41,15 +41,15 @@ from federation.sync.handshake import REMOVED_EVENTS_VERSION, hello_of, refusal_
 from federation.sync.inbox import MAX_STREAMS, Inbox
 from federation.sync.intake import Intake, lanes_of, waits_in
 from federation.sync.lag import SyncDebt
+from federation.sync.link.heartbeats import Heartbeats
+from federation.sync.link.transport import Transport
 from federation.sync.link_scope import LinkScope
 from federation.sync.outbox import LogReading, Outbox
-from federation.sync.peer_clock import PeerClock
+from federation.sync.pacing import Pacer
 from federation.sync.phases import ALLOWED, TRANSITIONS, Phase, Step
+from federation.sync.replay import Replay
 from federation.sync.settings import PeerRole, Settings
 from souverix.internal.v1 import event_pb2, sync_pb2
-
-#: A peer that is silent for this many of its heartbeat intervals counts as gone.
-SILENT_HEARTBEATS = 3
 
 #: After a control fact, more are expected for this time, because an operator or a rollout usually writes several.
 CONTROL_LIVE_MS = 1_000
@@ -58,6 +58,9 @@ CONTROL_LIVE_MS = 1_000
 HANDLED_WHILE_COMPARING = frozenset(
     {"heartbeat", "find_fork", "fork_found", "truncate", "show_run", "run_shown"}
 )
+
+#: Largest size of the frames that wait for the end of a comparison: the peer's credit, and a few other frames.
+MAX_BUFFERED_BYTES = 32 * 1024 * 1024
 
 #: Largest number of bytes of events that are read but wait while control events overtake them. This is about a hundred
 #: thousand events for the one parent, and little for each child, because there may be hundreds of children.
@@ -76,7 +79,12 @@ class Session:
         self.peer_in_sync = False
         #: What the parent does not accept from this controller now, and why.
         self.waits: tuple[Wait, ...] = ()
-        self._clock = PeerClock(SILENT_HEARTBEATS * settings.peer_heartbeat_ms)
+        #: The driver puts frames into it, and takes from it what to write to the stream.
+        self.transport = Transport(settings.path_of)
+        self._heartbeats = Heartbeats(
+            self.transport, settings.heartbeat_ms, settings.peer_heartbeat_ms
+        )
+        self._pacer = Pacer()
         self.last_in_sync_ms: int | None = None
         self._state = state
         self._settings = settings
@@ -89,13 +97,13 @@ class Session:
             self._is_sent_now,
             settings.batch_events,
             MAX_DEFERRED_BYTES[settings.peer_role],
+            self.transport,
         )
         self._reading: LogReading | None = None
         self._credit = Credit()
         #: Until this time the backlog leaves room for control events, because more are expected.
         self._control_live_until_ms = 0
-        #: Events still to come of the backlog that the peer announced. At 0 the peer's place among the replays is free.
-        self._replay_events = 0
+        self._replay = Replay(None, "", 0, 0)
         self._inbox = Inbox(self.scope)
         self._acknowledgements = Acknowledgements(
             state,
@@ -106,13 +114,10 @@ class Session:
             keeps_values=settings.keeps_values,
         )
         self._divergence = Divergence(self.scope)
-        #: Frames that arrived during the comparison; None if none is running. The peer's credit limits their size.
+        #: Frames that arrived during the comparison; None if none is running.
         self._buffered_frames: list[sync_pb2.Frame] | None = None
-        self._last_sent_ms = 0
-        self._last_received_ms = 0
-        self._pong_ms = 0
+        self._buffered_bytes = 0
         self._announced_in_sync = False
-        self._hello_sent = False
 
     @property
     def peer_role(self) -> PeerRole:
@@ -123,16 +128,27 @@ class Session:
 
     def opened(self, now_ms: int, clock: int) -> list[Effect]:
         """Handles an open connection. The dialling side sends the first hello."""
-        self._last_sent_ms = self._last_received_ms = now_ms
+        self._heartbeats.opened(now_ms)
         if self._settings.peer_role is PeerRole.PARENT:
-            return self._emit([self._hello(clock)], now_ms)
+            return [self._hello(next(iter(self._settings.peers)), now_ms, clock)]
         return []
 
     def received(self, frame: sync_pb2.Frame, now_ms: int, clock: int) -> list[Effect]:
         """Handles a frame. A frame that is not allowed in the current phase ends the session."""
         if self.phase is Phase.CLOSED:
             return []
-        self._last_received_ms = now_ms
+        self._heartbeats.heard(now_ms)
+        if not (self.transport.uses_packets and frame.HasField("packet")):
+            return self._take(frame, now_ms, clock)
+        try:
+            frames = self.transport.unpack(frame.packet, now_ms)
+        except PeerError as error:
+            return self._protocol_error(str(error))
+        return [effect for each in frames for effect in self._take(each, now_ms, clock)]
+
+    def _take(self, frame: sync_pb2.Frame, now_ms: int, clock: int) -> list[Effect]:
+        if self.phase is Phase.CLOSED:
+            return []
         kind = frame.WhichOneof("kind") or "none"
         if kind == "goodbye":
             self._transition(Step.DISMISSED)
@@ -146,12 +162,14 @@ class Session:
             return self._protocol_error(f"unexpected frame {kind} in phase {self.phase.value}")
         if self._buffered_frames is not None and kind not in HANDLED_WHILE_COMPARING:
             self._buffered_frames.append(frame)
+            self._buffered_bytes += frame.ByteSize()
+            if self._buffered_bytes > MAX_BUFFERED_BYTES:
+                return self._protocol_error("the peer sent too much during the comparison")
             return []
         try:
-            effects = self._handle(kind, frame, now_ms, clock)
+            return self._handle(kind, frame, now_ms, clock)
         except (PeerError, InvalidWrite) as error:
             return self._protocol_error(str(error))
-        return self._emit(effects, now_ms)
 
     def read(self, commits: Sequence[event_pb2.Commit], now_ms: int) -> list[Effect]:
         """Handles the commits that a `LogReading` asked for."""
@@ -163,10 +181,12 @@ class Session:
                 self._control_live_until_ms = now_ms + CONTROL_LIVE_MS
         except PeerError as error:
             return self._end(Step.BROKEN, Close(sync_pb2.GOODBYE_REASON_VERSION, str(error)))
-        return self._emit(self._pump(now_ms), now_ms)
+        return self._pump(now_ms)
 
-    def advanced(self, now_ms: int, *, tree_changed: bool = False) -> list[Effect]:
-        """Handles new commits in the log."""
+    def advanced(
+        self, now_ms: int, *, tree_changed: bool = False, only_reports: bool = False
+    ) -> list[Effect]:
+        """Handles new commits in the log. If they hold `only_reports`, they may wait for the next tick."""
         if self.phase is not Phase.SYNCING:
             return []
         if self._divergence.can_be_settled(tree_changed=tree_changed):
@@ -174,7 +194,11 @@ class Session:
             return self.close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, message)
         if tree_changed:
             self._outbox.reposition()
-        return self._emit(self._pump(now_ms), now_ms)
+        if only_reports and self._settings.keep_open:
+            self._pacer.reported(self._state.next_offset)
+        else:
+            self._pacer.release(self._state.next_offset)
+        return self._pump(now_ms)
 
     def compared(self, now_ms: int, clock: int) -> list[Effect]:
         """Continues after the comparison: the peer only has more or fewer events of the differing streams."""
@@ -183,8 +207,8 @@ class Session:
             return []
         effects = self._start_streaming(now_ms)
         for frame in frames:
-            effects.extend(self.received(frame, now_ms, clock))
-        return self._emit(effects, now_ms)
+            effects.extend(self._take(frame, now_ms, clock))
+        return effects
 
     def ingested(self, streams: Collection[StreamId], size: int, now_ms: int) -> list[Effect]:
         """Acknowledges the runs of an `Ingest`, which are now durable here, and returns their credit."""
@@ -193,7 +217,7 @@ class Session:
         self._divergence.note_ingested(streams)
         self._credit.granted(size)
         credit = self._intake.credit(size, now_ms)
-        return self._emit(sends([*self._acknowledgements.frames(streams), credit]), now_ms)
+        return sends([*self._acknowledgements.frames(streams), credit])
 
     def await_key(self, key_id: str) -> None:
         """Ends the session once this key of this controller is known, so that the peer sends again what it signed."""
@@ -212,7 +236,7 @@ class Session:
         streams = self._acknowledgements.pending.settle(chunk)
         if not streams or self.phase is not Phase.SYNCING:
             return []
-        return self._emit(sends(self._acknowledgements.frames(sorted(streams))), now_ms)
+        return sends(self._acknowledgements.frames(sorted(streams)))
 
     def values_compared(self, now_ms: int) -> list[Effect]:
         """Starts acknowledging telemetry.
@@ -222,7 +246,7 @@ class Session:
         self._acknowledgements.pending.known = True
         if self.phase is not Phase.SYNCING:
             return []
-        return self._emit(sends(self._acknowledgements.telemetry_frames()), now_ms)
+        return sends(self._acknowledgements.telemetry_frames())
 
     def durable_above(
         self, domain: str, positions: Mapping[StreamId, int], now_ms: int
@@ -231,34 +255,32 @@ class Session:
         if self.phase is not Phase.SYNCING or self._settings.peer_role is not PeerRole.CHILD:
             return []
         frames = self._acknowledgements.upstream_ack_frames(domain, positions, self.peer_domain)
-        return self._emit(sends(frames), now_ms)
+        return sends(frames)
 
     def tick(self, now_ms: int, clock: int) -> list[Effect]:
         """Handles the passing of time: closes a silent session, sends waiting frames and heartbeats."""
         if self.phase is Phase.CLOSED:
             return []
-        silence = now_ms - self._last_received_ms
-        if silence >= SILENT_HEARTBEATS * self._settings.peer_heartbeat_ms:
+        if (silence := self._heartbeats.timed_out(now_ms)) is not None:
             self._transition(Step.SILENT)
             return [
                 Close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, f"the peer was silent for {silence} ms")
             ]
         effects: list[Effect] = []
+        self._replay.tick(self._credit.waiting_bytes, now_ms)
         if self.phase is Phase.SYNCING:
+            self._pacer.tick(self._state.next_offset)
             effects = [*sends(self._intake.wait_updates(now_ms)), *self._pump(now_ms)]
-        if (
-            now_ms - self._last_sent_ms >= self._settings.heartbeat_ms
-            and self.phase is not Phase.HANDSHAKE
-        ):
+        if self._heartbeats.is_due(now_ms) and self.phase is not Phase.HANDSHAKE:
             effects.append(Send(self._heartbeat(clock, now_ms)))
-        return self._emit(effects, now_ms)
+        return effects
 
     def announce_in_sync(self, now_ms: int, clock: int) -> list[Effect]:
         """Tells the peer at once that this side has nothing more to send."""
         if self.phase is not Phase.SYNCING or self._announced_in_sync or not self.is_in_sync:
             return []
         heartbeat = Send(self._heartbeat(clock, now_ms))
-        return self._emit([heartbeat, *self._end_if_in_sync(now_ms)], now_ms)
+        return [heartbeat, *self._end_if_in_sync(now_ms)]
 
     def close(self, reason: int, message: str, retry_after_ms: int = 0) -> list[Effect]:
         """Ends the session. The peer may reconnect after `retry_after_ms`."""
@@ -289,9 +311,9 @@ class Session:
         """How far the peer has acknowledged each stream."""
         return self._acknowledgements.acked
 
-    def peer_clock_ms(self, now_ms: int) -> int | None:
-        """Returns the peer's current clock in milliseconds since the epoch, or None before the first sample."""
-        return self._clock.time_ms(now_ms)
+    def peer_clock_ms(self, now_ms: int, own_ms: int) -> int | None:
+        """Returns the time nearest to `own_ms` that the peer's clock can show now; None if that is not known."""
+        return self._heartbeats.peer_clock_ms(now_ms, own_ms)
 
     def debt(self, now_ms: int) -> SyncDebt:
         """Returns how far the peer is behind."""
@@ -315,17 +337,18 @@ class Session:
             self._hold_back(frame.credit, now_ms)
             return self._pump(now_ms)
         if kind == "heartbeat":
-            self._pong_ms = frame.heartbeat.ping_ms
-            self._clock.note(frame.heartbeat.clock, now_ms)
+            self._heartbeats.take(frame.heartbeat, now_ms)
             self.peer_in_sync = frame.heartbeat.level
             if self.peer_in_sync:
-                self._replay_ended()
+                self._replay.end()
             return self._end_if_in_sync(now_ms)
         return [Deliver(frame)]
 
-    def _hello(self, clock: int) -> Send:
-        self._hello_sent = True
-        return Send(sync_pb2.Frame(hello=hello_of(self._state, self._settings, clock)))
+    def _hello(self, peer: str, now_ms: int, clock: int) -> Send:
+        hello = hello_of(self._state, self._settings, clock)
+        self.transport.offer(peer, hello)
+        self._heartbeats.greet(hello, now_ms)
+        return Send(sync_pb2.Frame(hello=hello))
 
     def _on_hello(self, hello: sync_pb2.Hello, now_ms: int, clock: int) -> list[Effect]:
         refusal = refusal_of(hello, self._settings)
@@ -338,10 +361,12 @@ class Session:
         self._outbox.may_lack_events = REMOVED_EVENTS_VERSION in hello.versions
         self._credit.opened(hello.credit_bytes)
         self._intake.opened(hello.controller)
-        self._replay_events = hello.backlog_events
-        self._clock.note(hello.clock, now_ms)
+        self._replay = Replay(self._settings.replay_limit, self.peer, hello.backlog_events, now_ms)
+        self._heartbeats.take_hello(hello, now_ms)
+        self.transport.accept(hello)
         self._transition(Step.ADMITTED)
-        effects: list[Effect] = [] if self._hello_sent else [self._hello(clock)]
+        is_answer = self.peer_role is PeerRole.PARENT
+        effects: list[Effect] = [] if is_answer else [self._hello(self.peer, now_ms, clock)]
         effects.extend(
             Send(sync_pb2.Frame(have_digests=page)) for page in self._comparison.digests()
         )
@@ -372,6 +397,7 @@ class Session:
 
     def _start_streaming(self, now_ms: int) -> list[Effect]:
         self._outbox.reposition()
+        self._pacer.release(self._state.next_offset)
         acknowledged = Acknowledged(self.peer_domain, self._acknowledgements.sent_positions())
         telemetry = sends(self._acknowledgements.telemetry_frames())
         return [Live(), acknowledged, *telemetry, *self._pump(now_ms)]
@@ -386,9 +412,10 @@ class Session:
         accepted = self._intake.accepted(taken, now_ms)
         for stream, run in accepted:
             self._acknowledgements.peer_sent(stream, run.seal.sequence)
-        self._replay_events -= sum(len(run.events) for _, run in taken)
-        if self._replay_events <= 0 or len(accepted) < len(taken):
-            self._replay_ended()
+        events = sum(len(run.events) for _, run in taken)
+        self._replay.arrived(events, self._credit.waiting_bytes, now_ms)
+        if len(accepted) < len(taken):
+            self._replay.end()
         if not accepted:
             return self.ingested((), size, now_ms)
         return [Ingest([run for _, run in accepted], size)]
@@ -431,19 +458,15 @@ class Session:
             )
             if taken is None:
                 break
-            frame, size = taken
-            credit.sent(size)
+            credit.sent(taken.size)
             self._announced_in_sync = False
-            effects.append(Send(frame))
+            effects.append(Send(taken.frame, taken.is_backlog))
         if self._reading is None and credit.may_send:
-            self._reading = self._outbox.next_reading()
-            if self._reading is not None:
-                effects.append(self._reading)
+            reading = self._outbox.next_reading()
+            if reading is not None and self._pacer.may_read(reading.first_offset):
+                self._reading = reading
+                effects.append(reading)
         return effects
-
-    def _replay_ended(self) -> None:
-        if self._settings.replay_limit is not None:
-            self._settings.replay_limit.replayed(self.peer)
 
     def _end_if_in_sync(self, now_ms: int) -> list[Effect]:
         if not (self.is_in_sync and self.peer_in_sync):
@@ -456,11 +479,7 @@ class Session:
 
     def _heartbeat(self, clock: int, now_ms: int) -> sync_pb2.Frame:
         self._announced_in_sync = self.is_in_sync
-        return sync_pb2.Frame(
-            heartbeat=sync_pb2.Heartbeat(
-                clock=clock, ping_ms=now_ms, pong_ms=self._pong_ms, level=self._announced_in_sync
-            )
-        )
+        return self._heartbeats.frame(now_ms, clock, level=self._announced_in_sync)
 
     def _protocol_error(self, message: str) -> list[Effect]:
         return self._end(Step.BROKEN, Close(sync_pb2.GOODBYE_REASON_PROTOCOL_ERROR, message))
@@ -476,10 +495,3 @@ class Session:
 
     def _transition(self, step: Step) -> None:
         self.phase = TRANSITIONS[self.phase, step].to
-
-    def _emit(self, effects: list[Effect], now_ms: int) -> list[Effect]:
-        for effect in effects:
-            if isinstance(effect, Send):
-                self._last_sent_ms = now_ms
-                break
-        return effects

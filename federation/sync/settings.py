@@ -8,8 +8,9 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from federation.sync.child_limits import ChildBudget
+from federation.sync.link.transport import PeerPath
 
-#: Time without a frame after which a heartbeat is sent, unless the sync strategy sets another time.
+#: Longest time between two heartbeats, unless the sync strategy sets another time.
 HEARTBEAT_MS = 5_000
 
 
@@ -58,5 +59,7 @@ class Settings:
     replay_limit: ReplayLimit | None = None
     #: Returns what a child may still send, by the id of its controller. None on the side that dials.
     budget_of: Callable[[str], ChildBudget] | None = None
+    #: Returns what earlier sessions with a peer have left, by its id. None if the driver sends whole frames.
+    path_of: Callable[[str], PeerPath] | None = None
     #: True if the driver stores blobs. Telemetry is then acknowledged only once its blobs are here.
     keeps_values: bool = False

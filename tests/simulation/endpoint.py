@@ -113,8 +113,8 @@ class Endpoint:
         return self.open and self.session.phase is Phase.SYNCING
 
     def peer_clock_ms(self) -> int | None:
-        """Returns the time of the peer's clock, as far as known."""
-        return self.session.peer_clock_ms(self._now())
+        """Returns the earliest time that the peer's clock can show, as far as known."""
+        return self.session.peer_clock_ms(self._now(), own_ms=0)
 
     # Inputs.
 

@@ -51,7 +51,7 @@ def test_tables_give_a_reason_for_each_entry() -> None:
 def test_tables_name_frames_of_the_contract() -> None:
     kinds = {f.name for f in sync_pb2.Frame.DESCRIPTOR.oneofs_by_name["kind"].fields}
     allowed = {kind for phase in ALLOWED.values() for kind in phase}
-    assert allowed == kinds - {"goodbye"}
+    assert allowed == kinds - {"goodbye", "packet"}
     assert set(ALLOWED) == set(Phase)
 
 
