@@ -32,9 +32,6 @@ REST_S = 5.0
 
 DOMAIN = "global"
 
-#: At the default heartbeat, a zone of this size collapses (benchmark `zone`), and no command could be measured.
-LONG_TIMERS = {"[log]": "lease_ttl_s = 60.0", "[agents]": "heartbeat_interval_s = 30.0"}
-
 
 def run(nodes: int = NODES, parts: Sequence[str] = PARTS) -> dict[str, Any]:
     """Returns the figures of the parts."""
@@ -43,9 +40,6 @@ def run(nodes: int = NODES, parts: Sequence[str] = PARTS) -> dict[str, Any]:
         deployed([DomainPlan(DOMAIN, kind="global", level="global")]) as deployment,
         Swarm(deployment.certificates, DOMAIN, deployment.address(DOMAIN)) as swarm,
     ):
-        config = deployment.config_path(DOMAIN)
-        for section, setting in LONG_TIMERS.items():
-            config.write_text(config.read_text().replace(section, f"{section}\n{setting}"))
         deployment.start_all()
         zone = LinkedZone(deployment, DOMAIN, swarm)
         zone.fill(nodes)

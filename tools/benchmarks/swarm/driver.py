@@ -29,7 +29,7 @@ class Counters(NamedTuple):
 
     #: Nodes that are welcomed and not locked now.
     live: int = 0
-    #: The longest interval of heartbeats among them.
+    #: The longest interval of heartbeats that a node was told last.
     longest_heartbeat_ms: int = 0
     dials: int = 0
     #: Links of live nodes that ended without an order.

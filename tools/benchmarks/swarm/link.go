@@ -32,6 +32,8 @@ type link struct {
 	seals        seals
 	silence      *time.Timer
 	welcome      *agent.Welcome // nil until it has come
+	timing       timing
+	retimed      chan struct{}
 	welcomed     time.Time
 	confirmed    time.Time // when the controller itself was last asked to answer
 	goodbye      *agent.LinkGoodbye
@@ -73,7 +75,6 @@ func (l *link) converse(running context.Context, address string) {
 	}
 	if l.node.link == l {
 		l.node.link = nil
-		l.heartbeatMs.Store(0)
 		count("live", -1)
 		if running.Err() == nil {
 			count("lost_links", 1)
@@ -87,14 +88,22 @@ func (l *link) receive(frame *agent.ConnectResponse) {
 	}
 	switch kind := frame.Kind.(type) {
 	case *agent.ConnectResponse_Challenge:
+		l.silence.Reset(handshakeTimeout())
 		proof := l.proof(frame.Fence.Controller, kind.Challenge.Nonce)
 		l.send(&agent.ConnectRequest{Kind: &agent.ConnectRequest_Proof{Proof: proof}})
 	case *agent.ConnectResponse_Welcome:
 		l.fence, l.welcome, l.welcomed, l.confirmed = frame.Fence, kind.Welcome, time.Now(), time.Now()
 		l.acknowledge(l.welcome.ReportsAcknowledged)
+		l.timing, l.retimed = l.welcome, make(chan struct{}, 1)
 		go l.beat()
 		if !l.welcome.Locked {
 			l.becomeLive()
+		}
+	case *agent.ConnectResponse_HeartbeatTiming:
+		l.timing = kind.HeartbeatTiming
+		select {
+		case l.retimed <- struct{}{}:
+		default:
 		}
 	case *agent.ConnectResponse_ReplayTurn:
 		l.acknowledge(kind.ReplayTurn.FirstSequence - 1)
@@ -127,7 +136,7 @@ func (l *link) receive(frame *agent.ConnectResponse) {
 		log.Fatalf("%s was isolated: %v", l.ID, kind.Isolated)
 	}
 	if l.welcome != nil {
-		_, silence := timersOf(l.welcome)
+		_, silence := timersOf(l.timing)
 		l.silence.Reset(silence)
 	}
 }
@@ -137,8 +146,6 @@ func (l *link) becomeLive() {
 		count("live", 1)
 	}
 	l.node.link = l
-	heartbeat, _ := timersOf(l.welcome)
-	l.heartbeatMs.Store(heartbeat.Milliseconds())
 	l.onLive()
 	for command := range l.unsettled {
 		l.sendResult(l.results[command])
@@ -160,11 +167,13 @@ func (l *link) beat() {
 			rand.Read(heartbeat.Nonce)
 		}
 		l.send(&agent.ConnectRequest{Kind: &agent.ConnectRequest_Heartbeat{Heartbeat: heartbeat}})
-		interval, _ := timersOf(l.welcome)
+		interval, _ := timersOf(l.timing)
+		l.heartbeatMs.Store(interval.Milliseconds())
 		l.Unlock()
 		select {
 		case <-l.stream.Context().Done():
 			return
+		case <-l.retimed:
 		case <-time.After(interval):
 		}
 	}

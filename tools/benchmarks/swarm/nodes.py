@@ -18,7 +18,8 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from controller.fleet.twin.configuration_drift import configuration_hash
 from souverix.agent.v1 import nodelink_pb2
 from souverix.node.agent import RUN_BYTES
-from souverix.node.clock import US_PER_S, timestamp
+from souverix.node.clock import US_PER_S, duration, timestamp
+from souverix.node.link.link import HANDSHAKE_TIMEOUT_S
 from souverix.node.storage.identity import SOURCE_BYTES
 from souverix.node.version import AGENT_VERSION
 from souverix.trust import certificates, keys
@@ -59,6 +60,9 @@ def description(number: int, authority: Authority) -> dict[str, str]:
         source=secrets.token_hex(SOURCE_BYTES),
         run=secrets.token_hex(RUN_BYTES),
         spec=_spec(number),
+        keeps_commands=True,
+        takes_heartbeat_timing=True,
+        handshake_timeout=duration(HANDSHAKE_TIMEOUT_S),
     )
     messages = {
         "Hello": hello,

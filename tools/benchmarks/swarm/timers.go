@@ -10,7 +10,7 @@ import (
 	"slices"
 	"time"
 
-	agent "souverix.tools/swarm/generated/agent"
+	"google.golang.org/protobuf/types/known/durationpb"
 )
 
 func constant(name string) float64 {
@@ -26,11 +26,17 @@ func seconds(value float64) time.Duration { return time.Duration(value * float64
 // handshakeTimeout is how long a node waits for the challenge and the welcome.
 func handshakeTimeout() time.Duration { return seconds(constant("HANDSHAKE_TIMEOUT_S")) }
 
+// timing is a Welcome or a HeartbeatTiming.
+type timing interface {
+	GetHeartbeatInterval() *durationpb.Duration
+	GetSilenceLimit() *durationpb.Duration
+}
+
 // timersOf returns the interval of heartbeats, and the silence after which a node leaves its link.
-func timersOf(welcome *agent.Welcome) (heartbeat, silence time.Duration) {
-	ttlS := min(max(welcome.LeaseTtl.AsDuration().Seconds(), constant("MIN_LEASE_TTL_S")), constant("MAX_LEASE_TTL_S"))
-	heartbeatS := min(welcome.HeartbeatInterval.AsDuration().Seconds(), ttlS/constant("HEARTBEATS_PER_LEASE"))
-	return seconds(max(heartbeatS, constant("MIN_HEARTBEAT_S"))), seconds(ttlS)
+func timersOf(told timing) (heartbeat, silence time.Duration) {
+	limitS := min(max(told.GetSilenceLimit().AsDuration().Seconds(), constant("MIN_SILENCE_LIMIT_S")), constant("MAX_SILENCE_LIMIT_S"))
+	heartbeatS := min(told.GetHeartbeatInterval().AsDuration().Seconds(), limitS*constant("MAX_HEARTBEAT_SHARE"))
+	return seconds(max(heartbeatS, constant("MIN_HEARTBEAT_S"))), seconds(limitS)
 }
 
 // dialPlan is the agent's DialPlan.
@@ -75,7 +81,7 @@ func (p *dialPlan) ended(address string, l *link) {
 		pauseS = min(constant("INITIAL_PAUSE_S")*math.Exp2(float64(p.failedRounds)), constant("MAX_PAUSE_S"))
 		p.failedRounds++
 	}
-	pauseS *= 0.5 + rand.Float64()/2
+	pauseS *= rand.Float64()
 	if retryAfter := l.goodbye.GetRetryAfter(); retryAfter != nil {
 		askedS := min(retryAfter.AsDuration().Seconds(), constant("MAX_RETRY_AFTER_S"))
 		p.closedUntil[address] = now.Add(seconds(askedS * (1 + constant("RETRY_AFTER_JITTER")*rand.Float64())))

@@ -40,7 +40,8 @@ NAMED_NODES = 3
 
 @dataclass(slots=True)
 class _Failures:
-    """The nodes at which a command ended badly, with the final state. Nothing is sorted or counted again for each node."""
+    """The nodes at which a command ended badly, with the final state. Nothing is sorted or counted again for each node.
+    """
 
     first_ms: int
     last_ms: int
