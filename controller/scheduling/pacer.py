@@ -20,7 +20,9 @@ class Pacer:
         self._batches = TokenBucket(1 / interval_s, burst, time.monotonic())
         self._batch_size = batch_size
         self._waiting: list[asyncio.Event] = []
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer: asyncio.Handle | None = None
+        #: When the timer fires. uvloop's handle does not tell if it is due at once.
+        self._due_s = 0.0
 
     def add(self, wake: asyncio.Event, max_delay_s: float = math.inf) -> None:
         """Adds one item to the next batch. Sets `wake` when this starts, at the latest after `max_delay_s`."""
@@ -30,10 +32,10 @@ class Pacer:
         loop = asyncio.get_running_loop()
         due_s = loop.time() + delay_s
         if self._timer is not None:
-            if self._timer.when() <= due_s:
+            if self._due_s <= due_s:
                 return
             self._timer.cancel()
-        self._timer = loop.call_at(due_s, self._start_batch)
+        self._timer, self._due_s = loop.call_at(due_s, self._start_batch), due_s
 
     def _start_batch(self) -> None:
         self._batches.take(time.monotonic())
