@@ -1,0 +1,194 @@
+"""The I/O of one attempt: resolving a name, opening a gRPC channel, or fetching a listener's certificate."""
+
+from __future__ import annotations
+
+import inspect
+import re
+import socket
+import ssl
+import threading
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from typing import Any, Protocol, TypeVar
+
+import grpc
+import grpc.aio
+
+from souverix.dial.limits import CHANNEL_OPTIONS, CONNECT_TIMEOUT_S
+from souverix.dial.proxies import ip_of, join, split
+from souverix.dial.routes import Route
+
+T = TypeVar("T")
+
+Options = Sequence[tuple[str, Any]]
+
+#: OpenSSL's errors for an answer that is not TLS.
+_NO_TLS = {"WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG", "HTTP_REQUEST"}
+
+#: What is said of a listener that answers, but not with TLS.
+NO_TLS = "it does not use TLS"
+
+#: How gRPC and `http.client` report the status with which a proxy refuses.
+_PROXY_STATUS = re.compile(r"(?:proxy returned response code|Tunnel connection failed:) (\d{3})")
+
+
+class Tls(Protocol):
+    """A client's side of TLS."""
+
+    @property
+    def server_name(self) -> str | None:
+        """The DNS name that the server must prove. None: the host of the configured address."""
+
+    def channel_credentials(self) -> grpc.ChannelCredentials:
+        """Credentials for a new channel."""
+
+
+class Attempt(Protocol):
+    """A handshake that goes on in the background."""
+
+    def outcome(self) -> bool | None:
+        """Returns whether it has succeeded, or None while it runs."""
+
+    async def failure(self) -> str:
+        """Returns why it has failed."""
+
+    async def close(self) -> None:
+        """Gives it up."""
+
+
+def resolve(address: str) -> Future[list[str]]:
+    """Begins to look up the IP addresses of HOST:PORT. The result has them with the port, or raises `OSError`."""
+    host, port = split(address)
+    if ip_of(host) is not None:
+        known: Future[list[str]] = Future()
+        known.set_result([address])
+        return known
+
+    def look_up() -> list[str]:
+        found = socket.getaddrinfo(host.encode(), port, type=socket.SOCK_STREAM)
+        return [join(str(each[4][0]), port) for each in found]
+
+    return _in_thread(look_up)
+
+
+class ChannelAttempt:
+    """Connects a gRPC channel, of `grpc` if `is_blocking`, or else of `grpc.aio`."""
+
+    def __init__(self, route: Route, tls: Tls | None, options: Options, is_blocking: bool) -> None:
+        chosen: dict[str, Any] = {**CHANNEL_OPTIONS, **dict(options)}
+        # gRPC must not choose a proxy itself, and never sees its URL, which it would quote in errors.
+        chosen["grpc.enable_http_proxy"] = int(route.proxy is not None)
+        if route.proxy is not None:
+            chosen["grpc.http_proxy"] = f"http://{route.proxy.address}"
+            if route.proxy.authorization:
+                header = f"Proxy-Authorization:{route.proxy.authorization}"
+                chosen["grpc.http_connect_headers"] = header
+        api: Any = grpc if is_blocking else grpc.aio
+        if tls is None:
+            self.channel = api.insecure_channel(route.target, list(chosen.items()))
+        else:
+            name = tls.server_name or route.address.rpartition(":")[0]
+            chosen["grpc.ssl_target_name_override"] = name
+            # The scheme keeps a host such as "unix" from being taken for one.
+            self.channel = api.secure_channel(
+                f"dns:///{route.target}", tls.channel_credentials(), list(chosen.items())
+            )
+        self._is_blocking = is_blocking
+
+    def outcome(self) -> bool | None:
+        """Implements `Attempt.outcome`."""
+        if self._is_blocking:
+            # The public `subscribe` starts a thread, which delays `close` by 0.2 s: half the run of a command.
+            state = self.channel._channel.check_connectivity_state(True)
+        else:
+            state = self.channel.get_state(try_to_connect=True).value[0]
+        if state == grpc.ChannelConnectivity.READY.value[0]:
+            return True
+        return False if state == grpc.ChannelConnectivity.TRANSIENT_FAILURE.value[0] else None
+
+    async def failure(self) -> str:
+        """Implements `Attempt.failure`. gRPC tells the cause only to a call, which fails without being sent."""
+        try:
+            await awaited(self.channel.unary_unary("/grpc.health.v1.Health/Check")(b"", timeout=1))
+        except grpc.RpcError as error:
+            return _explained(str(error.details()).rpartition("last error: ")[2])
+        return "the connection failed"
+
+    async def close(self) -> None:
+        """Implements `Attempt.close`."""
+        await awaited(self.channel.close())
+
+
+class CertificateAttempt:
+    """Fetches a listener's certificate, in DER, by a handshake that verifies nothing and sends nothing."""
+
+    def __init__(self, route: Route, timeout_s: float = CONNECT_TIMEOUT_S) -> None:
+        self.certificate = _in_thread(lambda: _fetch_certificate(route, timeout_s))
+
+    def outcome(self) -> bool | None:
+        """Implements `Attempt.outcome`."""
+        return self.certificate.exception() is None if self.certificate.done() else None
+
+    async def failure(self) -> str:
+        """Implements `Attempt.failure`."""
+        error = self.certificate.exception()
+        if isinstance(error, ssl.SSLError) and error.reason in _NO_TLS:
+            return NO_TLS
+        return _explained(getattr(error, "strerror", None) or str(error))
+
+    async def close(self) -> None:
+        """Implements `Attempt.close`. The thread ends by its time limit."""
+
+
+async def awaited(value: Any) -> Any:
+    """Returns the value itself, which a blocking call has at once and an asynchronous one later."""
+    return await value if inspect.isawaitable(value) else value
+
+
+def _fetch_certificate(route: Route, timeout_s: float) -> bytes:
+    """Raises `OSError`, and `http.client.HTTPException` if the proxy does not speak HTTP."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    context.set_alpn_protocols(["h2"])
+    if route.proxy is None:
+        plain = socket.create_connection(split(route.target), timeout_s)
+    else:
+        from http.client import HTTPConnection  # noqa: PLC0415 slow to import, and seldom needed
+
+        tunnel = HTTPConnection(*split(route.proxy.address), timeout=timeout_s)
+        authorization = route.proxy.authorization
+        headers = {"Proxy-Authorization": authorization} if authorization else {}
+        tunnel.set_tunnel(route.target, headers={"Host": route.target, **headers})
+        tunnel.connect()
+        plain = tunnel.sock
+    with plain, context.wrap_socket(plain) as secured:
+        found = secured.getpeercert(binary_form=True)
+    if found is None:
+        raise OSError("it shows no certificate")
+    return found
+
+
+def _explained(cause: str) -> str:
+    status = _PROXY_STATUS.search(cause)
+    if status is None:
+        return cause
+    advice = {
+        "403": ": it must allow CONNECT to this host and port",
+        "407": ": give USER:PASSWORD@ in https_proxy, or correct them",
+    }
+    return f"the proxy refuses with status {status[1]}{advice.get(status[1], '')}"
+
+
+def _in_thread(work: Callable[[], T]) -> Future[T]:
+    """Runs blocking work in a thread of its own. Unlike a pool's, it delays no other work, and not the program's end."""
+    future: Future[T] = Future()
+
+    def run() -> None:
+        try:
+            future.set_result(work())
+        except Exception as error:  # noqa: BLE001 the future's reader gets it
+            future.set_exception(error)
+
+    threading.Thread(target=run, name="dial", daemon=True).start()
+    return future
