@@ -266,6 +266,15 @@ class MemoryChannel:
     async def __aexit__(self, *_: object) -> None:
         await self.close()
 
+    def get_state(self, try_to_connect: bool = False) -> grpc.ChannelConnectivity:
+        """Ready if a server has the address."""
+        state = grpc.ChannelConnectivity
+        return state.READY if self._address in _servers else state.TRANSIENT_FAILURE
+
+    def check_connectivity_state(self, try_to_connect: bool) -> int:
+        """The same, as the core of a blocking channel tells it."""
+        return self.get_state().value[0]
+
     async def close(self, grace: float | None = None) -> None:
         """Cancels the channel's calls."""
         for call in list(self._calls):

@@ -76,6 +76,9 @@ class JournalError(Exception):
 class JournalClosed(JournalError):
     """This replica is not the master, or no longer. The caller must ask the master."""
 
+    #: Where the master listens, or "" if unknown.
+    master_address = ""
+
 
 class JournalOverloaded(JournalError):
     """Too many writes are waiting. The caller must slow down and retry."""

@@ -53,11 +53,12 @@ class ConnectionRejected(Exception):
     """The agent is rejected. Carries the contents of the goodbye frame."""
 
     def __init__(
-        self, reason: nodelink_pb2.LinkEnd, message: str, retry_after_s: float = 0
+        self, reason: nodelink_pb2.LinkEnd, message: str, retry_after_s: float = 0, master_address: str = ""
     ) -> None:
         super().__init__(message)
         self.reason = reason
         self.retry_after_s = retry_after_s
+        self.master_address = master_address
 
 
 async def next_frame(requests: AsyncIterator[Any], kind: str) -> Any:

@@ -221,10 +221,10 @@ class Link:
 
 
 def goodbye(
-    reason: nodelink_pb2.LinkEnd, message: str, retry_after_s: float = 0
+    reason: nodelink_pb2.LinkEnd, message: str, retry_after_s: float = 0, master_address: str = ""
 ) -> nodelink_pb2.ConnectResponse:
     """Returns the frame that ends a link."""
-    body = nodelink_pb2.LinkGoodbye(reason=reason, message=message)
+    body = nodelink_pb2.LinkGoodbye(reason=reason, message=message, master_address=master_address)
     if retry_after_s > 0:
         body.retry_after.FromMilliseconds(int(retry_after_s * 1000))
     return nodelink_pb2.ConnectResponse(goodbye=body)

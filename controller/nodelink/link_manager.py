@@ -46,8 +46,6 @@ from souverix.v1 import reconnect_pb2
 
 _log = logging.getLogger(__name__)
 
-#: How long the address of the master is cached. Agents that lost their master all ask at once.
-MASTER_CACHE_S = 1.0
 
 #: Retry delay for agents that are rejected for lack of room, not for a fault of their own.
 BUSY_RETRY_S = 5.0
@@ -92,7 +90,6 @@ class LinkManager:
         self.drift_corrector = DriftCorrector(replica, self.links)
         self.journal: Journal | None = None
         self._tasks: set[asyncio.Task[None]] = set()
-        self._master: tuple[float, str] = (float("-inf"), "")
 
     @property
     def is_serving(self) -> bool:
@@ -111,11 +108,12 @@ class LinkManager:
         journal = self.journal
         if journal is not None and self.is_serving:
             return journal
-        master = await self._master_address()
+        master = await self.replica.master_hint.master()
         raise ConnectionRejected(
             nodelink_pb2.LINK_END_NOT_MASTER,
             f"replica {self.replica.config.controller.replica} is not the master of {self.controller}"
             + (f"; {master} is" if master else ""),
+            master_address=master.rpartition("@")[2],
         )
 
     def fence(self, placement_epoch: int) -> nodelink_pb2.Fence:
@@ -228,13 +226,3 @@ class LinkManager:
         """Returns whether an identity belongs to this domain or to a domain above it."""
         authority = self.replica.state.authority
         return domain == identity.domain or authority.is_within(domain, identity.domain)
-
-    async def _master_address(self) -> str:
-        """Returns the master as "replica@address", or "" if unknown."""
-        known_s, master = self._master
-        now_s = time.monotonic()
-        if now_s - known_s > MASTER_CACHE_S:
-            with contextlib.suppress(LogError):
-                master = await self.replica.log.current_master() or ""
-            self._master = (now_s, master)
-        return master

@@ -43,6 +43,7 @@ from controller.replica.continuity import (
 )
 from controller.replica.durability import Durability
 from controller.replica.journal import Journal, RebuildRequired
+from controller.replica.master_hint import MasterHint
 from controller.replica.log_freshness import LogFreshness
 from controller.replica.retrying_commits import RETRY_S, MasterTask, reappend_all, run_with_retries
 from controller.replica.writes import Forwarder, Writer
@@ -128,6 +129,7 @@ class Replica:
         self._forwarder = forwarder
         self.durability = Durability()
         self.log = log
+        self.master_hint = MasterHint(log)
         #: How current this replica's copy of the log is.
         self.freshness = LogFreshness(log, self.state, self.changes, lambda: self.is_master)
         self.writer = Writer(

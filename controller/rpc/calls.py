@@ -25,7 +25,7 @@ from controller.auth.client_identity import (
 )
 from controller.auth.identities import VerifiedIdentity
 from controller.auth.scope import updated
-from controller.errors.exceptions import AccessDenied, JournalError, ServiceError
+from controller.errors.exceptions import AccessDenied, JournalClosed, JournalError, ServiceError
 from controller.errors.status import abort, status_of
 from controller.eventlog.errors import LogError
 from controller.replica.replica import Replica
@@ -209,13 +209,13 @@ class RefusalAudit:
     """Writes refused calls to the audit log, at a limited rate."""
 
     def __init__(self, replica: Replica) -> None:
-        self._replica = replica
+        self.replica = replica
         self._rate = TokenBucket(REFUSALS_PER_S, REFUSALS_BURST, time.monotonic())
         self._suppressed = 0
 
     async def note(self, method: str, caller: Caller, error: Refusal, request: Any = None) -> None:
         """Records a refusal and the resource that the request named. Never raises."""
-        if not self._replica.is_master:
+        if not self.replica.is_master:
             return
         if not self._rate.take(time.monotonic()):
             self._suppressed += 1
@@ -240,9 +240,9 @@ class RefusalAudit:
         )
         self._suppressed = 0
         hidden_domain = error.hidden_domain if isinstance(error, AccessDenied) else ""
-        domain = hidden_domain or metadata.get("domain") or self._replica.config.controller.domain
+        domain = hidden_domain or metadata.get("domain") or self.replica.config.controller.domain
         try:
-            await self._replica.journal().submit(lambda p: write_audit(p, record, domain=domain))
+            await self.replica.journal().submit(lambda p: write_audit(p, record, domain=domain))
         except (JournalError, LogError, FederationError):
             self._suppressed += record.suppressed_count + 1
 
@@ -411,6 +411,8 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
                 "METHOD_UNKNOWN",
                 f"{method} is not served by this controller",
             )
+        if isinstance(error, JournalClosed):
+            error.master_address = await self._audit.replica.master_hint.address()
         self._telemetry.refused(getattr(error, "reason", "") or type(error).__name__)
         if status_of(error).code == code_pb2.INTERNAL:
             _log.exception("RPC failed", extra={"method": method}, exc_info=error)

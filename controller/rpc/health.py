@@ -15,6 +15,7 @@ import grpc
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
 from controller.replica.log_freshness import LogFreshness
+from souverix.dial.dialer import Dialer, run_blocking
 from souverix.trust.channels import ClientTls
 
 #: The name for liveness checks, which decide whether to restart the process.
@@ -33,11 +34,8 @@ def is_serving(address: str, tls: ClientTls | None, service: str = "") -> bool:
 
     Raises `grpc.RpcError` if it does not answer.
     """
-    if tls is None:
-        channel = grpc.insecure_channel(address)
-    else:
-        channel = grpc.secure_channel(address, tls.channel_credentials(), tls.options())
-    with channel:
+    dialer = Dialer(timeout_s=ANSWER_TIMEOUT_S, is_blocking=True, environment={})
+    with run_blocking(dialer.open([address], tls)).channel as channel:
         stub: Any = health_pb2_grpc.HealthStub(channel)
         reply = stub.Check(health_pb2.HealthCheckRequest(service=service), timeout=ANSWER_TIMEOUT_S)
         return bool(reply.status == health_pb2.HealthCheckResponse.SERVING)

@@ -9,6 +9,7 @@ import grpc
 
 from controller.rpc.calls import CallInterceptor
 from controller.scheduling.tasks import run_uninterrupted
+from souverix.dial.limits import LISTENER_OPTIONS
 from souverix.settings.addresses import NOT_BOUND
 
 #: Maximum message size of any call, in bytes. Large enough for the largest event, a page of resources, or a
@@ -17,14 +18,6 @@ MAX_MESSAGE_BYTES = 4 * 1024 * 1024
 
 #: Maximum streams per connection. A relay or a simulator may carry many nodes on one connection.
 MAX_STREAMS_PER_CONNECTION = 10_000
-
-#: Minimum interval between client pings, in ms. Our clients wait at least 10 s between pings. gRPC's default of five
-#: minutes would disconnect quiet watches.
-MIN_PING_INTERVAL_MS = 5_000
-
-#: How far a caller may send ahead of what is read. With a round trip of 50 ms, this allows 50 MB/s on one stream.
-#: gRPC would otherwise measure what each path carries, by pings that cost a quarter of the bytes of an idle link.
-READ_AHEAD_BYTES = 4 * 1024 * 1024
 
 #: Time in seconds that calls in progress get to finish when the process stops.
 STOP_GRACE_S = 2.0
@@ -64,9 +57,7 @@ def new_server(
             ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
             ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
             ("grpc.max_concurrent_streams", MAX_STREAMS_PER_CONNECTION),
-            ("grpc.http2.min_ping_interval_without_data_ms", MIN_PING_INTERVAL_MS),
-            ("grpc.http2.bdp_probe", 0),
-            ("grpc.http2.lookahead_bytes", READ_AHEAD_BYTES),
+            *LISTENER_OPTIONS,
             ("grpc.so_reuseport", 0),
             *options,
         ],

@@ -25,9 +25,10 @@ from federation.sync.backoff import Backoff
 from federation.sync.effects import Close
 from federation.sync.session import Session
 from federation.sync.settings import HEARTBEAT_MS, PeerRole, Settings
+from souverix.dial import dialer as dial
 from souverix.internal.v1 import sync_pb2, sync_pb2_grpc
 from souverix.transport.path import MAX_WINDOW_BYTES
-from souverix.trust.channels import ClientTls, open_channel
+from souverix.trust.channels import ClientTls
 from souverix.trust.files import Credentials
 from souverix.v1 import authority_pb2
 
@@ -50,10 +51,7 @@ CHANGE_OVER_RETRY_S = 15.0
 CHANNEL_OPTIONS = [
     ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
     ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
-    ("grpc.http2.bdp_probe", 0),
     ("grpc.http2.lookahead_bytes", MAX_WINDOW_BYTES),
-    ("grpc.initial_reconnect_backoff_ms", 200),
-    ("grpc.max_reconnect_backoff_ms", 2_000),
 ]
 
 
@@ -66,7 +64,8 @@ class Dialer:
         self._parent = parent
         self._backoff = Backoff()
         self._dial_now = asyncio.Event()
-        self._address_index = 0
+        # Earlier releases took the proxy of the environment for this link, and only for this one.
+        self._dialer = dial.Dialer(CHANNEL_OPTIONS, proxy_first=True)
         self._master_since_s = 0.0
         links.dial_now = self._dial_now.set
         #: Set when a newer certificate than the one in use is available.
@@ -90,7 +89,6 @@ class Dialer:
                 continue
             if strategy_of(self._replica) != strategy:
                 continue
-            self._address_index += 1
             if ended.lasted_s > STABLE_AFTER_S:
                 attempt = 0
             delay_ms = ended.retry_after_ms or self._backoff.delay_ms(attempt, random.random())  # noqa: S311 jitter
@@ -155,7 +153,6 @@ class Dialer:
         return successor
 
     def _driver(self, journal: Journal, strategy: Strategy) -> SessionDriver:
-        address = self._parent.addresses[self._address_index % len(self._parent.addresses)]
         config = self._replica.config
         session = Session(
             self._replica.state,
@@ -176,12 +173,13 @@ class Dialer:
                 path_of=self._links.path_of,
             ),
         )
-        return SessionDriver(self._replica, journal, session, self._links, address)
+        return SessionDriver(
+            self._replica, journal, session, self._links, self._parent.addresses[0]
+        )
 
     async def _run_session(
         self, driver: SessionDriver, strategy: Strategy, credentials: Credentials | None
     ) -> _SessionEnd:
-        address = driver.address
         # The parent's certificate names the domain one level above that of our own certificate.
         tls = None
         if credentials is not None:
@@ -195,21 +193,31 @@ class Dialer:
         self._links.opened(driver, PeerRole.PARENT)
         close = Close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, "the link was closed")
         began_s = time.monotonic()
+        hints: list[str] = []
         try:
-            async with open_channel(address, CHANNEL_OPTIONS, tls) as channel:
-                call = sync_pb2_grpc.SyncServiceStub(channel).Connect()
+            async with await self._dialer.open(self._parent.addresses, tls) as connection:
+                driver.address, began_s = connection.route.address, time.monotonic()
+                call = sync_pb2_grpc.SyncServiceStub(connection.channel).Connect()
                 sender = asyncio.create_task(_send_frames(call, driver))
                 try:
                     with self._replica.changes.listen(end_when_changed):
-                        close = await driver.run(_frames(call))
+                        close = await driver.run(_frames(call, hints))
                 finally:
                     await cancel_and_wait(sender)
                     call.cancel()
+            if not driver.live.is_set():
+                self._dialer.refused(connection.route, *hints[:1])
+            elif close.reason != sync_pb2.GOODBYE_REASON_LEVEL:
+                self._dialer.ended(connection.route)
+        except dial.Unreachable as error:
+            close = Close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, f"UNAVAILABLE: {error}")
+            began_s = time.monotonic()
         finally:
             self._links.ended(driver, close.message)
         if close.reason != sync_pb2.GOODBYE_REASON_LEVEL:
             _log.info(
-                "not connected to the parent", extra={"address": address, "reason": close.message}
+                "not connected to the parent",
+                extra={"address": driver.address, "reason": close.message},
             )
         return _SessionEnd(
             close.reason, close.message, close.retry_after_ms, time.monotonic() - began_s
@@ -264,12 +272,16 @@ async def _send_frames(
 
 async def _frames(
     call: grpc.aio.StreamStreamCall[sync_pb2.ConnectRequest, sync_pb2.ConnectResponse],
+    hints: list[str],
 ) -> AsyncIterator[sync_pb2.Frame]:
+    """Yields the parent's frames. Adds to `hints` the master's address, if a goodbye names it."""
     try:
         while True:
             response = await call.read()
             if not isinstance(response, sync_pb2.ConnectResponse):
                 return
+            if response.frame.HasField("goodbye"):
+                hints.append(response.frame.goodbye.master_address)
             yield response.frame
     except grpc.aio.AioRpcError as error:
         raise ConnectionError(f"{error.code().name}: {error.details()}") from error

@@ -81,7 +81,9 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
         try:
             journal = self._replica.journal()
         except JournalClosed as error:
-            yield _goodbye(sync_pb2.GOODBYE_REASON_NOT_MASTER, str(error))
+            refusal = _goodbye(sync_pb2.GOODBYE_REASON_NOT_MASTER, str(error))
+            refusal.frame.goodbye.master_address = await self._replica.master_hint.address()
+            yield refusal
             return
         if len(self._drivers) >= MAX_SESSIONS:
             yield _goodbye(

@@ -1,6 +1,6 @@
 """Connects to the first listener of a controller that answers.
 
-    async with dialer.connect(addresses, tls) as connection:
+    async with await dialer.open(addresses, tls) as connection:
         stub = Stub(connection.channel)
 
 If that listener is a standby, tell `Dialer.refused`: the next connection goes elsewhere.
@@ -63,6 +63,12 @@ class Connection:
     route: Route
     handshake_s: float
 
+    async def __aenter__(self) -> Connection:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
     async def close(self) -> None:
         """Closes the channel, and cancels its calls."""
         await awaited(self.channel.close())
@@ -103,14 +109,11 @@ class Dialer:
         self._routes: list[Route] = []
         self._uses_tls = False
 
-    @asynccontextmanager
-    async def connect(self, addresses: Sequence[str], tls: Tls | None) -> AsyncIterator[Connection]:
-        """Like `open`, and closes the connection at the end of the block. Raises `Unreachable`."""
-        connection = await self.open(addresses, tls)
-        try:
-            yield connection
-        finally:
-            await connection.close()
+    async def __aenter__(self) -> Dialer:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
 
     async def open(self, addresses: Sequence[str], tls: Tls | None) -> Connection:
         """Returns a connection to one of the addresses, HOST:PORT each. Raises `Unreachable`.
@@ -156,6 +159,10 @@ class Dialer:
         usable = hint if is_usable_hint(hint, route, self._uses_tls) else ""
         return self._history.refused(route, usable, self._routes)
 
+    def ended(self, route: Route) -> None:
+        """Notes that a link has ended after its listener had accepted it. The next connection begins a new round."""
+        self._history.ended(route)
+
     async def ask(
         self,
         addresses: Sequence[str],
@@ -164,7 +171,7 @@ class Dialer:
     ) -> T:
         """Makes a call at one listener after the other, until one answers. Raises the last `grpc.RpcError`."""
         while True:
-            async with self.connect(addresses, tls) as connection:
+            async with await self.open(addresses, tls) as connection:
                 try:
                     return await call(connection)
                 except grpc.RpcError:

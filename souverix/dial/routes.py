@@ -133,8 +133,8 @@ class History:
                 route.is_hinted,
                 self._failures.get(route.address, 0),
                 self._is_detour(route),
-                self._refusals.get(route, 0),
                 route.way != self._ways.get(route.address),
+                self._refusals.get(route, 0),
                 self._failures.get(route, 0),
             )
 
@@ -161,6 +161,11 @@ class History:
     def overtaken(self, route: Route) -> None:
         """Notes that a route is slower than one that started later. It keeps its turn."""
         self._note(self._failures, route)
+
+    def ended(self, route: Route) -> None:
+        """Notes the end of a connection that was served. The others come first next time: it may be a former master."""
+        self.hint = None
+        self._note(self._refusals, route)
 
     def refused(self, route: Route, hint: str, routes: Sequence[Route]) -> bool:
         """Notes that a listener does not serve us. Returns whether one of `routes`, or the hint, still has its turn."""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 
@@ -16,11 +17,13 @@ import grpc.aio
 from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc
 from souverix.node.clock import Clock
 from souverix.node.link.certificates import AgentCertificate
-from souverix.node.link.connection import CHANNEL_OPTIONS, Call
+from souverix.node.link.connection import CHANNEL_OPTIONS, Call, open_stream
 from souverix.node.link.dialling import DialPlan
 from souverix.node.relay.session import AgentStream, RelaySession, RelaySessionFull
 from souverix.node.relay.upstream import Upstream
-from souverix.trust.channels import open_channel
+from souverix.trust.channels import ClientTls
+from souverix.dial.dialer import Connection, Dialer
+from souverix.node.link.dialled_call import DialledCall
 
 STREAMS_PER_CONNECTION = 500
 """Streams on one connection: far below a controller's limit, and still few connections."""
@@ -49,33 +52,55 @@ class SharedConnections:
 
     def __init__(self, nodes: int, certificate: AgentCertificate | None = None) -> None:
         self._certificate = certificate
-        self._connections = -(-nodes // STREAMS_PER_CONNECTION)
-        self._channels: dict[tuple[str, bytes | None], list[grpc.aio.Channel]] = {}
+        self._slots = [_Slot() for _ in range(-(-nodes // STREAMS_PER_CONNECTION))]
         self._counter = itertools.count()
 
     @asynccontextmanager
-    async def dial(self, address: str) -> AsyncIterator[Call]:
-        """Opens a stream to an address."""
+    async def dial(self, plan: DialPlan) -> AsyncIterator[Call]:
+        """Opens a stream to one of the addresses that a plan allows now."""
+        slot = self._slots[next(self._counter) % len(self._slots)]
         tls = self._certificate.agent_tls() if self._certificate else None
-        # A renewed certificate gets its own connections; existing streams continue on the old ones.
-        channel_key = (address, tls.chain_pem if tls else None)
-        channels = self._channels.get(channel_key)
-        if channels is None:
-            channels = [
-                open_channel(address, CHANNEL_OPTIONS, tls) for _ in range(self._connections)
-            ]
-            self._channels[channel_key] = channels
-        channel = channels[next(self._counter) % len(channels)]
-        call: Call = nodelink_pb2_grpc.NodeLinkServiceStub(channel).Connect()
+        call = DialledCall(plan, slot.dialer, slot.connection(plan.next().addresses, tls), open_stream)
         try:
             yield call
         finally:
-            call.cancel()
+            await call.close()
+            if call.connection is not None:
+                await slot.release(call.connection, keep=call.is_welcomed)
 
     async def close(self) -> None:
-        """Closes all connections."""
-        for channel in itertools.chain.from_iterable(self._channels.values()):
-            await channel.close()
+        """Gives up all dialling. A connection is closed with its last stream."""
+        for slot in self._slots:
+            await slot.dialer.close()
+
+
+class _Slot:
+    """One connection at a time for new streams. Streams on an earlier one continue there."""
+
+    def __init__(self) -> None:
+        self.dialer = Dialer(CHANNEL_OPTIONS)
+        self._lock = asyncio.Lock()
+        self._current: Connection | None = None
+        self._tls: ClientTls | None = None
+        self._streams: Counter[Connection] = Counter()
+
+    async def connection(self, addresses: Sequence[str], tls: ClientTls | None) -> Connection:
+        """Returns the connection for a new stream. Raises `souverix.dial.dialer.Unreachable`."""
+        async with self._lock:
+            if self._current is None or tls != self._tls:
+                self._current, self._tls = await self.dialer.open(addresses, tls), tls
+            self._streams[self._current] += 1
+            return self._current
+
+    async def release(self, connection: Connection, keep: bool) -> None:
+        """Notes the end of a stream. Without `keep`, new streams get another connection."""
+        self._streams[connection] -= 1
+        is_unused = not self._streams[connection]
+        if connection is self._current and (is_unused or not keep):
+            self._current = None
+        if is_unused:
+            del self._streams[connection]
+            await connection.close()
 
 
 class RelayedCall:
@@ -147,8 +172,8 @@ class SimulatedRelay:
         await self._upstream.run(stop)
 
     @asynccontextmanager
-    async def dial(self, address: str) -> AsyncIterator[Call]:
-        """Opens a stream through the relay; `address` is ignored."""
+    async def dial(self, plan: DialPlan) -> AsyncIterator[Call]:
+        """Opens a stream through the relay; `plan` is ignored."""
         session = self._upstream.session
         call: Call = ClosedCall() if session is None else RelayedCall(self._upstream, session)
         try:

@@ -17,6 +17,7 @@ from souverix.agent.v1 import nodelink_pb2
 from souverix.fleetsim.calls import ClosedCall
 from souverix.fleetsim.faults import FaultProfile, Misbehaviour
 from souverix.node.link.connection import Call, Dialler
+from souverix.node.link.dialling import DialPlan
 from souverix.node.relay.session import unsealed
 
 LATE_S = 4.0
@@ -142,11 +143,11 @@ def with_faults(
     """Returns a dialler whose streams have the faults of `faults`. During an outage nobody answers."""
 
     @asynccontextmanager
-    async def dial(address: str) -> AsyncIterator[Call]:
+    async def dial(plan: DialPlan) -> AsyncIterator[Call]:
         if faults.cut_until_s(age_s()) is not None:
             yield ClosedCall()
             return
-        async with dialler(address) as inner:
+        async with dialler(plan) as inner:
             call = FaultyCall(inner, faults, tally, age_s)
             try:
                 yield call

@@ -14,7 +14,8 @@ from google.rpc import code_pb2
 
 from souverix.node.errors import OperatorActionRequired
 from souverix.node.logs import EventLog
-from souverix.trust.channels import ClientTls, open_channel
+from souverix.trust.channels import ClientTls
+from souverix.dial.dialer import Connection, Dialer
 from souverix.v1 import node_pb2, node_pb2_grpc
 
 BATCH_ITEMS = 500
@@ -42,33 +43,28 @@ async def register(
     tls: ClientTls | None = None,
 ) -> None:
     """Registers nodes that are not known yet, at the first controller that accepts them. Raises NotRegistered."""
-    cause = ""
-    for address in controllers:
-        try:
-            await _register(address, specs, tls)
-        except grpc.aio.AioRpcError as error:
-            cause = f"{address}: {error.code().name} {error.details()}"
-        else:
-            log.info("registered", nodes=len(specs), controller=address)
-            return
-    raise NotRegistered(f"the fleet cannot be registered: {cause}; leave out --register to enroll")
-
-
-async def _register(
-    address: str, specs: Mapping[str, node_pb2.NodeSpec], tls: ClientTls | None
-) -> None:
-    known = (code_pb2.OK, code_pb2.ALREADY_EXISTS)
     items = [node_pb2.CreateNodeRequest(node_id=node, spec=spec) for node, spec in specs.items()]
-    async with open_channel(address, (), tls) as channel:
-        stub = node_pb2_grpc.NodeServiceStub(channel)
+
+    async def create(connection: Connection) -> None:
+        stub = node_pb2_grpc.NodeServiceStub(connection.channel)
         for at in range(0, len(items), BATCH_ITEMS):
             request = node_pb2.BatchCreateNodesRequest(items=items[at : at + BATCH_ITEMS])
             answer = await stub.BatchCreateNodes(
                 request, timeout=CALL_TIMEOUT_S, metadata=_PRINCIPAL
             )
             for result in answer.results:
-                if result.status.code not in known:
+                if result.status.code not in (code_pb2.OK, code_pb2.ALREADY_EXISTS):
                     raise NotRegistered(f"{result.name}: {result.status.message}")
+        log.info("registered", nodes=len(specs), controller=connection.route.address)
+
+    try:
+        async with Dialer() as dialer:
+            await dialer.ask(controllers, tls, create)
+    except grpc.aio.AioRpcError as error:
+        cause = f"{error.code().name} {error.details()}"
+        raise NotRegistered(
+            f"the fleet cannot be registered: {cause}; leave out --register to enroll"
+        ) from error
 
 
 async def follow_versions(
@@ -82,18 +78,20 @@ async def follow_versions(
 
     It may be called again for a node whose upgrade is not reported yet.
     """
-    turn = 0
-    while True:
-        address = controllers[turn % len(controllers)]
-        try:
-            async with open_channel(address, (), tls_now()) as channel:
-                stub = node_pb2_grpc.NodeServiceStub(channel)
-                while True:
-                    await _check_versions(stub, upgrade, nodes)
-                    await asyncio.sleep(POLL_INTERVAL_S)
-        except grpc.aio.AioRpcError as error:
-            log.warning("version_check_failed", controller=address, cause=error.code().name)
-            turn += 1
+
+    async def follow(connection: Connection) -> None:
+        stub = node_pb2_grpc.NodeServiceStub(connection.channel)
+        while True:
+            await _check_versions(stub, upgrade, nodes)
+            await asyncio.sleep(POLL_INTERVAL_S)
+
+    async with Dialer() as dialer:
+        while True:
+            try:
+                await dialer.ask(controllers, tls_now(), follow)
+            except grpc.aio.AioRpcError as error:
+                addresses = ",".join(controllers)
+                log.warning("version_check_failed", controller=addresses, cause=error.code().name)
             await asyncio.sleep(POLL_INTERVAL_S)
 
 

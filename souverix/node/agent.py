@@ -20,7 +20,7 @@ from souverix.node.host.inventory import Host
 from souverix.node.link import effects
 from souverix.node.link.authentication import Authenticator
 from souverix.node.link.certificates import sign_key_binding
-from souverix.node.link.connection import DIAL_INSECURE, Connection, Dialler
+from souverix.node.link.connection import Connection, Dialler, new_dialler
 from souverix.node.link.dialling import DialPlan
 from souverix.node.link.fences import fence_text
 from souverix.node.link.link import HANDSHAKE_TIMEOUT_S, Link
@@ -79,7 +79,7 @@ class Agent:
         clock: Clock,
         chance: Callable[[], float],
         describe: Callable[[node_pb2.ActualState], None] = lambda state: None,
-        dialler: Dialler = DIAL_INSECURE,
+        dialler: Dialler | None = None,
         telemetry: Telemetry = OFF,
         credentials: Callable[[], Credentials] | None = None,
         fetch_payload: Fetch | None = None,
@@ -123,7 +123,7 @@ class Agent:
             self._sign_frame,
             self._open_frame,
             clock,
-            dialler,
+            partial(dialler or new_dialler(None), plan),
             refused,
         )
         configuration = ConfigurationStore(config_directory, database, node)

@@ -16,7 +16,10 @@ from souverix.payloads.errors import (
     PayloadUnavailable,
 )
 from souverix.payloads.link_limits import NO_LIMITS, LinkLimits
-from souverix.trust.channels import ClientTls, open_channel
+from souverix.trust.channels import ClientTls
+from souverix.dial.dialer import Dialer, Unreachable
+from souverix.dial.limits import piece_bytes
+from souverix.payloads.files import PIECE_BYTES
 from souverix.v1 import payload_pb2, payload_pb2_grpc
 
 
@@ -36,16 +39,12 @@ Source = Callable[[str, int], Pieces]
 
 OPTIONS = (
     ("grpc.max_receive_message_length", 1024 * 1024),
-    ("grpc.use_local_subchannel_pool", 1),
-    ("grpc.enable_retries", 0),
-    ("grpc.enable_http_proxy", 0),
     # Notices a dead server. A server that waits for its own parent may be silent for a long time.
     ("grpc.keepalive_time_ms", 10_000),
-    ("grpc.keepalive_timeout_ms", 5_000),
 )
 
 #: The server must not send far ahead of a reader that rests: the link would carry more than it may.
-_LIMITED_OPTIONS = (*OPTIONS, ("grpc.http2.bdp_probe", 0))
+_LIMITED_OPTIONS = (*OPTIONS, ("grpc.http2.lookahead_bytes", 64 * 1024))
 
 _ERRORS: dict[grpc.StatusCode, type[PayloadError]] = {
     error.code: error for error in (PayloadAbsent, PayloadDamaged, NoRoom)
@@ -65,25 +64,37 @@ async def download(
     fails once nothing arrives from any address. Raises `PayloadError`.
     """
     options = OPTIONS if limits == NO_LIMITS else _LIMITED_OPTIONS
-    while True:
-        began, failures = offset, list[PayloadError]()
-        for address in addresses:
+    async with Dialer(options) as dialer:
+        failures = list[PayloadError]()
+        while True:
+            began = offset
             try:
-                async with open_channel(address, options, tls()) as channel:
-                    request = payload_pb2.DownloadPayloadRequest(
-                        digest=digest, offset=offset, piece_bytes=limits.piece_bytes
-                    )
-                    call = payload_pb2_grpc.PayloadServiceStub(channel).DownloadPayload(request)
-                    async for message in call:
-                        piece = Piece(message.offset, message.data, message.size_bytes)
-                        if piece.offset != offset:
-                            raise PayloadDamaged(f"{address} left out a part of {digest}")
-                        offset += len(piece.data)
-                        yield piece
+                connection = await dialer.open(addresses, tls())
+            except Unreachable as error:
+                failures.append(PayloadUnavailable(str(error)))
+                break
+            route = connection.route
+            try:
+                max_bytes = piece_bytes(connection.handshake_s, limits.piece_bytes or PIECE_BYTES)
+                request = payload_pb2.DownloadPayloadRequest(
+                    digest=digest, offset=offset, piece_bytes=max_bytes
+                )
+                stub = payload_pb2_grpc.PayloadServiceStub(connection.channel)
+                async for message in stub.DownloadPayload(request):
+                    piece = Piece(message.offset, message.data, message.size_bytes)
+                    if piece.offset != offset:
+                        raise PayloadDamaged(f"{route} left out a part of {digest}")
+                    offset += len(piece.data)
+                    yield piece
                 return
             except grpc.aio.AioRpcError as error:
                 failure = _ERRORS.get(error.code(), PayloadUnavailable)
-                failures.append(failure(f"{address}: {error.details()}"))
-        if offset == began:
-            # Another replica may have the payload again later: "absent" needs all of them.
-            raise next((e for e in failures if not isinstance(e, PayloadAbsent)), failures[0])
+                failures.append(failure(f"{route}: {error.details()}"))
+            finally:
+                await connection.close()
+            if offset > began:
+                failures.clear()
+            elif not dialer.refused(route):
+                break
+    # Another replica may have the payload again later: "absent" needs all of them.
+    raise next((e for e in failures if not isinstance(e, PayloadAbsent)), failures[0])

@@ -12,10 +12,14 @@ from controller.readmodel.changes import Changes
 from controller.scheduling.steady_clock import utc_now
 from souverix.trust.authority import renewal_time
 from souverix.trust.certificates import fingerprint
-from souverix.trust.channels import served_certificate
+from souverix.dial.dialer import Dialer, Unreachable
+from souverix.trust.certificates import parse_der
 from souverix.trust.errors import TrustError
 
 _log = logging.getLogger(__name__)
+
+#: Time limit in seconds for fetching the certificate of one of this process's own listeners.
+PROBE_TIMEOUT_S = 5.0
 
 #: Seconds between two checks of the files. A check takes microseconds, and a renewed certificate is used within this
 #: time.
@@ -67,8 +71,10 @@ class CertificateReloader:
         """Logs whether an address serves the new certificate. gRPC gives no error if it keeps the old one."""
         expected = fingerprint(self._credentials.current.leaf)
         try:
-            presented = fingerprint(await asyncio.to_thread(served_certificate, address))
-        except (OSError, TrustError) as error:
+            async with Dialer(timeout_s=PROBE_TIMEOUT_S, environment={}) as dialer:
+                _, certificate = await dialer.certificate([address])
+            presented = fingerprint(parse_der(certificate))
+        except (Unreachable, TrustError) as error:
             _log.warning("failed to probe the listener certificate", extra={"error": str(error)})
             return
         if presented == expected:

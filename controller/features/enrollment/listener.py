@@ -12,6 +12,7 @@ from controller.rpc.listening import STOP_GRACE_S, listen
 from controller.rpc.services import Services
 from souverix.agent.v1 import join_pb2
 from souverix.trust.channels import ListenerTls
+from souverix.dial.limits import LISTENER_OPTIONS
 from souverix.trust.files import ReloadedCredentials
 
 #: Maximum request size in bytes. A token, a certificate and a certificate request take a few kilobytes.
@@ -46,7 +47,8 @@ class EnrollmentListener:
                 ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
                 ("grpc.max_concurrent_streams", MAX_STREAMS_PER_CONNECTION),
                 ("grpc.max_connection_idle_ms", MAX_IDLE_MS),
-                ("grpc.so_reuseport", 0),
+                *LISTENER_OPTIONS,
+("grpc.so_reuseport", 0),
             ],
         )
         services, self._health = Services(), HealthStatus(replica.freshness)

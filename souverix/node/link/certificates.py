@@ -20,7 +20,9 @@ from souverix.node.errors import SettingsInvalid
 from souverix.node.logs import EventLog
 from souverix.trust.agent_proofs import encryption_key_message
 from souverix.trust.certificates import parse_pem, to_der, to_pem, verify_chain
-from souverix.trust.channels import ClientTls, ListenerTls, Options, open_channel
+from souverix.trust.channels import ClientTls, ListenerTls
+from souverix.dial.dialer import Dialer
+from souverix.dial.routes import Route
 from souverix.trust.errors import CertificateRefused, FilesUnusable, TrustError
 from souverix.trust.files import Credentials, ReloadedCredentials, TrustFiles, write_file
 from souverix.trust.identity import Identity, Kind, nodes_name_of
@@ -84,17 +86,17 @@ class AgentCertificate:
         """For a relay: TLS settings of the listener for its agents."""
         return ListenerTls(self._credentials).credentials()
 
-    async def renewed(self, used: ClientTls, address: str, options: Options) -> None:
-        """Returns once there is a certificate other than `used`, and the server at `address` has accepted it."""
+    async def renewed(self, used: ClientTls, route: Route) -> None:
+        """Returns once there is a certificate other than `used`, and the server at `route` has accepted it."""
         while True:
             await asyncio.sleep(POLL_S)
             credentials = self.current()
             if credentials.chain_pem == used.chain_pem:
                 continue
             fresh = ClientTls.of(credentials, used.server_name)
-            if await _is_accepted(fresh, address, options):
+            if await _is_accepted(fresh, route):
                 return
-            self._log.warning("certificate_rejected", controller=address)
+            self._log.warning("certificate_rejected", controller=route.address)
 
     def confirmed(self, public_key: bytes) -> reconnect_pb2.EncryptionKey:
         """A key for secret values, confirmed by the current certificate for everybody who trusts its root."""
@@ -166,11 +168,10 @@ def certificate_of(files: TrustFiles, name: str, kinds: Sequence[Kind]) -> Agent
     return certificate
 
 
-async def _is_accepted(tls: ClientTls, address: str, options: Options) -> bool:
-    async with open_channel(address, options, tls) as channel:
-        probe: Any = channel.unary_unary(_PROBE_METHOD)
-        try:
-            await probe(b"", timeout=PROBE_TIMEOUT_S)
-        except grpc.aio.AioRpcError as error:
-            return error.code() not in _REJECTED_CODES
-        return True
+async def _is_accepted(tls: ClientTls, route: Route) -> bool:
+    try:
+        async with await Dialer().reopen(route, tls) as connection:
+            await connection.channel.unary_unary(_PROBE_METHOD)(b"", timeout=PROBE_TIMEOUT_S)
+    except grpc.aio.AioRpcError as error:
+        return error.code() not in _REJECTED_CODES
+    return True

@@ -22,7 +22,9 @@ from souverix.node.link.certificates import AgentCertificate
 from souverix.node.link.effects import Dial, Effect, Send, SendGoodbye
 from souverix.node.link.link import CLOSING_TIMEOUT_S, Link
 from souverix.node.link.link_states import LinkState, Trigger
-from souverix.trust.channels import open_channel
+from souverix.dial.dialer import Dialer
+from souverix.node.link.dialled_call import DialledCall
+from souverix.node.link.dialling import DialPlan
 
 MAX_MESSAGE_BYTES = 1024 * 1024
 """Largest frame in either direction: a chunk of 256 KiB or a configuration of 256 KiB fits easily."""
@@ -33,19 +35,10 @@ def channel_options(max_message_bytes: int) -> tuple[tuple[str, int], ...]:
     return (
         ("grpc.max_receive_message_length", max_message_bytes),
         ("grpc.max_send_message_length", max_message_bytes),
-        # Each dial makes a new connection: the link does the back-off, not gRPC.
-        ("grpc.use_local_subchannel_pool", 1),
-        ("grpc.enable_retries", 0),
-        ("grpc.enable_http_proxy", 0),
     )
 
 
-CHANNEL_OPTIONS = (
-    *channel_options(MAX_MESSAGE_BYTES),
-    # An agent receives little, so gRPC need not measure how much the path carries. Its pings would cost a tenth of the
-    # bytes of an idle link.
-    ("grpc.http2.bdp_probe", 0),
-)
+CHANNEL_OPTIONS = channel_options(MAX_MESSAGE_BYTES)
 
 
 class Call(Protocol):
@@ -68,8 +61,8 @@ class Call(Protocol):
         ...
 
 
-Dialler = Callable[[str], AbstractAsyncContextManager[Call]]
-"""Opens a stream to an address."""
+Dialler = Callable[[DialPlan], AbstractAsyncContextManager[Call]]
+"""Opens a stream to one of the addresses that a plan allows now."""
 
 
 def new_dialler(certificate: AgentCertificate | None) -> Dialler:
@@ -77,29 +70,34 @@ def new_dialler(certificate: AgentCertificate | None) -> Dialler:
 
     A stream is cancelled once a renewed certificate has been accepted on another connection.
     """
+    dialer = Dialer(CHANNEL_OPTIONS)
 
     @asynccontextmanager
-    async def dial(address: str) -> AsyncIterator[Call]:
+    async def dial(plan: DialPlan) -> AsyncIterator[Call]:
         tls = certificate.agent_tls() if certificate else None
-        async with open_channel(address, CHANNEL_OPTIONS, tls) as channel:
-            call: Call = nodelink_pb2_grpc.NodeLinkServiceStub(channel).Connect()
+        call = DialledCall(plan, dialer, dialer.open(plan.next().addresses, tls), open_stream)
 
-            async def cancel_on_renewal() -> None:
-                if certificate and tls:
-                    await certificate.renewed(tls, address, CHANNEL_OPTIONS)
-                    call.cancel()
+        async def cancel_on_renewal() -> None:
+            if certificate and tls:
+                await certificate.renewed(tls, (await call.opened()).route)
+                call.cancel()
 
-            renewal_watch = asyncio.create_task(cancel_on_renewal())
-            try:
-                yield call
-            finally:
-                renewal_watch.cancel()
-                await asyncio.gather(renewal_watch, return_exceptions=True)
+        renewal_watch = asyncio.create_task(cancel_on_renewal())
+        try:
+            yield call
+        finally:
+            renewal_watch.cancel()
+            await asyncio.gather(renewal_watch, call.close(), return_exceptions=True)
+            if call.connection is not None:
+                await call.connection.close()
 
     return dial
 
 
-DIAL_INSECURE = new_dialler(None)
+def open_stream(channel: grpc.aio.Channel) -> Call:
+    """Opens a node's stream on a channel."""
+    call: Call = nodelink_pb2_grpc.NodeLinkServiceStub(channel).Connect()
+    return call
 
 
 @dataclass(eq=False)
@@ -118,7 +116,7 @@ class Connection:
     signed: Callable[[nodelink_pb2.ConnectRequest], nodelink_pb2.ConnectRequest]
     opened: Callable[[nodelink_pb2.ConnectResponse], nodelink_pb2.ConnectResponse]
     clock: Clock
-    dial: Dialler
+    dial: Callable[[], AbstractAsyncContextManager[Call]]
     refused: Callable[[], None] = lambda: None
 
     def __post_init__(self) -> None:
@@ -138,7 +136,7 @@ class Connection:
                 for effect in self.link.tick(self._now_s()):
                     self.apply(effect)
                     if isinstance(effect, Dial):
-                        await self._stream(effect.address)
+                        await self._stream()
                 await self._wait_for_change()
         finally:
             stopper.cancel()
@@ -149,8 +147,8 @@ class Connection:
         self._to_send.set()
         self._state_changed.set()
 
-    async def _stream(self, address: str) -> None:
-        async with self.dial(address) as call:
+    async def _stream(self) -> None:
+        async with self.dial() as call:
             reader = asyncio.create_task(self._read(call))
             writer = asyncio.create_task(self._write(call))
             watcher = asyncio.create_task(self._watch())

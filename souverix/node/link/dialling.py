@@ -1,4 +1,4 @@
-"""Decides which controller address is dialled next, and when (back-off).
+"""Decides when the controller is dialled next (back-off). `souverix.dial` decides at which of its addresses.
 
 The module is sans-IO: time and random numbers are arguments. It does not know why a link ended, only whether it was
 steady and which pause the other side asked for.
@@ -38,30 +38,35 @@ Chance = Callable[[], float]
 
 @dataclass(frozen=True, slots=True)
 class NextDial:
-    """An address and the monotonic time, in seconds, from which it may be dialled."""
+    """A monotonic time, in seconds, and the addresses that may be dialled from then on."""
 
-    address: str
+    addresses: tuple[str, ...]
     not_before_s: float
 
 
 class DialPlan:
-    """The order and the pauses in which one node dials its controller's addresses."""
+    """The pauses in which one node dials its controller's addresses."""
 
     def __init__(self, addresses: Sequence[str], chance: Chance) -> None:
         self._addresses = tuple(addresses)
         self._chance = chance
-        self._position = 0
+        #: The address that was reached last; while none is, the first that is dialled.
+        self.address = ""
+        #: Whether the round goes on after the present stream, because a route has not had its turn.
+        self.has_other_route = False
         self._failed_rounds = 0
         self._pause_until_s = 0.0
         self._spread_s = 0.0
         self._closed_until_s = dict.fromkeys(self._addresses, 0.0)
 
     def next(self) -> NextDial:
-        """The address that may be dialled soonest. Among equals, the next one in the order of the list."""
-        count = len(self._addresses)
-        walk = [self._addresses[(self._position + step) % count] for step in range(count)]
-        address = min(walk, key=self._opens_at)
-        return NextDial(address, self._opens_at(address))
+        """The next dial. It leaves out the addresses that have asked for a longer pause than the others."""
+        at_s = min(map(self._opens_at, self._addresses))
+        return NextDial(tuple(a for a in self._addresses if self._opens_at(a) <= at_s), at_s)
+
+    def is_pausing(self, address: str) -> bool:
+        """Whether this is an address that the present dial leaves out."""
+        return address in self._addresses and address not in self.next().addresses
 
     def spread_over(self, spread_s: float) -> None:
         """Set the time, in seconds, over which the nodes of this controller spread their attempts."""
@@ -73,8 +78,7 @@ class DialPlan:
         """Record that a link ended, whether it stood long enough to trust the address, and the pause asked for."""
         if steady:
             self._failed_rounds = 0
-        self._position = self._addresses.index(address) + 1
-        round_over = self._position % len(self._addresses) == 0
+        round_over, self.has_other_route = not self.has_other_route, False
         if round_over:
             pause_s = min(INITIAL_PAUSE_S * 2**self._failed_rounds, MAX_PAUSE_S)
             self._failed_rounds = min(self._failed_rounds + 1, 16)

@@ -36,7 +36,9 @@ from souverix.trust.certificates import (
     to_pem,
     verify_chain,
 )
-from souverix.trust.channels import ClientTls, open_channel, served_certificate
+from souverix.trust.channels import ClientTls
+from souverix.dial.dialer import Dialer, Unreachable
+from souverix.dial.routes import Route
 from souverix.trust.errors import TrustError
 from souverix.trust.identity import Kind, dns_name_of
 from souverix.trust.keys import MAX_KEY_BYTES, TlsKey, new_tls_key, public_key_hash, read_tls_key
@@ -97,6 +99,8 @@ class VerifiedController:
     roots: tuple[x509.Certificate, ...]
     #: The domains from the root's down to the controller's.
     path: tuple[str, ...]
+    #: How it is reached.
+    route: Route
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,69 +118,103 @@ class Issued:
     roots: tuple[x509.Certificate, ...]
 
 
-async def verify_controller(
-    address: str,
+async def ask_controller(
+    addresses: Sequence[str],
     domain: str,
     pinned: Pinned,
+    question: Callable[[VerifiedController, Any], Awaitable[T]],
     now: Callable[[], datetime] = lambda: datetime.now(UTC),
+) -> T:
+    """Asks the listeners at the addresses until one answers. `question` gets each that has proved to be the domain's
+    controller, and the stub of its JoinService. Raises JoinRefused, JoinUnavailable.
+    """
+    async with Dialer(OPTIONS) as dialer:
+        failure: JoinRefused | JoinUnavailable | None = None
+        while True:
+            try:
+                route, presented = await dialer.certificate(addresses)
+            except Unreachable as error:
+                raise failure or JoinUnavailable(str(error)) from error
+            verified = None
+            try:
+                verified = await _verify(route, presented, domain, pinned, now())
+                async with _stub(route, verified.tls) as stub:
+                    return await question(verified, stub)
+            except (JoinRefused, JoinUnavailable) as error:
+                # Only the controller's own refusal is final. A stranger at one address must not hide the others.
+                is_final = verified is not None and isinstance(error, JoinRefused)
+                if is_final or not dialer.refused(route):
+                    raise
+                failure = error
+
+
+async def _verify(
+    route: Route, certificate: bytes, domain: str, pinned: Pinned, now: datetime
 ) -> VerifiedController:
     """Checks that a server is a domain's controller. Sends no secrets. Raises JoinRefused, JoinUnavailable."""
     try:
-        presented = await asyncio.to_thread(served_certificate, address)
+        presented = parse_der(certificate)
         # Accept only this certificate first, because gRPC knows no root yet. Its chain is fetched and verified below.
         only = ClientTls(to_pem([presented]), next(iter(dns_names_of(presented)), None))
-        async with _stub(address, only) as stub:
-            reply = await _call(address, stub.GetTrustAnchors, join_pb2.GetTrustAnchorsRequest())
+        async with _stub(route, only) as stub:
+            reply = await _call(route, stub.GetTrustAnchors, join_pb2.GetTrustAnchorsRequest())
         roots = pinned.of([parse_der(root) for root in reply.roots])
-        chain = verify_chain([parse_der(c) for c in reply.certificates], roots, now())
-    except OSError as error:
-        raise JoinUnavailable(f"{address}: {error.strerror or error}") from error
+        chain = verify_chain([parse_der(c) for c in reply.certificates], roots, now)
     except TrustError as error:
-        raise JoinRefused(f"{address} is not trusted: {error}") from error
+        raise JoinRefused(f"{route} is not trusted: {error}") from error
     peer = chain.identity
     if chain.leaf != presented or (peer.kind, peer.domain) != (Kind.CONTROLLER, domain):
         raise JoinRefused(
-            f"{address} is {peer.principal} of domain {peer.domain}, not the controller of {domain}; nothing was sent"
+            f"{route} is {peer.principal} of domain {peer.domain}, not the controller of {domain}; nothing was sent"
         )
     name = dns_name_of(chain.path, peer.trust_domain)
-    return VerifiedController(ClientTls(to_pem(roots), name), roots, chain.path)
+    return VerifiedController(ClientTls(to_pem(roots), name), roots, chain.path, route)
 
 
-async def _own_controller(address: str, own: files.Credentials) -> VerifiedController:
-    """Like `verify_controller`, for a machine that has a certificate. Any authority can name a domain below it like the
+async def _ask_own_controller(
+    addresses: Sequence[str],
+    own: files.Credentials,
+    question: Callable[[VerifiedController, Any], Awaitable[T]],
+) -> T:
+    """Like `ask_controller`, for a machine that has a certificate. Any authority can name a domain below it like the
     machine's, so the whole path must be the same.
     """
-    verified = await verify_controller(address, own.identity.domain, Pinned(roots=own.roots))
-    if verified.path != own.path:
-        raise JoinRefused(
-            f"{address} is the controller of {' > '.join(verified.path)}, not of {' > '.join(own.path)}; nothing "
-            "was sent"
-        )
-    return verified
+
+    async def checked(verified: VerifiedController, stub: Any) -> T:
+        if verified.path != own.path:
+            raise JoinRefused(
+                f"{verified.route} is the controller of {' > '.join(verified.path)}, not of {' > '.join(own.path)}; "
+                "nothing was sent"
+            )
+        return await question(verified, stub)
+
+    return await ask_controller(addresses, own.identity.domain, Pinned(roots=own.roots), checked)
 
 
 async def enroll(
-    address: str, pinned: Pinned, token: str, node: str, key: TlsKey
+    addresses: Sequence[str], pinned: Pinned, token: str, node: str, key: TlsKey
 ) -> Issued | PendingApproval:
     """Requests a certificate with a token; may be repeated. Raises JoinRefused, JoinUnavailable."""
-    domain = token.partition(".")[0]
-    verified = await verify_controller(address, domain, pinned)
-    request = join_pb2.EnrollRequest(token=token, node=node, request=new_request(key))
-    async with _stub(address, verified.tls) as stub:
-        answer = await _call(address, stub.Enroll, request)
-    if answer.HasField("pending"):
-        return PendingApproval(max(1.0, answer.pending.retry_after.ToTimedelta().total_seconds()))
-    return check_issued(
-        answer.issued, verified.roots, key, (Kind.NODE, Kind.RELAY), verified.path, node
-    )
+
+    async def ask(verified: VerifiedController, stub: Any) -> Issued | PendingApproval:
+        request = join_pb2.EnrollRequest(token=token, node=node, request=new_request(key))
+        answer = await _call(verified.route, stub.Enroll, request)
+        if answer.HasField("pending"):
+            retry_after_s = answer.pending.retry_after.ToTimedelta().total_seconds()
+            return PendingApproval(max(1.0, retry_after_s))
+        return check_issued(
+            answer.issued, verified.roots, key, (Kind.NODE, Kind.RELAY), verified.path, node
+        )
+
+    return await ask_controller(addresses, token.partition(".")[0], pinned, ask)
 
 
-async def recover(address: str, old: files.Credentials, key: TlsKey) -> Issued:
+async def recover(addresses: Sequence[str], old: files.Credentials, key: TlsKey) -> Issued:
     """Has an expired certificate issued again, for a new key. Raises JoinRefused, JoinUnavailable."""
-    identity = old.identity
-    verified = await _own_controller(address, old)
-    async with _stub(address, verified.tls) as stub:
-        challenge = await _call(address, stub.BeginRecovery, join_pb2.BeginRecoveryRequest())
+
+    async def ask(verified: VerifiedController, stub: Any) -> Issued:
+        route, identity = verified.route, old.identity
+        challenge = await _call(route, stub.BeginRecovery, join_pb2.BeginRecoveryRequest())
         request = new_request(key)
         call_request = join_pb2.RecoverCertificateRequest(
             certificate=to_der(old.leaf),
@@ -184,21 +222,24 @@ async def recover(address: str, old: files.Credentials, key: TlsKey) -> Issued:
             nonce=challenge.nonce,
             signature=sign(old.key, challenge.nonce, request),
         )
-        answer = await _call(address, stub.RecoverCertificate, call_request)
-    return check_issued(
-        answer.issued, verified.roots, key, (identity.kind,), verified.path, identity.name
-    )
+        answer = await _call(route, stub.RecoverCertificate, call_request)
+        return check_issued(
+            answer.issued, verified.roots, key, (identity.kind,), verified.path, identity.name
+        )
+
+    return await _ask_own_controller(addresses, old, ask)
 
 
-async def wipe_order(address: str, old: files.Credentials) -> str:
+async def wipe_order(addresses: Sequence[str], old: files.Credentials) -> str:
     """Returns the id of the order by which this node must wipe itself. Raises JoinRefused, also if there is none,
     and JoinUnavailable.
     """
-    verified = await _own_controller(address, old)
-    async with _stub(address, verified.tls) as stub:
+
+    async def ask(verified: VerifiedController, stub: Any) -> str:
         request = join_pb2.GetWipeOrderRequest(certificate=to_der(old.leaf))
-        answer = await _call(address, stub.GetWipeOrder, request)
-    return str(answer.order)
+        return str((await _call(verified.route, stub.GetWipeOrder, request)).order)
+
+    return await _ask_own_controller(addresses, old, ask)
 
 
 async def confirm_wipe(
@@ -209,12 +250,10 @@ async def confirm_wipe(
 ) -> None:
     """Tells the domain's controller that this node is wiped. Raises JoinRefused, JoinUnavailable."""
 
-    async def confirm(address: str) -> None:
-        verified = await verify_controller(address, domain, Pinned(roots=roots))
-        async with _stub(address, verified.tls) as stub:
-            await _call(address, stub.ConfirmWipe, confirmation)
+    async def confirm(verified: VerifiedController, stub: Any) -> None:
+        await _call(verified.route, stub.ConfirmWipe, confirmation)
 
-    await _first_answer(addresses, time.monotonic(), confirm)
+    await ask_controller(addresses, domain, Pinned(roots=roots), confirm)
 
 
 def check_issued(
@@ -242,17 +281,22 @@ def check_issued(
 
 
 @asynccontextmanager
-async def _stub(address: str, tls: ClientTls) -> Any:
-    async with open_channel(address, OPTIONS, tls) as channel:
-        yield join_pb2_grpc.JoinServiceStub(channel)
+async def _stub(route: Route, tls: ClientTls) -> Any:
+    """Raises JoinUnavailable."""
+    try:
+        connection = await Dialer(OPTIONS).reopen(route, tls)
+    except Unreachable as error:
+        raise JoinUnavailable(str(error)) from error
+    async with connection:
+        yield join_pb2_grpc.JoinServiceStub(connection.channel)
 
 
-async def _call(address: str, method: Any, request: Message) -> Any:
+async def _call(route: Route, method: Any, request: Message) -> Any:
     """The answer to a call. Raises JoinRefused, JoinUnavailable."""
     try:
         return await method(request, timeout=CALL_TIMEOUT_S)
     except grpc.aio.AioRpcError as error:
-        text = f"{address}: {refusal_text(error)}"
+        text = f"{route}: {refusal_text(error)}"
         if error.code() in _RETRYABLE_CODES:
             raise JoinUnavailable(text) from error
         raise JoinRefused(text) from error
@@ -315,10 +359,10 @@ async def enroll_into(
     deadline_s = time.monotonic() + timeout_s
     has_announced = False
 
-    def call(address: str) -> Awaitable[Issued | PendingApproval]:
-        return enroll(address, pinned, token, node, key)
+    def call() -> Awaitable[Issued | PendingApproval]:
+        return enroll(addresses, pinned, token, node, key)
 
-    while isinstance(outcome := await _first_answer(addresses, deadline_s, call), PendingApproval):
+    while isinstance(outcome := await _first_answer(deadline_s, call), PendingApproval):
         if not has_announced:
             has_announced = True
             presented = public_key_hash(key.public_key()).hex()
@@ -343,7 +387,7 @@ async def recover_in(directory: Path, addresses: Sequence[str], timeout_s: float
     """Has the certificate in a directory issued again. Raises JoinRefused, JoinUnavailable, TrustError."""
     old = files.TrustFiles.in_directory(directory).read()
     key, deadline_s = new_tls_key(), time.monotonic() + timeout_s
-    issued = await _first_answer(addresses, deadline_s, lambda address: recover(address, old, key))
+    issued = await _first_answer(deadline_s, lambda: recover(addresses, old, key))
     _write(directory, key, issued)
     until = issued.certificates[0].not_valid_after_utc
     click.echo(
@@ -351,18 +395,14 @@ async def recover_in(directory: Path, addresses: Sequence[str], timeout_s: float
     )
 
 
-async def _first_answer(
-    addresses: Sequence[str], deadline_s: float, call: Callable[[str], Awaitable[T]]
-) -> T:
-    """The first answer from any of the addresses. Raises JoinRefused, JoinUnavailable."""
+async def _first_answer(deadline_s: float, call: Callable[[], Awaitable[T]]) -> T:
+    """Repeats a call until a controller answers. Raises JoinRefused, JoinUnavailable."""
     while True:
-        for address in addresses:
-            try:
-                return await call(address)
-            except JoinUnavailable as error:
-                last = error
-        if time.monotonic() + RETRY_S > deadline_s:
-            raise last
+        try:
+            return await call()
+        except JoinUnavailable:
+            if time.monotonic() + RETRY_S > deadline_s:
+                raise
         await asyncio.sleep(RETRY_S)
 
 

@@ -108,8 +108,6 @@ class Link:
         self._window = CongestionWindow()
         self._fence = fence
         self._default_heartbeat_s = heartbeat_s
-        #: The address that was dialled last.
-        self.address = ""
         self._linked_at_s = 0.0
         self._silent_at_s = 0.0
         self._silence_limit_s = DEFAULT_SILENCE_LIMIT_S
@@ -132,6 +130,11 @@ class Link:
         self._results: deque[str] = deque()
         self._requested_chunks: deque[str] = deque()
 
+    @property
+    def address(self) -> str:
+        """The address that was dialled last."""
+        return self._plan.address
+
     def deadline_s(self) -> float:
         """When `tick` must be called next."""
         if self.state is LinkState.DISCONNECTED:
@@ -149,11 +152,11 @@ class Link:
             if now_s < next_dial.not_before_s:
                 return []
             self._transition(Trigger.DIAL_DUE)
-            self.address = next_dial.address
+            self._plan.address = next_dial.addresses[0]
             self._silent_at_s = now_s + HANDSHAKE_TIMEOUT_S
             self._hello_sent = False
             self._challenge = None
-            return [Dial(next_dial.address)]
+            return [Dial(self.address)]
         if now_s > self._silent_at_s:
             return self.leave(Trigger.SILENCE, "the controller did not answer in time", now_s)
         return []

@@ -11,6 +11,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from typing import Any
 
 import grpc
 import grpc.aio
@@ -31,7 +32,8 @@ from souverix.node.link.joining import (
 from souverix.node.logs import EventLog
 from souverix.trust.authority import new_request, renewal_time
 from souverix.trust.certificates import to_der
-from souverix.trust.channels import ClientTls, open_channel
+from souverix.trust.channels import ClientTls
+from souverix.dial.dialer import Connection, Dialer
 from souverix.trust.errors import TrustError
 from souverix.trust.files import Credentials
 from souverix.trust.keys import TlsKey, new_tls_key
@@ -96,33 +98,38 @@ class Renewer:
                     "certificate_invalid",
                     cause="name the enrollment listener (--enrollment HOST:PORT), or run souverix-node recover",
                 )
-        for address in addresses:
-            try:
-                issued = await call(address, old, key)
-            except (JoinRefused, JoinUnavailable) as error:
-                self._log.warning("renewal_failed", controller=address, cause=error)
-                if isinstance(error, JoinRefused):
-                    self.refused()
-                continue
-            try:
-                self.certificate.replace(key, issued.certificates)
-                return True
-            except TrustError as error:
-                self._log.error("renewal_failed", cause=error)
                 return False
-        return False
+        try:
+            issued = await call(addresses, old, key)
+        except (JoinRefused, JoinUnavailable) as error:
+            self._log.warning("renewal_failed", controller=",".join(addresses), cause=error)
+            if isinstance(error, JoinRefused):
+                self.refused()
+            return False
+        try:
+            self.certificate.replace(key, issued.certificates)
+        except TrustError as error:
+            self._log.error("renewal_failed", cause=error)
+            return False
+        return True
 
-    async def _request_renewal(self, address: str, old: Credentials, key: TlsKey) -> Issued:
+    async def _request_renewal(
+        self, addresses: Sequence[str], old: Credentials, key: TlsKey
+    ) -> Issued:
         request = new_request(key)
         call_request = renewal_pb2.RenewCertificateRequest(
             certificate=to_der(old.leaf), request=request, signature=sign(old.key, b"", request)
         )
-        async with open_channel(address, OPTIONS, self.to_server()) as channel:
-            stub = renewal_pb2_grpc.RenewalServiceStub(channel)
-            try:
-                answer = await stub.RenewCertificate(call_request, timeout=CALL_TIMEOUT_S)
-            except grpc.aio.AioRpcError as error:
-                raise JoinUnavailable(refusal_text(error)) from error
+
+        async def ask(connection: Connection) -> Any:
+            stub = renewal_pb2_grpc.RenewalServiceStub(connection.channel)
+            return await stub.RenewCertificate(call_request, timeout=CALL_TIMEOUT_S)
+
+        try:
+            async with Dialer(OPTIONS) as dialer:
+                answer = await dialer.ask(addresses, self.to_server(), ask)
+        except grpc.aio.AioRpcError as error:
+            raise JoinUnavailable(refusal_text(error)) from error
         identity = old.identity
         return check_issued(
             answer.issued, old.roots, key, (identity.kind,), old.path, identity.name

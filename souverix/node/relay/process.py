@@ -143,6 +143,7 @@ def _listener(
         options=[
             ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
             ("grpc.max_concurrent_streams", MAX_STREAMS_PER_CONNECTION),
+            *LISTENER_OPTIONS,
             ("grpc.so_reuseport", 0),
             *PENDING_CALL_OPTIONS,
         ]

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -22,7 +22,10 @@ from souverix.node.link.link import HANDSHAKE_TIMEOUT_S, STEADY_LINK_S, parse_go
 from souverix.node.logs import EventLog
 from souverix.node.relay.session import RelaySession, RelaySessionBroken
 from souverix.node.version import AGENT_VERSION
-from souverix.trust.channels import ClientTls, open_channel
+from souverix.trust.channels import ClientTls
+from souverix.dial.dialer import Dialer
+from souverix.dial.routes import Route
+from souverix.node.link.dialled_call import DialledCall
 
 BATCH_DELAY_S = 0.02
 """Pause before data is sent, so that many nodes share messages. It is short compared to a round trip."""
@@ -40,6 +43,10 @@ End = tuple[str, float | None]
 """Why a stream ended, and after how many seconds the controller wants to be dialled again."""
 
 
+def _open_stream(channel: grpc.aio.Channel) -> Any:
+    return relay_pb2_grpc.RelayLinkServiceStub(channel).Connect()
+
+
 @dataclass(eq=False)
 class Upstream:
     """The stream to the controller, kept open until told to stop. `changed` is called when a session begins or ends."""
@@ -55,6 +62,7 @@ class Upstream:
         #: The session with the controller and its connection, or None.
         self.session: RelaySession | None = None
         self.channel: grpc.aio.Channel | None = None
+        self._dialer = Dialer(_OPTIONS)
         self._now_s = self.clock.monotonic_s
         self._log = EventLog(self.relay)
         self._wake = asyncio.Event()
@@ -95,32 +103,37 @@ class Upstream:
             if stop.is_set():
                 return
             start_s = self._now_s()
-            cause, retry_after_s = await self._stream(next_dial.address, stop)
-            self._log.info("upstream_lost", controller=next_dial.address, cause=cause)
+            cause, retry_after_s = await self._stream(next_dial.addresses, stop)
+            self._log.info("upstream_lost", controller=self.plan.address, cause=cause)
             now_s = self._now_s()
             steady = now_s - start_s >= STEADY_LINK_S
-            self.plan.ended(next_dial.address, now_s, steady=steady, retry_after_s=retry_after_s)
+            self.plan.ended(self.plan.address, now_s, steady=steady, retry_after_s=retry_after_s)
 
-    async def _stream(self, address: str, stop: asyncio.Event) -> End:
+    async def _stream(self, addresses: Sequence[str], stop: asyncio.Event) -> End:
         tls = self.certificate.to_controller() if self.certificate else None
-        async with open_channel(address, _OPTIONS, tls) as channel:
-            call = relay_pb2_grpc.RelayLinkServiceStub(channel).Connect()
-            self.channel = channel
-            try:
-                return await self._run_session(call, address, stop, tls)
-            except grpc.aio.AioRpcError as error:
-                return f"{error.code().name} {error.details()}", None
-            except RelaySessionBroken as error:
-                return str(error), None
-            except (TimeoutError, asyncio.InvalidStateError):
-                return "no welcome in time", None
-            finally:
-                self.channel = None
-                call.cancel()
-                self._end_session()
+        self.plan.address = addresses[0]
+        call = DialledCall(self.plan, self._dialer, self._dialer.open(addresses, tls), _open_stream)
+        try:
+            await first_done(call.opened(), stop.wait())
+            if call.connection is None:
+                return "the relay stops", None
+            self.channel = call.connection.channel
+            return await self._run_session(call, call.connection.route, stop, tls)
+        except grpc.aio.AioRpcError as error:
+            return f"{error.code().name} {error.details()}", None
+        except RelaySessionBroken as error:
+            return str(error), None
+        except (TimeoutError, asyncio.InvalidStateError):
+            return "no welcome in time", None
+        finally:
+            self.channel = None
+            self._end_session()
+            await call.close()
+            if call.connection is not None:
+                await call.connection.close()
 
     async def _run_session(
-        self, call: Any, address: str, stop: asyncio.Event, tls: ClientTls | None
+        self, call: Any, route: Route, stop: asyncio.Event, tls: ClientTls | None
     ) -> End:
         hello = relay_pb2.RelayHello(
             relay=self.relay, source=self.source, relay_version=AGENT_VERSION
@@ -136,20 +149,20 @@ class Upstream:
             raise RelaySessionBroken("the first frame was not a welcome")
         session = RelaySession(first.welcome, self._now_s(), self._wake.set)
         self.session = session
-        self._log.info("upstream_linked", controller=address)
+        self._log.info("upstream_linked", controller=route.address)
         self.changed()
         return await first_done(
             self._read(call, session),
             self._write(call, session, stop),
-            self._until_renewed(tls, address),
+            self._until_renewed(tls, route),
         )
 
-    async def _until_renewed(self, tls: ClientTls | None, address: str) -> End:
+    async def _until_renewed(self, tls: ClientTls | None, route: Route) -> End:
         """Returns once a renewed certificate was accepted on another connection, so that the stream ends."""
         if self.certificate is None or tls is None:
             await asyncio.Event().wait()
         else:
-            await self.certificate.renewed(tls, address, _OPTIONS)
+            await self.certificate.renewed(tls, route)
         return "the certificate was renewed", 0.0
 
     async def _read(self, call: Any, session: RelaySession) -> End:

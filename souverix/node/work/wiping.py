@@ -81,16 +81,14 @@ async def watch_for_order(
     while not stop.is_set():
         await first_set(stop, refused, timeout_s=None)
         refused.clear()
-        for address in settings.enrollment:
-            try:
-                order = await wipe_order(address, certificate.current())
-            except (JoinRefused, JoinUnavailable):
-                continue
-            try:
-                _write(Path(settings.state_dir), _build_order(order, settings, certificate))
-            except OSError as error:
-                EventLog(settings.node).error("disk_write_failed", cause=error)
-                break
+        try:
+            order = await wipe_order(settings.enrollment, certificate.current())
+            _write(Path(settings.state_dir), _build_order(order, settings, certificate))
+        except (JoinRefused, JoinUnavailable):
+            pass
+        except OSError as error:
+            EventLog(settings.node).error("disk_write_failed", cause=error)
+        else:
             stop.set()
             return
         await first_set(stop, timeout_s=ORDER_POLL_S)

@@ -9,6 +9,7 @@ from typing import Any
 import grpc
 import pytest
 
+from souverix.dial.routes import Route
 from souverix.node.errors import SettingsInvalid
 from souverix.node.link import certificates
 from souverix.node.link.certificates import AgentCertificate, certificate_of
@@ -118,7 +119,7 @@ async def test_a_renewal_counts_once_the_other_side_takes_it(
     await server.start()
     certificate = certificate_of(files, "n1", [Kind.NODE])
     used = certificate.agent_tls()
-    waiting = asyncio.create_task(certificate.renewed(used, f"127.0.0.1:{port}", ()))
+    waiting = asyncio.create_task(certificate.renewed(used, Route(f"localhost:{port}", f"127.0.0.1:{port}")))
     await clock.advance(seconds=0.1)
     assert not waiting.done()
     certificate_tree.leaf("edge-zone-a1", Kind.NODE, "n1", into=files.certificate.parent)
@@ -139,4 +140,4 @@ async def test_a_renewal_that_nobody_takes_is_not_put_to_use(
     certificate_tree.leaf("edge-zone-a1", Kind.NODE, "n1", into=files.certificate.parent)
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(1):
-            await certificate.renewed(used, "127.0.0.1:1", ())
+            await certificate.renewed(used, Route("localhost:1", "127.0.0.1:1"))

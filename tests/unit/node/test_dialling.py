@@ -15,23 +15,23 @@ def most() -> float:
     return 1.0
 
 
-def fail(plan: DialPlan, now_s: float, retry_after_s: float | None = None) -> str:
-    address = plan.next().address
-    plan.ended(address, now_s, steady=False, retry_after_s=retry_after_s)
-    return address
+def fail(plan: DialPlan, now_s: float, retry_after_s: float | None = None) -> tuple[str, ...]:
+    addresses = plan.next().addresses
+    plan.ended(addresses[0], now_s, steady=False, retry_after_s=retry_after_s)
+    return addresses
 
 
 def test_the_first_dial_is_due_at_once() -> None:
     assert DialPlan(["a", "b"], most).next().not_before_s == 0
 
 
-def test_walks_through_all_addresses_and_pauses_after_each_round() -> None:
+def test_the_pause_is_short_within_a_round_and_grows_after_each() -> None:
     plan = DialPlan(["a", "b", "c"], most)
-    walked, pauses = [], []
-    for _ in range(7):
-        walked.append(fail(plan, 10.0))
+    pauses = []
+    for turn in range(7):
+        plan.has_other_route = turn % 3 < 2
+        assert fail(plan, 10.0) == ("a", "b", "c")
         pauses.append(plan.next().not_before_s - 10.0)
-    assert walked == ["a", "b", "c", "a", "b", "c", "a"]
     short, first = NEXT_ADDRESS_PAUSE_S, INITIAL_PAUSE_S
     expected = [short, short, first, short, short, 2 * first, short]
     assert [round(pause, 6) for pause in pauses] == expected
@@ -55,7 +55,7 @@ def test_chance_spreads_the_pause_over_its_whole_length() -> None:
 def test_an_address_that_asked_for_patience_is_passed_over() -> None:
     plan = DialPlan(["a", "b"], lambda: 0.0)
     fail(plan, 0.0, retry_after_s=20.0)
-    assert [fail(plan, 1.0) for _ in range(3)] == ["b", "b", "b"]
+    assert [fail(plan, 1.0) for _ in range(3)] == [("b",)] * 3
 
 
 def test_retry_after_of_the_only_address_is_waited_for_with_jitter_and_bound() -> None:
@@ -78,6 +78,7 @@ def test_nodes_spread_their_tries_over_the_time_that_their_controller_names() ->
 def test_nodes_spread_after_each_round_but_not_within_it() -> None:
     plan = DialPlan(["a", "b"], most)
     plan.spread_over(20.0)
+    plan.has_other_route = True
     fail(plan, 0.0)
     assert plan.next().not_before_s == NEXT_ADDRESS_PAUSE_S
     fail(plan, 0.0)

@@ -115,7 +115,7 @@ async def test_only_the_own_controller_can_order_a_wipe(
     address = f"127.0.0.1:{listener.add_secure_port('127.0.0.1:0', tls)}"
     await listener.start()
     try:
-        asking = wipe_order(address, certificate_tree.leaf(ZONE, Kind.NODE, "n1").read())
+        asking = wipe_order([address], certificate_tree.leaf(ZONE, Kind.NODE, "n1").read())
         if server == "controller":
             assert await asking == "wipe"
         else:

@@ -25,7 +25,8 @@ from souverix.node.link.joining import (
     Pinned,
     enroll,
     recover,
-    verify_controller,
+    ask_controller,
+    VerifiedController,
 )
 from souverix.trust.authority import new_request
 from souverix.trust.certificates import check_time, fingerprint, identity_of, to_der, to_pem
@@ -59,7 +60,7 @@ async def test_a_token_is_good_for_one_certificate_that_openssl_takes(
     zone: Enrolling, tmp_path: Path
 ) -> None:
     token, key = await zone.token(node="edge-7"), new_tls_key()
-    issued = await enroll(zone.address, zone.pinned, token, "edge-7", key)
+    issued = await enroll([zone.address], zone.pinned, token, "edge-7", key)
 
     assert isinstance(issued, Issued)
     assert str(identity_of(issued.certificates[0])).endswith("/global/node/edge-7")
@@ -73,7 +74,7 @@ async def test_a_token_is_good_for_one_certificate_that_openssl_takes(
     result = await asyncio.to_thread(subprocess.run, verify, capture_output=True, text=True)
     assert result.returncode == 0, result.stderr
 
-    again = await enroll(zone.address, zone.pinned, token, "edge-7", key)
+    again = await enroll([zone.address], zone.pinned, token, "edge-7", key)
     assert isinstance(again, Issued)
     assert again.certificates == issued.certificates
     code = await refused(zone.enroll(token, "edge-7", new_tls_key()))
@@ -87,7 +88,7 @@ async def test_a_machine_let_in_by_a_clock_that_ran_ahead_comes_again_with_its_t
     zone: Enrolling,
 ) -> None:
     token, key = await zone.token(node="edge-7"), new_tls_key()
-    assert isinstance(await enroll(zone.address, zone.pinned, token, "edge-7", key), Issued)
+    assert isinstance(await enroll([zone.address], zone.pinned, token, "edge-7", key), Issued)
     now = utc_now()
     authority = read_authority(zone.federation.certificates.authority(DOMAIN), None, now)
     ahead = authority.issue(key.public_key(), Kind.NODE, "edge-7", now + timedelta(days=6))
@@ -96,7 +97,7 @@ async def test_a_machine_let_in_by_a_clock_that_ran_ahead_comes_again_with_its_t
     record.certificate = to_der(ahead)
     await zone.replica.journal().submit(lambda p: p.write(*at, record, principal="user:test"))
 
-    again = await enroll(zone.address, zone.pinned, token, "edge-7", key)
+    again = await enroll([zone.address], zone.pinned, token, "edge-7", key)
     assert isinstance(again, Issued)
     check_time(again.certificates[0], now)
 
@@ -178,10 +179,10 @@ async def test_a_token_for_any_node_lets_nobody_be_one_that_is_there(zone: Enrol
 async def test_who_needs_approval_waits_and_is_let_in_by_a_person(zone: Enrolling) -> None:
     token, key = await zone.token(kind=RELAY, needs_approval=True), new_tls_key()
     assert isinstance(
-        await enroll(zone.address, zone.pinned, token, "relay-7", key), PendingApproval
+        await enroll([zone.address], zone.pinned, token, "relay-7", key), PendingApproval
     )
     assert isinstance(
-        await enroll(zone.address, zone.pinned, token, "relay-7", key), PendingApproval
+        await enroll([zone.address], zone.pinned, token, "relay-7", key), PendingApproval
     )
     (record,) = zone.audited("enrollment.requested")
     assert record.principal == f"token:{token.split('.')[1]}"
@@ -196,7 +197,7 @@ async def test_who_needs_approval_waits_and_is_let_in_by_a_person(zone: Enrollin
     )
     approved = (await zone.stub.ApproveEnrollment(approval)).enrollment
     assert (approved.decide_principal, approved.reason) == ("user:operator", "mine")
-    issued = await enroll(zone.address, zone.pinned, token, "relay-7", key)
+    issued = await enroll([zone.address], zone.pinned, token, "relay-7", key)
     assert isinstance(issued, Issued)
     assert identity_of(issued.certificates[0]).kind is Kind.RELAY
     code, info, _ = await refusal(zone.stub.ApproveEnrollment(approval))
@@ -223,16 +224,19 @@ async def test_who_fails_too_often_has_to_wait(zone: Enrolling) -> None:
 
 
 async def test_a_token_is_shown_to_nobody_but_its_domains_controller(zone: Enrolling) -> None:
+    async def verified(controller: VerifiedController, _: object) -> VerifiedController:
+        return controller
+
     with pytest.raises(JoinRefused, match="no root there has the fingerprint"):
-        await verify_controller(zone.address, DOMAIN, Pinned(fingerprint="0" * 64))
+        await ask_controller([zone.address], DOMAIN, Pinned(fingerprint="0" * 64), verified)
     with pytest.raises(JoinRefused, match="not the controller of elsewhere"):
-        await verify_controller(zone.address, "elsewhere", zone.pinned)
+        await ask_controller([zone.address], "elsewhere", zone.pinned, verified)
     later = utc_now() + timedelta(days=30)
     with pytest.raises(JoinRefused, match="was valid until"):
-        await verify_controller(zone.address, DOMAIN, zone.pinned, lambda: later)
+        await ask_controller([zone.address], DOMAIN, zone.pinned, verified, lambda: later)
     files = zone.federation.certificates.leaf(DOMAIN, Kind.NODE, "n1")
     roots = Pinned(roots=TrustFiles.in_directory(files).read().roots)
-    assert (await verify_controller(zone.address, DOMAIN, roots)).roots == roots.roots
+    assert (await ask_controller([zone.address], DOMAIN, roots, verified)).roots == roots.roots
 
 
 async def test_what_it_serves_is_for_newcomers_alone(zone: Enrolling) -> None:
@@ -272,7 +276,7 @@ async def test_a_machine_that_was_away_too_long_for_its_certificate_comes_back(
     zone: Enrolling,
 ) -> None:
     old, key = expired(zone, "edge-7", days=60), new_tls_key()
-    issued = await recover(zone.address, old, key)
+    issued = await recover([zone.address], old, key)
     leaf = issued.certificates[0]
     assert (identity_of(leaf), leaf.public_key()) == (old.identity, key.public_key())
     (record,) = zone.audited("certificate.recovered")
@@ -312,7 +316,7 @@ async def test_a_machine_that_was_replaced_gets_nothing_for_its_old_key(zone: En
     key = new_tls_key()
     assert (await zone.enroll(await zone.token(node="edge-7"), "edge-7", key)).HasField("issued")
     with pytest.raises(JoinRefused, match="RENEWAL_SUPERSEDED"):
-        await recover(zone.address, old, new_tls_key())
+        await recover([zone.address], old, new_tls_key())
 
 
 async def test_what_was_revoked_is_not_recovered_and_a_token_brings_its_node_back(
@@ -325,7 +329,7 @@ async def test_what_was_revoked_is_not_recovered_and_a_token_brings_its_node_bac
         )
     )
     with pytest.raises(JoinRefused, match="CERTIFICATE_REVOKED"):
-        await recover(zone.address, old, new_tls_key())
+        await recover([zone.address], old, new_tls_key())
     # What was issued in the very second of the revocation is revoked, too.
     await Clock.running().advance(seconds=1.1)
     token = await zone.token(node="edge-7")
@@ -339,9 +343,9 @@ async def test_a_certificate_stays_revoked_when_it_has_ended(zone: Enrolling) ->
         revocation_pb2.RevokeCertificateRequest(certificate=to_der(old.leaf), reason="stolen")
     )
     with pytest.raises(JoinRefused, match="CERTIFICATE_REVOKED"):
-        await recover(zone.address, old, new_tls_key())
+        await recover([zone.address], old, new_tls_key())
     other = expired(zone, "edge-8", days=1)
-    assert (await recover(zone.address, other, new_tls_key())).certificates
+    assert (await recover([zone.address], other, new_tls_key())).certificates
 
 
 async def test_a_nonce_is_good_once(zone: Enrolling) -> None:

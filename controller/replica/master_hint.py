@@ -1,0 +1,36 @@
+"""Tells callers of a standby where the master is."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import time
+
+from controller.eventlog.errors import LogError
+from controller.eventlog.port import Log
+
+#: How long the answer is cached, in seconds. Agents that lost their master all ask at once.
+CACHE_S = 1.0
+
+
+class MasterHint:
+    """The master of this controller, as the log named it last."""
+
+    def __init__(self, log: Log) -> None:
+        self._log = log
+        self._master = ""
+        self._asked_s = -math.inf
+
+    async def master(self) -> str:
+        """Returns the master as "replica@address", or "" if unknown. Only one caller at a time waits for the log."""
+        if time.monotonic() - self._asked_s > CACHE_S:
+            self._asked_s = time.monotonic()
+            with contextlib.suppress(LogError, TimeoutError):
+                async with asyncio.timeout(CACHE_S):
+                    self._master = await self._log.current_master() or ""
+        return self._master
+
+    async def address(self) -> str:
+        """Returns the address at which the master listens, or "" if unknown."""
+        return (await self.master()).rpartition("@")[2]
