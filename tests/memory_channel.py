@@ -267,12 +267,10 @@ class MemoryChannel:
         await self.close()
 
     def get_state(self, try_to_connect: bool = False) -> grpc.ChannelConnectivity:
-        """Ready if a server has the address."""
         state = grpc.ChannelConnectivity
         return state.READY if self._address in _servers else state.TRANSIENT_FAILURE
 
     def check_connectivity_state(self, try_to_connect: bool) -> int:
-        """The same, as the core of a blocking channel tells it."""
         return self.get_state().value[0]
 
     async def close(self, grace: float | None = None) -> None:
@@ -405,21 +403,18 @@ class Call:
         return grpc.aio.Metadata(*await asyncio.shield(self._context.initial))
 
     async def trailing_metadata(self) -> grpc.aio.Metadata:
-        return grpc.aio.Metadata(*(await self._status()).trailing)
+        return grpc.aio.Metadata(*(await asyncio.shield(self._context.ended)).trailing)
 
     async def code(self) -> Code:
-        return (await self._status()).code
+        return (await asyncio.shield(self._context.ended)).code
 
     async def details(self) -> str:
-        return (await self._status()).details
-
-    async def _status(self) -> Status:
-        return await asyncio.shield(self._context.ended)
+        return (await asyncio.shield(self._context.ended)).details
 
     async def _raise_refusal(self) -> None:
         if self._cancelled:
             raise asyncio.CancelledError
-        code, details, trailing = await self._status()
+        code, details, trailing = await asyncio.shield(self._context.ended)
         if code is not Code.OK:
             raise grpc.aio.AioRpcError(
                 code, await self.initial_metadata(), grpc.aio.Metadata(*trailing), details

@@ -53,7 +53,11 @@ class ConnectionRejected(Exception):
     """The agent is rejected. Carries the contents of the goodbye frame."""
 
     def __init__(
-        self, reason: nodelink_pb2.LinkEnd, message: str, retry_after_s: float = 0, master_address: str = ""
+        self,
+        reason: nodelink_pb2.LinkEnd,
+        message: str,
+        retry_after_s: float = 0,
+        master_address: str = "",
     ) -> None:
         super().__init__(message)
         self.reason = reason

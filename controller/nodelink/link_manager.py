@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import time
 from collections.abc import Coroutine
@@ -11,7 +10,6 @@ from dataclasses import replace
 from typing import Any
 
 from controller.auth.client_identity import CertificateAuthenticator
-from controller.eventlog.errors import LogError
 from controller.fleet.command.targets import delivering_controller
 from controller.fleet.connectivity.table import Disconnect
 from controller.fleet.connectivity.timing import Timing

@@ -43,8 +43,8 @@ from controller.replica.continuity import (
 )
 from controller.replica.durability import Durability
 from controller.replica.journal import Journal, RebuildRequired
-from controller.replica.master_hint import MasterHint
 from controller.replica.log_freshness import LogFreshness
+from controller.replica.master_hint import MasterHint
 from controller.replica.retrying_commits import RETRY_S, MasterTask, reappend_all, run_with_retries
 from controller.replica.writes import Forwarder, Writer
 from controller.scheduling.steady_clock import SteadyClock

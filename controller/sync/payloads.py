@@ -11,11 +11,11 @@ from controller.config.sections import ParentSection
 from controller.replica.replica import Replica
 from controller.sync.links import Links
 from controller.sync.strategy import strategy_of
+from souverix.dial.dialer import Dialer
 from souverix.payloads.download import OPTIONS, Pieces, download
 from souverix.payloads.errors import PayloadUnavailable
 from souverix.payloads.link_limits import NO_LIMITS, LinkLimits
 from souverix.trust.channels import ClientTls
-from souverix.dial.dialer import Dialer
 from souverix.v1 import authority_pb2, payload_pb2, payload_pb2_grpc
 
 #: Longest wait for the owners of a payload, in seconds: new connections over a few satellite links, one after another.
@@ -55,7 +55,10 @@ class PayloadsOfParent:
     async def _ask(self, address: str, digest: str) -> payload_pb2.GetPayloadOwnersResponse:
         request = payload_pb2.GetPayloadOwnersRequest(digest=digest)
         try:
-            async with Dialer(OPTIONS) as dialer, await dialer.open([address], self._tls()) as connection:
+            async with (
+                Dialer(OPTIONS) as dialer,
+                await dialer.open([address], self._tls()) as connection,
+            ):
                 stub = payload_pb2_grpc.PayloadServiceStub(connection.channel)
                 reply: payload_pb2.GetPayloadOwnersResponse = await stub.GetPayloadOwners(
                     request, timeout=REQUEST_TIMEOUT_S

@@ -154,7 +154,7 @@ def _fetch_certificate(route: Route, timeout_s: float) -> bytes:
     if route.proxy is None:
         plain = socket.create_connection(split(route.target), timeout_s)
     else:
-        from http.client import HTTPConnection  # noqa: PLC0415 slow to import, and seldom needed
+        from http.client import HTTPConnection
 
         tunnel = HTTPConnection(*split(route.proxy.address), timeout=timeout_s)
         authorization = route.proxy.authorization

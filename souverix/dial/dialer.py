@@ -11,9 +11,8 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import Future
-from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeVar
 
@@ -84,8 +83,8 @@ class _Running(NamedTuple):
 class Dialer:
     """Dials the replicas of one controller, and remembers which routes have worked. Close it after use.
 
-    `options` are those of its channels. With `is_blocking`, these are blocking ones, and the coroutines never wait for an
-    event loop. A proxy is tried after the direct routes, or before them with `proxy_first`.
+    `options` are those of its channels. With `is_blocking`, these are blocking ones, and the coroutines never wait for
+    an event loop. A proxy is tried after the direct routes, or before them with `proxy_first`.
     """
 
     def __init__(
@@ -210,7 +209,9 @@ class Dialer:
                         await running.pop(route).attempt.close()
                         race.failed(route)
                 # A name that does not resolve delays the others no longer than an address that hangs.
-                if is_resolved or now_s > began_s + min(self._history.stagger_s, self._timeout_s / 4):
+                if is_resolved or now_s > began_s + min(
+                    self._history.stagger_s, self._timeout_s / 4
+                ):
                     started = {route: each.since_s for route, each in running.items()}
                     if (due := race.next(routes, started, now_s)) is not None:
                         running[due] = _Running(start(due), now_s, purpose)

@@ -1,7 +1,7 @@
 """Time limits and sizes for connections of any speed, and the gRPC options that carry them.
 
-gRPC's own limits assume a fast link: 20 s to connect, 20 s for TCP to get an acknowledgement, and pings that measure the
-bandwidth and whose answers wait behind all data under way.
+gRPC's own limits assume a fast link: 20 s to connect, 20 s for TCP to get an acknowledgement, and pings that measure
+the bandwidth and whose answers wait behind all data under way.
 """
 
 from __future__ import annotations

@@ -14,16 +14,16 @@ from contextlib import asynccontextmanager
 import grpc
 import grpc.aio
 
-from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc
+from souverix.agent.v1 import nodelink_pb2
+from souverix.dial.dialer import Connection, Dialer
 from souverix.node.clock import Clock
 from souverix.node.link.certificates import AgentCertificate
 from souverix.node.link.connection import CHANNEL_OPTIONS, Call, open_stream
+from souverix.node.link.dialled_call import DialledCall
 from souverix.node.link.dialling import DialPlan
 from souverix.node.relay.session import AgentStream, RelaySession, RelaySessionFull
 from souverix.node.relay.upstream import Upstream
 from souverix.trust.channels import ClientTls
-from souverix.dial.dialer import Connection, Dialer
-from souverix.node.link.dialled_call import DialledCall
 
 STREAMS_PER_CONNECTION = 500
 """Streams on one connection: far below a controller's limit, and still few connections."""
@@ -60,7 +60,9 @@ class SharedConnections:
         """Opens a stream to one of the addresses that a plan allows now."""
         slot = self._slots[next(self._counter) % len(self._slots)]
         tls = self._certificate.agent_tls() if self._certificate else None
-        call = DialledCall(plan, slot.dialer, slot.connection(plan.next().addresses, tls), open_stream)
+        call = DialledCall(
+            plan, slot.dialer, slot.connection(plan.next().addresses, tls), open_stream
+        )
         try:
             yield call
         finally:

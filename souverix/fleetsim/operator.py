@@ -12,10 +12,10 @@ import grpc
 import grpc.aio
 from google.rpc import code_pb2
 
+from souverix.dial.dialer import Connection, Dialer
 from souverix.node.errors import OperatorActionRequired
 from souverix.node.logs import EventLog
 from souverix.trust.channels import ClientTls
-from souverix.dial.dialer import Connection, Dialer
 from souverix.v1 import node_pb2, node_pb2_grpc
 
 BATCH_ITEMS = 500

@@ -8,6 +8,8 @@ from typing import NamedTuple
 import grpc
 import grpc.aio
 
+from souverix.dial.dialer import Dialer, Unreachable
+from souverix.dial.limits import piece_bytes
 from souverix.payloads.errors import (
     NoRoom,
     PayloadAbsent,
@@ -15,11 +17,9 @@ from souverix.payloads.errors import (
     PayloadError,
     PayloadUnavailable,
 )
+from souverix.payloads.files import PIECE_BYTES
 from souverix.payloads.link_limits import NO_LIMITS, LinkLimits
 from souverix.trust.channels import ClientTls
-from souverix.dial.dialer import Dialer, Unreachable
-from souverix.dial.limits import piece_bytes
-from souverix.payloads.files import PIECE_BYTES
 from souverix.v1 import payload_pb2, payload_pb2_grpc
 
 
@@ -94,6 +94,7 @@ async def download(
                 await connection.close()
             if offset > began:
                 failures.clear()
+                dialer.ended(route)
             elif not dialer.refused(route):
                 break
     # Another replica may have the payload again later: "absent" needs all of them.

@@ -10,10 +10,9 @@ from collections.abc import Sequence
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.readmodel.changes import Changes
 from controller.scheduling.steady_clock import utc_now
-from souverix.trust.authority import renewal_time
-from souverix.trust.certificates import fingerprint
 from souverix.dial.dialer import Dialer, Unreachable
-from souverix.trust.certificates import parse_der
+from souverix.trust.authority import renewal_time
+from souverix.trust.certificates import fingerprint, parse_der
 from souverix.trust.errors import TrustError
 
 _log = logging.getLogger(__name__)

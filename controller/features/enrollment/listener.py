@@ -11,8 +11,8 @@ from controller.rpc.health import HealthStatus
 from controller.rpc.listening import STOP_GRACE_S, listen
 from controller.rpc.services import Services
 from souverix.agent.v1 import join_pb2
-from souverix.trust.channels import ListenerTls
 from souverix.dial.limits import LISTENER_OPTIONS
+from souverix.trust.channels import ListenerTls
 from souverix.trust.files import ReloadedCredentials
 
 #: Maximum request size in bytes. A token, a certificate and a certificate request take a few kilobytes.
@@ -48,7 +48,7 @@ class EnrollmentListener:
                 ("grpc.max_concurrent_streams", MAX_STREAMS_PER_CONNECTION),
                 ("grpc.max_connection_idle_ms", MAX_IDLE_MS),
                 *LISTENER_OPTIONS,
-("grpc.so_reuseport", 0),
+                ("grpc.so_reuseport", 0),
             ],
         )
         services, self._health = Services(), HealthStatus(replica.freshness)

@@ -83,7 +83,9 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
             journal = await self._link_manager.serving_journal()
             stream = self._open(await next_frame(request_iterator, "hello"), context.peer())
         except ConnectionRejected as refusal:
-            body = goodbye(refusal.reason, str(refusal), refusal.retry_after_s, refusal.master_address).goodbye
+            body = goodbye(
+                refusal.reason, str(refusal), refusal.retry_after_s, refusal.master_address
+            ).goodbye
             yield Response(goodbye=body)
             return
         reader = asyncio.create_task(self._read(stream, journal, request_iterator))

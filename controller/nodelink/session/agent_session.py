@@ -105,7 +105,9 @@ class AgentSession:
         except ConnectionRejected as refusal:
             busy = refusal.reason == nodelink_pb2.LINK_END_BUSY
             self._session.move(Step.RATE_LIMITED if busy else Step.REJECTED)
-            frame = goodbye(refusal.reason, str(refusal), refusal.retry_after_s, refusal.master_address)
+            frame = goodbye(
+                refusal.reason, str(refusal), refusal.retry_after_s, refusal.master_address
+            )
             frame.fence.CopyFrom(self._link_manager.fence(0))
             yield frame
             return

@@ -16,13 +16,13 @@ import grpc.aio
 from cryptography import x509
 
 from souverix.agent.v1 import nodelink_pb2
+from souverix.dial.dialer import Dialer
+from souverix.dial.routes import Route
 from souverix.node.errors import SettingsInvalid
 from souverix.node.logs import EventLog
 from souverix.trust.agent_proofs import encryption_key_message
 from souverix.trust.certificates import parse_pem, to_der, to_pem, verify_chain
 from souverix.trust.channels import ClientTls, ListenerTls
-from souverix.dial.dialer import Dialer
-from souverix.dial.routes import Route
 from souverix.trust.errors import CertificateRefused, FilesUnusable, TrustError
 from souverix.trust.files import Credentials, ReloadedCredentials, TrustFiles, write_file
 from souverix.trust.identity import Identity, Kind, nodes_name_of

@@ -16,15 +16,15 @@ import grpc
 import grpc.aio
 
 from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc
+from souverix.dial.dialer import Dialer
 from souverix.node.clock import Clock, first_set
 from souverix.node.errors import NotAuthentic, ReplayRefused, SequenceReset, StateUnavailable
 from souverix.node.link.certificates import AgentCertificate
+from souverix.node.link.dialled_call import DialledCall
+from souverix.node.link.dialling import DialPlan
 from souverix.node.link.effects import Dial, Effect, Send, SendGoodbye
 from souverix.node.link.link import CLOSING_TIMEOUT_S, Link
 from souverix.node.link.link_states import LinkState, Trigger
-from souverix.dial.dialer import Dialer
-from souverix.node.link.dialled_call import DialledCall
-from souverix.node.link.dialling import DialPlan
 
 MAX_MESSAGE_BYTES = 1024 * 1024
 """Largest frame in either direction: a chunk of 256 KiB or a configuration of 256 KiB fits easily."""

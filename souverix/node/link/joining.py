@@ -24,6 +24,8 @@ from google.protobuf.message import Message
 from google.rpc import error_details_pb2, status_pb2
 
 from souverix.agent.v1 import join_pb2, join_pb2_grpc
+from souverix.dial.dialer import Dialer, Unreachable
+from souverix.dial.routes import Route
 from souverix.node.errors import JoinRefused, JoinUnavailable, SettingsInvalid
 from souverix.node.link.connection import channel_options
 from souverix.trust import files
@@ -37,8 +39,6 @@ from souverix.trust.certificates import (
     verify_chain,
 )
 from souverix.trust.channels import ClientTls
-from souverix.dial.dialer import Dialer, Unreachable
-from souverix.dial.routes import Route
 from souverix.trust.errors import TrustError
 from souverix.trust.identity import Kind, dns_name_of
 from souverix.trust.keys import MAX_KEY_BYTES, TlsKey, new_tls_key, public_key_hash, read_tls_key

@@ -18,6 +18,7 @@ import grpc.aio
 from cryptography import x509
 
 from souverix.agent.v1 import renewal_pb2, renewal_pb2_grpc
+from souverix.dial.dialer import Connection, Dialer
 from souverix.node.clock import first_set
 from souverix.node.errors import JoinRefused, JoinUnavailable
 from souverix.node.link.certificates import AgentCertificate
@@ -33,7 +34,6 @@ from souverix.node.logs import EventLog
 from souverix.trust.authority import new_request, renewal_time
 from souverix.trust.certificates import to_der
 from souverix.trust.channels import ClientTls
-from souverix.dial.dialer import Connection, Dialer
 from souverix.trust.errors import TrustError
 from souverix.trust.files import Credentials
 from souverix.trust.keys import TlsKey, new_tls_key

@@ -13,6 +13,7 @@ import grpc
 import grpc.aio
 
 from souverix.agent.v1 import nodelink_pb2_grpc, renewal_pb2_grpc
+from souverix.dial.limits import LISTENER_OPTIONS
 from souverix.node.clock import Clock, timestamp
 from souverix.node.errors import AddressUnavailable
 from souverix.node.link.certificates import AgentCertificate, certificate_of

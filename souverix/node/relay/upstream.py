@@ -14,18 +14,18 @@ import grpc
 import grpc.aio
 
 from souverix.agent.v1 import nodelink_pb2, relay_pb2, relay_pb2_grpc
+from souverix.dial.dialer import Dialer
+from souverix.dial.routes import Route
 from souverix.node.clock import Clock, first_done, first_set
 from souverix.node.link.certificates import AgentCertificate
 from souverix.node.link.connection import channel_options
+from souverix.node.link.dialled_call import DialledCall
 from souverix.node.link.dialling import DialPlan
 from souverix.node.link.link import HANDSHAKE_TIMEOUT_S, STEADY_LINK_S, parse_goodbye
 from souverix.node.logs import EventLog
 from souverix.node.relay.session import RelaySession, RelaySessionBroken
 from souverix.node.version import AGENT_VERSION
 from souverix.trust.channels import ClientTls
-from souverix.dial.dialer import Dialer
-from souverix.dial.routes import Route
-from souverix.node.link.dialled_call import DialledCall
 
 BATCH_DELAY_S = 0.02
 """Pause before data is sent, so that many nodes share messages. It is short compared to a round trip."""

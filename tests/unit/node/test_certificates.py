@@ -119,7 +119,9 @@ async def test_a_renewal_counts_once_the_other_side_takes_it(
     await server.start()
     certificate = certificate_of(files, "n1", [Kind.NODE])
     used = certificate.agent_tls()
-    waiting = asyncio.create_task(certificate.renewed(used, Route(f"localhost:{port}", f"127.0.0.1:{port}")))
+    waiting = asyncio.create_task(
+        certificate.renewed(used, Route(f"localhost:{port}", f"127.0.0.1:{port}"))
+    )
     await clock.advance(seconds=0.1)
     assert not waiting.done()
     certificate_tree.leaf("edge-zone-a1", Kind.NODE, "n1", into=files.certificate.parent)

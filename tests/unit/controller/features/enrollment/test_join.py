@@ -23,10 +23,10 @@ from souverix.node.link.joining import (
     Issued,
     PendingApproval,
     Pinned,
+    VerifiedController,
+    ask_controller,
     enroll,
     recover,
-    ask_controller,
-    VerifiedController,
 )
 from souverix.trust.authority import new_request
 from souverix.trust.certificates import check_time, fingerprint, identity_of, to_der, to_pem
