@@ -86,6 +86,7 @@ class AttestationScheduler:
     def link_opened(self, link: Link) -> None:
         """Schedules a challenge now. Ignores a node that is still locked; this is called again when it is unlocked."""
         if link.session.is_unlocked:
+            link.awaits_challenge = True
             self._put_due(link.node, time.monotonic())
 
     def link_closed(self, link: Link) -> None:
@@ -174,7 +175,7 @@ class AttestationScheduler:
         self._wake.set()
 
     def _challenge(self, link: Link, now_s: float) -> None:
-        state = self._replica.state
+        state, link.awaits_challenge = self._replica.state, False
         demand_ms = open_demand_ms(state, link.domain, f"nodes/{link.node}")
         if demand_ms is None and not expected_in(state, link.domain).has_expectations:
             return

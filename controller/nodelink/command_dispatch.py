@@ -92,6 +92,10 @@ class Dispatcher:
         self._has_dropped_inputs = False
         self._knows_past = True
         self._domains: frozenset[str] = frozenset()
+        #: None while a new deliverer is made.
+        self._deliverer: Deliverer | None = None
+        #: The effects of the present round. Its commands are sent when its records are committed.
+        self._effects: list[Effect] = []
         #: Made again for each round, because it caches facts.
         self._desired = DesiredStates(replica.state)
 
@@ -114,6 +118,17 @@ class Dispatcher:
             self._traces.answered(target, result)
             self._put(Answered(target, answer, None))
 
+    def has_work_for(self, link: Link) -> bool:
+        """Tells whether a command or cancel that may be sent now could still be waiting for a link."""
+        if not self._may_be_sent(link):
+            return False
+        if self._deliverer is None or self._changed_commands:
+            return True
+        return not self._deliverer.has_served(link.node, link.session.token) or any(
+            isinstance(effect, SendCommand | SendCancel) and effect.target.node == link.node
+            for effect in self._effects
+        )
+
     # Main loop.
 
     async def run(self, journal: Journal) -> None:
@@ -132,7 +147,9 @@ class Dispatcher:
                 for item in self._next_inputs(journal):
                     effects += deliverer.step(item, self._clock.now_ms())
                 effects += deliverer.tick(self._clock.now_ms())
+                self._deliverer, self._effects = deliverer, effects
                 await self._apply(journal, effects)
+                self._effects = []
                 deliverer.committed()
                 await self._wait_until(deliverer.next_due_ms())
 
@@ -141,7 +158,7 @@ class Dispatcher:
     ) -> Deliverer:
         """Returns a new deliverer, built from the current facts and links. `link_ids` are those of the last one."""
         state = self._replica.state
-        self._start_over = False
+        self._start_over, self._deliverer = False, None
         self._knows_past = self._clock.has_recovered()
         answers = [item for item in self._inbox if isinstance(item, Answered)]
         if len(answers) >= MAX_INBOX // 2:

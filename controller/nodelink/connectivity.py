@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 import time
 from collections.abc import AsyncGenerator, Container
 from datetime import timedelta
@@ -18,7 +19,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from controller.fleet.command.targets import delivered_domains
 from controller.fleet.connectivity.due import connect_s
-from controller.fleet.connectivity.spectrum import Mode
+from controller.fleet.connectivity.spectrum import VISIT_COMPLETE, Mode
 from controller.fleet.connectivity.table import ABSENT_MODES, Change, Disconnect
 from controller.fleet.facts import exists, home_of, timestamp
 from controller.fleet.twin.node_flags import HAS_LINK, may_be
@@ -84,9 +85,15 @@ class ConnectivityRecorder:
             self._load_node(link.node, link.domain, 0.0)
         now_s = time.monotonic()
         change = self._table.linked(
-            link.node, link.domain, link.backlog_reports, now_s, link.handshake_rtt_s
+            link.node,
+            link.domain,
+            link.backlog_reports,
+            now_s,
+            link.handshake_rtt_s,
+            link.connect_interval_s,
         )
-        self._enqueue(change if change is not None else self._new_path(link, now_s))
+        # The record of a visit, at its end, has its path.
+        self._enqueue(change if change or link.connect_interval_s else self._new_path(link, now_s))
 
     def staged(self, link: Link, reports: int) -> None:
         """Notes that `reports` reports of a node's backlog have arrived."""
@@ -101,15 +108,26 @@ class ConnectivityRecorder:
         ended = link.end_reason
         if ended is None or not ended.is_transition:
             return
-        self.unlinked(link.node, Disconnect(ended.reason, ended.evidence))
+        gone, return_s = Disconnect(ended.reason, ended.evidence), link.return_s()
+        if return_s is not None and ended.reason != "agent_stopped":
+            gone = Disconnect(VISIT_COMPLETE, "")
+        path = (_relay_of(link), link.run) if link.connect_interval_s else None
+        self.unlinked(link.node, gone, return_s, path)
 
-    def unlinked(self, node: str, gone: Disconnect) -> None:
+    def unlinked(
+        self,
+        node: str,
+        gone: Disconnect,
+        return_s: float | None = None,
+        path: tuple[str, str] | None = None,
+    ) -> None:
         """Notes that a node has no link. Links that it never answered do not shorten its absence."""
         now_s = time.monotonic()
         measured = self._table.measured(node, now_s)
         if measured is not None and measured.linked:
             stopped = gone.reason == "agent_stopped"
-            self._enqueue(self._table.unlinked(node, gone, now_s, stopped=stopped))
+            change = self._table.unlinked(node, gone, now_s, stopped=stopped, return_s=return_s)
+            self._enqueue(change, path)
 
     async def run(self, journal: Journal) -> None:
         """Records transitions until cancelled. Nodes that were linked to an earlier master get time to come back."""
@@ -153,10 +171,10 @@ class ConnectivityRecorder:
             except TimeoutError:
                 continue
 
-    def _enqueue(self, change: Change | None) -> None:
+    def _enqueue(self, change: Change | None, path: tuple[str, str] | None = None) -> None:
         if change is None:
             return
-        self._queue.note(change)
+        self._queue.note(change, path)
         self._wake.set()
 
     def _new_path(self, link: Link, now_s: float) -> Change | None:
@@ -252,9 +270,12 @@ class ConnectivityRecorder:
         now_s = time.monotonic()
         grace_s += int(connect_s(recorded.quality.rtt.ToMilliseconds() / 1000))
         seen = recorded.last_seen_time if recorded.HasField("last_seen_time") else recorded.since
-        interval_s = None
+        interval_s, expected_s = None, -math.inf
         if recorded.HasField("sync_interval"):
             interval_s = recorded.sync_interval.ToMilliseconds() / 1000
+            if recorded.HasField("return_time"):
+                due_in_s = (recorded.return_time.ToMilliseconds() - wall_clock_ms()) / 1000
+                expected_s = now_s + min(due_in_s, interval_s)
         self._table.restore(
             node,
             domain,
@@ -263,12 +284,13 @@ class ConnectivityRecorder:
             interval_s,
             now_s + grace_s,
             _not_reconnected(grace_s),
+            expected_s,
         )
 
     def _write(self, proposal: Proposal, due: list[PendingChange]) -> None:
         table = proposal.state.authority
         domains = delivered_domains(table, proposal.identity.controller)
-        for change, coalesced in due:
+        for change, coalesced, path in due:
             subject = f"nodes/{change.node}"
             home = home_of(proposal, subject)
             if (
@@ -282,10 +304,14 @@ class ConnectivityRecorder:
             recorded = key.read(proposal) or connectivity_pb2.LinkState()
             before = (recorded.relay, recorded.run)
             link = self._links.get(change.node)
-            relay, run = (_relay_of(link), link.run) if link is not None else before
-            if recorded.mode == int(change.mode) and (relay, run) == before:
+            relay, run = (_relay_of(link), link.run) if link is not None else path or before
+            is_same_mode = recorded.mode == int(change.mode)
+            is_visit = is_same_mode and change.mode is Mode.EDGE_CACHED
+            if is_same_mode and not is_visit and (relay, run) == before:
                 continue
-            message = _message(change, coalesced)
+            message = _message(change, 0 if is_visit else coalesced)
+            if is_visit:
+                message.since.CopyFrom(recorded.since)
             message.previous_mode, message.relay, message.run = recorded.mode, relay, run
             proposal.write(*key, message, principal=f"controller:{proposal.identity.controller}")
 
@@ -324,6 +350,8 @@ def _message(change: Change, coalesced: int) -> connectivity_pb2.LinkState:
         message.quality.rtt.FromTimedelta(timedelta(seconds=change.rtt_s))
     if change.interval_s is not None:
         message.sync_interval.FromTimedelta(timedelta(seconds=change.interval_s))
+    if change.expected_s is not None:
+        message.return_time.FromMilliseconds(now_ms + int((change.expected_s - now_s) * 1000))
     return message
 
 

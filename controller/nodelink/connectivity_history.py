@@ -36,6 +36,8 @@ class PendingChange(NamedTuple):
     change: Change
     #: Earlier changes that were not recorded because of the rate limit.
     coalesced: int = 0
+    #: Relay and run of a link that has closed, and may be too short for them to be recorded otherwise.
+    path: tuple[str, str] | None = None
 
 
 class ChangeQueue:
@@ -51,11 +53,11 @@ class ChangeQueue:
     def __len__(self) -> int:
         return len(self._waiting)
 
-    def note(self, change: Change) -> None:
+    def note(self, change: Change, path: tuple[str, str] | None = None) -> None:
         """Adds a change. It replaces an earlier one of the same node."""
         earlier = self._waiting.pop(change.node, None)
         coalesced = earlier.coalesced + 1 if earlier is not None else 0
-        self._waiting[change.node] = PendingChange(change, coalesced)
+        self._waiting[change.node] = PendingChange(change, coalesced, path)
 
     def take_due(self, now_s: float, limit: int) -> list[PendingChange]:
         """Removes and returns at most `limit` transitions that are due."""

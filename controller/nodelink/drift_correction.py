@@ -73,6 +73,7 @@ class DriftCorrector:
     def link_opened(self, link: Link) -> None:
         """Notes that a node is linked or was unlocked. Ignores a node that is still locked or isolated."""
         if link.session.state is SessionState.LIVE:
+            link.awaits_desired_state = True
             self._nodes.add(link.node)
 
     async def run(self, journal: Journal) -> None:
@@ -114,6 +115,7 @@ class DriftCorrector:
         for key in applied.of(ACTUAL_STATE):
             link = self._links.get(key.subject.partition("/")[2])
             if link is not None and link.awaits_component:
+                link.awaits_desired_state = True
                 self._nodes.add(link.node)
         changed = {key.domain for key in applied.of(*_DOMAIN_ASPECTS)}
         changed |= {k.domain for k in applied.of(EXISTENCE) if k.subject.startswith(_DELETABLE)}
@@ -133,6 +135,7 @@ class DriftCorrector:
 
 def _send(link: Link, desired: command_pb2.ApplyConfig) -> None:
     """Sends a node its desired state, unless it holds the same already."""
+    link.awaits_desired_state = False
     content = desired.SerializeToString(deterministic=True)
     digest = hashlib.sha256(content).digest() if content else b""
     if digest != link.desired_state:

@@ -21,6 +21,9 @@ MAX_OUTBOX_FRAMES = 256
 #: Time allowed for the goodbye frame before the stream is cut.
 GOODBYE_GRACE_S = 2.0
 
+#: An agent that is still heard this long after it was allowed to leave, besides the way there and back, has stayed.
+LEAVES_WITHIN_S = 5.0
+
 NOT_MASTER_MESSAGE = "this replica is no longer the master; try the controller's other addresses"
 
 
@@ -106,6 +109,12 @@ class Link:
         self.awaits_component = False
         #: As in the agent's hello: a command need not be repeated over this link.
         self.keeps_commands = False
+        #: The longest time between two visits of the agent; 0 if it stays connected.
+        self.connect_interval_s = 0.0
+        #: When it was last allowed to leave, and when it will be back then.
+        self.granted_leave: tuple[float, float] | None = None
+        #: Whether its desired state, and the need for an attestation, are still to be looked at.
+        self.awaits_desired_state = self.awaits_challenge = False
         #: Another agent with the node's key, until it is known which of the two is alive.
         self.challenger: Newcomer | None = None
         #: Set once, by the first of these: the agent leaves, the stream breaks, or the controller ends it.
@@ -135,6 +144,16 @@ class Link:
             rtt_s = min(self.handshake_rtt_s, idle_clock_s() - self._welcomed_s)
             self.handshake_rtt_s = max(0.0, rtt_s)
             self.on_answer(self)
+
+    def return_s(self) -> float | None:
+        """Returns when the agent will be back, if it has left as it was allowed to; otherwise None."""
+        if self.granted_leave is None:
+            return None
+        granted_s, return_s = self.granted_leave
+        has_stayed = self.heard_s - granted_s > LEAVES_WITHIN_S + 2 * (
+            self.rtt_s or self.handshake_rtt_s
+        )
+        return None if has_stayed else return_s
 
     def send(self, frame: nodelink_pb2.ConnectResponse) -> bool:
         """Queues a frame. Returns False if the link has ended, or ends now because the agent reads too slowly."""

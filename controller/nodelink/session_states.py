@@ -101,9 +101,9 @@ ALLOWED_FRAMES: Final[Mapping[SessionState, frozenset[str]]] = {
     _S.ADMITTED: _ALWAYS,
     _S.REPLAYING: _ALWAYS | {"replay_chunk"},
     _S.RECONCILING: _ALWAYS | {"chunk"},
-    _S.LIVE: _ALWAYS | {"report", "chunk", "result", "attestation"},
+    _S.LIVE: _ALWAYS | {"report", "chunk", "result", "attestation", "leave_request"},
     # Chunks of a backlog that was refused may still be in transit.
-    _S.QUARANTINED: _ALWAYS | {"result", "replay_chunk", "attestation"},
+    _S.QUARANTINED: _ALWAYS | {"result", "replay_chunk", "attestation", "leave_request"},
 }
 
 #: States in which commands may be sent. An isolated node gets only the commands that its lifecycle allows.

@@ -26,6 +26,7 @@ from souverix.node.link.fences import fence_text
 from souverix.node.link.link import HANDSHAKE_TIMEOUT_S, Link
 from souverix.node.link.link_states import LinkState, Trigger
 from souverix.node.link.replay import Replay
+from souverix.node.link.visits import Renew, Visits, keep_pause
 from souverix.node.logs import EventLog
 from souverix.node.settings import Settings
 from souverix.node.storage.backlog import Backlog
@@ -155,10 +156,18 @@ class Agent:
             settings.measured_files,
             ready=self._on_attested,
         )
-        fetch_payload = fetch_payload or partial(
+        self._visits = Visits(
+            settings.connect_interval_s,
+            self._connection,
+            chance,
+            self._is_working,
+            self._has_unconfirmed,
+            self._report_change,
+        )
+        self._fetch_payload = fetch_payload or partial(
             payloads.fetch, source=partial(download, settings.controllers, lambda: None)
         )
-        self._applier = Applier(self._reporter, self._components, fetch_payload, self._is_linked)
+        self._applier = Applier(self._reporter, self._components, self._fetch, self._is_linked)
         programs = DecommissionHooks(settings.decommissioning, state_dir, node)
         scripts = Scripts(settings.scripts, state_dir)
         workers = Workers(self._applier, programs, scripts, logs, self._restart)
@@ -169,7 +178,24 @@ class Agent:
     def _is_linked(self) -> bool:
         return self._link.state is LinkState.LINKED
 
-    async def run(self, stop: asyncio.Event) -> None:
+    def _is_working(self) -> bool:
+        workers = (self._applier, self._attestations, self._reporter)
+        has_commands = self._ledger.open_commands() > 0
+        return (
+            has_commands
+            or any(each.is_working for each in workers)
+            or self._components.is_updating()
+        )
+
+    def _has_unconfirmed(self) -> bool:
+        # An isolated node must keep its backlog.
+        return bool((self._backlog.waiting and self._is_linked()) or self._ledger.unacknowledged())
+
+    async def _fetch(self, digest: str, directory: Path) -> object:
+        await self._visits.wait_for_visit()
+        return await self._fetch_payload(digest, directory)
+
+    async def run(self, stop: asyncio.Event, renew: Renew = keep_pause) -> None:
         """Run the agent until `stop` is set. Starts without a controller, too. Raises StateUnavailable."""
         self._commands.recover()
         fence = self._identity.fence
@@ -183,6 +209,7 @@ class Agent:
         )
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._connection.run(stop))
+            tasks.create_task(self._visits.run(stop, renew))
             tasks.create_task(self._commands.run(stop))
             tasks.create_task(self._applier.run(stop))
             tasks.create_task(self._components.run(stop, self._report_change, self._report_update))
@@ -227,6 +254,8 @@ class Agent:
                 self._identity.store_fence(effect.fence)
                 self._link.fence_stored(effect.fence)
                 self._log.info("fence_stored", fence=fence_text(effect.fence))
+            case effects.LinkClosed(trigger=Trigger.VISIT_OVER):
+                self._log.info("visit_over", controller=effect.address, detail=effect.detail)
             case effects.LinkClosed():
                 self._replay = None
                 is_refused = effect.trigger in (Trigger.STALE_FENCE, Trigger.NOT_AUTHENTIC)
@@ -279,6 +308,8 @@ class Agent:
                 self._try_write(lambda: self._commands.cancel(frame.cancel.command_id))
             case "result_ack":
                 self._try_write(lambda: self._ledger.acknowledge(frame.result_ack.command_id))
+            case "leave_answer":
+                self._visits.answered(frame.leave_answer)
             case "attestation_challenge":
                 nonce = frame.attestation_challenge.nonce
                 self._attestations.challenged(frame.fence.controller, nonce)
@@ -312,6 +343,11 @@ class Agent:
                     self._log.error("chunk_missing", digest=send.digest)
                     return None
                 return _frame(chunk=nodelink_pb2.ValueChunk(digest=send.digest, data=data))
+            case effects.SendLeaveRequest():
+                request = nodelink_pb2.LeaveRequest(
+                    return_after=duration(send.pause_s), backlog_reports=self._backlog.waiting
+                )
+                return _frame(leave_request=request)
             case effects.SendGoodbye():
                 return _frame(goodbye=nodelink_pb2.AgentGoodbye(reason="the agent stops"))
 
@@ -367,6 +403,8 @@ class Agent:
             takes_heartbeat_timing=True,
             handshake_timeout=duration(HANDSHAKE_TIMEOUT_S),
         )
+        if self._settings.connect_interval_s:
+            hello.connect_interval.CopyFrom(duration(self._settings.connect_interval_s))
         if self._authenticator is not None:
             self._authenticator.complete(hello)
         return hello
@@ -386,6 +424,7 @@ class Agent:
         self._identity.store_domain(welcome.domain)
         self._identity.store_linked_program(PROGRAM)
         self._on_linked(self._link.address)
+        self._visits.welcomed(welcome)
         results, backlog = self._announce_results(), self._backlog.waiting
         self._log.info("linked", domain=welcome.domain, backlog=backlog, results=results)
         if not welcome.locked:

@@ -88,6 +88,12 @@ node_options = combined(
         multiple=True,
     ),
     option(
+        "--connect-interval SECONDS",
+        "Connect only at intervals, and leave when nothing is left to do. Not for relays. [stay connected]",
+        "connect_interval_s",
+        type=float,
+    ),
+    option(
         "--heartbeat SECONDS",
         f"Heartbeat interval where the controller names none. [{DEFAULT_HEARTBEAT_S:g}]",
         "heartbeat_s",

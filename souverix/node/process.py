@@ -20,6 +20,7 @@ from souverix.node.link.certificates import AgentCertificate, certificate_of
 from souverix.node.link.connection import new_dialler
 from souverix.node.link.renewing import Renewer
 from souverix.node.link.uplink import Uplink
+from souverix.node.link.visits import Renew, keep_pause
 from souverix.node.logs import EventLog
 from souverix.node.settings import Settings
 from souverix.node.storage.node_secrets import NodeSecrets
@@ -76,7 +77,7 @@ async def run_node(settings: Settings, settings_file: Path | None = None) -> Non
                 refused=refused.set,
             )
             async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(agent.run(stop))
+                renew: Renew = keep_pause
                 if settings.components and not settings.updates_by_service and settings_file:
                     tasks.create_task(supervise_updater(settings_file, state.path, stop))
                 if certificate is not None:
@@ -89,8 +90,10 @@ async def run_node(settings: Settings, settings_file: Path | None = None) -> Non
                         CHANCE,
                         refused.set,
                     )
+                    renew = renewer.prepare_pause
                     tasks.create_task(renewer.run(stop))
                     tasks.create_task(watch_for_order(settings, certificate, refused, stop))
+                tasks.create_task(agent.run(stop, renew))
         finally:
             await asyncio.to_thread(telemetry.stop)
 

@@ -154,6 +154,11 @@ class Settings:
     logs: Annotated[tuple[_Log, ...], max_entries(16)] = ()
     #: Unix socket on which programs of the node send events. Empty: they cannot.
     event_socket: _Socket = ""
+    #: Connect only at intervals, and leave when nothing is left to do: the longest time between two visits, at most 30
+    #: days (docs/how-to/connect-at-intervals.md). 0: stay connected. Not for relays.
+    connect_interval_s: Annotated[
+        float, Rule("0, or from 1 to 2592000", lambda value: value == 0 or 1 <= value <= 2_592_000)
+    ] = 0.0
     #: Heartbeat interval, if the controller does not set one.
     heartbeat_s: _Interval = DEFAULT_HEARTBEAT_S
     #: Time between two inspections of the node. Changes are reported. An applied configuration is reported at once.
@@ -210,6 +215,10 @@ def load_settings(
         if not getattr(settings, name):
             option = name.removesuffix("s").replace("_", "-")
             raise SettingsInvalid(f"{name} is required: add --{option}, or {name} in the file")
+    if settings.listen and settings.connect_interval_s:
+        raise SettingsInvalid(
+            "a relay must stay connected for its nodes: remove connect_interval_s"
+        )
     for address in (*settings.controllers, *filter(None, [settings.listen])):
         if settings.tls is None and not is_loopback(host_of(address)):
             raise SettingsInvalid(

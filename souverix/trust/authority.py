@@ -59,6 +59,9 @@ LEAF_LIFETIMES = {
 #: Longest lifetime of a leaf. Revocation depends on short lifetimes.
 MAX_LEAF_LIFETIME = timedelta(days=400)
 
+#: Fraction of its lifetime after which a leaf may be renewed. Early enough before it expires, but not all the time.
+RENEWABLE_AT = 1 / 3
+
 #: Fraction of its lifetime after which a leaf is renewed. The remaining third leaves time for retries.
 RENEWED_AT = 2 / 3
 

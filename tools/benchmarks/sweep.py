@@ -8,7 +8,6 @@ import random
 import sqlite3
 import time
 
-from controller.fleet.connectivity.due import OVERDUE_INTERVALS
 from controller.fleet.connectivity.spectrum import Mode, Thresholds
 from controller.fleet.connectivity.table import ConnectivityTable, Disconnect
 from tools.benchmarks.fleet import node_name
@@ -19,7 +18,7 @@ _MODES = 12 * [Mode.EDGE_CACHED] + 2 * [Mode.AUTONOMOUS] + [Mode.DISCONNECTED]
 
 #: Modes of disconnected nodes that change after some time.
 _DUE = f"""
-SELECT count(*) FROM links WHERE (mode = {int(Mode.EDGE_CACHED)} AND left_at <= :now - {OVERDUE_INTERVALS} * interval)
+SELECT count(*) FROM links WHERE (mode = {int(Mode.EDGE_CACHED)} AND left_at <= :now - interval)
     OR (mode = {int(Mode.AUTONOMOUS)} AND last_seen <= :now - {_LIMITS.disconnected_after_s})
     OR (mode IN ({int(Mode.LIVE)}, {int(Mode.DELAYED)}, {int(Mode.RETURNING)}, {int(Mode.REPLAYING)})
         AND left_at <= :now - {_LIMITS.autonomous_after_s})

@@ -20,7 +20,7 @@ from controller.replica.replica import Replica
 from controller.replica.writes import write_audit
 from controller.rpc.services import Part
 from souverix.agent.v1 import join_pb2, renewal_pb2
-from souverix.trust.authority import renewal_time, requested_key
+from souverix.trust.authority import RENEWABLE_AT, renewal_time, requested_key
 from souverix.trust.certificates import fingerprint, parse_der, parse_pem, to_der
 from souverix.trust.errors import CertificateRefused
 from souverix.trust.identity import Kind
@@ -32,11 +32,6 @@ from souverix.v1 import audit_pb2
 #: entry.
 ISSUES_BURST = 6
 ISSUES_PER_S = 1 / 600
-
-
-#: Part of its lifetime after which a certificate may be renewed. Early enough before it expires, but not
-#: all the time.
-RENEWABLE_AT = 1 / 3
 
 
 class Renewals:

@@ -41,8 +41,8 @@ _COUNTED_AS: Final[Mapping[int, str]] = {
 #: Nodes whose updates are decided together. With fewer, each costs more time.
 MAX_BEGUN: Final = 128
 
-#: Modes in which a node is linked.
-_LINKED: Final = (Mode.LIVE, Mode.DELAYED)
+#: Modes in which a node gets an update: at once, or at its next visit.
+_REACHABLE: Final = (Mode.LIVE, Mode.DELAYED, Mode.EDGE_CACHED)
 
 
 class RolloutNodes:
@@ -228,7 +228,7 @@ class RolloutNodes:
     def _can_begin(
         self, snapshot: Snapshot, rows: npt.NDArray[np.int64], above: Sequence[Level]
     ) -> npt.NDArray[np.bool_]:
-        able: npt.NDArray[np.bool_] = np.isin(snapshot.column("mode", rows), _LINKED)
+        able: npt.NDArray[np.bool_] = np.isin(snapshot.column("mode", rows), _REACHABLE)
         able &= ~snapshot.in_stages(COMMAND_ONLY_STAGES, rows) & self._condition(snapshot, rows)
         able &= ~self._rows_of(snapshot, self._busy)[rows]
         if self.spec.override_constraints:

@@ -28,6 +28,7 @@ from controller.fleet.rollout.attempts import (
     limits_of,
     observe,
     observe_command,
+    observe_visits,
     reported_reason,
     spec_of,
 )
@@ -268,7 +269,10 @@ class RolloutReconciler(Reconciler[Run | str]):
         is_live = live_since_ms is not None
         now_ms = wall_clock_ms()
         limits = limits_of(spec_of(facts, attempt))
-        observation = observe(attempt, report, limits, now_ms, live_since_ms)
+        if link is not None and link.HasField("sync_interval"):
+            observation = observe_visits(attempt, report, limits, now_ms, link)
+        else:
+            observation = observe(attempt, report, limits, now_ms, live_since_ms)
         if observation is Observation.SOAKED and not self._was_just_heard(subject):
             observation = None
         if attempt.command_id:

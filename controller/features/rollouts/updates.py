@@ -8,6 +8,7 @@ from typing import NamedTuple
 from controller.features.rollouts.run import Run
 from controller.fleet.command.issuing import MAX_TTL_S, command_id_of
 from controller.fleet.command.messages import subject_of_command
+from controller.fleet.connectivity.schedule import visit_within_ms
 from controller.fleet.facts import Facts, set_time, timestamp
 from controller.fleet.lifecycle.transitions import takes_desired_state
 from controller.fleet.rollout.attempts import (
@@ -28,7 +29,7 @@ from controller.fleet.twin.effective import (
     versions_in,
 )
 from controller.fleet.twin.node import find_node
-from federation.events.aspects import ACTUAL_STATE, COMMAND, DESIRED_STATE, LIFECYCLE
+from federation.events.aspects import ACTUAL_STATE, COMMAND, DESIRED_STATE, LIFECYCLE, LINK_STATE
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
@@ -79,6 +80,9 @@ def begin_updates(
             command.nodes.append(node_id)
     if spec.HasField("action") and command.nodes:
         command.target_count = len(command.nodes)
+        links = (LINK_STATE.read(proposal, run.domain, f"nodes/{node}") for node in command.nodes)
+        expire_ms = command.expire_time.ToMilliseconds() + max(map(visit_within_ms, links))
+        command.expire_time.FromMilliseconds(min(expire_ms, proposal.wall_ms + MAX_TTL_S * 1000))
         key = Key(run.domain, subject_of_command(command.command_id), COMMAND)
         proposal.write(*key, command, principal=shared.principal)
     return nodes[batch_size:]

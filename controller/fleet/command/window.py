@@ -39,6 +39,10 @@ class Window:
         self._queues.setdefault(target[:2], OrderedDict())[target.node] = None
         self._waiting.add(target.node)
 
+    def is_waiting(self, node: str) -> bool:
+        """Tells whether a node waits for a turn."""
+        return node in self._waiting
+
     def queue_length(self, target: Target) -> int:
         """Returns how many nodes wait for a turn of the target's command."""
         return len(self._queues.get(target[:2], ()))

@@ -1,7 +1,7 @@
-"""Finds the evidence that arises from the passing of time alone: a missing link, an overdue visit, silence, a stable
-link, a changed round-trip time.
+"""Finds the evidence that arises from the passing of time alone: a missing link, an overdue visit, silence, a long
+visit, a changed round-trip time.
 
-A visit is a short connection of a node that syncs at intervals. Columns and rows are those of
+A visit is one connection of a node that connects at intervals. Columns and rows are those of
 `controller.fleet.connectivity.table`.
 """
 
@@ -18,12 +18,6 @@ from controller.fleet.connectivity.spectrum import Evidence, Mode, Thresholds
 
 Columns = Mapping[str, npt.NDArray[Any]]
 Mask = npt.NDArray[np.bool_]
-
-#: Number of consecutive short visits that count as a pattern. Two may be chance.
-MIN_VISITS = 3
-
-#: Number of intervals without a visit after which a node is overdue. It may miss one visit.
-OVERDUE_INTERVALS = 2.0
 
 #: Round trips in which a node connects: TCP, TLS, hello, proof and its first answer, and one for their bytes.
 CONNECT_ROUND_TRIPS = 6
@@ -50,18 +44,17 @@ def evidence_due(
     lost = ~linked & reachable & (absent_s >= limits["autonomous_after_s"])
     if lost.any():
         lost &= absent_s >= limits["autonomous_after_s"] + connect_s(columns["rtt"])
-    visits = lost & (live | delayed) & (columns["visits"] >= MIN_VISITS)
-    overdue = ~linked & cached & (absent_s >= OVERDUE_INTERVALS * columns["interval"])
-    silent_s = now_s - columns["last_seen"]
+    overdue = ~linked & cached & (now_s >= columns["overdue_at"])
+    silent_s = now_s - np.fmax(columns["last_seen"], columns["expected_at"])
     silent = ~linked & (mode == Mode.AUTONOMOUS) & (silent_s >= limits["disconnected_after_s"])
-    steady = linked & cached & (now_s - columns["linked_at"] >= limits["steady_after_s"])
+    is_awaited = cached & ~np.isnan(columns["expected_at"])
+    lasts = is_awaited & (now_s - columns["linked_at"] >= limits["steady_after_s"])
     long, short = _round_trips(columns, limits, linked, live, delayed, now_s)
     return (
-        (Evidence.VISITS, visits),
-        (Evidence.LOST, lost & ~visits),
+        (Evidence.LOST, lost),
         (Evidence.VISIT_OVERDUE, overdue),
         (Evidence.SILENT_TOO_LONG, silent),
-        (Evidence.STEADY, steady),
+        (Evidence.VISIT_LASTS, lasts),
         (Evidence.ROUND_TRIP_LONG, long),
         (Evidence.ROUND_TRIP_SHORT, short),
     )
@@ -84,14 +77,13 @@ def format_measurement(
             text = f"{disconnect_reason}; " if disconnect_reason else ""
             limit_s = limits.autonomous_after_s + int(connect_s(columns["rtt"][row]))
             return f"{text}{absent}, limit {limit_s:g} s"
-        case Evidence.VISITS:
-            return f"{columns['visits'][row]} short visits, {columns['interval'][row]:.1f} s apart"
         case Evidence.VISIT_OVERDUE:
-            return f"{absent}; its visits were {columns['interval'][row]:.1f} s apart"
+            late_s = now_s - columns["expected_at"][row]
+            return f"it connects every {columns['interval'][row]:g} s, and is {late_s:.0f} s late"
         case Evidence.SILENT_TOO_LONG:
             silent_s = now_s - columns["last_seen"][row]
             return f"nothing heard for {silent_s:.0f} s, limit {limits.disconnected_after_s:g} s"
-        case Evidence.STEADY:
+        case Evidence.VISIT_LASTS:
             linked_s = now_s - columns["linked_at"][row]
             return f"linked for {linked_s:.1f} s, limit {limits.steady_after_s:g} s"
         case Evidence.ROUND_TRIP_LONG:

@@ -47,3 +47,14 @@ def schedule_of_node(link: connectivity_pb2.LinkState) -> Schedule | None:
         return None
     times = (link.last_seen_time, link.return_time, link.sync_interval)
     return Schedule(*(each.ToMilliseconds() for each in times))
+
+
+def is_visit(link: connectivity_pb2.LinkState) -> bool:
+    """Tells whether a record is about a visit of a node, and no change of its mode."""
+    return link.mode == link.previous_mode == connectivity_pb2.CONNECTIVITY_MODE_EDGE_CACHED
+
+
+def visit_within_ms(link: connectivity_pb2.LinkState | None) -> int:
+    """Returns the milliseconds within which a node that is not overdue visits; 0 if it stays connected."""
+    interval_s = link.sync_interval.ToMilliseconds() / 1000 if link is not None else 0.0
+    return int((interval_s + grace_s(interval_s)) * 1000) if interval_s else 0

@@ -41,13 +41,17 @@ class Evidence(enum.Enum):
     )
     ROUND_TRIP_LONG = "round trips have been long for a while"
     ROUND_TRIP_SHORT = "round trips have been short for a while"
-    VISITS = "the link ended again soon: the node comes by at intervals"
-    STEADY = "the link has stood for a while"
+    VISITS = "a link stands, and the agent says that it connects at intervals"
+    VISIT_LASTS = "the visit has lasted for a while"
+    VISIT_OVER = "the visit has ended"
     VISIT_OVERDUE = "the node did not come by when it should have"
     LOST = "no link has stood for a while"
     SILENT_TOO_LONG = "nothing was heard for longer than a node is trusted to work alone"
     STOPPED = "the agent said that it stops"
 
+
+#: The reason in the record of a visit at whose end nothing was left to do.
+VISIT_COMPLETE = "visit_complete"
 
 _M, _E = Mode, Evidence
 
@@ -76,13 +80,22 @@ TRANSITIONS: Final[Transitions[Mode, Evidence]] = {
     ),
     (_M.UNKNOWN, _E.LINKED_WITH_BACKLOG): _BACK,
     (_M.LIVE, _E.ROUND_TRIP_LONG): _FAR,
-    **{(mode, _E.LINKED_FAR): _FAR for mode in (_M.UNKNOWN, _M.AUTONOMOUS, _M.DISCONNECTED)},
+    **{
+        (mode, _E.LINKED_FAR): _FAR
+        for mode in (_M.UNKNOWN, _M.EDGE_CACHED, _M.AUTONOMOUS, _M.DISCONNECTED)
+    },
     **{(mode, _E.BACKLOG_REPLAYED_FAR): _FAR for mode in (_M.RETURNING, _M.REPLAYING)},
     (_M.DELAYED, _E.ROUND_TRIP_SHORT): Transition(
         _M.LIVE, "in real time again", reason="latency_normal"
     ),
-    (_M.EDGE_CACHED, _E.STEADY): Transition(
+    (_M.EDGE_CACHED, _E.LINKED): Transition(
         _M.LIVE, "the node stays instead of coming by at intervals", reason="link_steady"
+    ),
+    (_M.EDGE_CACHED, _E.VISIT_LASTS): Transition(
+        _M.EDGE_CACHED, "the levels above must not wait for it any longer", reason="visit_lasts"
+    ),
+    (_M.EDGE_CACHED, _E.VISIT_OVER): Transition(
+        _M.EDGE_CACHED, "every level learns when it is expected back", reason=VISIT_COMPLETE
     ),
     (_M.EDGE_CACHED, _E.VISIT_OVERDUE): Transition(
         _M.AUTONOMOUS,
@@ -105,15 +118,16 @@ TRANSITIONS: Final[Transitions[Mode, Evidence]] = {
     (_M.REPLAYING, _E.BACKLOG_REPLAYED): _REPLAYED,
     **{
         (mode, _E.LINKED_WITH_BACKLOG): _BACK
-        for mode in (_M.LIVE, _M.DELAYED, _M.AUTONOMOUS, _M.DISCONNECTED)
+        for mode in (_M.LIVE, _M.DELAYED, _M.EDGE_CACHED, _M.AUTONOMOUS, _M.DISCONNECTED)
     },
     **{
         (mode, _E.VISITS): Transition(
             _M.EDGE_CACHED,
             "it works from its cache and syncs at intervals",
-            reason="sync_interval_long",
+            reason="connects_at_intervals",
         )
-        for mode in (_M.LIVE, _M.DELAYED)
+        for mode in Mode
+        if mode is not _M.EDGE_CACHED
     },
     **{(mode, _E.LOST): _LOST for mode in (_M.LIVE, _M.DELAYED, _M.RETURNING, _M.REPLAYING)},
     **{
@@ -145,10 +159,11 @@ class Thresholds:
     #: A far node also gets the round trips that it needs to connect.
     autonomous_after_s: float = AUTONOMOUS_AFTER_S
     #: Time without contact after which a node is DISCONNECTED, that is, no longer assumed to be working. The
-    #: requirements have an example of a node that is away for 17 hours.
+    #: requirements have an example of a node that is away for 17 hours. For a node that connects at intervals, it
+    #: begins when the node is due.
     disconnected_after_s: float = 24 * 3600.0
-    #: Time for which a link must stay up until an EDGE_CACHED node is LIVE. It is longer than the visits of a node that
-    #: only syncs.
+    #: Time after which the visit of an EDGE_CACHED node is recorded as lasting, so that the levels above know that it
+    #: is connected. It is longer than a visit that only syncs.
     steady_after_s: float = 60.0
     #: Number of waiting reports from which a reconnect is treated as a replay. A starting agent sends two reports, its
     #: state and its inventory, so fewer than twice that is normal traffic.

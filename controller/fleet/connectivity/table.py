@@ -14,12 +14,8 @@ from typing import Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from controller.fleet.connectivity.due import (
-    MIN_VISITS,
-    connect_s,
-    evidence_due,
-    format_measurement,
-)
+from controller.fleet.connectivity.due import connect_s, evidence_due, format_measurement
+from controller.fleet.connectivity.schedule import grace_s
 from controller.fleet.connectivity.spectrum import TRANSITIONS, Evidence, Mode, Thresholds
 from controller.fleet.connectivity.timing import Timing
 
@@ -38,6 +34,8 @@ class Change:
     rtt_s: float | None
     interval_s: float | None
     backlog: int
+    #: When the next visit is due, or was.
+    expected_s: float | None = None
 
 
 #: Most waiting reports that a node can claim. It is far above any real backlog, and sums over a fleet fit in 64 bits.
@@ -54,7 +52,7 @@ class Measured(NamedTuple):
     linked: bool
     last_seen_s: float | None
     rtt_s: float | None
-    #: Time between the node's visits; None if the node does not sync at intervals, or too few visits were seen.
+    #: Time between the node's visits; None if it stays connected.
     interval_s: float | None
     #: When the next visit is expected.
     expected_s: float | None
@@ -80,9 +78,6 @@ class Disconnect:
 #: Weight of the newest value in the smoothed round-trip time (SRTT in RFC 6298).
 RTT_WEIGHT = 0.125
 
-#: Weight of the newest value in the smoothed time between visits, so that the last few visits count.
-INTERVAL_WEIGHT = 0.3
-
 #: Initial number of rows. The table doubles its size when it is full.
 FIRST_ROWS = 64
 
@@ -98,8 +93,8 @@ _COLUMNS: dict[str, tuple[Any, float]] = {
     "last_seen": (np.float64, _NAN),
     "rtt": (np.float64, _NAN),
     "interval": (np.float64, _NAN),
-    "visits": (np.uint32, 0),
-    "visit_at": (np.float64, _NAN),
+    "expected_at": (np.float64, _NAN),
+    "overdue_at": (np.float64, _NAN),
     "linked_at": (np.float64, _NAN),
     "left_at": (np.float64, _NAN),
     "turned_at": (np.float64, _NAN),
@@ -179,15 +174,19 @@ class ConnectivityTable:
         interval_s: float | None,
         return_by_s: float,
         disconnect: Disconnect,
+        expected_s: float = -math.inf,
     ) -> None:
-        """Adds a node with its recorded state. The node counts as lost if it has no link by `return_by_s`."""
+        """Adds a node with its recorded state. The node counts as lost if it has no link by `return_by_s`.
+
+        A node whose visit was due by then gets a whole interval: an earlier master may have failed to record the visit.
+        """
         row = self._row(node, domain)
         columns = self._columns
         absent_from_s = return_by_s - self._profiles[columns["profile"][row]].autonomous_after_s
         if interval_s is not None:
             columns["interval"][row] = interval_s
-            columns["visits"][row] = MIN_VISITS
-            columns["visit_at"][row] = absent_from_s
+            earliest_s = return_by_s + interval_s * (expected_s <= return_by_s)
+            self._expect(row, expected_s if math.isfinite(expected_s) else return_by_s, earliest_s)
         columns["mode"][row] = mode
         columns["last_seen"][row] = _NAN if last_seen_s is None else last_seen_s
         columns["left_at"][row] = absent_from_s
@@ -205,19 +204,24 @@ class ConnectivityTable:
     # Events of links.
 
     def linked(
-        self, node: str, domain: str, backlog: int, now_s: float, rtt_s: float = 0.0
+        self,
+        node: str,
+        domain: str,
+        backlog: int,
+        now_s: float,
+        rtt_s: float = 0.0,
+        interval_s: float = 0.0,
     ) -> Change | None:
         """Notes that a link opened. `backlog` is the number of reports at the node that are not durable here yet.
 
-        `rtt_s` is the least that a round trip of the handshake took.
+        `rtt_s` is the least that a round trip of the handshake took. `interval_s` is 0 if the node stays connected.
         """
         row = self._row(node, domain)
         columns = self._columns
         limits = self._profiles[columns["profile"][row]]
-        absent_s = now_s - columns["left_at"][row]
-        is_first = math.isnan(absent_s) and math.isnan(columns["linked_at"][row])
-        if is_first or absent_s >= limits.autonomous_after_s + connect_s(rtt_s):
-            self._note_visit(row, now_s)
+        columns["interval"][row] = interval_s or _NAN
+        if not interval_s or columns["mode"][row] != Mode.EDGE_CACHED:
+            columns["expected_at"][row] = _NAN
         columns["linked_at"][row] = now_s
         columns["left_at"][row] = _NAN
         columns["last_seen"][row] = now_s
@@ -232,6 +236,8 @@ class ConnectivityTable:
         if rtt_s > limits.delayed_rtt_s:
             linked, replayed = Evidence.LINKED_FAR, Evidence.BACKLOG_REPLAYED_FAR
             columns["rtt"][row], text = rtt_s, f"{text}; round trip {rtt_s:.3f} s"
+        if interval_s:
+            return self._transition(row, Evidence.VISITS, f"every {interval_s:g} s; {text}", now_s)
         evidence = Evidence.LINKED_WITH_BACKLOG if with_backlog else linked
         change = self._transition(row, evidence, f"a link opened; {text}", now_s)
         if change is None and not with_backlog:
@@ -323,24 +329,35 @@ class ConnectivityTable:
         return self._transition(row, evidence, text, now_s)
 
     def unlinked(
-        self, node: str, disconnect: Disconnect, now_s: float, *, stopped: bool
+        self,
+        node: str,
+        disconnect: Disconnect,
+        now_s: float,
+        *,
+        stopped: bool,
+        return_s: float | None = None,
     ) -> Change | None:
-        """Notes that the link ended. `stopped` is True if the agent announced that it stops."""
+        """Notes that the link ended. `stopped` is True if the agent announced that it stops.
+
+        `return_s` is when it will be back after a complete visit. After an incomplete one, it is expected at once.
+        """
         row = self._rows.get(node)
         if row is None:
             return None
         columns = self._columns
-        limits = self._profiles[columns["profile"][row]]
-        if now_s - columns["linked_at"][row] >= limits.steady_after_s:
-            self._forget_visits(row)
         columns["linked_at"][row] = _NAN
         columns["left_at"][row] = now_s
         columns["turned_at"][row] = _NAN
         columns["replay_total"][row] = columns["replay_done"][row] = 0
         self._disconnects[row] = disconnect
         if stopped:
+            columns["interval"][row] = columns["expected_at"][row] = _NAN
             return self._transition(row, Evidence.STOPPED, disconnect.evidence, now_s)
-        return None
+        if columns["mode"][row] != Mode.EDGE_CACHED:
+            return None
+        earliest_s = now_s + self._profiles[columns["profile"][row]].autonomous_after_s
+        self._expect(row, now_s if return_s is None else return_s, earliest_s)
+        return self._transition(row, Evidence.VISIT_OVER, disconnect.evidence, now_s)
 
     # All nodes.
 
@@ -376,9 +393,6 @@ class ConnectivityTable:
         if row is None:
             return None
         columns = self._columns
-        is_periodic = columns["visits"].item(row) >= MIN_VISITS
-        interval_s = _number(columns["interval"].item(row)) if is_periodic else None
-        visit_s = _number(columns["visit_at"].item(row))
         linked = not math.isnan(columns["linked_at"].item(row))
         done = columns["replay_done"].item(row)
         elapsed_s = now_s - columns["replay_at"].item(row)
@@ -387,8 +401,8 @@ class ConnectivityTable:
             linked,
             _number(columns["last_seen"].item(row)),
             _number(columns["rtt"].item(row)),
-            interval_s,
-            visit_s + interval_s if interval_s and visit_s is not None and not linked else None,
+            _number(columns["interval"].item(row)),
+            None if linked else _number(columns["expected_at"].item(row)),
             _number(columns["level_at"].item(row)),
             columns["backlog"].item(row),
             columns["replay_total"].item(row),
@@ -424,12 +438,11 @@ class ConnectivityTable:
             return None
         columns["mode"][row] = transition.to
         columns["turned_at"][row] = _NAN
-        if evidence is Evidence.STEADY:
-            self._forget_visits(row)
+        if evidence is Evidence.VISIT_LASTS:
+            columns["expected_at"][row] = _NAN
         reason = transition.reason
-        if evidence in (Evidence.LOST, Evidence.STOPPED):
+        if evidence in (Evidence.LOST, Evidence.STOPPED, Evidence.VISIT_OVER):
             reason = self._disconnects[row].reason
-        interval = columns["interval"][row] if transition.to is Mode.EDGE_CACHED else _NAN
         return Change(
             self._nodes[row],
             before,
@@ -439,8 +452,9 @@ class ConnectivityTable:
             now_s,
             _number(columns["last_seen"][row]),
             _number(columns["rtt"][row]),
-            _number(interval),
+            _number(columns["interval"][row]),
             int(columns["backlog"][row]),
+            _number(columns["expected_at"][row]),
         )
 
     def _note_backlog(self, row: int, backlog: int, now_s: float) -> None:
@@ -448,23 +462,12 @@ class ConnectivityTable:
         if not backlog:
             self._columns["level_at"][row] = now_s
 
-    def _note_visit(self, row: int, now_s: float) -> None:
+    def _expect(self, row: int, expected_s: float, earliest_s: float) -> None:
+        """Sets when the next visit is due. Its grace period does not begin before `earliest_s`."""
         columns = self._columns
-        earlier = columns["visit_at"][row]
-        if not math.isnan(earlier):
-            gap_s, previous_interval = now_s - earlier, columns["interval"][row]
-            columns["interval"][row] = (
-                gap_s
-                if math.isnan(previous_interval)
-                else previous_interval + INTERVAL_WEIGHT * (gap_s - previous_interval)
-            )
-        columns["visit_at"][row] = now_s
-        columns["visits"][row] += 1
-
-    def _forget_visits(self, row: int) -> None:
-        self._columns["visits"][row] = 0
-        self._columns["interval"][row] = _NAN
-        self._columns["visit_at"][row] = _NAN
+        late_s = grace_s(columns["interval"][row]) + connect_s(columns["rtt"][row])
+        columns["expected_at"][row] = expected_s
+        columns["overdue_at"][row] = max(expected_s, earliest_s) + late_s
 
     def _row(self, node: str, domain: str) -> int:
         row = self._rows.get(node)

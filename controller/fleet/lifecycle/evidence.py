@@ -13,7 +13,7 @@ from typing import Annotated, Final, NamedTuple, TypeVar
 
 from google.protobuf.message import Message
 
-from controller.fleet.connectivity.spectrum import Mode
+from controller.fleet.connectivity.spectrum import VISIT_COMPLETE, Mode
 from controller.fleet.facts import Facts, state_of
 from controller.fleet.lifecycle.stages import Stage, Trigger, stage_of
 from controller.fleet.lifecycle.transitions import TransitionRequest
@@ -125,6 +125,9 @@ def facts_of(
     settled_ms = now_ms - REPORTED_WITHIN_MS
     if report[1] and link[0].mode in LINKED and link[0].since.ToMilliseconds() <= settled_ms:
         report = report[0], max(report[1], stamp_of(settled_ms))
+    if report[1] and link[0].reason == VISIT_COMPLETE:
+        # At the end of a complete visit, the node had nothing else to report.
+        report = report[0], max(report[1], stamp_of(link[0].last_seen_time.ToMilliseconds()))
     provisioned = [0]
     if stage is Stage.ENROLLED and report[1]:
         key = Key(domain, subject, LIFECYCLE)

@@ -12,13 +12,15 @@ from typing import Final, NamedTuple
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from controller.fleet.connectivity.schedule import visit_within_ms
+from controller.fleet.connectivity.spectrum import VISIT_COMPLETE
 from controller.fleet.facts import Facts
 from controller.fleet.twin.configuration_drift import configuration_hash
 from federation.events.aspects import ROLLOUT, ROLLOUT_ATTEMPT
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
 from souverix.state_machine import Transition, Transitions
-from souverix.v1 import command_pb2, node_pb2, rollout_pb2
+from souverix.v1 import command_pb2, connectivity_pb2, node_pb2, rollout_pb2
 
 #: Targets that failed on a node and are remembered for it. A rollout seldom needs more than a few attempts.
 MAX_REFUSED: Final = 16
@@ -179,6 +181,24 @@ def observe(
     if now_ms - attempt.begin_time.ToMilliseconds() >= limits.timeout_ms + limits.soak_ms:
         return Observation.OVERDUE
     return None
+
+
+def observe_visits(
+    attempt: facts_pb2.RolloutAttempt,
+    report: node_pb2.ActualState,
+    limits: Limits,
+    now_ms: int,
+    link: connectivity_pb2.LinkState,
+) -> Observation | None:
+    """Like `observe`, for a node that connects at intervals. It is known as of its last complete visit. It gets time
+    for one visit that brings the update, and one that shows it healthy.
+    """
+    limits = limits._replace(timeout_ms=limits.timeout_ms + 2 * visit_within_ms(link))
+    observation = observe(attempt, report, limits, now_ms, None)
+    begin_ms, visit_ms = attempt.begin_time.ToMilliseconds(), link.last_seen_time.ToMilliseconds()
+    if observation is None and link.reason == VISIT_COMPLETE and visit_ms > begin_ms:
+        return observe(attempt, report, limits, visit_ms, begin_ms)
+    return observation
 
 
 def observe_command(

@@ -7,6 +7,7 @@ known state is shown, and since when it may be outdated.
 
 from __future__ import annotations
 
+from controller.fleet.connectivity.schedule import schedule_of_node
 from controller.fleet.connectivity.table import Measured
 from controller.fleet.facts import Facts, Winners, set_span, set_time
 from controller.fleet.twin.freshness import Freshness
@@ -102,6 +103,9 @@ def fill_present_link(node: node_pb2.Node, freshness: Freshness) -> None:
         view.ClearField("link")
         set_time(view.unreachable_since_time, unreachable_since_ms)
         set_span(view.last_known_age, max(0, freshness.now_ms - unreachable_since_ms))
+        # Whether a visit that was due has taken place is not known here.
+        if (visits := schedule_of_node(view.last_known)) and visits.next_ms > freshness.now_ms:
+            set_time(view.return_eta, visits.next_ms)
         if (next_sync_ms := freshness.next_sync_ms(node.domain)) is not None:
             set_time(view.next_sync_time, next_sync_ms)
         _fill_debt(view, view.last_known, None, unreachable_since_ms, freshness, is_known=False)
@@ -112,8 +116,8 @@ def fill_present_link(node: node_pb2.Node, freshness: Freshness) -> None:
             set_time(view.last_seen_time, freshness.wall_ms(measured.last_seen_s))
         if measured.rtt_s is not None:
             view.quality.rtt.FromMicroseconds(int(measured.rtt_s * 1_000_000))
-        if measured.expected_s is not None:
-            set_time(view.return_eta, freshness.wall_ms(measured.expected_s))
+    if (visits := schedule_of_node(view.link)) is not None and not (measured and measured.linked):
+        set_time(view.return_eta, visits.next_ms)
     _fill_debt(view, view.link, measured, freshness.as_of_ms(node.domain), freshness, is_known=True)
 
 

@@ -35,6 +35,7 @@ from controller.nodelink.session.identification import Identification
 from controller.nodelink.session.reconnect import Reconnect
 from controller.nodelink.session.sealing import Sealer
 from controller.nodelink.session.signed_frames import SignedFrames
+from controller.nodelink.session.visits import answer_leave_request, connect_interval_s
 from controller.nodelink.session_states import Session, SessionState, Step
 from controller.replica.blobs import BlobStoreError
 from controller.replica.retrying_commits import commit
@@ -223,6 +224,7 @@ class AgentSession:
             link.relayed_certificate = None if is_own else certificate_owner
         link.backlog_reports, link.handshake_rtt_s = backlog, self._rtt_s
         link.keeps_commands = hello.keeps_commands
+        link.connect_interval_s = connect_interval_s(hello)
         link.desired_state = None if hello.has_desired_state else b""
         link_manager.links.add(link)
         reconnect = self._reconnect = Reconnect(
@@ -248,6 +250,7 @@ class AgentSession:
             session_token=self._session.token,
             locked=self._session.state is not SessionState.LIVE,
             signed=self._signed_frames is not None,
+            takes_leave_requests=link.connect_interval_s > 0,
             return_spread=timedelta(seconds=timing.spread_s),
         )
         link.send(Response(welcome=welcome))
@@ -325,6 +328,8 @@ class AgentSession:
                     reconnect.take(request.replay_chunk)
                 case "attestation":
                     link_manager.attestation.answered(link, request.attestation, self._peer)
+                case "leave_request":
+                    answer_leave_request(link_manager, link, request.leave_request)
                 case "goodbye":
                     await reconnect.intake.finish()
                     link.left(End("agent_stopped", request.goodbye.reason[:200]))

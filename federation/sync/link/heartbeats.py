@@ -57,7 +57,8 @@ class Heartbeats:
         self._clock.note(heartbeat.clock, now_ms, round_trip_ms)
 
     def timed_out(self, now_ms: int) -> int | None:
-        """Returns for how long the peer has been silent, if it now counts as gone. The next session then waits longer."""
+        """Returns for how long the peer has been silent, if it now counts as gone. The next session then waits longer.
+        """
         path, silent_ms = self._transport.path, now_ms - self._heard_ms
         if silent_ms / 1000 < path.silence_limit_s(self._silence_ms / 1000):
             return None

@@ -128,6 +128,11 @@ class Connection:
         """Wake the writer: a report or a result is ready."""
         self._to_send.set()
 
+    def end_visit(self, pause_s: float) -> None:
+        """Close the stream, and dial again after a pause."""
+        self._apply_all(self.link.end_visit(pause_s, self._now_s()))
+        self._state_changed.set()
+
     async def run(self, stop: asyncio.Event) -> None:
         """Dial again and again until `stop` is set; then say goodbye."""
         stopper = asyncio.create_task(self._stop_when(stop))

@@ -94,5 +94,10 @@ class DialPlan:
                 1 + RETRY_AFTER_JITTER * self._chance()
             )
 
+    def pause_until(self, address: str, time_s: float) -> None:
+        """Dial nothing before a time. Then begin with `address`, and without back-off."""
+        self._position, self._failed_rounds = self._addresses.index(address), 0
+        self._pause_until_s = time_s
+
     def _opens_at(self, address: str) -> float:
         return max(self._pause_until_s, self._closed_until_s[address])

@@ -104,6 +104,13 @@ class SendChunk:
 
 
 @dataclass(frozen=True, slots=True)
+class SendLeaveRequest:
+    """Permission: ask whether the visit can end. The agent would be back after `pause_s`."""
+
+    pause_s: float
+
+
+@dataclass(frozen=True, slots=True)
 class SendGoodbye:
     """Permission: say goodbye."""
 
@@ -117,5 +124,6 @@ Send = (
     | SendAttestation
     | SendReport
     | SendChunk
+    | SendLeaveRequest
     | SendGoodbye
 )

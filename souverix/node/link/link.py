@@ -32,6 +32,7 @@ from souverix.node.link.effects import (
     SendGoodbye,
     SendHeartbeat,
     SendHello,
+    SendLeaveRequest,
     SendProof,
     SendReplayChunk,
     SendReport,
@@ -129,6 +130,7 @@ class Link:
         self._reports_acknowledged = 0
         self._results: deque[str] = deque()
         self._requested_chunks: deque[str] = deque()
+        self._leave_request: SendLeaveRequest | None = None
 
     @property
     def address(self) -> str:
@@ -259,6 +261,7 @@ class Link:
         self._attestation, self._has_attested = b"", False
         self._results.clear()
         self._requested_chunks.clear()
+        self._leave_request = None
 
     def _set_timing(
         self, timing: nodelink_pb2.Welcome | nodelink_pb2.HeartbeatTiming, now_s: float
@@ -297,6 +300,21 @@ class Link:
         steady = was_established and now_s - self._linked_at_s >= STEADY_LINK_S
         self._plan.ended(self.address, now_s, steady=steady, retry_after_s=retry_after_s)
         return [LinkClosed(self.address, trigger, detail, was_established)]
+
+    @property
+    def has_unsent(self) -> bool:
+        """Whether something that the controller asked for is ready, and not sent yet."""
+        return bool(self._has_attested or self._results or self._requested_chunks)
+
+    def ask_to_leave(self, pause_s: float) -> None:
+        """Queue the request to end a visit."""
+        self._leave_request = SendLeaveRequest(pause_s)
+
+    def end_visit(self, pause_s: float, now_s: float) -> list[Effect]:
+        """End the stream as planned. The same address is dialled again after the pause."""
+        effects = self.leave(Trigger.VISIT_OVER, f"back in {pause_s:.0f} s", now_s)
+        self._plan.pause_until(self.address, now_s + pause_s)
+        return effects
 
     def stop(self, now_s: float) -> None:
         """Stop the link. A link that stands says goodbye first."""
@@ -346,6 +364,8 @@ class Link:
             yield SendReport(self._reports_sent)
         while self._requested_chunks:
             yield SendChunk(self._requested_chunks[0])
+        if self._leave_request is not None:
+            yield self._leave_request
 
     def drop(self, send: Send) -> None:
         """Forget what `send` names: it was sent, or is missing and must not block the others."""
@@ -356,6 +376,8 @@ class Link:
                 self._attestation, self._has_attested = b"", False
             case SendChunk():
                 self._requested_chunks.popleft()
+            case SendLeaveRequest():
+                self._leave_request = None
 
     def sent(
         self, send: Send, now_s: float, report: int = 0, size: int = 0, *, is_end: bool = False

@@ -37,6 +37,7 @@ class Trigger(Enum):
     SENT_AWAY = "sent away"
     PROTOCOL_BROKEN = "protocol broken"
     OWN_FAILURE = "own failure"
+    VISIT_OVER = "visit over"
     STOP_ASKED = "stop asked"
     GOODBYE_SENT = "goodbye sent"
 
@@ -102,6 +103,10 @@ TRANSITIONS: Final[Transitions[LinkState, Trigger]] = {
         (state, Trigger.STOP_ASKED): Transition(_C, "say goodbye, then stop")
         for state in (_R, _L, _I)
     },
+    **{
+        (state, Trigger.VISIT_OVER): Transition(_D, "nothing is left to do until the next visit")
+        for state in (_L, _I)
+    },
     (_C, Trigger.GOODBYE_SENT): Transition(_S, "the goodbye was sent"),
     (_C, Trigger.STREAM_ENDED): Transition(_S, "the stream ended before the goodbye left"),
     (_C, Trigger.SILENCE): Transition(_S, "the goodbye could not leave in time"),
@@ -117,8 +122,9 @@ ALLOWED_FRAMES: dict[LinkState, frozenset[str | None]] = {
     _G: frozenset({"challenge", "welcome", "custody_offer"}),
     _K: frozenset(),
     _R: _ALWAYS | {"replay_turn", "lock_released", "isolated"},
-    _L: _ALWAYS | {"command", "cancel", "attestation_challenge", "desired_state", None},
-    _I: _ALWAYS | {"command", "cancel", "attestation_challenge", None},
+    _L: _ALWAYS
+    | {"command", "cancel", "attestation_challenge", "desired_state", "leave_answer", None},
+    _I: _ALWAYS | {"command", "cancel", "attestation_challenge", "leave_answer", None},
 }
 """Frames allowed in each state, besides a goodbye; None: a kind that this version does not know.
 

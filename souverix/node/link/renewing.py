@@ -31,7 +31,7 @@ from souverix.node.link.joining import (
     refusal_text,
 )
 from souverix.node.logs import EventLog
-from souverix.trust.authority import new_request, renewal_time
+from souverix.trust.authority import RENEWABLE_AT, new_request, renewal_time
 from souverix.trust.certificates import to_der
 from souverix.trust.channels import ClientTls
 from souverix.trust.errors import TrustError
@@ -86,6 +86,24 @@ class Renewer:
                     wait_s = pause_s * (0.5 + self.chance() / 2)
                     pause_s = min(2 * pause_s, MAX_PAUSE_S)
             await first_set(stop, timeout_s=wait_s)
+
+    async def prepare_pause(self, pause_s: float) -> float:
+        """For an agent that connects at intervals: renews now if the certificate would be due during a pause.
+
+        Returns the pause in seconds, or a shorter one that ends when the certificate is due. Whatever the node's clock
+        shows, that is after one third of a lifetime at the earliest, and after two thirds at the latest.
+        """
+        if not self.certificate.is_replaceable:
+            return pause_s
+        leaf, now = self.certificate.current().leaf, datetime.now(UTC)
+        is_due = (renewal_time(leaf) - now).total_seconds() < pause_s
+        if is_due and now >= renewal_time(leaf, RENEWABLE_AT) and await self.renew():
+            leaf = self.certificate.current().leaf
+        due = renewal_time(leaf)
+        start = min(
+            max(datetime.now(UTC), renewal_time(leaf, 0.0)), renewal_time(leaf, RENEWABLE_AT)
+        )
+        return min(pause_s, (due - start).total_seconds())
 
     async def renew(self) -> bool:
         """Renews now, at the first address that answers. Returns whether it succeeded."""

@@ -86,6 +86,11 @@ class Applier:
             return bool(self._desired.ByteSize())
         return any(map(self._components.persistent_target, self._components.names))
 
+    @property
+    def is_working(self) -> bool:
+        """Whether a change is being made, or a desired state has arrived that was not looked at yet."""
+        return self._lock.locked() or self._received.is_set()
+
     async def apply(self, request: command_pb2.ApplyConfig, command: str) -> Output:
         """Does what a command asks for, once. `command` identifies it, also after a restart.
 

@@ -58,10 +58,13 @@ class Attestations:
         self._challenge: tuple[str, bytes] | None = None
         self._challenged = asyncio.Event()
         self._statement = AttestationStatement()
+        #: Whether a challenge has arrived whose statement is not made yet.
+        self.is_working = False
 
     def challenged(self, controller: str, nonce: bytes) -> None:
         """Start on a controller's challenge. It replaces an earlier one that was not answered yet."""
         self._challenge = (controller, nonce)
+        self.is_working = True
         self._challenged.set()
 
     def statement(self, nonce: bytes) -> AttestationStatement | None:
@@ -81,6 +84,8 @@ class Attestations:
             except StateUnavailable as error:
                 self._log.error("attestation_failed", cause=error)
                 continue
+            finally:
+                self.is_working = self._challenge is not None
             self.ready(self._statement.nonce)
 
     async def _build_statement(self, controller: str, nonce: bytes) -> AttestationStatement:

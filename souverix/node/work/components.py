@@ -188,6 +188,15 @@ class Components:
         self.set_target(name, target.standing or Target())
         raise UpdateFailed(problem)
 
+    def is_updating(self) -> bool:
+        """Whether the updating process changes a component, or is about to compare one with a new target."""
+        for name in self.names:
+            record, target = self._complete_record(name), self._known_target(name)
+            is_new = not target.is_empty and record.compared_with != target.key
+            if record.update is not None or (is_new and record.measured is not None):
+                return self._is_updater_running()
+        return False
+
     def describe(self, state: node_pb2.ActualState) -> None:
         """Adds the components to a report. What the main one runs is what the node runs."""
         if not self.names:

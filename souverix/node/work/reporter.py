@@ -59,12 +59,15 @@ class Reporter:
         self._health = (node_pb2.RUNTIME_HEALTH_UNSPECIFIED, "")
         self._requested = asyncio.Event()
         self._has_reconnected = False
+        #: Whether the node is being inspected.
+        self.is_working = True
 
     async def run(self, stop: asyncio.Event, interval_s: float) -> None:
         """Look at the node at the start, after each interval, and on request, until `stop` is set."""
         while not stop.is_set():
             has_reconnected, self._has_reconnected = self._has_reconnected, False
             self._requested.clear()
+            self.is_working = True
             self.events.report_refused()
             try:
                 await self.report_inventory()
@@ -74,6 +77,7 @@ class Reporter:
                 self.report_actual_state(always=has_reconnected)
             except StateUnavailable as error:
                 self._log.error("report_write_failed", cause=error)
+            self.is_working = False
             pause_s = interval_s * (1 + INTERVAL_JITTER * (2 * self.chance() - 1))
             await first_set(stop, self._requested, timeout_s=pause_s)
 

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from controller.features.attention.conditions import AttentionKind, Condition
 from controller.features.attention.node_check import IN_SERVICE, CheckedNode, node_check
 from controller.fleet.attention.rules import Severity
+from controller.fleet.connectivity.schedule import is_visit
 from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.facts import effective_ms
 from federation.events.aspects import LINK_STATE
@@ -87,7 +88,11 @@ def check_flapping(node: CheckedNode) -> Iterator[Condition]:
     if since_ms <= node.now_ms - window_ms:
         return
     changes = node.history(node.subject, LINK_STATE)[-RECENT_CHANGES:]
-    times_ms = (effective_ms(node.facts, node.key(LINK_STATE), write) for write in changes)
+    times_ms = (
+        effective_ms(node.facts, node.key(LINK_STATE), write)
+        for write in changes
+        if not is_visit(write.body())
+    )
     recent_ms = [time_ms for time_ms in times_ms if time_ms > node.now_ms - window_ms]
     if len(recent_ms) >= flaps:
         node.requeue_at(recent_ms[-flaps] + window_ms)

@@ -26,7 +26,16 @@ from souverix.cli.output.reported_columns import reported_columns
 from souverix.cli.output.table import Minor, Wide
 from souverix.cli.requests import send
 from souverix.cli.resources import Resource
-from souverix.cli.results import Columns, age, labels, marks, note_freshness, present_rows, word
+from souverix.cli.results import (
+    Columns,
+    age,
+    due,
+    labels,
+    marks,
+    note_freshness,
+    present_rows,
+    word,
+)
 from souverix.cli.session import Session
 from souverix.cli.waiting import add_wait
 from souverix.client import Client, StatusCode
@@ -95,6 +104,7 @@ NODES = Resource(
         Minor("DRIFT"): drift_score,
         Minor("HEALTH"): "actual_state.runtime.health",
         Minor("SEEN"): last_seen,
+        "BACK": lambda node: due(node.connectivity, "return_eta"),
         Minor("KIND"): "spec.kind",
         Minor("AS OF"): "as_of_time",
         "MARKS": marks,

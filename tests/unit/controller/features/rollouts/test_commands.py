@@ -9,13 +9,15 @@ from pathlib import Path
 import grpc
 import pytest
 
+from controller.fleet.connectivity.spectrum import VISIT_COMPLETE
 from controller.fleet.facts import timestamp
 from controller.fleet.rollout.attempts import State
-from federation.events.aspects import COMMAND, DELIVERY
+from federation.events.aspects import COMMAND, DELIVERY, LINK_STATE
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.v1 import (
     command_pb2,
+    connectivity_pb2,
     node_pb2,
     rollout_pb2,
 )
@@ -129,3 +131,35 @@ async def test_commands_cannot_be_undone(controller: Controller) -> None:
     await start(controller, action=command_pb2.Action(restart=command_pb2.Restart()))
     code, info, _ = await refusal(start(controller, "back", undoes=NAME))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "spec.undoes")
+
+
+def visit(proposal: Proposal, node: str) -> None:
+    """The record of a complete visit of a node that connects every six hours."""
+    state = connectivity_pb2.LinkState(
+        mode=connectivity_pb2.CONNECTIVITY_MODE_EDGE_CACHED,
+        reason=VISIT_COMPLETE,
+        last_seen_time=timestamp(proposal.wall_ms),
+        sync_interval={"seconds": 6 * 3600},
+    )
+    proposal.write(ROOT, f"nodes/{node}", LINK_STATE, state, principal="controller:test")
+
+
+async def test_a_node_at_intervals_gets_time_for_its_visits_and_soaks_until_the_second(
+    controller: Controller,
+) -> None:
+    await add_nodes(controller, "n1")
+    await submit(controller, partial(visit, node="n1"))
+    await start(controller, action=command_pb2.Action(restart={}), node_timeout={"seconds": 1})
+    ((command, _),) = await until(lambda: deliveries(controller))
+    fact = controller.body(ROOT, f"commands/{command}", COMMAND)
+    assert fact.expire_time.seconds - fact.issue_time.seconds > 6 * 3600
+    await controller.clock.advance(seconds=30)
+    assert attempt(controller, "n1") is State.UPDATING
+    done = command_pb2.Delivery(command_id=command, node="n1", state="DELIVERY_STATE_SUCCEEDED")
+    await submit(controller, partial(visit, node="n1"))
+    await controller.clock.advance(seconds=1)
+    await submit(controller, partial(deliver, answer=done))
+    await controller.clock.advance(seconds=30)
+    assert attempt(controller, "n1") is State.SOAKING
+    await submit(controller, partial(visit, node="n1"))
+    await until(lambda: attempt(controller, "n1") is State.SUCCEEDED)

@@ -20,7 +20,8 @@ NOTHING = {
     "turned_at": math.nan,
     "rtt": math.nan,
     "interval": math.nan,
-    "visits": 0,
+    "expected_at": math.nan,
+    "overdue_at": math.nan,
     "mode": Mode.UNKNOWN,
 }
 
@@ -43,10 +44,15 @@ def test_a_node_that_was_never_heard_becomes_nothing(mode: Mode) -> None:
     ("measured", "before_s", "at_s", "evidence"),
     [
         ({"mode": Mode.LIVE, "left_at": 0.0}, 9.9, 10.0, Evidence.LOST),
-        ({"mode": Mode.LIVE, "left_at": 0.0, "visits": 3}, 9.9, 10.0, Evidence.VISITS),
+        (
+            {"mode": Mode.EDGE_CACHED, "linked_at": 0.0, "expected_at": 0.0},
+            59.9,
+            60.0,
+            Evidence.VISIT_LASTS,
+        ),
         ({"mode": Mode.AUTONOMOUS, "last_seen": 0.0}, 59.9, 60.0, Evidence.SILENT_TOO_LONG),
         (
-            {"mode": Mode.EDGE_CACHED, "left_at": 0.0, "interval": 30.0},
+            {"mode": Mode.EDGE_CACHED, "expected_at": 30.0, "overdue_at": 60.0, "interval": 30.0},
             59.9,
             60.0,
             Evidence.VISIT_OVERDUE,

@@ -15,19 +15,21 @@ EXPECTED: dict[Mode, dict[Evidence, Mode]] = {
     M.LIVE: {
         E.LINKED_WITH_BACKLOG: M.RETURNING,
         E.ROUND_TRIP_LONG: M.DELAYED,
-        E.VISITS: M.EDGE_CACHED,
         E.LOST: M.AUTONOMOUS,
         E.STOPPED: M.DISCONNECTED,
     },
     M.DELAYED: {
         E.LINKED_WITH_BACKLOG: M.RETURNING,
         E.ROUND_TRIP_SHORT: M.LIVE,
-        E.VISITS: M.EDGE_CACHED,
         E.LOST: M.AUTONOMOUS,
         E.STOPPED: M.DISCONNECTED,
     },
     M.EDGE_CACHED: {
-        E.STEADY: M.LIVE,
+        E.LINKED: M.LIVE,
+        E.LINKED_FAR: M.DELAYED,
+        E.LINKED_WITH_BACKLOG: M.RETURNING,
+        E.VISIT_LASTS: M.EDGE_CACHED,
+        E.VISIT_OVER: M.EDGE_CACHED,
         E.VISIT_OVERDUE: M.AUTONOMOUS,
         E.STOPPED: M.DISCONNECTED,
     },
@@ -52,6 +54,8 @@ EXPECTED: dict[Mode, dict[Evidence, Mode]] = {
         E.STOPPED: M.DISCONNECTED,
     },
 }
+for each in set(Mode) - {M.EDGE_CACHED}:
+    EXPECTED[each][E.VISITS] = M.EDGE_CACHED
 
 
 @pytest.mark.parametrize("mode", Mode)

@@ -6,14 +6,20 @@ import itertools
 import math
 from dataclasses import dataclass, field
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.fleet.connectivity.due import CONNECT_ROUND_TRIPS, MIN_VISITS, OVERDUE_INTERVALS
-from controller.fleet.connectivity.spectrum import TRANSITIONS, Evidence, Mode, Thresholds
+from controller.fleet.connectivity.due import CONNECT_ROUND_TRIPS
+from controller.fleet.connectivity.spectrum import (
+    TRANSITIONS,
+    VISIT_COMPLETE,
+    Evidence,
+    Mode,
+    Thresholds,
+)
 from controller.fleet.connectivity.table import (
     FIRST_ROWS,
-    INTERVAL_WEIGHT,
     RTT_WEIGHT,
     SWEEP_BATCH_ROWS,
     Change,
@@ -65,12 +71,15 @@ def measure(table: ConnectivityTable, rtt_s: float, now_s: float) -> None:
     table.heard("n1", held_s + (rtt_s - held_s) / RTT_WEIGHT, 0, now_s)
 
 
-def visit(table: ConnectivityTable, at_s: float, stay_s: float = 5.0) -> list[Change]:
-    """One short visit, swept every second until the grace after it is over."""
-    changes = [table.linked("n1", "zone", 0, at_s)]
-    table.unlinked("n1", LOST, at_s + stay_s, stopped=False)
-    for second in range(int(stay_s) + int(LIMITS.autonomous_after_s) + 2):
-        changes += swept(table, at_s + second) if second > stay_s else []
+def visit(table: ConnectivityTable, at_s: float, interval_s: float = 100.0) -> list[Change]:
+    """One complete visit of five seconds, with a backlog."""
+    gone, end_s = Disconnect(VISIT_COMPLETE, ""), at_s + 5.0
+    changes = [
+        table.linked("n1", "zone", 50, at_s, interval_s=interval_s),
+        table.arrived("n1", 50, at_s),
+        table.reconciled("n1", at_s),
+        table.unlinked("n1", gone, end_s, stopped=False, return_s=end_s + interval_s),
+    ]
     return [change for change in changes if change is not None]
 
 
@@ -188,38 +197,45 @@ def test_a_replay_that_ended_while_the_link_was_away_is_complete_at_the_next() -
     assert (change.mode, change.reason) == (Mode.LIVE, "replay_completed")
 
 
-def test_a_node_that_comes_by_at_intervals_is_edge_cached_and_expected() -> None:
+def test_a_node_that_says_so_is_edge_cached_at_once_and_each_visit_is_one_change() -> None:
     table = ConnectivityTable(LIMITS)
-    for number in range(MIN_VISITS):
-        changes = visit(table, number * 100.0)
-    assert (changes[-1].mode, changes[-1].interval_s) == (Mode.EDGE_CACHED, 100.0)
-    measured = table.measured("n1", 250.0)
-    assert measured is not None
-    assert (measured.interval_s, measured.expected_s) == (100.0, 300.0)
-    assert [visit(table, number * 100.0) for number in range(MIN_VISITS, 10)] == [[]] * 7
+    assert [change.mode for change in visit(table, 0.0)] == [Mode.EDGE_CACHED] * 2
+    (change,) = visit(table, 105.0)
+    assert (change.mode, change.interval_s, change.expected_s) == (Mode.EDGE_CACHED, 100.0, 210.0)
 
 
-def test_a_visit_that_does_not_come_ends_the_pattern() -> None:
+def test_a_visit_that_does_not_come_is_overdue_and_silence_counts_from_when_it_was_due() -> None:
     table = ConnectivityTable(LIMITS)
-    for number in range(MIN_VISITS):
-        visit(table, number * 100.0)
-    left_s = (MIN_VISITS - 1) * 100.0 + 5.0
-    assert swept(table, left_s + OVERDUE_INTERVALS * 100.0 - 1) == []
-    (change,) = swept(table, left_s + OVERDUE_INTERVALS * 100.0)
-    assert (change.mode, change.reason) == (Mode.AUTONOMOUS, "contact_overdue")
+    visit(table, -5.0, interval_s=5000.0)
+    assert swept(table, 5499.0) == []
+    (change,) = swept(table, 5500.0)
+    assert (change.mode, change.reason, change.expected_s) == (
+        Mode.AUTONOMOUS,
+        "contact_overdue",
+        5000.0,
+    )
+    assert swept(table, 5999.0) == []
+    assert [change.mode for change in swept(table, 6000.0)] == [Mode.DISCONNECTED]
 
 
-def test_an_edge_cached_node_that_stays_is_live_and_its_visits_are_forgotten() -> None:
+def test_a_long_visit_is_recorded_once_and_a_broken_one_is_expected_to_go_on() -> None:
     table = ConnectivityTable(LIMITS)
-    for number in range(MIN_VISITS):
-        visit(table, number * 100.0)
-    assert table.linked("n1", "zone", 0, 300.0) is None
-    assert swept(table, 359.0) == []
-    (change,) = swept(table, 360.0)
-    assert (change.mode, change.reason) == (Mode.LIVE, "link_steady")
-    table.unlinked("n1", LOST, 370.0, stopped=False)
-    (lost,) = swept(table, 380.0)
-    assert lost.mode is Mode.AUTONOMOUS
+    visit(table, 0.0)
+    table.linked("n1", "zone", 0, 100.0, interval_s=100.0)
+    (lasts,) = swept(table, 160.0)
+    assert (lasts.mode, lasts.expected_s) == (Mode.EDGE_CACHED, None)
+    assert swept(table, 900.0) == []
+    broken = table.unlinked("n1", LOST, 900.0, stopped=False)
+    assert broken is not None
+    assert (broken.reason, broken.expected_s) == ("connection_lost", 900.0)
+
+
+def test_an_edge_cached_node_that_names_no_interval_any_more_is_live() -> None:
+    table = ConnectivityTable(LIMITS)
+    visit(table, 0.0)
+    change = table.linked("n1", "zone", 0, 50.0)
+    assert change is not None
+    assert (change.mode, change.interval_s, change.expected_s) == (Mode.LIVE, None, None)
 
 
 def test_a_domain_has_thresholds_of_its_own() -> None:
@@ -240,11 +256,14 @@ def test_what_was_recorded_before_goes_on_and_gets_time_to_come_back() -> None:
     assert change.reason == "not_back_after_change_of_master"
 
 
-def test_an_interval_that_was_recorded_before_counts_on() -> None:
+@pytest.mark.parametrize(("expected_s", "overdue_s"), [(80.0, 180.0), (-10.0, 230.0)])
+def test_a_recorded_visit_is_awaited_and_one_that_may_have_been_missed_gets_an_interval(
+    expected_s: float, overdue_s: float
+) -> None:
     table = ConnectivityTable(LIMITS)
-    table.restore("n1", "zone", Mode.EDGE_CACHED, 0.0, 100.0, 30.0, LOST)
-    assert swept(table, 219.0) == []
-    (change,) = swept(table, 220.0)
+    table.restore("n1", "zone", Mode.EDGE_CACHED, 0.0, 100.0, 30.0, LOST, expected_s)
+    assert swept(table, overdue_s - 1) == []
+    (change,) = swept(table, overdue_s)
     assert change.reason == "contact_overdue"
 
 
@@ -291,7 +310,7 @@ def test_a_link_that_flaps_faster_than_the_grace_changes_nothing(
 
 
 @given(st.floats(10.5, 300.0), st.floats(0.1, 50.0), st.integers(5, 30))
-def test_a_link_that_flaps_slowly_and_steadily_settles(
+def test_a_link_that_flaps_steadily_is_not_taken_for_visits(
     gap_s: float, stay_s: float, rounds: int
 ) -> None:
     table = linked_table()
@@ -303,9 +322,7 @@ def test_a_link_that_flaps_slowly_and_steadily_settles(
         now_s += gap_s
         back = table.linked("n1", "zone", 0, now_s)
         changes += [back] if back is not None else []
-    # Lost and back for the visits that make the pattern, then EDGE_CACHED for good.
-    assert len(changes) <= 2 * MIN_VISITS
-    assert changes[-1].mode is Mode.EDGE_CACHED
+    assert [change.mode for change in changes] == [Mode.AUTONOMOUS, Mode.LIVE] * rounds
 
 
 @given(st.lists(st.floats(0.71, 0.99), min_size=1, max_size=100), st.booleans())
@@ -339,6 +356,9 @@ def test_round_trips_that_swing_across_a_line_move_it_no_faster_than_they_settle
 # The sweep against a model.
 
 
+INTERVAL_S = 50.0
+
+
 @dataclass
 class Model:
     """One node by plain arithmetic."""
@@ -349,9 +369,7 @@ class Model:
     seen_s: float = 0.0
     rtt_s: float | None = None
     turned_s: float | None = None
-    visit_s: float | None = None
-    interval_s: float | None = None
-    visits: int = 0
+    expected_s: float | None = None
     history: list[tuple[Mode, float]] = field(default_factory=list)
 
     def move(self, evidence: Evidence, now_s: float) -> None:
@@ -359,19 +377,14 @@ class Model:
         if transition is None:
             return
         self.mode, self.turned_s = transition.to, None
-        if evidence is Evidence.STEADY:
-            self.visits, self.interval_s, self.visit_s = 0, None, None
+        if evidence in (Evidence.VISITS, Evidence.VISIT_LASTS, Evidence.STOPPED):
+            self.expected_s = None
         self.history.append((transition.to, now_s))
 
-    def link(self, now_s: float) -> None:
-        if self.left_s is None or now_s - self.left_s >= LIMITS.autonomous_after_s:
-            if self.visit_s is not None:
-                gap_s = now_s - self.visit_s
-                held = self.interval_s
-                self.interval_s = gap_s if held is None else held + INTERVAL_WEIGHT * (gap_s - held)
-            self.visit_s, self.visits = now_s, self.visits + 1
+    def link(self, now_s: float, visits: bool) -> None:
         self.linked_s, self.left_s, self.seen_s, self.turned_s = now_s, None, now_s, None
-        self.move(Evidence.LINKED, now_s)
+        self.expected_s = self.expected_s if visits else None
+        self.move(Evidence.VISITS if visits else Evidence.LINKED, now_s)
 
     def hear(self, rtt_s: float, now_s: float) -> None:
         self.seen_s = now_s
@@ -379,11 +392,12 @@ class Model:
 
     def leave(self, now_s: float, stopped: bool) -> None:
         assert self.linked_s is not None
-        if now_s - self.linked_s >= LIMITS.steady_after_s:
-            self.visits, self.interval_s, self.visit_s = 0, None, None
         self.linked_s, self.left_s, self.turned_s = None, now_s, None
         if stopped:
             self.move(Evidence.STOPPED, now_s)
+        elif self.mode is Mode.EDGE_CACHED:
+            self.expected_s = now_s + INTERVAL_S
+            self.move(Evidence.VISIT_OVER, now_s)
 
     def sweep(self, now_s: float) -> None:
         if self.linked_s is None:
@@ -393,24 +407,22 @@ class Model:
 
     def _sweep_absent(self, now_s: float) -> None:
         absent_s = now_s - self.left_s if self.left_s is not None else math.nan
-        grace_s = LIMITS.autonomous_after_s + CONNECT_ROUND_TRIPS * (self.rtt_s or 0)
-        if self.mode in (Mode.LIVE, Mode.DELAYED) and absent_s >= grace_s:
-            pattern = self.visits >= MIN_VISITS
-            self.move(Evidence.VISITS if pattern else Evidence.LOST, now_s)
+        connect_s = CONNECT_ROUND_TRIPS * (self.rtt_s or 0)
+        silent_s = now_s - max(self.seen_s, self.expected_s or 0.0)
+        if self.mode in (Mode.LIVE, Mode.DELAYED):
+            if absent_s >= LIMITS.autonomous_after_s + connect_s:
+                self.move(Evidence.LOST, now_s)
         elif self.mode is Mode.EDGE_CACHED:
-            limit_s = LIMITS.autonomous_after_s
-            if self.interval_s is not None:
-                limit_s = OVERDUE_INTERVALS * self.interval_s
-            if absent_s >= limit_s:
+            if self.expected_s is not None and now_s >= self.expected_s + (INTERVAL_S + connect_s):
                 self.move(Evidence.VISIT_OVERDUE, now_s)
-        elif self.mode is Mode.AUTONOMOUS and now_s - self.seen_s >= LIMITS.disconnected_after_s:
+        elif self.mode is Mode.AUTONOMOUS and silent_s >= LIMITS.disconnected_after_s:
             self.move(Evidence.SILENT_TOO_LONG, now_s)
 
     def _sweep_linked(self, now_s: float) -> None:
         assert self.linked_s is not None
         if self.mode is Mode.EDGE_CACHED:
-            if now_s - self.linked_s >= LIMITS.steady_after_s:
-                self.move(Evidence.STEADY, now_s)
+            if self.expected_s is not None and now_s - self.linked_s >= LIMITS.steady_after_s:
+                self.move(Evidence.VISIT_LASTS, now_s)
             return
         rtt_s = self.rtt_s if self.rtt_s is not None else math.nan
         long = self.mode is Mode.LIVE and rtt_s > LIMITS.delayed_rtt_s
@@ -425,7 +437,7 @@ class Model:
 
 
 STEP = st.tuples(
-    st.sampled_from(["link", "leave", "stop", "hear", "wait"]),
+    st.sampled_from(["link", "visit", "leave", "stop", "hear", "wait"]),
     st.integers(0, 3),
     st.sampled_from([0.05, 0.8, 6.0]),
     st.sampled_from([0.0, 1.0, 7.0, 20.0, 70.0, 600.0]),
@@ -449,13 +461,19 @@ def test_the_sweep_finds_what_a_model_of_one_node_at_a_time_finds(
     for action, number, rtt_s, wait_s in steps:
         node, model = f"n{number}", models[number]
         linked = model.linked_s is not None
-        if action == "link" and not linked:
-            model.link(now_s)
-            take([table.linked(node, "zone", 0, now_s)])
+        if action in ("link", "visit") and not linked:
+            model.link(now_s, action == "visit")
+            take([table.linked(node, "zone", 0, now_s, 0.0, INTERVAL_S * (action == "visit"))])
         elif action in ("leave", "stop") and linked:
             model.leave(now_s, action == "stop")
             gone = Disconnect("agent_stopped" if action == "stop" else "connection_lost", "")
-            take([table.unlinked(node, gone, now_s, stopped=action == "stop")])
+            take(
+                [
+                    table.unlinked(
+                        node, gone, now_s, stopped=action == "stop", return_s=now_s + INTERVAL_S
+                    )
+                ]
+            )
         elif action == "hear" and linked:
             model.hear(rtt_s, now_s)
             table.heard(node, rtt_s, 0, now_s)
