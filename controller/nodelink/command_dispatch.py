@@ -41,7 +41,7 @@ from controller.fleet.command.messages import (
     subject_of_command,
 )
 from controller.fleet.command.targets import delivered_domains
-from controller.fleet.facts import timestamp
+from controller.fleet.facts import set_time
 from controller.fleet.lifecycle.transitions import takes_command
 from controller.fleet.twin.change_rules import check_levels, freezes_above
 from controller.nodelink.incidents import is_isolated
@@ -144,7 +144,7 @@ class Dispatcher:
                     deliverer = await self._new_deliverer(journal, link_ids)
                 self._desired = DesiredStates(self._replica.state)
                 effects: list[Effect] = []
-                for item in self._next_inputs(journal):
+                for item in self._next_inputs(journal, deliverer):
                     effects += deliverer.step(item, self._clock.now_ms())
                 effects += deliverer.tick(self._clock.now_ms())
                 self._deliverer, self._effects = deliverer, effects
@@ -211,11 +211,11 @@ class Dispatcher:
             self._inbox.append(item)
         self._wake.set()
 
-    def _next_inputs(self, journal: Journal) -> Iterator[Input]:
+    def _next_inputs(self, journal: Journal, deliverer: Deliverer) -> Iterator[Input]:
         """Yields the inputs of one round: first those of the links, then new commands and cancels."""
         for _ in range(min(len(self._inbox), MAX_INPUTS_PER_ROUND)):
             item = self._inbox.popleft()
-            if isinstance(item, Answered):
+            if isinstance(item, Answered) and not deliverer.is_open(item.target):
                 record = self._recorded(item.target)
                 item = replace(item, recorded=record[0] if record else None)
             yield item
@@ -356,8 +356,7 @@ class Dispatcher:
         frame = nodelink_pb2.ConnectResponse()
         match effect:
             case SendCommand():
-                frame.command.CopyFrom(_command_frame(effect))
-                frame.command.send_time.CopyFrom(timestamp(self._clock.now_ms()))
+                _fill(frame.command, effect, self._clock.now_ms())
                 frame.command.traceparent = self._traces.sent(
                     effect.target, effect.command.traceparent, effect.attempt
                 )
@@ -372,20 +371,17 @@ def _opened(link: Link) -> LinkOpened:
     return LinkOpened(link.node, link.domain, link.session.token, link.keeps_commands)
 
 
-def _command_frame(effect: SendCommand) -> nodelink_pb2.CommandFrame:
+def _fill(frame: nodelink_pb2.CommandFrame, effect: SendCommand, now_ms: int) -> None:
     command = effect.command
-    at_most_once = command.semantics is Semantics.AT_MOST_ONCE
-    return nodelink_pb2.CommandFrame(
-        command_id=command.command_id,
-        action=command.action,
-        semantics=(
-            command_pb2.DELIVERY_SEMANTICS_AT_MOST_ONCE
-            if at_most_once
-            else command_pb2.DELIVERY_SEMANTICS_AT_LEAST_ONCE
-        ),
-        expire_time=timestamp(command.expire_ms),
-        attempt=effect.attempt,
+    frame.command_id, frame.attempt = command.command_id, effect.attempt
+    frame.action.CopyFrom(command.action)
+    frame.semantics = (
+        command_pb2.DELIVERY_SEMANTICS_AT_MOST_ONCE
+        if command.semantics is Semantics.AT_MOST_ONCE
+        else command_pb2.DELIVERY_SEMANTICS_AT_LEAST_ONCE
     )
+    set_time(frame.expire_time, command.expire_ms)
+    set_time(frame.send_time, now_ms)
 
 
 def _commands_of(state: State, domains: frozenset[str]) -> Iterator[tuple[Key, Write]]:

@@ -14,6 +14,7 @@ import asyncio
 import contextlib
 import logging
 import math
+import time
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -113,6 +114,7 @@ class ReportIntake:
         self._requested: set[str] = set()
         #: The chunks of `_requested` for which the store or the node's budget had no room.
         self._refused: dict[str, None] = {}
+        self._unpaced_until_s = -math.inf
         self._wake = asyncio.Event()
         self._committed = asyncio.Event()
 
@@ -136,10 +138,17 @@ class ReportIntake:
         names_chunks = body == "inventory" and bool(chunks_of(report.inventory))
         self._waiting.append(_Waiting(checked(report), None if names_chunks else set()))
         self._offered += 1
-        self._pacer.add(self._wake, max_delay_s)
+        if time.monotonic() < self._unpaced_until_s:
+            self._wake.set()
+        else:
+            self._pacer.add(self._wake, max_delay_s)
 
     def flush(self) -> None:
-        """Commits the waiting reports now, so that what the node has sent after them does not overtake them."""
+        """Commits the waiting reports without delay, and those that follow closely.
+
+        So a result is not recorded long before the reports of its action. An agent sends it before or after them.
+        """
+        self._unpaced_until_s = time.monotonic() + COMMIT_INTERVAL_S
         if self._waiting:
             self._wake.set()
 

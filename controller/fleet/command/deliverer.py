@@ -211,6 +211,10 @@ class Deliverer:
         """Returns the number of deliveries that are not terminal."""
         return len(self._open)
 
+    def is_open(self, target: Target) -> bool:
+        """Tells whether a delivery is known here and not terminal. Its answer then needs no `recorded`."""
+        return target in self._open
+
     def link_ids(self) -> dict[Target, bytes | None]:
         """Returns the link over which each open delivery was sent last, for a deliverer that replaces this one."""
         return {target: tracked.link_id for target, tracked in self._open.items()}

@@ -187,14 +187,14 @@ def advance(
     if answer is not None and delivery.is_terminal:
         reason = f"{delivery.reason}_THEN_{answer.state.name}".lstrip("_")
         return replace(delivery, reason=reason, answer=answer, late=True)
-    moved = replace(
-        delivery, state=transition.to, reason=transition.reason, update_ms=now_ms, answer=answer
-    )
-    if transition.to is not DeliveryState.DISPATCHED:
-        return moved
-    return replace(
-        moved,
-        attempts=delivery.attempts + 1,
-        dispatch_ms=now_ms if delivery.dispatch_ms is None else delivery.dispatch_ms,
-        fencing_token=fencing_token,
+    is_sent = transition.to is DeliveryState.DISPATCHED
+    return Delivery(
+        delivery.target,
+        transition.to,
+        transition.reason,
+        attempts=delivery.attempts + is_sent,
+        dispatch_ms=now_ms if is_sent and delivery.dispatch_ms is None else delivery.dispatch_ms,
+        update_ms=now_ms,
+        answer=answer,
+        fencing_token=fencing_token if is_sent else delivery.fencing_token,
     )

@@ -19,7 +19,7 @@ from controller.fleet.facts import (
     Facts,
     domains_of,
     optional_ms,
-    optional_timestamp,
+    set_time,
     state_of,
     timestamp,
 )
@@ -110,8 +110,7 @@ def command_from_fact(domain: str, fact: facts_pb2.CommandFact, stamp_ms: int) -
 
 def delivery_to_message(delivery: Delivery) -> command_pb2.Delivery:
     """Returns the body of a delivery event."""
-    answer = delivery.answer or Answer(delivery.state)
-    return command_pb2.Delivery(
+    message = command_pb2.Delivery(
         command_id=delivery.target.command_id,
         node=delivery.target.node,
         state=wire_name(delivery.state),
@@ -119,11 +118,15 @@ def delivery_to_message(delivery: Delivery) -> command_pb2.Delivery:
         attempts=delivery.attempts,
         late_result=delivery.late,
         fencing_token=delivery.fencing_token,
-        update_time=timestamp(delivery.update_ms),
-        dispatch_time=optional_timestamp(delivery.dispatch_ms),
-        error_message=answer.error_message,
-        output=answer.output,
     )
+    set_time(message.update_time, delivery.update_ms)
+    if delivery.dispatch_ms is not None:
+        set_time(message.dispatch_time, delivery.dispatch_ms)
+    if delivery.answer is not None:
+        message.error_message = delivery.answer.error_message
+        if delivery.answer.output is not None:
+            message.output.CopyFrom(delivery.answer.output)
+    return message
 
 
 def delivery_from_message(domain: str, message: command_pb2.Delivery) -> Delivery | None:

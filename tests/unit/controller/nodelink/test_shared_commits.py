@@ -114,6 +114,9 @@ async def test_a_result_does_not_overtake_the_reports_before_it(served: Controll
     assert last[ACTUAL_STATE][1].subject == "nodes/n2"
     assert last[DELIVERY][1].delivery.HasField("output")
     assert last[ACTUAL_STATE][0] <= last[DELIVERY][0]
+    await agent.report_version(2, "just after it")
+    await served.idle()
+    assert len(await reported(served, "n2")) == 2
 
 
 async def test_the_last_report_of_an_agent_that_stops_is_committed(served: Controller) -> None:
