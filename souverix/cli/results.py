@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import reduce
+from operator import attrgetter
 from typing import Any
 
 from google.protobuf.message import Message
@@ -11,7 +12,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from rich.text import Text
 
 from souverix.cli.output import describe
-from souverix.cli.output.output import Cell, styled
+from souverix.cli.output.output import Cell, escape_unprintable, styled
 from souverix.cli.output.times import format_age, format_time
 from souverix.cli.session import Session
 from souverix.formatting import counted, enum_field_name
@@ -48,12 +49,12 @@ def coloured(text: str) -> Text:
     return styled(text, _STYLE_OF.get(text, ""))
 
 
-def marks(resource: Any) -> Text:
+def marks(resource: Any) -> Cell:
     """Returns a cell with important marks: "unconfirmed", "conflict: policy"."""
     parts = [styled("unconfirmed", "yellow")] if resource.unconfirmed else []
     if resource.conflicted_aspects:
         parts.append(styled(f"conflict: {', '.join(resource.conflicted_aspects)}", "red"))
-    return Text(" ").join(parts) if parts else styled("")
+    return Text(" ").join(parts) if parts else ""
 
 
 def scoped_id(resource: Any) -> str:
@@ -84,6 +85,32 @@ def cells(columns: Columns, message: Message) -> list[Cell]:
         cell(message, source) if isinstance(source, str) else source(message)
         for source in columns.values()
     ]
+
+
+def rows_of(columns: Columns, messages: Sequence[Any]) -> list[tuple[Cell, ...]]:
+    """Returns the `cells` of many messages of one type. Rows share equal cells, so nobody may change them."""
+    if not messages:
+        return []
+    return list(zip(*(_column(source, messages) for source in columns.values()), strict=True))
+
+
+def _column(source: str | Callable[[Any], Cell], messages: Sequence[Any]) -> Iterable[Cell]:
+    """Formats each distinct value of a field only once."""
+    if not isinstance(source, str):
+        return map(source, messages)
+    holder, name = _holder(messages[0], source)
+    field = holder.DESCRIPTOR.fields_by_name[name]
+    values = list(map(attrgetter(source), messages))
+    if isinstance(values[0], Timestamp):
+        # The zero time is shown like an absent one.
+        values = [(time.seconds, time.nanos) for time in values]
+    elif field.has_presence or field.is_repeated or isinstance(values[0], float):
+        return (cell(message, source) for message in messages)
+    elif field.type == field.TYPE_STRING:
+        return map(escape_unprintable, values)
+    samples = dict(zip(values, messages, strict=True))
+    formatted = {value: cell(message, source) for value, message in samples.items()}
+    return map(formatted.__getitem__, values)
 
 
 def exact_time(path: str) -> Callable[[Any], str]:
@@ -126,7 +153,8 @@ def show_table(
         for each in items:
             session.output.name(each.name)
     else:
-        session.output.table(tuple(columns), [cells(columns, each) for each in items], empty_note)
+        shown = {name: source for name, source in columns.items() if session.output.shows(name)}
+        session.output.table(tuple(shown), rows_of(shown, items), empty_note)
 
 
 def labels(resource: Any) -> str:

@@ -58,12 +58,9 @@ def read_flag_value(text: str, source: str) -> Any:
 
 def write_yaml(value: Any) -> str:
     """Formats a value as YAML, without a final line break. `read_document_text` reads the same value from it."""
-    import yaml  # Not at the top: as above.
+    from souverix.cli.output.yaml_writer import written  # Not at the top: as above.
 
-    from souverix.cli.output.yaml_dialect import Dumper
-
-    text: str = yaml.dump(value, Dumper=Dumper, sort_keys=False, allow_unicode=True)
-    return text.removesuffix("...\n").rstrip("\n")
+    return written(value)
 
 
 def _read_json(text: str) -> Any:

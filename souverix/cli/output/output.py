@@ -87,6 +87,10 @@ class Output:
         """True if only the name of each row is printed."""
         return self.format is Format.NAME
 
+    def shows(self, heading: str) -> bool:
+        """Tells whether tables in this format have a column."""
+        return self.format in (Format.WIDE, Format.CSV) or not isinstance(heading, Wide)
+
     def document(self, value: Mapping[str, Any]) -> None:
         """Prints one JSON or YAML document."""
         if self.format is Format.YAML:
@@ -123,10 +127,7 @@ class Output:
 
         Only on a terminal and without `-o wide` is the table fitted to a width. `-o name` prints the key columns.
         """
-        has_all = self.format in (Format.WIDE, Format.CSV)
-        visible = [
-            index for index, name in enumerate(headings) if has_all or not isinstance(name, Wide)
-        ]
+        visible = [index for index, name in enumerate(headings) if self.shows(name)]
         headings = [headings[index] for index in visible]
         is_fitted = self.format is Format.TABLE and self.stdout.is_terminal
         header = [self._render(styled(heading, "bold")) for heading in headings]
@@ -139,7 +140,11 @@ class Output:
             if self.format is Format.CSV and not self._has_printed_rows:
                 _write_csv(file, [headings])
             self._has_printed_rows = True
-            rendered = [[self._render(row[index]) for index in visible] for row in rows]
+            rendered = list(
+                zip(
+                    *(self._render_column([row[at] for row in rows]) for at in visible), strict=True
+                )
+            )
             hidden = table.hidden_headings
             if self.format is Format.CSV:
                 values = (
@@ -164,6 +169,13 @@ class Output:
         """Prints the name of a resource, for `-o name`."""
         self._has_printed_rows = True
         self._write(escape_unprintable(name))
+
+    def _render_column(self, cells: Sequence[Cell]) -> list[RenderedCell]:
+        """Renders equal strings, and a styled text that rows share, only once."""
+        keys = [cell if isinstance(cell, str) else id(cell) for cell in cells]
+        distinct = dict(zip(keys, cells, strict=True))
+        rendered = {key: self._render(cell) for key, cell in distinct.items()}
+        return [rendered[key] for key in keys]
 
     def _render(self, cell: Cell) -> RenderedCell:
         """Renders a cell. Rich's own tables take a second for 500 rows."""

@@ -1,4 +1,4 @@
-"""The dialect of YAML in which unquoted words have their JSON meaning. Only this module loads the YAML library.
+"""The dialect of YAML in which unquoted words have their JSON meaning.
 
 YAML 1.1 would read `off` as false, 0644 as 420 and 02:00 as 120. Here they are text. Numbers are never rounded.
 """
