@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from controller.fleet.attestation.challenges import Challenge, Challenges
+from controller.fleet.attestation.challenges import CHALLENGE_TTL_S, Challenge, Challenges
 from controller.fleet.attestation.policy import expected_in
 from controller.fleet.attestation.record import Submission, decide, open_demand_ms
 from controller.fleet.attestation.statement import (
@@ -203,12 +203,20 @@ class AttestationScheduler:
     def _unanswered(self, now_s: float) -> list[Submission]:
         """Returns the nodes that did not answer in time."""
         inputs = []
-        for node in self._challenges.unanswered(now_s):
+        for node in self._challenges.unanswered(now_s, self._is_delayed):
             link = self._links.get(node)
             if link is not None:
                 self._challenge_again(node, link.domain)
                 inputs.append(Submission(node, link.domain, Evidence.SILENT))
         return inputs
+
+    def _is_delayed(self, challenge: Challenge) -> bool:
+        """Returns whether the link explains a missing answer: it is far, or large frames are still under way."""
+        link, now_s = self._links.get(challenge.attester.node), time.monotonic()
+        if link is None:
+            return False
+        since_s = max(challenge.made_s, link.flow.moved_s)
+        return now_s - since_s < link.flow.path.silence_limit_s(CHALLENGE_TTL_S)
 
     def _take_answers(self) -> list[Submission]:
         """Reads some of the waiting statements. Refuses those that are invalid."""

@@ -10,10 +10,12 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import NamedTuple
 
+from controller.fleet.connectivity.due import MAX_CONNECT_S
 from controller.fleet.connectivity.timing import MAX_NOTICE_S
 from controller.fleet.facts import Facts
 from federation.events.aspects import LINK_STATE
 from federation.events.identifiers import Key
+from souverix.transport.path import MAX_SILENCE_S
 from souverix.v1 import connectivity_pb2
 
 #: Least time between these two calls. By then, a controller that lost the node has noticed it, and the news has
@@ -55,7 +57,9 @@ class DuplicateAgents:
             while len(self._seen) > MAX_REMEMBERED:
                 self._seen.popitem(last=False)
             return False
-        return now_s - first.at_s >= APART_S
+        # A far node is noticed later.
+        is_far = write.body().mode == connectivity_pb2.CONNECTIVITY_MODE_DELAYED
+        return now_s - first.at_s >= APART_S + is_far * (MAX_SILENCE_S + MAX_CONNECT_S)
 
 
 def _has_another(link: connectivity_pb2.LinkState, run: str) -> bool:

@@ -13,6 +13,8 @@ from controller.auth.identities import ClientIdentity
 from controller.fleet.connectivity.timing import Timing
 from controller.nodelink.session_states import Session
 from souverix.agent.v1 import nodelink_pb2
+from souverix.transport.flow import Flow, new_reassembler
+from souverix.transport.path import PathEstimate
 
 #: Frames that may wait for a slow agent: a window of commands, their cancels, and acknowledgements. Above this the link
 #: ends. Nothing is lost, because everything is sent again over the next link.
@@ -23,6 +25,17 @@ GOODBYE_GRACE_S = 2.0
 
 #: An agent that is still heard this long after it was allowed to leave, besides the way there and back, has stayed.
 LEAVES_WITHIN_S = 5.0
+
+#: Largest frame that an agent may send in fragments: its own limit for a frame.
+MAX_FRAME_BYTES = 1024 * 1024
+
+#: Small frames that need not wait for a large one, or for room in the window.
+_URGENT_KINDS = frozenset(
+    {"heartbeat_ack", "heartbeat_timing", "report_ack", "attestation_challenge"}
+)
+
+#: Frames without an effect on the node. The fence never changes on a stream, and would only make them larger.
+_UNFENCED_KINDS = frozenset({"heartbeat_ack", "fragment", "receipt"})
 
 NOT_MASTER_MESSAGE = "this replica is no longer the master; try the controller's other addresses"
 
@@ -96,6 +109,9 @@ class Link:
         #: Until then the link is not dead, because the agent may still keep to an earlier, slower timing.
         self.excused_until_s = now_s
         self.heard_s = now_s
+        self.flow: Flow[nodelink_pb2.ConnectResponse, nodelink_pb2.ConnectRequest] = Flow(
+            nodelink_pb2.ConnectResponse, PathEstimate(), new_reassembler(MAX_FRAME_BYTES)
+        )
         #: Whether a frame has come after the welcome. Only then the node is known to be connected.
         self.has_answered = False
         self.on_answer: Callable[[Link], None] = lambda link: None
@@ -136,6 +152,18 @@ class Link:
         """Returns whether frames can still be sent and received."""
         return self.end_reason is None
 
+    @property
+    def allowed_silence_s(self) -> float:
+        """Time without a frame after which the link counts as dead, on its path."""
+        return self.flow.path.silence_limit_s(self.silence_limit_s)
+
+    def receive(self, frame: nodelink_pb2.ConnectRequest) -> nodelink_pb2.ConnectRequest | None:
+        """Returns an authenticated frame with all its content, or None if there is none yet. Raises `FragmentError`."""
+        whole = self.flow.receive(frame, self.heard_s)
+        if whole is None or frame.position:
+            self._to_send.set()
+        return whole
+
     def heard(self, now_s: float) -> None:
         """Notes that a frame has come from the agent."""
         self.heard_s = now_s
@@ -165,8 +193,7 @@ class Link:
             return False
         if frame.HasField("command") or frame.heartbeat_ack.nonce:
             frame.link_age.FromMilliseconds(int((time.monotonic() - self._opened_s) * 1000))
-        # The fence never changes on a stream, and would be most of an answer to a heartbeat.
-        self._outbox.append(frame if frame.HasField("heartbeat_ack") else self._fenced(frame))
+        self._outbox.append(frame)
         self._to_send.set()
         return True
 
@@ -219,12 +246,12 @@ class Link:
         self._task = asyncio.current_task()
         try:
             while self.is_open:
-                while self._outbox and self.is_open:
+                while self.is_open and (frame := self._next_frame()) is not None:
                     if not self._has_lease():
                         reason = nodelink_pb2.LINK_END_NOT_MASTER
                         self.end(reason, "master_lost", NOT_MASTER_MESSAGE, is_transition=False)
                         break
-                    yield self._outbox.popleft()
+                    yield frame
                 if self.is_open:
                     self._to_send.clear()
                     await self._to_send.wait()
@@ -234,8 +261,21 @@ class Link:
             if self._cancel_timer is not None:
                 self._cancel_timer.cancel()
 
+    def _next_frame(self) -> nodelink_pb2.ConnectResponse | None:
+        flow, outbox, now_s = self.flow, self._outbox, time.monotonic()
+        if (frame := flow.next_frame(now_s)) is not None:
+            return self._fenced(frame)
+        for at, frame in enumerate(outbox):
+            if frame.WhichOneof("kind") in _URGENT_KINDS:
+                del outbox[at]
+                return self._fenced(frame)
+            if flow.has_room:
+                return self._fenced(flow.send(outbox.popleft(), now_s))
+        return None
+
     def _fenced(self, frame: nodelink_pb2.ConnectResponse) -> nodelink_pb2.ConnectResponse:
-        frame.fence.CopyFrom(self.fence)
+        if frame.WhichOneof("kind") not in _UNFENCED_KINDS:
+            frame.fence.CopyFrom(self.fence)
         return frame
 
 

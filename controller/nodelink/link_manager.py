@@ -28,11 +28,12 @@ from controller.nodelink.handshake import (
     Enrollment,
 )
 from controller.nodelink.incidents import Incidents
-from controller.nodelink.link import Link, Newcomer
+from controller.nodelink.link import MAX_FRAME_BYTES, Link, Newcomer
 from controller.nodelink.links import Links
 from controller.nodelink.replays import Replays
 from controller.nodelink.reports import report_pacer
 from controller.nodelink.staging import SuspendedReplays
+from controller.nodelink.suspended_fragments import SuspendedFragments
 from controller.replica.blobs import BlobStore
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
@@ -78,6 +79,7 @@ class LinkManager:
         #: Slots for the replays of large backlogs, given in the order of requests.
         self.replay_slots = asyncio.Semaphore(agents.max_replays)
         self.suspended_replays = SuspendedReplays()
+        self.suspended_fragments = SuspendedFragments(MAX_FRAME_BYTES)
         self.replays = Replays()
         self.incidents = Incidents(time.monotonic())
         self.duplicate_agents = DuplicateAgents()
@@ -138,7 +140,7 @@ class LinkManager:
                 current.challenger = newcomer
                 # If its host has restarted, this frame makes the old connection break, long before it is silent.
                 current.retime(self.links.timing, now_s)
-                wait_s = current.silence_limit_s - (now_s - current.heard_s)
+                wait_s = current.allowed_silence_s - (now_s - current.heard_s)
                 wait_s = min(wait_s, replace(self.links.timing, nodes=0).node_silence_s)
                 raise ConnectionRejected(
                     nodelink_pb2.LINK_END_DUPLICATE,
@@ -158,6 +160,7 @@ class LinkManager:
                     nodelink_pb2.LINK_END_DUPLICATE, "replaced", message, is_transition=False
                 )
             current.hand_over()
+            self.suspended_fragments.suspend(current.node, current.flow.reassembler)
             self.links.remove(current)
             self.dispatcher.link_closed(current)
             self.connectivity.unlinked(current.node, Disconnect("connection_lost", message))

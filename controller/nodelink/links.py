@@ -46,7 +46,7 @@ class Links:
     def is_alive(self, link: Link, now_s: float) -> bool:
         """Returns whether the link is open and the agent was heard recently."""
         return link.is_open and (
-            now_s - link.heard_s <= link.silence_limit_s or now_s <= link.excused_until_s
+            now_s - link.heard_s <= link.allowed_silence_s or now_s <= link.excused_until_s
         )
 
     def add(self, link: Link) -> None:
@@ -73,7 +73,7 @@ class Links:
                     nodelink_pb2.LINK_END_UNSPECIFIED,
                     "heartbeats_missed",
                     "no heartbeat came in time",
-                    f"nothing heard for {now_s - link.heard_s:.1f} s, limit {link.silence_limit_s:g} s",
+                    f"nothing heard for {now_s - link.heard_s:.1f} s, limit {link.allowed_silence_s:.3g} s",
                 )
 
     def expect(self, nodes: int) -> None:

@@ -400,6 +400,7 @@ class Agent:
             keeps_commands=True,
             has_desired_state=self._applier.has_desired_state,
             highest_fence=self._identity.fence,
+            resumption=self._link.resumption,
             takes_heartbeat_timing=True,
             handshake_timeout=duration(HANDSHAKE_TIMEOUT_S),
         )

@@ -23,8 +23,10 @@ WIPED_TAG = b"souverix.wiped.v1\0"
 STATEMENT_TAG = b"souverix.attestation.v1\0"
 ENCRYPTION_KEY_TAG = b"souverix.encryption-key.v1\0"
 
-#: Kinds of frames that take effect in the log. Behind a relay, the agent signs them.
-SIGNED_KINDS = frozenset({"report", "replay_chunk", "result", "attestation", "leave_request"})
+#: Kinds of frames that take effect in the log, or are parts of such. Behind a relay, the agent signs them.
+SIGNED_KINDS = frozenset(
+    {"report", "replay_chunk", "result", "attestation", "leave_request", "fragment"}
+)
 
 #: Most reports in a batch that a relay stores: as many as an agent sends without an acknowledgement.
 MAX_CUSTODY_REPORTS = 64

@@ -6,14 +6,18 @@ Each challenge is valid once, for a limited time, and on one link. Times are mon
 from __future__ import annotations
 
 from collections import OrderedDict
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import dataclass, replace
 from typing import Final
 
 from controller.fleet.attestation.statement import StatementRefused
 from souverix.trust.agent_proofs import Attester
 
-#: How long a challenge is valid, in seconds: enough for a satellite link and a slow host that measures itself.
+#: How long a challenge is valid, in seconds: enough for a slow host that measures itself.
 CHALLENGE_TTL_S: Final = 30.0
+
+#: Age up to which a challenge is extended on a slow link. It bounds how old the measurements of a statement can be.
+MAX_CHALLENGE_AGE_S: Final = 600.0
 
 #: Most open challenges, one per node. So many statements can arrive at once; verifying one takes well under a
 #: millisecond. Other nodes are challenged when an answer arrives or a challenge expires.
@@ -33,6 +37,8 @@ class Challenge:
     made_s: float
     #: Time of the operator's request that was open when the challenge was made. None: there was none.
     demand_ms: int | None
+    #: Time that was added to its validity.
+    extension_s: float = 0.0
 
 
 class Challenges:
@@ -65,7 +71,7 @@ class Challenges:
         if challenge is None or challenge.nonce != nonce or challenge.link != link:
             raise self._refusal(nonce)
         del self._open[node]
-        if now_s - challenge.made_s > self._ttl_s:
+        if now_s > self._ends_s(challenge):
             self._remember(nonce, "LATE")
             raise self._refusal(nonce)
         self._remember(nonce, "REPLAYED")
@@ -77,13 +83,20 @@ class Challenges:
         if challenge is not None:
             self._remember(challenge.nonce, "LATE")
 
-    def unanswered(self, now_s: float) -> list[str]:
-        """Removes the expired challenges, and returns their nodes."""
+    def unanswered(
+        self, now_s: float, is_delayed: Callable[[Challenge], bool] = lambda challenge: False
+    ) -> list[str]:
+        """Removes the expired challenges, and returns their nodes. Those whose answer `is_delayed` are extended."""
         expired_nodes = []
         while self._open:
             node, oldest = next(iter(self._open.items()))
-            if now_s - oldest.made_s <= self._ttl_s:
+            if now_s <= self._ends_s(oldest):
                 break
+            age_s = now_s - oldest.made_s
+            if age_s + self._ttl_s <= MAX_CHALLENGE_AGE_S and is_delayed(oldest):
+                self._open[node] = replace(oldest, extension_s=age_s)
+                self._open.move_to_end(node)
+                continue
             self.drop(node)
             expired_nodes.append(node)
         return expired_nodes
@@ -92,12 +105,15 @@ class Challenges:
         """Returns when the oldest challenge expires, or None if there is none."""
         if not self._open:
             return None
-        return next(iter(self._open.values())).made_s + self._ttl_s
+        return self._ends_s(next(iter(self._open.values())))
 
     def clear(self) -> None:
         """Forgets everything. Called when another mastership begins."""
         self._open.clear()
         self._closed_reasons.clear()
+
+    def _ends_s(self, challenge: Challenge) -> float:
+        return challenge.made_s + challenge.extension_s + self._ttl_s
 
     def _refusal(self, nonce: bytes) -> StatementRefused:
         reason = self._closed_reasons.get(nonce, "UNSOLICITED")

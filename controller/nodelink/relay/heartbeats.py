@@ -57,6 +57,11 @@ class RelayHeartbeats:
         self._linked[index] = False
         self._rows[index] = -1
 
+    def excuse(self, now_s: float) -> None:
+        """Notes that heartbeats are held up on the relay's stream, so that its nodes cannot be heard."""
+        for link in filter(None, self._links):
+            link.excused_until_s = max(link.excused_until_s, now_s + link.allowed_silence_s)
+
     def freed(self, index: int) -> None:
         """Marks an index as free."""
         self._used[index] = False

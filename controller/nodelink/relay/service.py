@@ -22,11 +22,14 @@ from controller.nodelink.handshake import (
 from controller.nodelink.link import NOT_MASTER_MESSAGE, goodbye
 from controller.nodelink.link_manager import LinkManager
 from controller.nodelink.relay.deposits import Deposits
-from controller.nodelink.relay.stream import MAX_NODES_PER_RELAY, RelayStream
+from controller.nodelink.relay.stream import MAX_MESSAGE_BYTES, MAX_NODES_PER_RELAY, RelayStream
 from controller.nodelink.reports import ProtocolBroken
+from controller.nodelink.suspended_fragments import SuspendedFragments
 from controller.replica.journal import Journal
 from federation.events.aspects import NODE_SPEC
 from souverix.agent.v1 import nodelink_pb2, relay_pb2, relay_pb2_grpc
+from souverix.transport.flow import resumption_of
+from souverix.transport.fragments import FragmentError
 from souverix.trust.identity import Kind
 from souverix.v1 import node_pb2
 
@@ -54,6 +57,7 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
         self._deposits = Deposits(link_manager)
         #: There are few relays, so they keep the timing of a small zone.
         self._timing = replace(link_manager.links.timing, nodes=0)
+        self._suspended_fragments = SuspendedFragments(MAX_MESSAGE_BYTES)
         #: The streams of the connected relays, by the relay's id.
         self.streams: dict[str, RelayStream] = {}
 
@@ -64,7 +68,9 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
                 await asyncio.sleep(self._timing.interval_s)
                 now_s = time.monotonic()
                 for stream in list(self.streams.values()):
-                    if now_s - stream.heard_s > self._timing.node_silence_s:
+                    if now_s - stream.heard_s > stream.allowed_silence_s(
+                        self._timing.node_silence_s
+                    ):
                         stream.end(nodelink_pb2.LINK_END_UNSPECIFIED, "no heartbeat came in time")
         finally:
             for stream in list(self.streams.values()):
@@ -97,6 +103,7 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
             reader.cancel()
             if self.streams.get(stream.relay) is stream:
                 del self.streams[stream.relay]
+                self._suspended_fragments.suspend(stream.relay, stream.flow.reassembler)
             nodes = len(stream)
             await stream.stop()
             cause = stream.cause or "closed by the relay"
@@ -111,11 +118,16 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
         self._check(hello)
         self._make_room(hello, now_s)
         stream = self.streams[hello.relay] = RelayStream(self._link_manager, hello, peer, now_s)
+        flow = stream.flow
+        if hello.HasField("resumption"):
+            flow.reassembler = self._suspended_fragments.resume(hello.relay)
+            flow.start(hello.resumption.held)
         welcome = relay_pb2.RelayWelcome(
             fence=self._link_manager.fence(0),
             heartbeat_interval=timedelta(seconds=self._timing.interval_s),
             silence_limit=timedelta(seconds=self._timing.master_silence_s),
             max_nodes=MAX_NODES_PER_RELAY,
+            resumption=resumption_of(flow.reassembler) if flow.is_started else None,
         )
         stream.answer(Response(welcome=welcome))
         return stream
@@ -141,7 +153,7 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
         existing = self.streams.get(hello.relay)
         if existing is not None:
             silent_s = now_s - existing.heard_s
-            grace_s = self._timing.node_silence_s
+            grace_s = existing.allowed_silence_s(self._timing.node_silence_s)
             if existing.source != hello.source and not existing.is_over and silent_s <= grace_s:
                 raise ConnectionRejected(
                     nodelink_pb2.LINK_END_DUPLICATE,
@@ -150,6 +162,7 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
                     max(1.0, grace_s - silent_s),
                 )
             existing.end(nodelink_pb2.LINK_END_DUPLICATE, "the relay has reconnected")
+            self._suspended_fragments.suspend(hello.relay, existing.flow.reassembler)
         elif len(self.streams) >= MAX_RELAYS:
             raise ConnectionRejected(
                 nodelink_pb2.LINK_END_UNSPECIFIED,
@@ -168,7 +181,7 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
                 with contextlib.suppress(StopAsyncIteration):
                     await self._read_frames(stream, journal, requests, deposits)
             stream.left()
-        except* ProtocolBroken as broken:
+        except* (ProtocolBroken, FragmentError) as broken:
             cause = str(broken.exceptions[0])
             _log.warning("relay protocol error", extra={"relay": stream.relay, "error": cause})
             stream.end(nodelink_pb2.LINK_END_PROTOCOL_ERROR, cause, REJECTED_RETRY_S)
@@ -184,11 +197,12 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
         requests: AsyncIterator[Request],
         deposits: asyncio.TaskGroup,
     ) -> None:
-        async for request in requests:
+        async for received in requests:
             if stream.is_over:
                 return
             now_s = time.monotonic()
-            stream.heard_s = now_s
+            if (request := stream.receive(received, now_s)) is None:
+                continue
             match request.WhichOneof("kind"):
                 case "heartbeats":
                     stream.take_heartbeats(request.heartbeats, now_s)

@@ -7,24 +7,38 @@ from __future__ import annotations
 
 import asyncio
 import enum
+import time
 from collections import deque
 from collections.abc import AsyncGenerator
 from functools import partial
 
-from controller.nodelink.link import GOODBYE_GRACE_S, NOT_MASTER_MESSAGE, goodbye
+from controller.nodelink.link import GOODBYE_GRACE_S, MAX_FRAME_BYTES, NOT_MASTER_MESSAGE, goodbye
 from controller.nodelink.link_manager import LinkManager
 from controller.nodelink.relay.heartbeats import RelayHeartbeats
 from controller.nodelink.reports import ProtocolBroken
 from controller.nodelink.session.agent_session import AgentSession
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
+from souverix.transport.fair_queue import FairQueue
+from souverix.transport.flow import Flow, new_reassembler
+from souverix.transport.path import MAX_SILENCE_S, PathEstimate
 
+Request = relay_pb2.RelayLinkServiceConnectRequest
 Response = relay_pb2.RelayLinkServiceConnectResponse
 
 #: Largest number of frames in one message to or from a relay.
 MAX_BATCH_FRAMES = 1000
 
-#: Bytes of frames in one message to a relay. The last frame may exceed it; the message still stays within gRPC's limit.
+#: Bytes of frames in one message to a relay that takes no fragments. Only a single frame may exceed it.
 MAX_BATCH_BYTES = 1024 * 1024
+
+#: Largest message that a relay may send in fragments: the largest frame of an agent, in a batch or a deposit.
+MAX_MESSAGE_BYTES = 2 * MAX_FRAME_BYTES
+
+#: About the size of a signed challenge with its certificates.
+CHALLENGE_BYTES = 3 * 1024
+
+#: Time by which a relay's heartbeats may be late before they count as held up, and its nodes are excused.
+HEARTBEATS_LATE_S = 1.0
 
 #: Frames that may wait for a slow relay. Above this, frames wait in the links of the nodes, which have their own
 #: limits.
@@ -106,12 +120,20 @@ class RelayStream:
         self.relay = hello.relay
         self.source = hello.source
         self.heard_s = now_s
+        self.flow: Flow[Response, Request] = Flow(
+            Response, PathEstimate(), new_reassembler(MAX_MESSAGE_BYTES)
+        )
         self.deposits = 0
         self.peer = peer
         self._link_manager = link_manager
         self._heartbeats = RelayHeartbeats(link_manager.replica.connectivity)
         self._streams: dict[int, _NodeStream] = {}
-        self._outbox: deque[relay_pb2.RelayedResponse] = deque()
+        self._heartbeat_s = link_manager.links.timing.min_interval_s
+        self._late_at_s = now_s + self._heartbeat_s + HEARTBEATS_LATE_S
+        self._has_answered = False
+        self._outbox: FairQueue[relay_pb2.RelayedResponse] = FairQueue()
+        #: Signed challenges that wait for room on the line, by index.
+        self._challenges: dict[int, relay_pb2.RelayedResponse] = {}
         self._answers: deque[Response] = deque()
         self._goodbye: nodelink_pb2.LinkGoodbye | None = None
         self._over = False
@@ -133,11 +155,32 @@ class RelayStream:
         """Why this side ended the stream, or "" if it did not."""
         return "" if self._goodbye is None else self._goodbye.message
 
+    def allowed_silence_s(self, floor_s: float) -> float:
+        """Returns the time without a message after which the stream is dead. `floor_s` is that on a fast path."""
+        if self.flow.is_started and not self._has_answered:
+            return max(floor_s, MAX_SILENCE_S)
+        return self.flow.path.silence_limit_s(floor_s)
+
     # Incoming frames.
+
+    def receive(self, request: Request, now_s: float) -> Request | None:
+        """Returns a message with all its content, or None if there is none yet. Raises `FragmentError`."""
+        self.heard_s, self._has_answered = now_s, True
+        if now_s > self._late_at_s:
+            # Bytes arrive, but the heartbeats wait behind more of them: the line has become slower.
+            self._late_at_s = now_s + HEARTBEATS_LATE_S
+            self._heartbeats.excuse(now_s)
+        whole = self.flow.receive(request, now_s)
+        if whole is None or request.position:
+            self._to_send.set()
+        return whole
 
     def take_heartbeats(self, batch: relay_pb2.HeartbeatBatch, now_s: float) -> None:
         """Applies a batch of heartbeats and acknowledges it. Raises `ProtocolBroken`."""
         self._heartbeats.take(batch, now_s)
+        self._late_at_s = now_s + self._heartbeat_s + HEARTBEATS_LATE_S
+        if batch.relay_rtt_us:
+            self.flow.note_round_trip(batch.relay_rtt_us / 1e6, now_s)
         self.answer(Response(heartbeats=relay_pb2.HeartbeatBatchAck(number=batch.number)))
 
     async def take_requests(self, batch: relay_pb2.RequestBatch) -> None:
@@ -186,6 +229,8 @@ class RelayStream:
         else:
             stream.state = _IndexState.CLOSED_REMOTE
             stream.close()
+            self._outbox.drop(index)
+            self._room.set()
             if stream.task is not None and not self._heartbeats.has_link(index):
                 # The node may wait for its turn, and reads nothing meanwhile. The task must have begun, to free the
                 # index.
@@ -214,7 +259,8 @@ class RelayStream:
         if self._over:
             return
         closed = relay_pb2.RelayedResponse(node=index, closed=relay_pb2.StreamClosed())
-        self._outbox.append(closed)
+        self._challenges.pop(index, None)
+        self._outbox.put(closed)
         self._to_send.set()
         if stream.state is _IndexState.CLOSED_REMOTE:
             self._free(index)
@@ -225,7 +271,11 @@ class RelayStream:
         while len(self._outbox) >= MAX_OUTBOX_FRAMES and not self._over:
             self._room.clear()
             await self._room.wait()
-        self._outbox.append(frame)
+        if frame.response.sealed.certificates:
+            self._challenges[frame.node] = frame
+        else:
+            self._challenges.pop(frame.node, None)
+            self._outbox.put(frame)
         self._to_send.set()
 
     # Outgoing frames.
@@ -281,19 +331,25 @@ class RelayStream:
                 self._cancel_timer.cancel()
 
     def _next(self) -> Response | None:
-        """Returns the next message, or None. Nodes' frames go first: answers to the relay can depend on them."""
+        """Returns the next message, or None. Answers to the relay are small, and wait for nothing else."""
         if self._over:
             return None
+        if self._answers:
+            return self._answers.popleft()
+        flow, now_s = self.flow, time.monotonic()
+        if (message := flow.next_frame(now_s)) is not None:
+            return message
+        if not flow.has_room:
+            return None
+        max_bytes = flow.fragment_bytes if flow.is_started else MAX_BATCH_BYTES
+        # The newest first: if a whole site returns over a thin line, those who have waited longest are about to leave.
+        for _ in range(min(len(self._challenges), max(1, max_bytes // CHALLENGE_BYTES))):
+            self._outbox.put(self._challenges.popitem()[1])
         if not self._outbox:
-            return self._answers.popleft() if self._answers else None
-        batch = relay_pb2.ResponseBatch()
-        size = 0
-        while self._outbox and len(batch.responses) < MAX_BATCH_FRAMES and size < MAX_BATCH_BYTES:
-            frame = self._outbox.popleft()
-            size += frame.ByteSize()
-            batch.responses.append(frame)
+            return None
+        batch = relay_pb2.ResponseBatch(responses=self._outbox.take(MAX_BATCH_FRAMES, max_bytes))
         self._room.set()
-        return Response(responses=batch)
+        return flow.send(Response(responses=batch), now_s)
 
     async def stop(self) -> None:
         """Ends the streams of all nodes that the relay carries."""

@@ -41,6 +41,8 @@ from controller.replica.blobs import BlobStoreError
 from controller.replica.retrying_commits import commit
 from federation.errors import InvalidWrite
 from souverix.agent.v1 import nodelink_pb2
+from souverix.transport.flow import resumption_of
+from souverix.transport.fragments import FragmentError
 from souverix.trust.identity import Kind
 
 _log = logging.getLogger(__name__)
@@ -132,6 +134,7 @@ class AgentSession:
         if not link_manager.links.remove(link):
             return
         link.left(End("connection_lost", "the stream broke"))
+        link_manager.suspended_fragments.suspend(link.node, link.flow.reassembler)
         link_manager.dispatcher.link_closed(link)
         link_manager.connectivity.link_closed(link)
         link_manager.attestation.link_closed(link)
@@ -223,6 +226,10 @@ class AgentSession:
             is_own = client.fingerprint == certificate_owner.fingerprint
             link.relayed_certificate = None if is_own else certificate_owner
         link.backlog_reports, link.handshake_rtt_s = backlog, self._rtt_s
+        link.flow.path.note_round_trip(self._rtt_s, now_s)
+        if hello.HasField("resumption"):
+            link.flow.reassembler = link_manager.suspended_fragments.resume(hello.node)
+            link.flow.start(hello.resumption.held)
         link.keeps_commands = hello.keeps_commands
         link.connect_interval_s = connect_interval_s(hello)
         link.desired_state = None if hello.has_desired_state else b""
@@ -252,6 +259,7 @@ class AgentSession:
             signed=self._signed_frames is not None,
             takes_leave_requests=link.connect_interval_s > 0,
             return_spread=timedelta(seconds=timing.spread_s),
+            resumption=resumption_of(link.flow.reassembler) if link.flow.is_started else None,
         )
         link.send(Response(welcome=welcome))
         if self._session.state is SessionState.QUARANTINED:
@@ -279,7 +287,7 @@ class AgentSession:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
                 task.result()
-        except (ProtocolBroken, InvalidWrite, BlobStoreError) as error:
+        except (ProtocolBroken, FragmentError, InvalidWrite, BlobStoreError) as error:
             link.end(nodelink_pb2.LINK_END_PROTOCOL_ERROR, "protocol_broken", str(error))
         except NodeMoved as error:
             link.end(nodelink_pb2.LINK_END_MOVED, "moved", str(error))
@@ -307,7 +315,7 @@ class AgentSession:
             request = (
                 received if self._signed_frames is None else self._signed_frames.opened(received)
             )
-            if request is None:
+            if request is None or (request := link.receive(request)) is None:
                 continue
             kind = request.WhichOneof("kind") or ""
             if kind and not self._session.takes(kind):
@@ -341,5 +349,6 @@ def _take_heartbeat(link: Link, heartbeat: nodelink_pb2.AgentHeartbeat) -> None:
     link.backlog_reports = min(heartbeat.backlog_reports, MAX_BACKLOG)
     if heartbeat.HasField("rtt"):
         link.rtt_s = min(max(0.0, heartbeat.rtt.seconds + heartbeat.rtt.nanos / 1e9), MAX_RTT_S)
+        link.flow.note_round_trip(link.rtt_s, link.heard_s)
     ack = nodelink_pb2.HeartbeatAck(ping_ms=heartbeat.ping_ms, nonce=heartbeat.nonce[:NONCE_BYTES])
     link.send(Response(heartbeat_ack=ack))

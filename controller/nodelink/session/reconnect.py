@@ -34,7 +34,7 @@ Response = nodelink_pb2.ConnectResponse
 #: flight.
 SMALL_BACKLOG = 64
 
-#: How long a node may be silent during its turn. Other nodes may wait for its slot.
+#: How long a node may be silent during its turn, on a fast path. Other nodes may wait for its slot.
 STALLED_AFTER_S = 30.0
 
 
@@ -161,10 +161,12 @@ class Reconnect:
         self, result: asyncio.Future[int | Violation]
     ) -> int | Violation | None:
         """Returns how many reports remain at the node after the replay, or a violation. None: the node was silent."""
+        flow = self.link.flow
         while not result.done():
-            left_s = self._heard_s + STALLED_AFTER_S - time.monotonic()
+            limit_s = flow.path.silence_limit_s(STALLED_AFTER_S)
+            left_s = max(self._heard_s, flow.moved_s) + limit_s - time.monotonic()
             if left_s <= 0:
-                message = f"nothing of the backlog came for {STALLED_AFTER_S:g} s"
+                message = f"nothing of the backlog came for {limit_s:.0f} s"
                 reason = nodelink_pb2.LINK_END_UNSPECIFIED
                 self.link.end(reason, "replay_stalled", message, retry_after_s=BUSY_RETRY_S)
                 return None

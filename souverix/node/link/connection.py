@@ -22,12 +22,9 @@ from souverix.node.errors import NotAuthentic, ReplayRefused, SequenceReset, Sta
 from souverix.node.link.certificates import AgentCertificate
 from souverix.node.link.dialled_call import DialledCall
 from souverix.node.link.dialling import DialPlan
-from souverix.node.link.effects import Dial, Effect, Send, SendGoodbye
-from souverix.node.link.link import CLOSING_TIMEOUT_S, Link
-from souverix.node.link.link_states import LinkState, Trigger
-
-MAX_MESSAGE_BYTES = 1024 * 1024
-"""Largest frame in either direction: a chunk of 256 KiB or a configuration of 256 KiB fits easily."""
+from souverix.node.link.effects import Dial, Effect, Send, SendGoodbye, SendHeartbeat
+from souverix.node.link.link import MAX_MESSAGE_BYTES, Link
+from souverix.node.link.link_states import ESTABLISHED, LinkState, Trigger
 
 
 def channel_options(max_message_bytes: int) -> tuple[tuple[str, int], ...]:
@@ -160,7 +157,7 @@ class Connection:
             try:
                 await asyncio.wait({reader, watcher}, return_when=asyncio.FIRST_COMPLETED)
                 if self.link.state is LinkState.STOPPED:
-                    await asyncio.wait({reader}, timeout=CLOSING_TIMEOUT_S)
+                    await asyncio.wait({reader}, timeout=self.link.closing_timeout_s)
             finally:
                 call.cancel()
                 for task in (reader, writer, watcher):
@@ -215,7 +212,9 @@ class Connection:
 
     def _next_frame(self) -> nodelink_pb2.ConnectRequest | None:
         """The most urgent frame, or None. It is noted as sent before it leaves, because the answer may come at once."""
-        now_s = self._now_s()
+        now_s, flow = self._now_s(), self.link.flow
+        if self.link.state in ESTABLISHED and (frame := flow.next_frame(now_s)) is not None:
+            return frame
         try:
             for send in self.link.sendable(now_s):
                 frame = self.fetch(send)
@@ -226,8 +225,9 @@ class Connection:
                     chunk = frame.replay_chunk
                     last = frame.report.sequence or chunk.first_sequence + len(chunk.reports) - 1
                     is_end = bool(chunk.signature)
-                    self.link.sent(send, now_s, last, frame.ByteSize(), is_end=is_end)
-                return frame
+                    self.link.sent(send, now_s, last, is_end=is_end)
+                is_urgent = isinstance(send, SendHeartbeat | SendGoodbye)
+                return frame if is_urgent else flow.send(frame, now_s)
         except StateUnavailable as error:
             self._leave(Trigger.OWN_FAILURE, str(error))
         return None

@@ -19,7 +19,6 @@ from collections.abc import Iterator
 
 from souverix.agent.v1 import nodelink_pb2
 from souverix.node.clock import span_s
-from souverix.node.link.congestion_window import CongestionWindow
 from souverix.node.link.dialling import DialPlan
 from souverix.node.link.effects import (
     Dial,
@@ -48,6 +47,9 @@ from souverix.node.link.link_states import (
     LinkState,
     Trigger,
 )
+from souverix.transport.flow import Flow, new_reassembler, resumption_of
+from souverix.transport.fragments import FragmentError
+from souverix.transport.path import MAX_SILENCE_S, PathEstimate
 
 HANDSHAKE_TIMEOUT_S = 120.0
 """Time limit for a dialled address to connect and challenge us, and again for its welcome.
@@ -58,6 +60,15 @@ returns lets agents wait, and its work for those who give up is lost.
 
 CLOSING_TIMEOUT_S = 2.0
 """Time limit for sending the goodbye when the agent stops, so that it does not delay a shutdown."""
+
+MAX_CLOSING_TIMEOUT_S = 10.0
+"""The same on a slow path, where the goodbye waits behind other frames."""
+
+MAX_MESSAGE_BYTES = 1024 * 1024
+"""Largest frame in either direction: a chunk of 256 KiB or a configuration of 256 KiB fits easily."""
+
+TLS_HANDSHAKE_BYTES = 4096
+"""About the bytes of a TLS handshake with both chains. The time that they took tells the least that a path carries."""
 
 DEFAULT_SILENCE_LIMIT_S = 10.0
 """Silence limit if the controller sets none."""
@@ -85,7 +96,7 @@ combine these heartbeats: 100,000 nodes cause 400 a second.
 """
 
 CONFIRMATION_TIMEOUT_S = 60.0
-"""Time limit for that answer, unless the silence limit is longer. On a slow link, it waits behind other frames."""
+"""Time limit for that answer, unless the silence limit is longer. A slow path gets more time by an earlier question."""
 
 REPORT_WINDOW = 64
 """Most reports sent but not acknowledged: enough to fill a slow link, and few for the controller to hold."""
@@ -106,10 +117,13 @@ class Link:
         self.state = LinkState.DISCONNECTED
         self.rtt_s: float | None = None
         self._plan = plan
-        self._window = CongestionWindow()
+        #: The path and the fragments outlive a stream, so that the next one continues its work.
+        self._path = PathEstimate()
+        self._reassembler = new_reassembler(MAX_MESSAGE_BYTES)
+        self.flow = self._new_flow()
         self._fence = fence
         self._default_heartbeat_s = heartbeat_s
-        self._linked_at_s = 0.0
+        self._dialled_at_s = self._linked_at_s = 0.0
         self._silent_at_s = 0.0
         self._silence_limit_s = DEFAULT_SILENCE_LIMIT_S
         self._heartbeat_s = heartbeat_s
@@ -123,6 +137,7 @@ class Link:
         self._hello_sent = False
         self._challenge: SendProof | None = None
         self._has_turn = False
+        self._custody_bytes = 0
         #: The nonce of the open attestation challenge, and whether its statement is ready.
         self._attestation = b""
         self._has_attested = False
@@ -136,6 +151,16 @@ class Link:
     def address(self) -> str:
         """The address that was dialled last."""
         return self._plan.address
+
+    @property
+    def resumption(self) -> nodelink_pb2.Resumption:
+        """What the hello tells about fragments of earlier streams."""
+        return nodelink_pb2.Resumption(**resumption_of(self._reassembler))
+
+    @property
+    def closing_timeout_s(self) -> float:
+        """Time limit for the goodbye on this path."""
+        return min(max(CLOSING_TIMEOUT_S, self._path.timeout_s), MAX_CLOSING_TIMEOUT_S)
 
     def deadline_s(self) -> float:
         """When `tick` must be called next."""
@@ -156,7 +181,7 @@ class Link:
             self._transition(Trigger.DIAL_DUE)
             self._plan.address = next_dial.addresses[0]
             self._silent_at_s = now_s + HANDSHAKE_TIMEOUT_S
-            self._hello_sent = False
+            self._dialled_at_s, self._opened_s, self._hello_sent = now_s, now_s, False
             self._challenge = None
             return [Dial(self.address)]
         if now_s > self._silent_at_s:
@@ -193,11 +218,17 @@ class Link:
                 return self.leave(Trigger.STALE_FENCE, detail, now_s)
             if frame.fence != self._fence:
                 effects.append(StoreFence(frame.fence))
+        try:
+            is_whole = self.flow.receive(frame, now_s) is not None
+            problem = self._handle_frame(frame, now_s)
+        except FragmentError as error:
+            problem = str(error)
         if self.state in ESTABLISHED:
-            self._silent_at_s = now_s + self._silence_limit_s
-        problem = self._handle_frame(frame, now_s)
+            self._silent_at_s = now_s + self._path.silence_limit_s(self._silence_limit_s)
         if problem:
             return effects + self.leave(Trigger.PROTOCOL_BROKEN, problem, now_s)
+        if not is_whole:
+            return effects
         if kind == "command" and frame.HasField("link_age"):
             delay_s = max(0.0, now_s - self._opened_s - span_s(frame.link_age))
             return [*effects, FrameAccepted(frame, delay_s)]
@@ -214,8 +245,7 @@ class Link:
             case "heartbeat_timing":
                 self._set_timing(frame.heartbeat_timing, now_s)
             case "custody_offer":
-                self._transition(Trigger.CUSTODY_OFFERED)
-                self._silent_at_s, self._has_turn = now_s + self._silence_limit_s, True
+                self._on_custody_offer(now_s)
             case "replay_turn":
                 self._has_turn = True
             case "lock_released":
@@ -223,9 +253,8 @@ class Link:
             case "isolated":
                 self._transition(Trigger.ISOLATED)
             case "heartbeat_ack":
-                ping_ms = frame.heartbeat_ack.ping_ms
-                self.rtt_s = max(0.0, now_s - ping_ms / 1000)
-                self._window.answered(ping_ms, now_s, self._silence_limit_s)
+                if ping_ms := frame.heartbeat_ack.ping_ms:
+                    self._on_round_trip(ping_ms / 1000, now_s)
                 if frame.heartbeat_ack.nonce == self._nonce:
                     # The two clocks drift apart on a link that stands for months.
                     self._opened_s = self._nonce_sent_s - span_s(frame.link_age)
@@ -253,6 +282,9 @@ class Link:
     def _on_welcome(self, welcome: nodelink_pb2.Welcome, now_s: float) -> None:
         self._transition(Trigger.WELCOMED_LOCKED if welcome.locked else Trigger.WELCOMED)
         self._plan.spread_over(span_s(welcome.return_spread))
+        self._path.note_round_trip(now_s - self._opened_s, now_s)
+        if welcome.HasField("resumption"):
+            self.flow.start(welcome.resumption.held)
         self._set_timing(welcome, now_s)
         self._linked_at_s = now_s
         self._on_confirmed(now_s)
@@ -262,6 +294,24 @@ class Link:
         self._results.clear()
         self._requested_chunks.clear()
         self._leave_request = None
+
+    def _on_round_trip(self, sent_s: float, now_s: float) -> None:
+        """A node is not far because its heartbeat has waited behind its own large frames."""
+        took_s = max(0.0, now_s - sent_s)
+        self.flow.note_round_trip(took_s, now_s)
+        if self.flow.moved_s <= sent_s or took_s < (self.rtt_s or 0.0):
+            self.rtt_s = took_s
+
+    def _on_custody_offer(self, now_s: float) -> None:
+        """The relay sends no receipts. So the batch is only as large as surely passes before the stream is left."""
+        self._transition(Trigger.CUSTODY_OFFERED)
+        took_s = max(now_s - self._dialled_at_s, 0.001)
+        limit_s = self._silence_limit_s + min(took_s, MAX_SILENCE_S)
+        self._custody_bytes = int(TLS_HANDSHAKE_BYTES * limit_s / took_s / 2)
+        self._silent_at_s, self._has_turn = now_s + limit_s, True
+
+    def _new_flow(self) -> Flow[nodelink_pb2.ConnectRequest, nodelink_pb2.ConnectResponse]:
+        return Flow(nodelink_pb2.ConnectRequest, self._path, self._reassembler, keeps_complete=True)
 
     def _set_timing(
         self, timing: nodelink_pb2.Welcome | nodelink_pb2.HeartbeatTiming, now_s: float
@@ -275,7 +325,6 @@ class Link:
         heartbeat_s = min(heartbeat_s, self._silence_limit_s * MAX_HEARTBEAT_SHARE)
         self._heartbeat_s = max(heartbeat_s, MIN_HEARTBEAT_S)
         self._heartbeat_at_s = now_s
-        self._silent_at_s = now_s + self._silence_limit_s
 
     def _on_confirmed(self, now_s: float) -> None:
         self._confirm_at_s = now_s + CONFIRMATION_INTERVAL_S
@@ -296,7 +345,9 @@ class Link:
         if not self._transition(trigger):
             return []
         self.rtt_s = None
-        self._window.reset()
+        self.flow = self._new_flow()
+        if was_established and trigger is Trigger.SILENCE:
+            self._path.note_timeout()
         steady = was_established and now_s - self._linked_at_s >= STEADY_LINK_S
         self._plan.ended(self.address, now_s, steady=steady, retry_after_s=retry_after_s)
         return [LinkClosed(self.address, trigger, detail, was_established)]
@@ -304,7 +355,8 @@ class Link:
     @property
     def has_unsent(self) -> bool:
         """Whether something that the controller asked for is ready, and not sent yet."""
-        return bool(self._has_attested or self._results or self._requested_chunks)
+        is_waiting = self._has_attested or self._results or self._requested_chunks
+        return bool(is_waiting) or self.flow.is_sending
 
     def ask_to_leave(self, pause_s: float) -> None:
         """Queue the request to end a visit."""
@@ -319,7 +371,7 @@ class Link:
     def stop(self, now_s: float) -> None:
         """Stop the link. A link that stands says goodbye first."""
         if self._transition(Trigger.STOP_ASKED):
-            self._silent_at_s = now_s + CLOSING_TIMEOUT_S
+            self._silent_at_s = now_s + self.closing_timeout_s
 
     def result_ready(self, command_id: str) -> None:
         """Queue a recorded result. Ignored in states that allow none; when such a state ends, all are queued."""
@@ -334,8 +386,8 @@ class Link:
         """Yields what may be sent now, most urgent first. The driver sends the first that it can fetch.
 
         The order is: heartbeats, the replay, attestation statements, results, reports, and the chunks that reports
-        name. In the state RETURNING only heartbeats are sent, and the backlog when it is the node's turn. Frames that
-        may be large wait while the congestion window is full.
+        name. In the state RETURNING only heartbeats are sent, and the backlog when it is the node's turn. All but
+        heartbeats wait until `flow` has room.
         """
         if self.state is LinkState.HANDSHAKE:
             if not self._hello_sent:
@@ -345,20 +397,21 @@ class Link:
         if self.state is LinkState.CLOSING:
             yield SendGoodbye()
         if self.state is LinkState.CUSTODY and self._has_turn:
-            yield SendReplayChunk(self._window.piece_bytes)
+            yield SendReplayChunk(self._custody_bytes)
         if self.state not in ESTABLISHED:
             return
-        if now_s >= self._heartbeat_at_s or self._window.needs_heartbeat:
-            nonce = self._nonce if now_s >= self._confirm_at_s else b""
+        if now_s >= self._heartbeat_at_s:
+            is_due = now_s >= self._confirm_at_s - self._path.silence_limit_s(0.0)
+            nonce = self._nonce if is_due else b""
             yield SendHeartbeat(round(now_s * 1000), self.rtt_s, nonce)
-        if self._has_turn and self.state is LinkState.RETURNING and self._window.has_room:
-            yield SendReplayChunk(self._window.piece_bytes)
+        if not self.flow.has_room:
+            return
+        if self._has_turn and self.state is LinkState.RETURNING:
+            yield SendReplayChunk(self.flow.fragment_bytes)
         if self._has_attested:
             yield SendAttestation(self._attestation)
         while self._results:
             yield SendResult(self._results[0])
-        if not self._window.has_room:
-            return
         in_flight = self._reports_sent - self._reports_acknowledged
         if self.state is LinkState.LINKED and in_flight < REPORT_WINDOW:
             yield SendReport(self._reports_sent)
@@ -379,11 +432,8 @@ class Link:
             case SendLeaveRequest():
                 self._leave_request = None
 
-    def sent(
-        self, send: Send, now_s: float, report: int = 0, size: int = 0, *, is_end: bool = False
-    ) -> None:
-        """Record what was sent: its size, the number of its last report, and whether it ends the replay."""
-        self._window.sent(size)
+    def sent(self, send: Send, now_s: float, report: int = 0, *, is_end: bool = False) -> None:
+        """Record what was sent: the number of its last report, and whether it ends the replay."""
         self.drop(send)
         match send:
             case SendHello():
@@ -395,7 +445,6 @@ class Link:
                 self._has_turn = not is_end
             case SendHeartbeat():
                 self._heartbeat_at_s = now_s + self._heartbeat_s
-                self._window.pinged(send.ping_ms)
                 if send.nonce == self._nonce:
                     self._nonce_sent_s = min(self._nonce_sent_s, send.ping_ms / 1000)
             case SendReport():

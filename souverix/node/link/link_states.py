@@ -115,7 +115,15 @@ TRANSITIONS: Final[Transitions[LinkState, Trigger]] = {
 """All transitions. A trigger that has no edge in a state changes nothing."""
 
 _ALWAYS = frozenset(
-    {"heartbeat_ack", "heartbeat_timing", "report_ack", "result_ack", "want_values"}
+    {
+        "heartbeat_ack",
+        "heartbeat_timing",
+        "report_ack",
+        "result_ack",
+        "want_values",
+        "fragment",
+        "receipt",
+    }
 )
 
 ALLOWED_FRAMES: dict[LinkState, frozenset[str | None]] = {
@@ -131,5 +139,5 @@ ALLOWED_FRAMES: dict[LinkState, frozenset[str | None]] = {
 RETURNING accepts no command. A state that is missing here ignores all frames.
 """
 
-UNFENCED = frozenset({"heartbeat_ack", "custody_offer"})
-"""Frames that a relay may make. They need no fence, and change none."""
+UNFENCED = frozenset({"heartbeat_ack", "custody_offer", "fragment", "receipt"})
+"""Frames that a relay may make, and those that have no effect on the node. They need no fence, and change none."""

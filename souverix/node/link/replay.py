@@ -6,6 +6,8 @@ deletes a report when the controller has acknowledged it.
 
 from __future__ import annotations
 
+import math
+
 from souverix.agent.v1 import nodelink_pb2
 from souverix.node.errors import ReplayRefused
 from souverix.node.storage.backlog import Backlog
@@ -67,24 +69,21 @@ class Replay:
         return cls(backlog, identity, None, turn)
 
     def next_chunk(self, max_bytes: int) -> nodelink_pb2.ReplayChunk:
-        """The next chunk. It ends with the report that reaches `max_bytes`; the last chunk is signed.
+        """The next chunk: as many reports as fit into `max_bytes`, or one that is larger. The last chunk is signed.
 
-        A batch that a relay stores and forwards is a single chunk by the protocol, so there `max_bytes` is ignored.
-        Raises StateUnavailable.
+        A batch that a relay stores and forwards is a single chunk by the protocol. Raises StateUnavailable.
         """
-        if self._token is None or max_bytes > CHUNK_BYTES:
-            max_bytes = CHUNK_BYTES
+        room_bytes = min(max_bytes, CHUNK_BYTES)
         chunk = nodelink_pb2.ReplayChunk(number=self._number, first_sequence=self._last + 1)
-        size = 0
-        while len(chunk.reports) < CHUNK_REPORTS and size < max_bytes and not self._is_full():
-            raw = self._next_report()
+        while len(chunk.reports) < CHUNK_REPORTS and not self._is_full():
+            raw = self._next_report(room_bytes if chunk.reports else math.inf)
             if raw is None:
                 break
             chunk.reports.append(raw)
-            size += len(raw)
+            room_bytes -= len(raw)
         self._number += 1
         chunk.chain_hash = self._head
-        if self._is_full() or not chunk.reports:
+        if self._is_full() or not chunk.reports or self._token is None:
             chunk.remaining_reports = self._remaining
             if self._token is None:
                 end = custody_message(self._last, self._head)
@@ -113,12 +112,14 @@ class Replay:
             or (bool(bounds.max_bytes) and self._size >= bounds.max_bytes)
         )
 
-    def _next_report(self) -> bytes | None:
+    def _next_report(self, max_bytes: float = math.inf) -> bytes | None:
         report = self._backlog.next_after(self._last)
         if report is None:
             self._remaining = 0
             return None
         raw = report.SerializeToString(deterministic=True)
+        if len(raw) > max_bytes:
+            return None
         self._head = chain_next(self._head, raw)
         self._last = report.sequence
         self._remaining = max(0, self._remaining - 1)

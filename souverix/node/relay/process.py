@@ -17,8 +17,8 @@ from souverix.dial.limits import LISTENER_OPTIONS
 from souverix.node.clock import Clock, timestamp
 from souverix.node.errors import AddressUnavailable
 from souverix.node.link.certificates import AgentCertificate, certificate_of
-from souverix.node.link.connection import MAX_MESSAGE_BYTES
 from souverix.node.link.dialling import DialPlan
+from souverix.node.link.link import MAX_MESSAGE_BYTES
 from souverix.node.link.renewing import Renewer
 from souverix.node.link.uplink import Uplink
 from souverix.node.logs import EventLog

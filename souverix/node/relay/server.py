@@ -146,7 +146,8 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
         self, session: RelaySession, index: int, requests: AsyncIterator[Request]
     ) -> None:
         async for request in requests:
-            await self.upstream.wait_for_room()
+            if not request.HasField("heartbeat") or request.heartbeat.nonce:
+                await self.upstream.wait_for_room()
             session.send(index, request)
         session.close(index)
 

@@ -8,12 +8,19 @@ from __future__ import annotations
 
 import asyncio
 import heapq
+import math
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Iterator
+from itertools import takewhile
+from typing import NamedTuple
 
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
 from souverix.node.clock import span_s
 from souverix.node.link.link import MAX_HEARTBEAT_SHARE
+from souverix.transport.fair_queue import FairQueue
+from souverix.transport.flow import Flow, new_reassembler
+from souverix.transport.fragments import FragmentError
+from souverix.transport.path import PathEstimate
 
 Request = relay_pb2.RelayLinkServiceConnectRequest
 Response = relay_pb2.RelayLinkServiceConnectResponse
@@ -22,10 +29,17 @@ MAX_BATCH_FRAMES = 1000
 """Most frames in one message, by the protocol."""
 
 MAX_BATCH_BYTES = 1024 * 1024
-"""Most bytes of frames in one message. The last frame may exceed it."""
+"""Most bytes of frames in one message, if the controller takes no fragments. Only a single frame may exceed it."""
 
-MAX_BATCH_HEARTBEATS = 20_000
-"""Most heartbeats in one message: about 200 kB."""
+MAX_MESSAGE_BYTES = 4 * 1024 * 1024
+"""Largest message in either direction: a batch of 1 MiB and its last frame, which may be as large."""
+
+MAX_HEARTBEAT_DELAY_S = 1.0
+"""Longest time for which heartbeats are gathered. Below it, they wait a quarter of the round trip: on a thin line, the
+headers of one message for each heartbeat would take all the room."""
+
+LATE_S, KEEPALIVE_S = 0.5, 2.0
+"""While the answer to its heartbeat is late by the first, an agent is told at the second interval that bytes arrive."""
 
 MAX_SESSION_FRAMES = 4 * MAX_BATCH_FRAMES
 """Most frames of nodes that wait to be sent. Beyond it the relay reads nothing from its agents until there is room."""
@@ -67,6 +81,8 @@ class AgentStream:
         self._waiting: deque[nodelink_pb2.ConnectResponse] = deque()
         #: Whether the controller sends nothing more.
         self.is_over = False
+        #: Whether the agent takes fragments, and whether the controller has answered its hello.
+        self.takes_fragments = self.is_answered = False
         self._has_goodbye = False
         self._changed = asyncio.Event()
 
@@ -108,13 +124,34 @@ class AgentStream:
         self._changed.set()
 
 
+def new_flow(previous: Flow[Request, Response] | None = None) -> Flow[Request, Response]:
+    """The relay's end of a stream. It takes over what the previous one has measured and received."""
+    if previous is None:
+        return Flow(Request, PathEstimate(), new_reassembler(MAX_MESSAGE_BYTES))
+    return Flow(Request, previous.path, previous.reassembler)
+
+
+class _Unanswered(NamedTuple):
+    """A batch of heartbeats: when it was sent, and the pings of its nodes."""
+
+    sent_s: float
+    pings: list[tuple[AgentStream, int]]
+
+
 class RelaySession:
     """A session, in monotonic seconds, from its welcome on. `wake` is called when something waits to be sent."""
 
     def __init__(
-        self, welcome: relay_pb2.RelayWelcome, now_s: float, wake: Callable[[], None] = lambda: None
+        self,
+        welcome: relay_pb2.RelayWelcome,
+        now_s: float,
+        wake: Callable[[], None] = lambda: None,
+        flow: Flow[Request, Response] | None = None,
     ) -> None:
         self._wake = wake
+        self._flow = flow or new_flow()
+        if welcome.HasField("resumption"):
+            self._flow.start(welcome.resumption.held)
         self.max_nodes = welcome.max_nodes
         self.silence_limit_s = span_s(welcome.silence_limit)
         self.heartbeat_s = min(
@@ -124,11 +161,15 @@ class RelaySession:
         self._streams: dict[int, AgentStream | None] = {}
         self._free: list[int] = []
         self._next_index = 0
-        self._frames: deque[relay_pb2.RelayedRequest] = deque()
+        self._frames: FairQueue[relay_pb2.RelayedRequest] = FairQueue()
+        self._deposits: deque[relay_pb2.Deposit] = deque()
+        #: The indices in the batch of frames that was begun last.
+        self._last_indices: set[int] = set()
         self._heartbeats: dict[int, nodelink_pb2.AgentHeartbeat] = {}
         self._batch = 0
-        self._batch_at_s = now_s
-        self._unanswered: dict[int, list[tuple[AgentStream, int]]] = {}
+        self._batch_at_s = self._keepalive_at_s = now_s
+        self._gathers_until_s = now_s
+        self._unanswered: dict[int, _Unanswered] = {}
 
     def __len__(self) -> int:
         return sum(stream is not None for stream in self._streams.values())
@@ -140,7 +181,12 @@ class RelaySession:
 
     def is_silent(self, now_s: float) -> bool:
         """Whether nothing was heard for too long. Then another replica may be master."""
-        return now_s - self.heard_s > self.silence_limit_s
+        return now_s - self.heard_s > self._flow.path.silence_limit_s(self.silence_limit_s)
+
+    @property
+    def moved_s(self) -> float:
+        """When a fragment or a receipt arrived last."""
+        return self._flow.moved_s
 
     # Frames from nodes.
 
@@ -156,6 +202,7 @@ class RelaySession:
                 f"the relay carries {self.max_nodes} nodes, as many as its controller allows"
             )
         self._streams[index] = stream
+        stream.takes_fragments = hello.hello.HasField("resumption")
         self.send(index, hello)
         return index
 
@@ -166,7 +213,7 @@ class RelaySession:
         if request.HasField("heartbeat") and not request.heartbeat.nonce:
             self._heartbeats[index] = request.heartbeat
         else:
-            self._frames.append(relay_pb2.RelayedRequest(node=index, request=request))
+            self._frames.put(relay_pb2.RelayedRequest(node=index, request=request))
         self._wake()
 
     def close(self, index: int) -> None:
@@ -179,65 +226,123 @@ class RelaySession:
     def _send_closed(self, index: int) -> None:
         self._heartbeats.pop(index, None)
         closed = relay_pb2.StreamClosed()
-        self._frames.append(relay_pb2.RelayedRequest(node=index, closed=closed))
+        self._frames.put(relay_pb2.RelayedRequest(node=index, closed=closed))
+        self._wake()
+
+    def deposit(self, deposit: relay_pb2.Deposit) -> None:
+        """Queues a stored batch. The caller bounds their number."""
+        self._deposits.append(deposit)
         self._wake()
 
     # Messages to the controller.
 
     def messages(self, now_s: float) -> Iterator[Request]:
-        """Yields all that waits, as messages. Frames come first, so that a node's hello precedes its heartbeats."""
-        while self._frames:
-            batch = relay_pb2.RequestBatch()
-            size = 0
-            while self._frames and len(batch.requests) < MAX_BATCH_FRAMES:
-                frame = self._frames.popleft()
-                batch.requests.append(frame)
-                size += frame.ByteSize()
-                if size >= MAX_BATCH_BYTES:
-                    break
-            yield Request(requests=batch)
-        while self._heartbeats or now_s - self._batch_at_s >= self.heartbeat_s:
-            self._batch_at_s = now_s
-            yield Request(heartbeats=self._heartbeat_batch())
+        """Yields the messages that may be sent now. Frames wait for room on the line, and heartbeats do not."""
+        while (message := self._flow.next_frame(now_s) or self._next_message(now_s)) is not None:
+            yield message
+        is_due = now_s >= self._batch_at_s + self.heartbeat_s
+        if not is_due and now_s < self._gathers_until_s:
+            return
+        ready = [index for index in self._heartbeats if self._may_overtake(index)]
+        if ready or is_due:
+            yield Request(heartbeats=self._heartbeat_batch(ready, now_s))
 
-    def heartbeat_due_s(self) -> float:
-        """When a heartbeat batch is due even if no node has sent a heartbeat."""
-        return self._batch_at_s + self.heartbeat_s
+    def heartbeat_due_s(self, now_s: float) -> float:
+        """When the next batch of heartbeats is due. One is sent even if no node has sent a heartbeat."""
+        is_gathering = self._heartbeats and now_s < self._gathers_until_s
+        gathered_s = self._gathers_until_s if is_gathering else math.inf
+        return min(gathered_s, self._batch_at_s + self.heartbeat_s)
 
-    def _heartbeat_batch(self) -> relay_pb2.HeartbeatBatch:
+    def _next_message(self, now_s: float) -> Request | None:
+        """Begins a batch of frames or a deposit. They take turns."""
+        flow = self._flow
+        if not flow.has_room:
+            return None
+        if self._deposits and (self._last_indices or not self._frames):
+            self._last_indices = set()
+            return flow.send(Request(deposit=self._deposits.popleft()), now_s)
+        if not self._frames:
+            return None
+        max_bytes = flow.fragment_bytes if flow.is_started else MAX_BATCH_BYTES
+        frames = list(self._frames.take(MAX_BATCH_FRAMES, max_bytes))
+        self._last_indices = {frame.node for frame in frames}
+        return flow.send(Request(requests={"requests": frames}), now_s)
+
+    def _may_overtake(self, index: int) -> bool:
+        """Whether a heartbeat may be sent now. It must follow the hello. An agent that takes no fragments also needs it
+        to follow its other frames, because the answer tells it what has arrived.
+        """
+        stream = self._streams.get(index)
+        if stream is not None and stream.takes_fragments and stream.is_answered:
+            return True
+        return not (
+            index in self._frames or (self._flow.is_sending and index in self._last_indices)
+        )
+
+    def _heartbeat_batch(self, indices: list[int], now_s: float) -> relay_pb2.HeartbeatBatch:
         self._batch += 1
-        indices = list(self._heartbeats)[:MAX_BATCH_HEARTBEATS]
+        rtt_s = self._flow.path.round_trip_s or 0.0
+        self._batch_at_s = now_s
+        self._gathers_until_s = now_s + min(rtt_s / 4, MAX_HEARTBEAT_DELAY_S)
         heartbeats = [self._heartbeats.pop(index) for index in indices]
-        batch = relay_pb2.HeartbeatBatch(number=self._batch, nodes=indices)
+        batch = relay_pb2.HeartbeatBatch(
+            number=self._batch, nodes=indices, relay_rtt_us=_microseconds(rtt_s)
+        )
         rtts_us = [_rtt_us(heartbeat) for heartbeat in heartbeats]
         if any(rtts_us):
             batch.rtts_us.extend(rtts_us)
         backlogs = [heartbeat.backlog_reports for heartbeat in heartbeats]
         if any(backlogs):
             batch.backlogs.extend(backlogs)
-        self._unanswered[self._batch] = [
+        pings = [
             (stream, heartbeat.ping_ms)
             for index, heartbeat in zip(indices, heartbeats, strict=True)
             if (stream := self._streams.get(index)) is not None
         ]
+        self._unanswered[self._batch] = _Unanswered(now_s, pings)
         if len(self._unanswered) > MAX_UNANSWERED_BATCHES:
             del self._unanswered[next(iter(self._unanswered))]
         return batch
 
     # Messages from the controller.
 
-    def receive(self, response: Response, now_s: float) -> None:
-        """Hands frames of the controller to their nodes. Raises `RelaySessionBroken`."""
+    def receive(self, response: Response, now_s: float) -> relay_pb2.DepositAck | None:
+        """Hands frames of the controller to their nodes. Returns the answer to a deposit, if it is one.
+
+        Raises `RelaySessionBroken`.
+        """
         self.heard_s = now_s
+        try:
+            self._flow.receive(response, now_s)
+        except FragmentError as error:
+            raise RelaySessionBroken(str(error)) from error
         match response.WhichOneof("kind"):
+            case "fragment" | "receipt":
+                pass
+            case "deposit":
+                return response.deposit
             case "heartbeats":
-                for stream, ping_ms in self._unanswered.pop(response.heartbeats.number, ()):
-                    stream.deliver_heartbeat_ack(ping_ms)
+                if batch := self._unanswered.pop(response.heartbeats.number, None):
+                    self._flow.note_round_trip(now_s - batch.sent_s, now_s)
+                    for stream, ping_ms in batch.pings:
+                        stream.deliver_heartbeat_ack(ping_ms)
             case "responses":
                 for frame in response.responses.responses:
                     self._deliver(frame)
             case kind:
                 raise RelaySessionBroken(f"a frame of kind {kind or 'unknown'} out of place")
+        if now_s >= self._keepalive_at_s:
+            self._keep_agents(now_s)
+        return None
+
+    def _keep_agents(self, now_s: float) -> None:
+        """Tells the agents whose answers are held up on the line that bytes of the controller still arrive."""
+        late_s = now_s - LATE_S - (self._flow.path.min_round_trip_s or 0.0)
+        late = takewhile(lambda batch: batch.sent_s < late_s, self._unanswered.values())
+        for stream in {stream for batch in late for stream, _ in batch.pings}:
+            self._keepalive_at_s = now_s + KEEPALIVE_S
+            if stream.takes_fragments:
+                stream.deliver_heartbeat_ack(0)
 
     def _deliver(self, frame: relay_pb2.RelayedResponse) -> None:
         index = frame.node
@@ -251,6 +356,7 @@ class RelaySession:
             del self._streams[index]
             heapq.heappush(self._free, index)
         elif stream is not None:
+            stream.is_answered = True
             stream.deliver(frame.response)
 
     def end(self) -> None:
@@ -265,4 +371,8 @@ class RelaySession:
 def _rtt_us(heartbeat: nodelink_pb2.AgentHeartbeat) -> int:
     if not heartbeat.HasField("rtt"):
         return 0
-    return max(1, min(MAX_ROUND_TRIP_US, round(span_s(heartbeat.rtt) * 1_000_000)))
+    return max(1, _microseconds(span_s(heartbeat.rtt)))
+
+
+def _microseconds(rtt_s: float) -> int:
+    return min(MAX_ROUND_TRIP_US, round(rtt_s * 1_000_000))

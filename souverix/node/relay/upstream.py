@@ -23,18 +23,21 @@ from souverix.node.link.dialled_call import DialledCall
 from souverix.node.link.dialling import DialPlan
 from souverix.node.link.link import HANDSHAKE_TIMEOUT_S, STEADY_LINK_S, parse_goodbye
 from souverix.node.logs import EventLog
-from souverix.node.relay.session import RelaySession, RelaySessionBroken
+from souverix.node.relay.session import (
+    MAX_MESSAGE_BYTES,
+    RelaySession,
+    RelaySessionBroken,
+    new_flow,
+)
 from souverix.node.version import AGENT_VERSION
+from souverix.transport.flow import resumption_of
 from souverix.trust.channels import ClientTls
 
 BATCH_DELAY_S = 0.02
 """Pause before data is sent, so that many nodes share messages. It is short compared to a round trip."""
 
 DEPOSIT_TIMEOUT_S = 60.0
-"""Time limit for the answer to a stored batch. Without an answer it is sent again in the next session."""
-
-MAX_MESSAGE_BYTES = 4 * 1024 * 1024
-"""Largest message in either direction: a batch of 1 MiB and its last frame, which may be as large."""
+"""Time limit for the answer to a stored batch, since fragments last moved. Without one, the next session sends it."""
 
 _OPTIONS = channel_options(MAX_MESSAGE_BYTES)
 
@@ -67,7 +70,7 @@ class Upstream:
         self._log = EventLog(self.relay)
         self._wake = asyncio.Event()
         self._room = asyncio.Event()
-        self._deposits: list[relay_pb2.Deposit] = []
+        self._flow = new_flow()
         self._pending_acks: dict[tuple[str, str], asyncio.Future[relay_pb2.DepositAck | None]] = {}
 
     async def wait_for_room(self) -> None:
@@ -81,17 +84,17 @@ class Upstream:
 
         Only one batch of the same node and source may be sent at a time.
         """
-        if self.session is None:
+        if (session := self.session) is None:
             return None
         key = (deposit.node, deposit.source)
-        self._pending_acks[key] = asyncio.Future()
-        self._deposits.append(deposit)
-        self._wake.set()
+        answer = self._pending_acks[key] = asyncio.Future()
+        session.deposit(deposit)
         try:
-            async with asyncio.timeout(DEPOSIT_TIMEOUT_S):
-                return await self._pending_acks[key]
-        except TimeoutError:
-            return None
+            left_s = DEPOSIT_TIMEOUT_S
+            while left_s > 0 and not answer.done():
+                await asyncio.wait({answer}, timeout=left_s)
+                left_s = session.moved_s + DEPOSIT_TIMEOUT_S - self._now_s()
+            return answer.result() if answer.done() else None
         finally:
             self._pending_acks.pop(key, None)
 
@@ -135,11 +138,16 @@ class Upstream:
     async def _run_session(
         self, call: Any, route: Route, stop: asyncio.Event, tls: ClientTls | None
     ) -> End:
+        flow = self._flow = new_flow(self._flow)
         hello = relay_pb2.RelayHello(
-            relay=self.relay, source=self.source, relay_version=AGENT_VERSION
+            relay=self.relay,
+            source=self.source,
+            relay_version=AGENT_VERSION,
+            resumption=resumption_of(flow.reassembler),
         )
         async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
             await call.write(relay_pb2.RelayLinkServiceConnectRequest(hello=hello))
+            sent_s = self._now_s()
             first = await call.read()
         if first is grpc.aio.EOF:
             return "the controller closed the stream", None
@@ -147,7 +155,9 @@ class Upstream:
             return parse_goodbye(first.goodbye)
         if not first.HasField("welcome"):
             raise RelaySessionBroken("the first frame was not a welcome")
-        session = RelaySession(first.welcome, self._now_s(), self._wake.set)
+        now_s = self._now_s()
+        flow.path.note_round_trip(now_s - sent_s, now_s)
+        session = RelaySession(first.welcome, now_s, self._wake.set, flow)
         self.session = session
         self._log.info("upstream_linked", controller=route.address)
         self.changed()
@@ -170,18 +180,13 @@ class Upstream:
             now_s = self._now_s()
             if session.is_silent(now_s):
                 return "the controller did not answer in time", None
-            match response.WhichOneof("kind"):
-                case "goodbye":
-                    return parse_goodbye(response.goodbye)
-                case "deposit":
-                    session.heard_s = now_s
-                    ack = response.deposit
-                    pending = self._pending_acks.get((ack.node, ack.source))
-                    if pending is not None and not pending.done():
-                        pending.set_result(ack)
-                case _:
-                    session.receive(response, now_s)
-                    self._wake.set()
+            if response.HasField("goodbye"):
+                return parse_goodbye(response.goodbye)
+            if (ack := session.receive(response, now_s)) is not None:
+                pending = self._pending_acks.get((ack.node, ack.source))
+                if pending is not None and not pending.done():
+                    pending.set_result(ack)
+            self._wake.set()
         return "the controller closed the stream", None
 
     async def _write(self, call: Any, session: RelaySession, stop: asyncio.Event) -> End:
@@ -198,11 +203,8 @@ class Upstream:
             for message in session.messages(now_s):
                 await call.write(message)
             self._room.set()
-            while self._deposits:
-                deposit = self._deposits.pop(0)
-                await call.write(relay_pb2.RelayLinkServiceConnectRequest(deposit=deposit))
             if not self._wake.is_set():
-                wait_s = session.heartbeat_due_s() - self._now_s()
+                wait_s = session.heartbeat_due_s(now_s) - self._now_s()
                 await first_set(self._wake, stop, timeout_s=max(0.0, wait_s))
             await asyncio.sleep(BATCH_DELAY_S)
 
@@ -212,7 +214,8 @@ class Upstream:
             return
         session.end()
         self._room.set()
-        self._deposits.clear()
+        if session.is_silent(self._now_s()):
+            self._flow.path.note_timeout()
         for answer in self._pending_acks.values():
             if not answer.done():
                 answer.set_result(None)

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -192,9 +193,14 @@ def test_without_a_seal_no_frame_carries_a_fence_a_nonce_or_an_order(
     stream = Stream(certificate_tree).begun() if is_begun else Stream(certificate_tree)
     taken = []
     for kind in Response.DESCRIPTOR.oneofs_by_name["kind"].fields:
-        content = {"ping_ms": 7, "nonce": b"n"} if kind.name == "heartbeat_ack" else {}
+        contents: dict[str, Any] = {"heartbeat_ack": {"ping_ms": 7, "nonce": b"n"}, "receipt": 1}
+        content = contents.get(kind.name, {})
         try:
-            taken.append(stream.node.open(Response(fence=FENCE, **{kind.name: content})))
+            taken.append(
+                stream.node.open(
+                    Response(fence=FENCE, position=9, last_fragment={}, **{kind.name: content})
+                )
+            )
         except NotAuthentic:
             continue
     assert taken == [

@@ -101,7 +101,7 @@ def test_each_node_is_answered_with_its_own_ping() -> None:
 def test_a_silent_relay_sends_empty_batches_well_within_the_silence_limit() -> None:
     session = new_session()
     assert sent(session, 3.9) == []
-    assert session.heartbeat_due_s() == 4.0
+    assert session.heartbeat_due_s(3.9) == 4.0
     (message,) = sent(session, 4.0)
     assert len(message.heartbeats.nodes) == 0
     assert sent(session, 7.9) == []

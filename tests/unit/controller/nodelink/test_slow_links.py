@@ -1,0 +1,216 @@
+"""Real agents, a real relay and a controller over far and thin lines, on the clock of tests."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+from collections.abc import AsyncIterator, Callable
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+import grpc.aio
+import pytest
+from google.protobuf.struct_pb2 import Struct
+
+from controller.config.sections import ConnectivitySection
+from controller.nodelink.reports import chunks_of
+from federation.events.aspects import ACTUAL_STATE, INVENTORY, LINK_STATE
+from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc
+from souverix.fleetsim.host import SyntheticHost
+from souverix.node.agent import Agent
+from souverix.node.clock import Clock
+from souverix.node.host.packages import Packages, PythonPackage
+from souverix.node.link.dialling import DialPlan
+from souverix.node.relay.server import RelayServer
+from souverix.node.relay.store import VERSIONS, RelayStore
+from souverix.node.storage.backlog import Backlog
+from souverix.node.storage.identity import Identity
+from souverix.node.storage.statedir import StateDir, open_database
+from souverix.v1 import command_pb2, connectivity_pb2
+from tests.federation_fixture import ROOT
+from tests.slow_memory_link import SlowMemoryLink
+from tests.unit.controller import agent_controllers
+from tests.unit.controller.agent_controllers import Directory, link_state
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.nodelink.command_steps import SUCCEEDED, deliveries, issue, lasting
+from tests.unit.node.made_up import settings, state_report
+
+THIN, FAR, FAST = (4_000, 0.6), (32_000, 5.0), (10_000_000, 0.001)
+LIVE = connectivity_pb2.CONNECTIVITY_MODE_LIVE
+DELAYED = connectivity_pb2.CONNECTIVITY_MODE_DELAYED
+AUTONOMOUS = connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS
+
+#: Where the slow line is.
+PLACES = ["direct", "above the relay", "below the relay"]
+
+
+def noise(size_bytes: int, seed: int = 0) -> str:
+    return random.Random(seed).randbytes(size_bytes // 2).hex()
+
+
+class LargeHost(SyntheticHost):
+    """A host whose list of packages takes over half a minute at 32 kbit/s."""
+
+    def packages(self) -> Packages:
+        return Packages((), tuple(PythonPackage(noise(200, n), "1") for n in range(150)))
+
+
+@dataclass
+class Site:
+    """A controller, a slow line, and what agents dial."""
+
+    served: Controller
+    path: Path
+    stack: contextlib.AsyncExitStack
+    line: SlowMemoryLink
+    address: str
+    modes: dict[str, list[int]] = field(default_factory=dict)
+
+    def run(self, work: Callable[[asyncio.Event], Any]) -> None:
+        stop = asyncio.Event()
+        running = asyncio.create_task(work(stop))
+        self.stack.push_async_callback(asyncio.wait_for, running, None)
+        self.stack.callback(stop.set)
+
+    def start_agent(
+        self,
+        node: str,
+        host: type[SyntheticHost] = SyntheticHost,
+        reports: tuple[nodelink_pb2.Report, ...] = (),
+    ) -> None:
+        state = StateDir.open(self.path / node)
+        self.stack.callback(state.close)
+        backlog = Backlog(state.database, Identity(state.database, node))
+        for report in reports:
+            backlog.append(report, {})
+        chosen = replace(settings(self.address), node=node, report_interval_s=3600.0)
+        config = self.path / node / "config"
+        self.run(Agent(chosen, state.database, config, host(node, 1), Clock(), lambda: 0.0).run)
+
+    async def start_relay(self, controller: str) -> str:
+        database = open_database(self.path / "relay.db", VERSIONS, "reports")
+        self.stack.callback(database.close)
+        store = RelayStore(database, "relay-1")
+        relay = RelayServer("relay-1", DialPlan([controller], lambda: 0.0), store, Clock(), None)
+        server = grpc.aio.server()
+        nodelink_pb2_grpc.add_NodeLinkServiceServicer_to_server(relay, server)
+        port = server.add_insecure_port("127.0.0.1:0")
+        await server.start()
+        self.stack.push_async_callback(server.stop, None)
+        self.run(relay.upstream.run)
+        self.stack.callback(asyncio.create_task(relay.run()).cancel)
+        return f"127.0.0.1:{port}"
+
+    def note_modes(self, applied: Any) -> None:
+        for key in applied.of(LINK_STATE):
+            node = key.subject.removeprefix("nodes/")
+            self.modes.setdefault(node, []).append(link_state(self.served, node).mode)
+
+    async def until(self, is_done: Callable[[], Any], cut_every_s: int = 10_000) -> None:
+        for second in range(1, 1_500):
+            result = is_done()
+            if await result if asyncio.iscoroutine(result) else result:
+                return
+            await self.served.clock.advance(seconds=1)
+            if second % cut_every_s == 0:
+                self.line.reset()
+        raise AssertionError(f"not done after {self.line.calls} calls: {self.modes}")
+
+    async def configure(self, node: str, size_bytes: int, cut_every_s: int = 10_000) -> None:
+        document = Struct()
+        document.update({"text": noise(size_bytes, size_bytes)})
+        action = command_pb2.Action(apply_config={"document": document})
+        command = await issue(self.served, node, action=action, ttl=lasting(3_600))
+
+        async def has_succeeded() -> bool:
+            return [each.state for each in await deliveries(self.served, command.name)] == [
+                SUCCEEDED
+            ]
+
+        await self.until(has_succeeded, cut_every_s)
+
+    def reported_text(self, node: str) -> Any:
+        return dict(self.served.body(ROOT, f"nodes/{node}", ACTUAL_STATE).configuration).get("text")
+
+    def inventory(self, node: str) -> Any:
+        return self.served.body(ROOT, f"nodes/{node}", INVENTORY)
+
+
+@pytest.fixture(autouse=True)
+def _default_thresholds(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(agent_controllers, "CONNECTIVITY", ConnectivitySection())
+
+
+@contextlib.asynccontextmanager
+async def site_with(path: Path, place: str, speed: tuple[float, float]) -> AsyncIterator[Site]:
+    directory = Directory(path / "controller", enrollment="open", heartbeat_interval_s=5.0)
+    async with directory.served() as served, contextlib.AsyncExitStack() as stack:
+        line = SlowMemoryLink(served.address, *speed)
+        site = Site(served, path, stack, line, line.address)
+        if place == "above the relay":
+            site.address = await site.start_relay(line.address)
+        elif place == "below the relay":
+            site.line = SlowMemoryLink(await site.start_relay(served.address), *speed)
+            site.address = site.line.address
+        stack.enter_context(served.replica.changes.listen(site.note_modes))
+        yield site
+
+
+@pytest.mark.parametrize("place", PLACES)
+@pytest.mark.parametrize(("speed", "cut_every_s"), [(THIN, 30), (FAR, 45)])
+async def test_frames_larger_than_what_passes_between_two_cuts_arrive(
+    tmp_path: Path, place: str, speed: tuple[float, float], cut_every_s: int
+) -> None:
+    async with site_with(tmp_path, place, speed) as site:
+        large = state_report("large")
+        large.actual_state.configuration.update({"text": noise(130_000, 1)})
+        reports = (*(state_report(noise(60, n)) for n in range(50)), large)
+        site.start_agent("n1", LargeHost, reports)
+        await site.until(lambda: site.inventory("n1"), cut_every_s)
+        inventory = site.inventory("n1")
+        assert (
+            await site.served.host.node_links.link_manager.blobs.missing(chunks_of(inventory)) == []
+        )
+        assert AUTONOMOUS not in site.modes["n1"]
+        await site.configure("n1", 60_000, cut_every_s)
+        await site.until(lambda: site.reported_text("n1") == noise(60_000, 60_000), cut_every_s)
+        new_bytes = sum(each.ByteSize() for each in reports) + 2 * 60_000
+        new_bytes += sum(blob.size_bytes for blob in inventory.blobs)
+        assert site.line.calls > 1
+        assert new_bytes >= 0.7 * site.line.sent_bytes
+        true, false = (LIVE, DELAYED) if speed is THIN else (DELAYED, LIVE)
+        assert true in site.modes["n1"]
+        assert false not in site.modes["n1"]
+
+
+@pytest.mark.parametrize("place", PLACES)
+async def test_no_link_ends_when_the_rate_drops(tmp_path: Path, place: str) -> None:
+    async with site_with(tmp_path, place, FAST) as site:
+        nodes = ["n1", "n2"] if place == "above the relay" else ["n1"]
+        for node in nodes:
+            site.start_agent(node, LargeHost)
+        await site.until(lambda: all(map(site.inventory, nodes)))
+        await site.configure("n1", 60_000)
+        links = list(site.served.host.node_links.links)
+        site.line.bytes_per_s, site.line.round_trip_s = THIN
+        await asyncio.gather(*(site.configure("n1", 61_000 + n * 2) for n in range(3)))
+        await site.served.clock.advance(seconds=120)
+        assert [link.end_reason for link in links] == [None] * len(nodes)
+
+
+async def test_one_nodes_large_frames_do_not_hold_up_the_others_of_its_relay(
+    tmp_path: Path,
+) -> None:
+    async with site_with(tmp_path, "above the relay", THIN) as site:
+        site.start_agent("n2")
+        await site.until(lambda: site.inventory("n2"))
+        link = site.served.host.node_links.links.get("n2")
+        site.start_agent("n1", LargeHost)
+        await site.served.clock.advance(seconds=20)
+        await site.configure("n2", 100)
+        assert site.inventory("n1") is None
+        await site.until(lambda: site.inventory("n1"))
+        assert link is not None
+        assert link.is_open
