@@ -16,21 +16,23 @@ from functools import partial
 
 from controller.fleet.command.deliverer import (
     AcknowledgeAnswer,
-    Answered,
-    CancelSeen,
-    CommandSeen,
     Deliverer,
     Effect,
-    Input,
-    LinkClosed,
-    LinkOpened,
     Record,
-    Recorded,
     SendCancel,
     SendCommand,
 )
 from controller.fleet.command.delivery import Delivery, Semantics, Target
 from controller.fleet.command.desired_state import DesiredStates, action_for
+from controller.fleet.command.inputs import (
+    Answered,
+    CancelSeen,
+    CommandSeen,
+    Input,
+    LinkClosed,
+    LinkOpened,
+    Recorded,
+)
 from controller.fleet.command.messages import (
     CommandForNodes,
     answer_from_result,
@@ -368,7 +370,9 @@ class Dispatcher:
 
 
 def _opened(link: Link) -> LinkOpened:
-    return LinkOpened(link.node, link.domain, link.session.token, link.keeps_commands)
+    """Returns the input for a link. It names the held commands only once: their answers may be dropped later."""
+    held, link.held_commands = link.held_commands, frozenset()
+    return LinkOpened(link.node, link.domain, link.session.token, link.keeps_commands, held)
 
 
 def _fill(frame: nodelink_pb2.CommandFrame, effect: SendCommand, now_ms: int) -> None:

@@ -7,7 +7,6 @@ content is composed in `controller/fleet/command/desired_state.py`.
 from __future__ import annotations
 
 import asyncio
-import hashlib
 from collections.abc import Iterator
 
 from controller.fleet.command.desired_state import DesiredStates
@@ -39,6 +38,7 @@ from federation.events.aspects import (
 )
 from federation.state.applied import Applied
 from souverix.agent.v1 import nodelink_pb2
+from souverix.trust.documents import message_digest
 from souverix.v1 import command_pb2
 
 #: Longest time, in seconds, until a node with a maintenance window is looked at again: the clock can be set meanwhile.
@@ -136,8 +136,7 @@ class DriftCorrector:
 def _send(link: Link, desired: command_pb2.ApplyConfig) -> None:
     """Sends a node its desired state, unless it holds the same already."""
     link.awaits_desired_state = False
-    content = desired.SerializeToString(deterministic=True)
-    digest = hashlib.sha256(content).digest() if content else b""
+    digest = message_digest(desired)
     if digest != link.desired_state:
         link.desired_state = digest
         link.send(nodelink_pb2.ConnectResponse(desired_state=desired))

@@ -20,6 +20,10 @@ from souverix.transport.path import PathEstimate
 #: ends. Nothing is lost, because everything is sent again over the next link.
 MAX_OUTBOX_FRAMES = 256
 
+#: What is kept of a hello: so many ids of commands, and so much of each id or digest. Real ones are shorter.
+MAX_HELD_COMMANDS = 64
+MAX_ID_LENGTH = 200
+
 #: Time allowed for the goodbye frame before the stream is cut.
 GOODBYE_GRACE_S = 2.0
 
@@ -125,6 +129,8 @@ class Link:
         self.awaits_component = False
         #: As in the agent's hello: a command need not be repeated over this link.
         self.keeps_commands = False
+        #: The commands that the agent had when it connected, until the dispatcher knows of them.
+        self.held_commands: frozenset[str] = frozenset()
         #: The longest time between two visits of the agent; 0 if it stays connected.
         self.connect_interval_s = 0.0
         #: When it was last allowed to leave, and when it will be back then.
@@ -182,6 +188,14 @@ class Link:
             self.rtt_s or self.handshake_rtt_s
         )
         return None if has_stayed else return_s
+
+    def note_held(self, hello: nodelink_pb2.AgentHello) -> None:
+        """Notes what the agent holds already, so that it is not sent again."""
+        self.keeps_commands = hello.keeps_commands
+        held = hello.held_commands[:MAX_HELD_COMMANDS]
+        self.held_commands = frozenset(each[:MAX_ID_LENGTH] for each in held)
+        digest = hello.desired_state_digest[:MAX_ID_LENGTH]
+        self.desired_state = (digest or None) if hello.has_desired_state else b""
 
     def send(self, frame: nodelink_pb2.ConnectResponse) -> bool:
         """Queues a frame. Returns False if the link has ended, or ends now because the agent reads too slowly."""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 
+from google.protobuf.message import Message
 from google.protobuf.struct_pb2 import Struct, Value
 
 from souverix.trust.canonical_json import MAX_DEPTH
@@ -17,6 +18,12 @@ Json = None | bool | int | float | str | list["Json"] | dict[str, "Json"]
 def sha256_digest(data: bytes) -> str:
     """The digest in the format of the protocol: "sha256:" and 64 lower-case hex digits."""
     return f"sha256:{hashlib.sha256(data).hexdigest()}"
+
+
+def message_digest(message: Message) -> bytes:
+    """The SHA-256 of a serialised message; empty for an empty message. Two releases may get different ones."""
+    content = message.SerializeToString(deterministic=True)
+    return hashlib.sha256(content).digest() if content else b""
 
 
 def document_of(struct: Struct, max_depth: int = MAX_DEPTH) -> dict[str, Json]:

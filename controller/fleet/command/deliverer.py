@@ -12,19 +12,27 @@ next step, the oldest first. So a command that overtakes a larger one keeps the 
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 
 from controller.fleet.command.delivery import (
     ANSWERS,
     MUST_NOT_CHANGE,
-    Answer,
     Delivery,
     DeliveryState,
     Semantics,
     Target,
     Trigger,
     advance,
+)
+from controller.fleet.command.inputs import (
+    Answered,
+    CancelSeen,
+    CommandSeen,
+    Input,
+    LinkClosed,
+    LinkOpened,
+    Recorded,
 )
 from controller.fleet.command.messages import CommandForNodes
 from controller.fleet.command.window import CommandKey, Window
@@ -52,65 +60,6 @@ PERMISSION_RECHECK_MS = 20_000
 #: delivery. A delivery has timers for its expiry and its next sending, and some outdated ones.
 TIMERS_PER_DELIVERY = 4
 MAX_TIMERS_IDLE = 10_000
-
-
-@dataclass(frozen=True, slots=True)
-class Recorded:
-    """A delivery as recorded in the log, and whether this mastership and this incarnation recorded it.
-
-    `link_id` names the link over which it was sent last, if that is known.
-    """
-
-    delivery: Delivery
-    by_this_mastership: bool
-    by_this_incarnation: bool
-    link_id: bytes | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class CommandSeen:
-    """Input: a command for nodes that this controller serves, with the recorded deliveries by node."""
-
-    command: CommandForNodes
-    recorded: Mapping[str, Recorded]
-    cancel_requested: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class CancelSeen:
-    """Input: a client requested the cancellation of a command in a domain."""
-
-    domain: str
-    command_id: str
-
-
-@dataclass(frozen=True, slots=True)
-class LinkOpened:
-    """Input: a node of a domain can be reached over a link. `keeps_commands` is as in the agent's hello."""
-
-    node: str
-    domain: str
-    link_id: bytes
-    keeps_commands: bool
-
-
-@dataclass(frozen=True, slots=True)
-class LinkClosed:
-    """Input: a node can no longer be reached."""
-
-    node: str
-
-
-@dataclass(frozen=True, slots=True)
-class Answered:
-    """Input: a node reported the result of a command. `recorded` is the delivery in the log, or None."""
-
-    target: Target
-    answer: Answer
-    recorded: Delivery | None
-
-
-Input = CommandSeen | CancelSeen | LinkOpened | LinkClosed | Answered
 
 
 @dataclass(frozen=True, slots=True)
@@ -239,8 +188,7 @@ class Deliverer:
                     tracked.cancel_requested = True
                     self._window.enqueue(tracked.delivery.target)
             case LinkOpened():
-                self._links[event.node] = event
-                self._enqueue(event.node)
+                self._link_opened(event)
             case LinkClosed():
                 self._links.pop(event.node, None)
             case Answered():
@@ -293,6 +241,14 @@ class Deliverer:
         if self._rewound_ms is None or command.stamp_ms >= self._rewound_ms:
             return False
         return recorded is None or not recorded.by_this_incarnation
+
+    def _link_opened(self, link: LinkOpened) -> None:
+        self._links[link.node] = link
+        for command_id in link.held_commands:
+            tracked = self._open.get(Target(link.domain, command_id, link.node))
+            if tracked is not None and tracked.delivery.state is DeliveryState.DISPATCHED:
+                tracked.link_id = link.link_id
+        self._enqueue(link.node)
 
     def _enqueue(self, node: str) -> None:
         """Lets a node wait for a turn in the shortest queue among its commands, if it has any."""

@@ -230,9 +230,8 @@ class AgentSession:
         if hello.HasField("resumption"):
             link.flow.reassembler = link_manager.suspended_fragments.resume(hello.node)
             link.flow.start(hello.resumption.held)
-        link.keeps_commands = hello.keeps_commands
+        link.note_held(hello)
         link.connect_interval_s = connect_interval_s(hello)
-        link.desired_state = None if hello.has_desired_state else b""
         link_manager.links.add(link)
         reconnect = self._reconnect = Reconnect(
             link_manager, link, highest, journal, hello.public_key

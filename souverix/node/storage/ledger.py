@@ -178,6 +178,15 @@ class Ledger:
         )
         return [row["command_id"] for row in rows]
 
+    def held(self) -> list[str]:
+        """Ids of the newest commands that wait, run or have an unacknowledged result: at most MAX_OPEN."""
+        rows = self._database.rows(
+            "SELECT command_id FROM command WHERE node = ? AND acknowledged = 0 ORDER BY entry DESC LIMIT ?",
+            self._node,
+            MAX_OPEN,
+        )
+        return [row["command_id"] for row in rows]
+
     def acknowledge(self, command_id: str) -> None:
         """Record that the controller has the result. The entry is kept to detect repeats, until it is purged."""
         self._database.write(

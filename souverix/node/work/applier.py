@@ -32,7 +32,7 @@ from souverix.payloads.errors import (
     PayloadUnavailable,
 )
 from souverix.payloads.files import is_digest
-from souverix.trust.documents import Json, document_of, sha256_digest
+from souverix.trust.documents import Json, document_of, message_digest, sha256_digest
 from souverix.v1 import command_pb2
 
 CHECK_S = 30.0
@@ -85,6 +85,11 @@ class Applier:
         if self._desired is not None:
             return bool(self._desired.ByteSize())
         return any(map(self._components.persistent_target, self._components.names))
+
+    @property
+    def desired_state_digest(self) -> bytes:
+        """The digest of the desired state that was received last; empty if none was since the start."""
+        return b"" if self._desired is None else message_digest(self._desired)
 
     @property
     def is_working(self) -> bool:

@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
+from unittest.mock import patch
 
 from google.protobuf.struct_pb2 import Struct
 
+from controller.nodelink.command_dispatch import Dispatcher
+from controller.nodelink.link import Link
 from controller.nodelink.reports import chunks_of
+from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import command_pb2, connectivity_pb2
 from tests.unit.controller.agent_controllers import Directory
 from tests.unit.controller.nodelink.command_steps import (
@@ -17,6 +22,7 @@ from tests.unit.controller.nodelink.command_steps import (
     reached,
     read,
 )
+from tests.unit.controller.nodelink.drift_steps import correct, declare_version
 from tests.unit.controller.nodelink.real_agents import fact, give_way
 from tests.unit.node.made_up import NODE, running_agent
 from tools.lab.waiting import until
@@ -65,5 +71,29 @@ async def test_an_agent_follows_its_controller_to_the_next_master(tmp_path: Path
         assert second.replica.journal().fencing_token > 1
         after = await issue(second, NODE)
         await reached(second, after.name, SUCCEEDED, NODE)
-        # The first master sends it again if the answer takes some seconds. The second must not.
         assert (await deliveries(second, before.name))[0].attempts == done.attempts
+
+
+async def test_a_new_link_repeats_nothing_that_the_agent_holds(tmp_path: Path) -> None:
+    directory = Directory(tmp_path / "controller", enrollment="open")
+    async with directory.served() as served, running_agent(tmp_path / "agent", served.address):
+        links, kinds = served.host.node_links.links, []
+        await until(lambda: fact(served, "actual_state") is not None)
+        await correct(served)
+        await declare_version(served, "", log="info")
+        await until(lambda: fact(served, "actual_state").config_hash)
+        with patch.object(Dispatcher, "answered") as lost_answer:
+            ping = await issue(served, NODE)
+            await until(lambda: lost_answer.called)
+        await served.clock.advance(seconds=3)
+
+        def send(link: Link, frame: Any, original: Any = Link.send) -> Any:
+            kinds.append(frame.WhichOneof("kind"))
+            return original(link, frame)
+
+        with patch.object(Link, "send", send):
+            links.end_all(nodelink_pb2.LINK_END_UNSPECIFIED, "test", "a cut")
+            assert (await reached(served, ping.name, SUCCEEDED, NODE)).attempts == 1
+            await served.clock.advance(seconds=3)
+        assert "welcome" in kinds
+        assert not {"command", "desired_state"}.intersection(kinds)

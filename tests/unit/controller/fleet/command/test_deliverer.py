@@ -12,20 +12,22 @@ from controller.fleet.command.deliverer import (
     PERMISSION_RECHECK_MS,
     RESEND_AFTER_RELINK_MS,
     AcknowledgeAnswer,
-    Answered,
-    CancelSeen,
-    CommandSeen,
     Deliverer,
     Effect,
-    Input,
-    LinkClosed,
-    LinkOpened,
     Record,
-    Recorded,
     SendCancel,
     SendCommand,
 )
 from controller.fleet.command.delivery import Answer, Delivery, DeliveryState, Semantics, Target
+from controller.fleet.command.inputs import (
+    Answered,
+    CancelSeen,
+    CommandSeen,
+    Input,
+    LinkClosed,
+    LinkOpened,
+    Recorded,
+)
 from controller.fleet.command.messages import CommandForNodes
 from souverix.v1 import command_pb2
 
@@ -179,6 +181,14 @@ def test_at_least_once_is_sent_again_over_a_new_link() -> None:
     assert sent(core.step(opened("n1", "zone"), NOW_MS + 20)) == []
     assert sent(core.step(seen(command(command_id="c2")), NOW_MS + 30)) == []
     assert sent(core.tick(NOW_MS + RESEND_AFTER_RELINK_MS)) == [("n1", "c1", 2), ("n1", "c2", 1)]
+
+
+def test_a_command_that_the_node_holds_is_not_sent_again_unless_it_never_was() -> None:
+    core, more = deliverer(), Semantics.AT_LEAST_ONCE
+    core.step(seen(command(), n1=dispatched(mine=False, semantics=more)), NOW_MS)
+    core.step(seen(command(command_id="c2")), NOW_MS)
+    link = replace(opened("n1", "zone"), held_commands=frozenset({"c1", "c2", "unknown"}))
+    assert sent(core.step(link, NOW_MS) + core.tick(EXPIRE_MS - 1)) == [("n1", "c2", 1)]
 
 
 def test_an_unconfirmed_at_most_once_dispatch_of_an_earlier_master_is_indeterminate() -> None:

@@ -10,18 +10,20 @@ from hypothesis import strategies as st
 
 from controller.fleet.command import deliverer, window
 from controller.fleet.command.deliverer import (
-    Answered,
-    CancelSeen,
-    CommandSeen,
     Deliverer,
-    Input,
-    LinkClosed,
-    LinkOpened,
     Record,
-    Recorded,
     SendCommand,
 )
 from controller.fleet.command.delivery import Answer, Delivery, DeliveryState, Semantics, Target
+from controller.fleet.command.inputs import (
+    Answered,
+    CancelSeen,
+    CommandSeen,
+    Input,
+    LinkClosed,
+    LinkOpened,
+    Recorded,
+)
 from controller.fleet.command.messages import CommandForNodes
 from controller.fleet.command.window import MAX_HOLD_MS, PLACES
 from souverix.v1 import command_pb2
