@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import re
 import socket
@@ -134,6 +135,8 @@ class CertificateAttempt:
         error = self.certificate.exception()
         if isinstance(error, ssl.SSLError) and error.reason in _NO_TLS:
             return NO_TLS
+        if isinstance(error, ssl.SSLEOFError | ConnectionResetError):
+            return "it closed the connection; a relay does so while it reaches no controller"
         return _explained(getattr(error, "strerror", None) or str(error))
 
     async def close(self) -> None:
@@ -145,24 +148,36 @@ async def awaited(value: Any) -> Any:
     return await value if inspect.isawaitable(value) else value
 
 
+async def open_socket(route: Route) -> socket.socket:
+    """Returns a TCP connection over a route, for bytes that others have encrypted. Raises `OSError`."""
+    return await asyncio.wrap_future(_in_thread(lambda: _connect(route, CONNECT_TIMEOUT_S)))
+
+
+def _connect(route: Route, timeout_s: float) -> socket.socket:
+    """Raises `OSError`."""
+    if route.proxy is None:
+        return socket.create_connection(split(route.target), timeout_s)
+    import http.client
+
+    tunnel = http.client.HTTPConnection(*split(route.proxy.address), timeout=timeout_s)
+    authorization = route.proxy.authorization
+    headers = {"Proxy-Authorization": authorization} if authorization else {}
+    tunnel.set_tunnel(route.target, headers={"Host": route.target, **headers})
+    try:
+        tunnel.connect()
+    except http.client.HTTPException as error:
+        tunnel.close()
+        raise OSError("the proxy does not speak HTTP") from error
+    return tunnel.sock
+
+
 def _fetch_certificate(route: Route, timeout_s: float) -> bytes:
-    """Raises `OSError`, and `http.client.HTTPException` if the proxy does not speak HTTP."""
+    """Raises `OSError`."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     context.set_alpn_protocols(["h2"])
-    if route.proxy is None:
-        plain = socket.create_connection(split(route.target), timeout_s)
-    else:
-        from http.client import HTTPConnection
-
-        tunnel = HTTPConnection(*split(route.proxy.address), timeout=timeout_s)
-        authorization = route.proxy.authorization
-        headers = {"Proxy-Authorization": authorization} if authorization else {}
-        tunnel.set_tunnel(route.target, headers={"Host": route.target, **headers})
-        tunnel.connect()
-        plain = tunnel.sock
-    with plain, context.wrap_socket(plain) as secured:
+    with _connect(route, timeout_s) as plain, context.wrap_socket(plain) as secured:
         found = secured.getpeercert(binary_form=True)
     if found is None:
         raise OSError("it shows no certificate")

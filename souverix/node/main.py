@@ -153,7 +153,7 @@ _certificate_options = combined(
     ),
     option(
         "--controller HOST:PORT[,…]",
-        "Enrollment listeners of the domain's controller, tried in turn.",
+        "Enrollment listeners of the domain's controller or of its relays, tried in turn.",
         "enrollment",
         multiple=True,
         callback=split_addresses,
@@ -217,6 +217,10 @@ def run(config: Path | None, log_level: str, **options: Any) -> None:
 @main.command()
 @option("--node ID", "Id of the relay's own node. Required.")
 @option("--listen HOST:PORT", "Where agents dial the relay. Without --tls loopback only. Required.")
+@option(
+    "--enrollment-listen HOST:PORT",
+    "Where machines of the site enroll, and recover expired certificates. Needs --enrollment. [nowhere]",
+)
 @option("--display-name TEXT", "Name of the node, as text for people.")
 @_otlp_option
 @_event_socket_option

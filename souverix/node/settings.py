@@ -113,11 +113,14 @@ class Settings:
     node: _Id = ""
     #: Replicas of one controller, tried in turn. Required.
     controllers: Annotated[tuple[Address, ...], _FEW] = ()
-    #: Enrollment listeners of the controller. Empty: an expired certificate is not recovered, and the
-    #: node does not wipe itself after an emergency.
+    #: Enrollment listeners of the controller, or `enrollment_listen` of relays. Empty: an expired certificate is not
+    #: recovered, and the node does not wipe itself after an emergency.
     enrollment: Annotated[tuple[Address, ...], _FEW] = ()
     #: Where agents connect. Required for relays, and only for them.
     listen: Address = ""
+    #: Where machines behind a relay enroll, and recover their certificates. The relay carries their connections to
+    #: `enrollment`. Only for relays. Empty: nowhere.
+    enrollment_listen: Address = ""
     #: Directory for backlog, ledger and configuration. It is created if it is missing. Required.
     state_dir: str = ""
     #: Instead of this table, `tls` and the option `--tls` can name a directory with identity.pem and roots.pem. Without
@@ -218,6 +221,10 @@ def load_settings(
     if settings.listen and settings.connect_interval_s:
         raise SettingsInvalid(
             "a relay must stay connected for its nodes: remove connect_interval_s"
+        )
+    if settings.enrollment_listen and not (settings.enrollment and settings.tls):
+        raise SettingsInvalid(
+            "enrollment_listen needs TLS, and the controller's enrollment listeners: add --tls and --enrollment"
         )
     for address in (*settings.controllers, *filter(None, [settings.listen])):
         if settings.tls is None and not is_loopback(host_of(address)):

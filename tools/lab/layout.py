@@ -88,9 +88,9 @@ class LocalLayout:
         """All addresses of a domain, in the format of `souverixctl --server`."""
         return ",".join(self.addresses(domain))
 
-    def enrollment_address(self, domain: str) -> str:
-        """The address at which a domain's first replica enrolls machines."""
-        return f"127.0.0.1:{self._port(f'{domain}/enrollment')}"
+    def enrollment_address(self, domain: str, replica: int = 1) -> str:
+        """The address at which a replica enrolls machines."""
+        return f"127.0.0.1:{self._port(f'{domain}/r{replica}/enrollment')}"
 
     def etcd_endpoint(self, domain: str) -> str:
         """The address of a domain's etcd."""
@@ -206,9 +206,9 @@ class LocalLayout:
         return self.parent_addresses.get(plan.controller) or self.addresses(parent.domain)
 
     def _enrollment(self, plan: DomainPlan, replica: int) -> list[str]:
-        if plan.domain not in self.enrolling or replica != 1:
+        if plan.domain not in self.enrolling:
             return []
-        return [f'enrollment_address = "{self.enrollment_address(plan.domain)}"']
+        return [f'enrollment_address = "{self.enrollment_address(plan.domain, replica)}"']
 
     def _authority(self, plan: DomainPlan) -> list[str]:
         if not self.secured:

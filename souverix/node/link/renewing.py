@@ -46,6 +46,9 @@ INITIAL_PAUSE_S = 30.0
 MAX_PAUSE_S = 900.0
 """Pauses after a failure, in seconds. They double, which gives about thirty attempts in eight hours."""
 
+MAX_RECOVERY_PAUSE_S = 120.0
+"""Longest pause while the certificate is not valid. The node is locked out until it asks again."""
+
 SPREAD = 0.25
 """Fraction of the remaining lifetime over which machines that were enrolled together spread their renewals."""
 
@@ -83,6 +86,8 @@ class Renewer:
                 if await self.renew():
                     pause_s, part = INITIAL_PAUSE_S, self.chance() * SPREAD
                 else:
+                    if _is_unusable(leaf):
+                        pause_s = min(pause_s, MAX_RECOVERY_PAUSE_S)
                     wait_s = pause_s * (0.5 + self.chance() / 2)
                     pause_s = min(2 * pause_s, MAX_PAUSE_S)
             await first_set(stop, timeout_s=wait_s)

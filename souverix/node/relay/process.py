@@ -6,6 +6,7 @@ Its own host is a node, too. The agent of this node dials the relay's own listen
 from __future__ import annotations
 
 import asyncio
+from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import replace
 from pathlib import Path
 
@@ -23,6 +24,7 @@ from souverix.node.link.renewing import Renewer
 from souverix.node.link.uplink import Uplink
 from souverix.node.logs import EventLog
 from souverix.node.process import CHANCE, Stop, host_agent, run_on
+from souverix.node.relay.enrollment import EnrollmentTunnel
 from souverix.node.relay.payloads import RelayPayloads
 from souverix.node.relay.server import RelayRenewal, RelayServer
 from souverix.node.relay.store import VERSIONS, RelayStore
@@ -117,7 +119,7 @@ async def _run_parts(
     log.info("relay_started", version=AGENT_VERSION, kept=store.kept_reports)
     writing = asyncio.create_task(relay.run())
     try:
-        async with asyncio.TaskGroup() as tasks:
+        async with _tunnel(settings, certificate), asyncio.TaskGroup() as tasks:
             tasks.create_task(relay.upstream.run(stop))
             tasks.create_task(agent.run(stop))
             if certificate is not None:
@@ -130,6 +132,16 @@ async def _run_parts(
         await server.stop(STOP_GRACE_S)
         relay.write()
         log.info("relay_stopped", kept=store.kept_reports)
+
+
+def _tunnel(
+    settings: Settings, certificate: AgentCertificate | None
+) -> AbstractAsyncContextManager[None]:
+    """Carries enrollments within its block, if the settings ask for it."""
+    if certificate is None or not settings.enrollment_listen:
+        return nullcontext()
+    tunnel = EnrollmentTunnel(settings.node, settings.enrollment, certificate.to_controller)
+    return tunnel.listening(settings.enrollment_listen)
 
 
 def _listener(

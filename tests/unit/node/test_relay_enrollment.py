@@ -1,0 +1,31 @@
+"""Which caller a relay carries to the enrollment listener next."""
+
+from __future__ import annotations
+
+from contextlib import AsyncExitStack
+
+from souverix.node.relay.enrollment import MAX_CARRIED, MAX_CARRIED_OF_HOST, Places
+
+
+async def test_a_free_place_goes_to_the_newest_caller_that_still_waits() -> None:
+    places = Places()
+    async with AsyncExitStack() as waiting, AsyncExitStack() as carried:
+        for number in range(MAX_CARRIED - 1):
+            await carried.enter_async_context(places.request(f"host-{number}"))
+        async with places.request("last") as last:
+            assert last.is_set()
+            older = await waiting.enter_async_context(places.request("older"))
+            newer = await waiting.enter_async_context(places.request("newer"))
+            async with places.request("gone") as gone:
+                assert not gone.is_set()
+        assert (older.is_set(), newer.is_set()) == (False, True)
+
+
+async def test_one_machine_cannot_take_all_places() -> None:
+    places = Places()
+    async with AsyncExitStack() as stack:
+        granted = [
+            await stack.enter_async_context(places.request("greedy")) for _ in range(MAX_CARRIED)
+        ]
+        assert sum(each.is_set() for each in granted) == MAX_CARRIED_OF_HOST
+        assert (await stack.enter_async_context(places.request("other"))).is_set()
