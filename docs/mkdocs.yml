@@ -128,6 +128,7 @@ nav:
       - concepts/threats.md
       - concepts/promises.md
       - concepts/performance.md
+      - concepts/sizing.md
       - concepts/rollout-comparison.md
   - Reference:
       - Commands:

@@ -16,9 +16,9 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
 
-from tools.benchmarks.bare_streams import ANSWER
-from tools.benchmarks.fleet_links import bare_server, cost
+from tools.benchmarks.bare_streams import ANSWER, bare_server
 from tools.benchmarks.report import RUNS, report, rounded, say
+from tools.benchmarks.resident import cost
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.processes import RunningProcess

@@ -1,37 +1,39 @@
-"""A gRPC server that only counts or returns messages, as a process: `python -m tools.benchmarks.bare_streams`.
-
-It prints its port. Its speed is the limit of gRPC for Python.
+"""A gRPC server that only returns messages, as a process: `python -m tools.benchmarks.bare_streams`. It prints its
+port.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+import contextlib
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
 import grpc
 import uvloop
 
-#: Service and methods. `Count` reads messages. `Answer` also answers each message with the bytes of the first one.
+#: The method answers each message with the bytes of the first one.
 SERVICE = "benchmark.Bare"
-COUNT = f"/{SERVICE}/Count"
 ANSWER = f"/{SERVICE}/Answer"
 
-#: `Count` reports its progress after this number of messages.
-TELL_EVERY = 16
 
-_OPTIONS = [
-    ("grpc.max_concurrent_streams", 20_000),
-    ("grpc.max_receive_message_length", 4 * 1024 * 1024),
-]
-
-
-async def _count(requests: AsyncIterator[bytes], context: Any) -> AsyncIterator[bytes]:
-    count = 0
-    async for _ in requests:
-        count += 1
-        if count % TELL_EVERY == 0:
-            yield b"."
+@contextlib.contextmanager
+def bare_server() -> Iterator[str]:
+    """Runs a bare server and returns its address."""
+    process = subprocess.Popen(
+        [sys.executable, "-P", "-m", "tools.benchmarks.bare_streams"],
+        stdout=subprocess.PIPE,
+        text=True,
+    )
+    try:
+        if process.stdout is None:
+            raise RuntimeError("the bare server has no output")
+        yield f"127.0.0.1:{int(process.stdout.readline())}"
+    finally:
+        process.kill()
+        process.wait()
 
 
 async def _answer(requests: AsyncIterator[bytes], context: Any) -> AsyncIterator[bytes]:
@@ -42,13 +44,12 @@ async def _answer(requests: AsyncIterator[bytes], context: Any) -> AsyncIterator
 
 
 async def _serve() -> None:
-    server = grpc.aio.server(options=_OPTIONS)
+    server = grpc.aio.server()
     server.add_generic_rpc_handlers(
         [
             grpc.method_handlers_generic_handler(
                 SERVICE,
                 {
-                    "Count": grpc.stream_stream_rpc_method_handler(_count),
                     "Answer": grpc.stream_stream_rpc_method_handler(_answer),
                 },
             )

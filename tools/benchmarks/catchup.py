@@ -25,9 +25,9 @@ from tools.benchmarks.cut_off_zone import (
     start_zone,
     wanted_of,
 )
-from tools.benchmarks.fleet_links import cost
 from tools.benchmarks.raw_etcd import BareEtcds, fill, mirror_rate
 from tools.benchmarks.report import RUNS, report, rounded, say
+from tools.benchmarks.resident import cost
 from tools.benchmarks.workload import values
 from tools.benchmarks.zone_log import ZoneLogWriter
 from tools.lab.federation import LocalFederation

@@ -24,10 +24,10 @@ from souverix.v1 import node_pb2
 from tools.benchmarks import consul
 from tools.benchmarks.client import desired_state
 from tools.benchmarks.fleet import fleet, node_name
-from tools.benchmarks.fleet_links import cost
 from tools.benchmarks.fleet_log import give_fleet
 from tools.benchmarks.queries import START_TIMEOUT_S, wait_until_read
 from tools.benchmarks.report import RUNS, Measure, line, report, say
+from tools.benchmarks.resident import cost
 from tools.lab.browser import chromium
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan

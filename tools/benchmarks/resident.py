@@ -1,8 +1,10 @@
-"""Memory of a process."""
+"""Memory and CPU time of a process."""
 
 from __future__ import annotations
 
+import os
 import re
+from dataclasses import dataclass
 from pathlib import Path
 
 
@@ -11,3 +13,18 @@ def resident_mib(pid: int | str = "self") -> int:
     found = re.search(r"^VmRSS:\s+(\d+) kB", Path(f"/proc/{pid}/status").read_text(), re.M)
     assert found
     return int(found[1]) // 1024
+
+
+@dataclass(frozen=True, slots=True)
+class Cost:
+    """Resources that a process has used so far."""
+
+    cpu_s: float
+    resident_bytes: int
+
+
+def cost(pid: int) -> Cost:
+    """Returns the resources that a process has used so far."""
+    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    cpu_s = (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+    return Cost(cpu_s, int(fields[21]) * os.sysconf("SC_PAGE_SIZE"))

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 from controller.features.rollouts.accounts import Rollout
 from controller.features.rollouts.nodes import RolloutNodes
@@ -25,14 +25,14 @@ from controller.readmodel.snapshot import Snapshot
 from controller.replica.genesis import make_genesis
 from federation.events.aspects import GENESIS
 from federation.events.clock import HybridClock
+from federation.events.codec import ASPECTS
 from federation.events.identifiers import Identity
 from federation.state.state import State
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.trust.keys import Ed25519Verifier
-from souverix.v1 import node_pb2, rollout_pb2
-from tools.benchmarks.fleet import NODES_A_ZONE
-from tools.benchmarks.played_zones import live_fleet, write_nodes
+from souverix.v1 import connectivity_pb2, node_pb2, rollout_pb2
+from tools.benchmarks.fleet import NODES_A_ZONE, NodeFacts, fleet
 
 #: Rollouts in one run: about a second.
 ROLLOUTS = 20
@@ -109,3 +109,21 @@ def _update_all(columns: NodeColumns, reports: Reports, spec: rollout_pb2.Rollou
                 attempt.state = transition.to.value  # type: ignore[assignment]
                 nodes.note(node, attempt)
     return sum(wave.succeeded for wave in run.waves)
+
+
+def live_fleet(count: int) -> Iterator[NodeFacts]:
+    """Yields the nodes of `fleet`, but live, and with a maintenance window that is always open."""
+    for each in fleet(count, int(time.time())):
+        link = connectivity_pb2.LinkState(mode=connectivity_pb2.CONNECTIVITY_MODE_LIVE)
+        link.since.GetCurrentTime()
+        each.bodies["link_state"] = link
+        always = node_pb2.Constraints(maintenance_window="00:00-24:00 UTC")
+        each.bodies["desired_state"].constraints.CopyFrom(always)
+        yield each
+
+
+def write_nodes(proposal: Proposal, nodes: Iterable[NodeFacts]) -> None:
+    """Writes all facts of some nodes."""
+    for node, zone, bodies in nodes:
+        for aspect, body in bodies.items():
+            proposal.write(zone, f"nodes/{node}", ASPECTS[aspect], body, principal="user:operator")

@@ -24,8 +24,8 @@ from souverix.v1 import (
     node_pb2,
     policy_pb2,
 )
-from tools.benchmarks.fleet_links import cost
 from tools.benchmarks.report import line, report
+from tools.benchmarks.resident import cost
 from tools.lab.clients import Clients
 from tools.lab.federation import LocalFederation
 from tools.lab.link_proxy import LinkProxy, linked_zone

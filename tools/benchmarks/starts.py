@@ -16,9 +16,9 @@ from typing import Any
 import uvloop
 
 from tools.benchmarks.client import create_nodes, node_ids
-from tools.benchmarks.fleet_links import cost
 from tools.benchmarks.queries import wait_until_read
 from tools.benchmarks.report import report, rounded, say
+from tools.benchmarks.resident import cost
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 
