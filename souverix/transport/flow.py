@@ -16,7 +16,7 @@ from typing import Any, Generic, TypeVar
 from google.protobuf.message import DecodeError
 
 from souverix.transport.fragments import Fragment, Fragmenter, FragmentError, Reassembler
-from souverix.transport.path import MIN_WINDOW_BYTES, PathEstimate, SendWindow
+from souverix.transport.path import PathEstimate, SendWindow
 
 Out = TypeVar("Out", bound=Any)
 In = TypeVar("In", bound=Any)
@@ -33,6 +33,9 @@ EFFICIENT_BYTES = 4 * 1024
 
 #: By how much a frame may exceed the size of a fragment, and still be sent whole.
 SLACK_BYTES = 4 * 1024
+
+#: Whole frames ask for a receipt when this share of a fragment was sent within this time. So a quiet link has none.
+RECEIPT_SHARE, BURST_S = 0.75, 1.0
 
 #: Contents that a receiver names in a handshake: a desired state, a command, and two that were cut off.
 MAX_HELD = 4
@@ -69,6 +72,7 @@ class Flow(Generic[Out, In]):
         "_others",
         "_receipt",
         "_unmarked_bytes",
+        "_unmarked_since_s",
         "_window",
         "moved_s",
         "path",
@@ -94,7 +98,8 @@ class Flow(Generic[Out, In]):
         self._others = 0
         self._fragmenter: Fragmenter | None = None
         self._closing: Out | None = None
-        self._unmarked_bytes = 0
+        #: The bytes of this burst for which no receipt was asked yet.
+        self._unmarked_bytes, self._unmarked_since_s = 0, float("-inf")
         self._receipt = 0
 
     def start(self, held: Iterable[Any]) -> None:
@@ -133,8 +138,10 @@ class Flow(Generic[Out, In]):
             return frame
         size_bytes = frame.ByteSize()
         if size_bytes <= self.fragment_bytes + SLACK_BYTES:
+            if now_s - self._unmarked_since_s > BURST_S:
+                self._unmarked_bytes, self._unmarked_since_s = 0, now_s
             self._unmarked_bytes += size_bytes
-            if self._unmarked_bytes >= MIN_WINDOW_BYTES // 2:
+            if self._unmarked_bytes >= RECEIPT_SHARE * self.fragment_bytes:
                 self._mark(frame, self._window, now_s)
             return frame
         self._closing, content = _split(frame)

@@ -18,6 +18,7 @@ from collections import deque
 from collections.abc import Iterator
 
 from souverix.agent.v1 import nodelink_pb2
+from souverix.dial.limits import HANDSHAKE_BYTES
 from souverix.node.clock import span_s
 from souverix.node.link.dialling import DialPlan
 from souverix.node.link.effects import (
@@ -67,8 +68,6 @@ MAX_CLOSING_TIMEOUT_S = 10.0
 MAX_MESSAGE_BYTES = 1024 * 1024
 """Largest frame in either direction: a chunk of 256 KiB or a configuration of 256 KiB fits easily."""
 
-TLS_HANDSHAKE_BYTES = 4096
-"""About the bytes of a TLS handshake with both chains. The time that they took tells the least that a path carries."""
 
 DEFAULT_SILENCE_LIMIT_S = 10.0
 """Silence limit if the controller sets none."""
@@ -307,7 +306,7 @@ class Link:
         self._transition(Trigger.CUSTODY_OFFERED)
         took_s = max(now_s - self._dialled_at_s, 0.001)
         limit_s = self._silence_limit_s + min(took_s, MAX_SILENCE_S)
-        self._custody_bytes = int(TLS_HANDSHAKE_BYTES * limit_s / took_s / 2)
+        self._custody_bytes = int(HANDSHAKE_BYTES * limit_s / took_s / 2)
         self._silent_at_s, self._has_turn = now_s + limit_s, True
 
     def _new_flow(self) -> Flow[nodelink_pb2.ConnectRequest, nodelink_pb2.ConnectResponse]:

@@ -12,13 +12,14 @@ from itertools import cycle, islice
 from typing import Any, NamedTuple, Self
 
 from souverix.node.link import dialling, link
+from souverix.transport import flow
 from souverix.trust.certificates import to_pem
 from souverix.trust.identity import nodes_name_of
 from tools.benchmarks.swarm import nodes, program
 from tools.lab.certificates import LocalCertificates
 
 #: The modules whose constants `timers.go` reads.
-TIMER_MODULES = (dialling, link)
+TIMER_MODULES = (dialling, link, flow)
 
 #: Seconds between two looks at the counters.
 LOOK_S = 0.05

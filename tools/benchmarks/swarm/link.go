@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/credentials"
+	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
 	agent "souverix.tools/swarm/generated/agent"
 )
@@ -40,6 +41,9 @@ type link struct {
 	rtt          *durationpb.Duration
 	sentReports  uint64
 	signedFrames uint64
+	position     uint64 // the bytes for which receipts were asked
+	burst        time.Time
+	burstBytes   uint64
 }
 
 // converse dials, and answers the controller until the stream ends.
@@ -86,7 +90,12 @@ func (l *link) receive(frame *agent.ConnectResponse) {
 	if sealed := frame.GetSealed(); sealed != nil {
 		frame = l.seals.open(sealed)
 	}
+	if frame.Position != 0 {
+		l.send(&agent.ConnectRequest{Kind: &agent.ConnectRequest_Receipt{Receipt: frame.Position}})
+	}
 	switch kind := frame.Kind.(type) {
+	case *agent.ConnectResponse_Fragment:
+		log.Fatalf("%s was sent a large frame, which the load generator cannot take", l.ID)
 	case *agent.ConnectResponse_Challenge:
 		l.silence.Reset(handshakeTimeout())
 		proof := l.proof(frame.Fence.Controller, kind.Challenge.Nonce)
@@ -203,7 +212,16 @@ func (l *link) sendResult(result *agent.CommandResult) {
 	l.sendSigned(&agent.ConnectRequest{Kind: &agent.ConnectRequest_Result{Result: result}})
 }
 
+// sendSigned asks for receipts as souverix/transport/flow.py does on a new link. Its frames never fill the window.
 func (l *link) sendSigned(frame *agent.ConnectRequest) {
+	if time.Since(l.burst) > seconds(constant("BURST_S")) {
+		l.burst, l.burstBytes = time.Now(), 0
+	}
+	l.burstBytes += uint64(proto.Size(frame))
+	if float64(l.burstBytes) >= constant("RECEIPT_SHARE")*constant("EFFICIENT_BYTES") {
+		l.position, l.burstBytes = l.position+l.burstBytes, 0
+		frame.Position = l.position
+	}
 	if l.welcome.Signed {
 		l.signedFrames++
 		frame = l.signed(frame, l.welcome.SessionToken, l.signedFrames)

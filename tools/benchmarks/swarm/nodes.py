@@ -62,6 +62,7 @@ def description(number: int, authority: Authority) -> dict[str, str]:
         spec=_spec(number),
         keeps_commands=True,
         takes_heartbeat_timing=True,
+        resumption={},
         handshake_timeout=duration(HANDSHAKE_TIMEOUT_S),
     )
     messages = {
