@@ -19,8 +19,9 @@ from controller.fleet.connectivity.spectrum import Evidence, Mode, Thresholds
 Columns = Mapping[str, npt.NDArray[Any]]
 Mask = npt.NDArray[np.bool_]
 
-#: Round trips in which a node connects: TCP, TLS, hello, proof and its first answer, and one for their bytes.
-CONNECT_ROUND_TRIPS = 6
+#: Round trips in which a node behind a relay connects: TCP, TLS, the relay's hello and stored reports, the node's
+#: hello, proof and first answer, and some for their bytes.
+CONNECT_ROUND_TRIPS = 10
 
 #: Most time that they add to a limit. A node says itself how long its round trips are.
 MAX_CONNECT_S = 120.0

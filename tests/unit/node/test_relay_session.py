@@ -189,6 +189,48 @@ def test_the_end_of_a_session_ends_its_passages() -> None:
     assert [passage.heard for passage in passages] == [["ended"], ["ended"]]
 
 
+# On a thin line.
+
+
+def paced_session() -> RelaySession:
+    welcome = relay_pb2.RelayWelcome(
+        max_nodes=10, silence_limit=duration(10.0), heartbeat_interval=duration(5.0), resumption={}
+    )
+    return RelaySession(welcome, 0.0)
+
+
+def answered(session: RelaySession, stream: AgentStream, *, takes_fragments: bool) -> int:
+    first = nodelink_pb2.ConnectRequest(hello={"resumption": {} if takes_fragments else None})
+    index = session.open(stream, first)
+    sent(session)
+    session.receive(Response(responses={"responses": [{"node": index, "response": {}}]}), 0.0)
+    return index
+
+
+def test_heartbeats_overtake_a_large_frame_unless_their_agent_counts_on_the_order() -> None:
+    session = paced_session()
+    earlier, other = (answered(session, Told(), takes_fragments=False) for _ in range(2))
+    later = answered(session, Told(), takes_fragments=True)
+    for index in (earlier, later):
+        session.send(index, nodelink_pb2.ConnectRequest(chunk={"data": bytes(200_000)}))
+    for index in (earlier, other, later):
+        session.send(index, heartbeat(1))
+    *fragments, beats = sent(session)
+    assert {each.WhichOneof("kind") for each in fragments} == {"fragment"}
+    assert list(beats.heartbeats.nodes) == [other, later]
+
+
+def test_agents_are_told_that_bytes_arrive_while_their_answers_are_late() -> None:
+    session, earlier, later = paced_session(), Told(), Told()
+    session.send(answered(session, earlier, takes_fragments=False), heartbeat(7))
+    session.send(answered(session, later, takes_fragments=True), heartbeat(8))
+    sent(session)
+    session.receive(Response(receipt=1), 0.1)
+    assert later.heard == [None]
+    session.receive(Response(receipt=1), 4.0)
+    assert (earlier.heard, later.heard) == ([None], [None, 0])
+
+
 # Towards the agent.
 
 

@@ -90,6 +90,14 @@ async def test_a_relay_that_opens_a_stream_for_a_node_cannot_report_for_it(
     assert "unsigned" in (await agent.hear("goodbye")).goodbye.message
 
 
+async def test_a_relay_cannot_send_fragments_for_a_node(
+    relay: ScriptedRelay, own: Credentials
+) -> None:
+    await relay.bring(0, "n1", vouching=own, resumption={})
+    await relay.request(0, fragment={"digest": bytes(16), "total_bytes": 100, "data": b"part"})
+    assert "unsigned" in (await relay.hear_node(0)).response.goodbye.message
+
+
 async def test_nobody_who_dials_himself_is_asked_to_sign_what_he_says(
     served: Controller, own: Credentials
 ) -> None:

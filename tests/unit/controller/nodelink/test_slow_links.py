@@ -214,3 +214,18 @@ async def test_one_nodes_large_frames_do_not_hold_up_the_others_of_its_relay(
         await site.until(lambda: site.inventory("n1"))
         assert link is not None
         assert link.is_open
+
+
+@pytest.mark.parametrize("place", PLACES)
+async def test_on_a_fast_line_a_dead_peer_is_noticed_after_the_plain_limit(
+    tmp_path: Path, place: str
+) -> None:
+    async with site_with(tmp_path, place, FAST) as site:
+        site.start_agent("n1", LargeHost)
+        await site.until(lambda: site.inventory("n1"))
+        [link] = links = site.served.host.node_links.links
+        calls, site.line.round_trip_s = site.line.calls, 10_000.0
+        await site.served.clock.advance(seconds=links.timing.master_silence_s + 1)
+        assert site.line.calls > calls
+        await site.served.clock.advance(seconds=2 * links.timing.interval_s)
+        assert not link.is_open

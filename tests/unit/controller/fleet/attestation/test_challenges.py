@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from controller.fleet.attestation.challenges import Challenge, Challenges
+from controller.fleet.attestation.challenges import MAX_CHALLENGE_AGE_S, Challenge, Challenges
 from controller.fleet.attestation.statement import StatementRefused
 from souverix.trust.agent_proofs import Attester
 
@@ -42,6 +42,16 @@ def test_a_challenge_ends() -> None:
     assert challenges.unanswered(71) == ["n1"]
     assert refusal(challenges, "n1", LINK, b"b", 71) == "LATE"
     assert len(challenges) == 1
+
+
+def test_a_delayed_answer_is_waited_for_up_to_a_limit() -> None:
+    challenges = Challenges(ttl_s=30)
+    for node in ("fast", "slow", "endless"):
+        challenges.make(challenge(node, b"a"))
+    assert challenges.unanswered(31, lambda each: each.attester.node != "fast") == ["fast"]
+    assert challenges.take("slow", LINK, b"a", 60).made_s == 0
+    ended_s = next(s for s in range(60, 1000) if challenges.unanswered(s, lambda each: True))
+    assert MAX_CHALLENGE_AGE_S - 30 < ended_s <= MAX_CHALLENGE_AGE_S + 1
 
 
 def test_a_challenge_is_of_one_node_and_one_link() -> None:

@@ -1,0 +1,18 @@
+"""Fragments are kept for a peer's next stream, within a bound."""
+
+from __future__ import annotations
+
+from controller.nodelink.link import MAX_FRAME_BYTES
+from controller.nodelink.suspended_fragments import MAX_SUSPENDED_BYTES, SuspendedFragments
+from souverix.transport.fragments import Fragment
+
+
+def test_the_fragments_of_the_peers_that_left_first_are_dropped_first() -> None:
+    suspended, part = SuspendedFragments(MAX_FRAME_BYTES), bytes(MAX_FRAME_BYTES // 2)
+    peers = [f"n{number}" for number in range(MAX_SUSPENDED_BYTES // len(part) + 1)]
+    for peer in peers:
+        reassembler = suspended.resume(peer)
+        reassembler.add(Fragment(bytes(16), MAX_FRAME_BYTES, 0, part))
+        suspended.suspend(peer, reassembler)
+    assert [peer for peer in peers if not suspended.resume(peer).held] == ["n0"]
+    assert not suspended.resume("n1").held

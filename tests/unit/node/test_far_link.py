@@ -1,0 +1,81 @@
+"""The time limits of a node's link follow its path, within bounds."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from souverix.agent.v1 import nodelink_pb2
+from souverix.node.clock import duration
+from souverix.node.link.dialling import DialPlan
+from souverix.node.link.effects import SendHeartbeat, SendHello, SendProof, SendReplayChunk
+from souverix.node.link.link import CONFIRMATION_INTERVAL_S, CONFIRMATION_TIMEOUT_S, Link
+from souverix.node.link.link_states import LinkState
+from souverix.node.link.replay import CHUNK_BYTES
+from souverix.transport.path import MAX_SILENCE_S
+from tests.unit.node.scripted_controller import fence
+
+LIMIT_S = 10.0
+
+
+def frame(**kind: Any) -> nodelink_pb2.ConnectResponse:
+    return nodelink_pb2.ConnectResponse(fence=fence(), **kind)
+
+
+def dialled() -> Link:
+    link = Link(DialPlan(["a"], lambda: 0.0), fence(), heartbeat_s=5.0)
+    link.tick(0.0)
+    link.sent(SendHello(), 0.0)
+    return link
+
+
+def welcomed_after(round_trip_s: float) -> Link:
+    link = dialled()
+    link.receive(frame(challenge={}), 0.0)
+    link.sent(SendProof("c", b""), 0.0)
+    link.receive(frame(welcome={"silence_limit": duration(LIMIT_S)}), round_trip_s)
+    return link
+
+
+@pytest.mark.parametrize(
+    ("round_trip_s", "limit_s"), [(0.05, LIMIT_S), (5.0, 60.0), (100.0, MAX_SILENCE_S)]
+)
+def test_the_limit_for_silence_follows_the_round_trip(round_trip_s: float, limit_s: float) -> None:
+    assert welcomed_after(round_trip_s).deadline_s() == round_trip_s + limit_s
+
+
+def test_a_fragment_counts_as_life_and_has_no_effect() -> None:
+    link = welcomed_after(0.0)
+    part = {"digest": bytes(16), "total_bytes": 100, "data": b"part"}
+    assert link.receive(nodelink_pb2.ConnectResponse(fragment=part), 9.0) == []
+    assert link.deadline_s() == 9.0 + LIMIT_S
+
+
+@pytest.mark.parametrize("round_trip_s", [0.0, 100.0])
+def test_a_relay_that_only_says_wait_holds_a_far_node_no_longer_than_a_near_one(
+    round_trip_s: float,
+) -> None:
+    link, now_s, asked_s = welcomed_after(round_trip_s), round_trip_s, []
+    while link.state is LinkState.LINKED:
+        now_s += 1
+        send = next(link.sendable(now_s))
+        if isinstance(send, SendHeartbeat):
+            link.sent(send, now_s)
+            asked_s += [now_s] if send.nonce else []
+        link.receive(frame(heartbeat_ack={}), now_s)
+        assert link.rtt_s is None
+    assert now_s - round_trip_s == CONFIRMATION_INTERVAL_S + CONFIRMATION_TIMEOUT_S + 1
+    assert now_s - asked_s[0] > CONFIRMATION_TIMEOUT_S + round_trip_s - 5
+
+
+@pytest.mark.parametrize(("took_s", "bytes_per_s"), [(0.02, 1e6), (4.0, 4_000), (20.0, 1_000)])
+def test_a_batch_for_a_relay_passes_before_the_stream_is_left(
+    took_s: float, bytes_per_s: float
+) -> None:
+    link = dialled()
+    link.receive(frame(custody_offer={}), took_s)
+    [batch] = link.sendable(took_s)
+    assert isinstance(batch, SendReplayChunk)
+    assert batch.max_bytes / bytes_per_s < link.deadline_s() - took_s
+    assert (batch.max_bytes >= CHUNK_BYTES) == (took_s < 1)

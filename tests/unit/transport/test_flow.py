@@ -1,0 +1,159 @@
+"""Frames that pass a flow arrive as they were sent, whatever is cut."""
+
+from __future__ import annotations
+
+import random
+from collections import deque
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from souverix.agent.v1.nodelink_pb2 import ConnectRequest, ConnectResponse, Report, Resumption
+from souverix.transport.flow import SLACK_BYTES, Flow, new_reassembler, resumption_of
+from souverix.transport.fragments import FragmentError
+from souverix.transport.path import INITIAL_WINDOW_BYTES, MAX_FRAGMENT_BYTES, PathEstimate
+
+MAX_BYTES = 200_000
+
+
+def noise(size_bytes: int) -> str:
+    return random.Random(size_bytes).randbytes(size_bytes // 2).hex()
+
+
+def command(size_bytes: int, attempt: int = 1) -> ConnectResponse:
+    action = {"ping": {"payload": noise(size_bytes)}}
+    return ConnectResponse(
+        fence={"fencing_token": attempt}, command={"action": action, "attempt": attempt}
+    )
+
+
+class Peers:
+    """A sender and a receiver, over one stream after the other."""
+
+    def __init__(self, frame_type: Any = ConnectResponse, *, keeps_complete: bool = True) -> None:
+        self.frame_type, self.keeps_complete = frame_type, keeps_complete
+        self.reassembler = new_reassembler(MAX_BYTES)
+        self.sent_bytes = 0
+        self.connect()
+
+    def connect(self) -> None:
+        self.sender: Any = Flow(self.frame_type, PathEstimate(), new_reassembler(MAX_BYTES))
+        self.receiver: Any = Flow(
+            self.frame_type, PathEstimate(), self.reassembler, keeps_complete=self.keeps_complete
+        )
+        self.sender.start(Resumption(**resumption_of(self.reassembler)).held)
+
+    def carry(self, frame: Any) -> Iterator[Any]:
+        """Yields what the receiver makes of each message."""
+        message = self.sender.send(frame, 0.0)
+        while message is not None:
+            assert message.ByteSize() < MAX_FRAGMENT_BYTES + SLACK_BYTES + 100
+            self.sent_bytes += message.ByteSize()
+            yield self.receiver.receive(
+                self.frame_type.FromString(message.SerializeToString()), 0.0
+            )
+            if (receipt := self.receiver.next_frame(0.0)) is not None:
+                self.sender.receive(receipt, 0.0)
+            message = self.sender.next_frame(0.0)
+
+
+def without_transport(frame: Any) -> Any:
+    frame.ClearField("position")
+    frame.ClearField("last_fragment")
+    return frame
+
+
+@given(
+    sizes=st.lists(
+        st.sampled_from([10, 5_000, 9_000, 20_000, 21_000, 22_000, 60_000, 61_000]), max_size=12
+    ),
+    cuts=st.sets(st.integers(0, 40)),
+    keeps_complete=st.booleans(),
+    repeats=st.booleans(),
+)
+def test_frames_arrive_unchanged_and_in_order_over_any_cuts(
+    sizes: list[int], cuts: set[int], keeps_complete: bool, repeats: bool
+) -> None:
+    peers, waiting, step = Peers(keeps_complete=keeps_complete), deque(sizes), 0
+    while waiting:
+        attempt = step
+        for arrived in peers.carry(command(waiting[0], attempt)):
+            step += 1
+            if arrived is not None:
+                assert without_transport(arrived) == command(waiting.popleft(), attempt)
+            if step in cuts:
+                peers.connect()
+                waiting.rotate(repeats)
+                break
+
+
+def test_a_frame_that_is_cut_again_and_again_is_sent_once() -> None:
+    peers, attempt = Peers(), 1
+    while next(peers.carry(command(60_000, attempt))) is None:
+        peers.connect()
+        attempt += 1
+    assert attempt > 10
+    assert peers.sent_bytes < 61_000
+
+
+def test_what_has_arrived_costs_little_when_the_next_stream_repeats_it() -> None:
+    peers = Peers()
+    list(peers.carry(command(60_000)))
+    peers.connect()
+    peers.sent_bytes = 0
+    [again] = peers.carry(command(60_000, attempt=2))
+    assert without_transport(again) == command(60_000, attempt=2)
+    assert peers.sent_bytes < 100
+
+
+def test_a_report_that_was_cut_off_is_continued_in_a_replay() -> None:
+    peers = Peers(ConnectRequest, keeps_complete=False)
+    report = Report(sequence=7, actual_state={"reported_version": noise(60_000)})
+    parts = peers.carry(ConnectRequest(report=report))
+    assert [next(parts) for _ in range(3)] == [None] * 3
+    peers.connect()
+    chunk = ConnectRequest(replay_chunk={"number": 1, "reports": [report.SerializeToString()]})
+    *_, arrived = peers.carry(chunk)
+    assert without_transport(arrived) == chunk
+    assert peers.sent_bytes < 61_000
+
+
+def test_without_receipts_no_more_than_a_window_is_sent() -> None:
+    sender = Peers().sender
+    sent_bytes = sender.send(command(100_000), 0.0).ByteSize()
+    while (message := sender.next_frame(0.0)) is not None:
+        sent_bytes += message.ByteSize()
+    assert not sender.has_room
+    assert INITIAL_WINDOW_BYTES / 2 < sent_bytes < INITIAL_WINDOW_BYTES + sender.fragment_bytes
+
+
+def test_a_quiet_link_asks_for_no_receipts() -> None:
+    sender = Peers().sender
+    assert not any(sender.send(command(500), 5.0 * step).position for step in range(100))
+
+
+def test_a_peer_of_an_earlier_release_gets_whole_frames() -> None:
+    sender: Any = Flow(ConnectResponse, PathEstimate(), new_reassembler(MAX_BYTES))
+    assert sender.send(command(100_000), 0.0) == command(100_000)
+    assert sender.has_room
+
+
+@pytest.mark.parametrize("change", ["data", "size", "early frame", "gap"])
+def test_fragments_that_do_not_fit_are_refused(change: str) -> None:
+    peers = Peers()
+    messages = [peers.sender.send(command(10_000), 0.0)]
+    messages += iter(lambda: peers.sender.next_frame(0.0), None)
+    match change:
+        case "data":
+            messages[0].fragment.data = bytes(len(messages[0].fragment.data))
+        case "size":
+            messages[0].fragment.total_bytes = MAX_BYTES + 1
+        case "early frame":
+            messages[0] = ConnectResponse(command={}, last_fragment=messages[0].fragment)
+        case _:
+            del messages[1]
+    with pytest.raises(FragmentError):
+        [peers.receiver.receive(message, 0.0) for message in messages]
