@@ -172,7 +172,7 @@ class SessionDriver:
     @property
     def peer_clock_ms(self) -> int | None:
         """The time nearest to ours that the peer's clock can show, in milliseconds since the epoch; None: not known."""
-        return self.session.peer_clock_ms(monotonic_ms(), wall_ms())
+        return self.session.heartbeats.peer_clock_ms(monotonic_ms(), wall_ms())
 
     @property
     def last_in_sync_wall_ms(self) -> int | None:
@@ -261,7 +261,11 @@ class SessionDriver:
             self.in_sync_period = InSyncPeriod(
                 self.in_sync_period.since_s if self.in_sync_period else now_s, now_s
             )
-        elif self.in_sync_period is None and now_s - self._first_heard_s >= AUTONOMOUS_AFTER_S:
+        elif (
+            self.in_sync_period is None
+            and now_s - self._first_heard_s >= AUTONOMOUS_AFTER_S
+            and not self.session.heartbeats.peer_has_backlog
+        ):
             # A link that is never idle always has something on its way, so it counts as in sync after this time.
             self.in_sync_period = InSyncPeriod(now_s, now_s)
 

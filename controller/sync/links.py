@@ -389,7 +389,7 @@ class Links:
         if driver is None:
             return self._with_schedule(view)
         own_ms = wall_ms()
-        clock_ms = driver.session.peer_clock_ms(monotonic_ms(), own_ms)
+        clock_ms = driver.session.heartbeats.peer_clock_ms(monotonic_ms(), own_ms)
         return replace(
             view,
             domain=driver.session.peer_domain or domain,

@@ -240,6 +240,11 @@ class Outbox:
         end = self._state.next_offset
         return not (self._ready.runs or self._deferred.runs) and self._cursor >= end
 
+    @property
+    def has_backlog(self) -> bool:
+        """Tells whether events were read, and wait to be sent."""
+        return bool(self._ready.runs or self._deferred.runs) or self._transport.holds_events
+
     def next_frame(
         self, in_flight_bytes: int, *, control_is_live: bool = False
     ) -> RunsFrame | None:

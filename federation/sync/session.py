@@ -81,7 +81,7 @@ class Session:
         self.waits: tuple[Wait, ...] = ()
         #: The driver puts frames into it, and takes from it what to write to the stream.
         self.transport = Transport(settings.path_of)
-        self._heartbeats = Heartbeats(
+        self.heartbeats = Heartbeats(
             self.transport, settings.heartbeat_ms, settings.peer_heartbeat_ms
         )
         self._pacer = Pacer()
@@ -128,7 +128,7 @@ class Session:
 
     def opened(self, now_ms: int, clock: int) -> list[Effect]:
         """Handles an open connection. The dialling side sends the first hello."""
-        self._heartbeats.opened(now_ms)
+        self.heartbeats.opened(now_ms)
         if self._settings.peer_role is PeerRole.PARENT:
             return [self._hello(next(iter(self._settings.peers)), now_ms, clock)]
         return []
@@ -137,7 +137,7 @@ class Session:
         """Handles a frame. A frame that is not allowed in the current phase ends the session."""
         if self.phase is Phase.CLOSED:
             return []
-        self._heartbeats.heard(now_ms)
+        self.heartbeats.heard(now_ms)
         if not (self.transport.uses_packets and frame.HasField("packet")):
             return self._take(frame, now_ms, clock)
         try:
@@ -261,7 +261,7 @@ class Session:
         """Handles the passing of time: closes a silent session, sends waiting frames and heartbeats."""
         if self.phase is Phase.CLOSED:
             return []
-        if (silence := self._heartbeats.timed_out(now_ms)) is not None:
+        if (silence := self.heartbeats.timed_out(now_ms)) is not None:
             self._transition(Step.SILENT)
             return [
                 Close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, f"the peer was silent for {silence} ms")
@@ -271,7 +271,7 @@ class Session:
         if self.phase is Phase.SYNCING:
             self._pacer.tick(self._state.next_offset)
             effects = [*sends(self._intake.wait_updates(now_ms)), *self._pump(now_ms)]
-        if self._heartbeats.is_due(now_ms) and self.phase is not Phase.HANDSHAKE:
+        if self.heartbeats.is_due(now_ms) and self.phase is not Phase.HANDSHAKE:
             effects.append(Send(self._heartbeat(clock, now_ms)))
         return effects
 
@@ -311,10 +311,6 @@ class Session:
         """How far the peer has acknowledged each stream."""
         return self._acknowledgements.acked
 
-    def peer_clock_ms(self, now_ms: int, own_ms: int) -> int | None:
-        """Returns the time nearest to `own_ms` that the peer's clock can show now; None if that is not known."""
-        return self._heartbeats.peer_clock_ms(now_ms, own_ms)
-
     def debt(self, now_ms: int) -> SyncDebt:
         """Returns how far the peer is behind."""
         return self._acknowledgements.debt(now_ms)
@@ -337,7 +333,7 @@ class Session:
             self._hold_back(frame.credit, now_ms)
             return self._pump(now_ms)
         if kind == "heartbeat":
-            self._heartbeats.take(frame.heartbeat, now_ms)
+            self.heartbeats.take(frame.heartbeat, now_ms)
             self.peer_in_sync = frame.heartbeat.level
             if self.peer_in_sync:
                 self._replay.end()
@@ -347,7 +343,7 @@ class Session:
     def _hello(self, peer: str, now_ms: int, clock: int) -> Send:
         hello = hello_of(self._state, self._settings, clock)
         self.transport.offer(peer, hello)
-        self._heartbeats.greet(hello, now_ms)
+        self.heartbeats.greet(hello, now_ms)
         return Send(sync_pb2.Frame(hello=hello))
 
     def _on_hello(self, hello: sync_pb2.Hello, now_ms: int, clock: int) -> list[Effect]:
@@ -362,7 +358,7 @@ class Session:
         self._credit.opened(hello.credit_bytes)
         self._intake.opened(hello.controller)
         self._replay = Replay(self._settings.replay_limit, self.peer, hello.backlog_events, now_ms)
-        self._heartbeats.take_hello(hello, now_ms)
+        self.heartbeats.take_hello(hello, now_ms)
         self.transport.accept(hello)
         self._transition(Step.ADMITTED)
         is_answer = self.peer_role is PeerRole.PARENT
@@ -478,8 +474,9 @@ class Session:
         return self._end(Step.IN_SYNC, close)
 
     def _heartbeat(self, clock: int, now_ms: int) -> sync_pb2.Frame:
-        self._announced_in_sync = self.is_in_sync
-        return self._heartbeats.frame(now_ms, clock, level=self._announced_in_sync)
+        level = self._announced_in_sync = self.is_in_sync
+        has_backlog = self._outbox.has_backlog or not self._credit.may_send
+        return self.heartbeats.frame(now_ms, clock, level=level, has_backlog=has_backlog)
 
     def _protocol_error(self, message: str) -> list[Effect]:
         return self._end(Step.BROKEN, Close(sync_pb2.GOODBYE_REASON_PROTOCOL_ERROR, message))

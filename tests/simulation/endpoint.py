@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Mapping, Sequence
+from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from federation.errors import PeerError
@@ -19,6 +20,7 @@ from federation.sync.effects import (
     Live,
     Send,
 )
+from federation.sync.link.transport import PeerPath
 from federation.sync.name_claims import receive_on_link
 from federation.sync.outbox import LogReading
 from federation.sync.phases import Phase
@@ -43,6 +45,8 @@ SESSION_SPEED = 10
 #: Probability that reading the log takes time, so that other things happen meanwhile.
 SLOW_READ = 0.15
 
+#: Time that a packet takes on a slow link. Frames wait meanwhile, and overtake one another.
+PACKET_MS = 25
 
 #: Delay that a busy parent tells its child.
 RETRY_AFTER_MS = 500
@@ -84,6 +88,10 @@ class Endpoint:
         self.role = role
         self.open = True
         self.child = connection.link.child
+        link = connection.link
+        # A third of the fast links has an earlier release at its ends.
+        takes_packets = link.is_slow or link.delay_ms % 3 > 0
+        path = link.paths.setdefault(replica.name, PeerPath())
         self.session = Session(
             replica.state,
             Settings(
@@ -97,10 +105,12 @@ class Endpoint:
                 batch_events=batch_events,
                 replay_limit=Crowd(replica),
                 budget_of=replica.controller.budget_of if role is PeerRole.CHILD else None,
+                path_of=(lambda _: path) if takes_packets else None,
             ),
         )
         self._connection = connection
         self._direction = UP if role is PeerRole.PARENT else DOWN
+        self._is_line_busy = False
         self._chains: dict[StreamId, bytes] = {}
         self._quarantined: set[StreamId] = set()
         self._comparing: Generator[Any, Any, fork_search.ForkResult] | None = None
@@ -114,7 +124,7 @@ class Endpoint:
 
     def peer_clock_ms(self) -> int | None:
         """Returns the earliest time that the peer's clock can show, as far as known."""
-        return self.session.peer_clock_ms(self._now(), own_ms=0)
+        return self.session.heartbeats.peer_clock_ms(self._now(), own_ms=0)
 
     # Inputs.
 
@@ -166,9 +176,9 @@ class Endpoint:
                 return
             frame = sync_pb2.Frame.FromString(data)
             self._perform(self.session.received(frame, now_ms, clock))
+        self._write()
 
     def _perform(self, effects: Iterable[Effect]) -> None:
-        sends: list[bytes] = []
         pending = list(effects)
         if not pending:
             return
@@ -179,7 +189,7 @@ class Endpoint:
                     effect.frame.credit.waits
                 )
                 self._bound_credit(effect.frame)
-                sends.append(effect.frame.SerializeToString())
+                self.session.transport.put(effect.frame, is_backlog=effect.is_backlog)
             elif isinstance(effect, LogReading):
                 pending.extend(self._read(effect))
             elif isinstance(effect, Ingest):
@@ -203,11 +213,28 @@ class Endpoint:
             elif isinstance(effect, Close):
                 closed = True
                 self._note_protocol_error(effect)
-        if sends:
-            self._connection.send(self._direction, sends)
+        if closed:
+            self.session.transport.close()
+        self._write(at_once=closed)
         if closed:
             self._connection.cut()
             self._end()
+
+    def _write(self, *, at_once: bool = False) -> None:
+        """Sends what the transport has. A slow link takes one packet at a time."""
+        is_paced = self._connection.link.is_slow and not at_once
+        if not self.open or (is_paced and self._is_line_busy):
+            return
+        waiting = iter(lambda: self.session.transport.next_frame(self._now()), None)
+        if frames := [f.SerializeToString() for f in islice(waiting, 1 if is_paced else None)]:
+            self._connection.send(self._direction, frames)
+            if is_paced:
+                self._is_line_busy = True
+                self.replica.later(PACKET_MS, self._write_next)
+
+    def _write_next(self) -> None:
+        self._is_line_busy = False
+        self._write()
 
     def _bound_credit(self, frame: sync_pb2.Frame) -> None:
         """Limits the credit: events are small here, so a sender would never have to wait with the normal credit."""

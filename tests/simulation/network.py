@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
+from federation.sync.link.transport import PeerPath
 from tests.simulation.world import World
 
 #: Delays of slow links. Their frames arrive after frames that took several other links.
@@ -45,6 +46,13 @@ class Link:
     jitter_ms: int
     blocked: list[bool] = field(default_factory=lambda: [False, False])
     connections: list[Connection] = field(default_factory=list)
+    #: What the sessions of each replica have left.
+    paths: dict[str, PeerPath] = field(default_factory=dict)
+
+    @property
+    def is_slow(self) -> bool:
+        """Returns whether the link is far and thin."""
+        return self.delay_ms >= SLOW_MS[0]
 
     @property
     def is_clear(self) -> bool:

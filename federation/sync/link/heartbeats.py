@@ -14,6 +14,8 @@ class Heartbeats:
     """`now_ms` is monotonic time, `clock` the hybrid clock."""
 
     def __init__(self, transport: Transport, interval_ms: int, peer_interval_ms: int) -> None:
+        #: True until the peer has said that no events wait there. An earlier release does not say it.
+        self.peer_has_backlog = False
         self._interval_ms = interval_ms
         self._silence_ms = SILENT_HEARTBEATS * peer_interval_ms
         self._transport = transport
@@ -44,21 +46,21 @@ class Heartbeats:
 
     def take_hello(self, hello: sync_pb2.Hello, now_ms: int) -> None:
         """Handles the peer's hello. That of a parent answers ours."""
-        self._peer_pings_in_hello = hello.HasField("ping_ms")
+        self._peer_pings_in_hello = self.peer_has_backlog = hello.HasField("ping_ms")
         self._ping_ms, self._pinged_ms = hello.ping_ms, now_ms
         self._clock.note(hello.clock, now_ms, self._handshake_ms)
 
     def take(self, heartbeat: sync_pb2.Heartbeat, now_ms: int) -> None:
         """Handles the peer's heartbeat."""
         self._ping_ms, self._pinged_ms = heartbeat.ping_ms, now_ms
+        self.peer_has_backlog = heartbeat.has_backlog
         round_trip_ms = None
         if heartbeat.HasField("pong_delay_ms"):
             round_trip_ms = now_ms - heartbeat.pong_ms - heartbeat.pong_delay_ms
         self._clock.note(heartbeat.clock, now_ms, round_trip_ms)
 
     def timed_out(self, now_ms: int) -> int | None:
-        """Returns for how long the peer has been silent, if it now counts as gone. The next session then waits longer.
-        """
+        """Returns the time of the peer's silence, if it now counts as gone. The next session then waits longer."""
         path, silent_ms = self._transport.path, now_ms - self._heard_ms
         if silent_ms / 1000 < path.silence_limit_s(self._silence_ms / 1000):
             return None
@@ -69,11 +71,11 @@ class Heartbeats:
         """Tells whether a heartbeat must be sent. Other frames do not replace it, because they carry no clock."""
         return now_ms - self._sent_ms >= self._interval_ms
 
-    def frame(self, now_ms: int, clock: int, *, level: bool) -> sync_pb2.Frame:
+    def frame(self, now_ms: int, clock: int, *, level: bool, has_backlog: bool) -> sync_pb2.Frame:
         """Returns a heartbeat that is sent now."""
         self._sent_ms = now_ms
         heartbeat = sync_pb2.Heartbeat(
-            clock=clock, ping_ms=now_ms, pong_ms=self._ping_ms, level=level
+            clock=clock, ping_ms=now_ms, pong_ms=self._ping_ms, level=level, has_backlog=has_backlog
         )
         if self._peer_pings_in_hello:
             heartbeat.pong_delay_ms = now_ms - self._pinged_ms

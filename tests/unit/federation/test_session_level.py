@@ -62,18 +62,21 @@ def test_heartbeat_follows_a_silence_and_tells_the_skew_of_clocks(root: MemoryCo
     below.tick()
     assert below.kinds_sent() == ["heartbeat"]
     exchange(below, above)
-    assert above.session.peer_clock_ms(root.now_ms, root.now_ms) == region.now_ms
-    assert above.session.peer_clock_ms(root.now_ms + 7, root.now_ms + 7) == region.now_ms + 7
+    assert above.session.heartbeats.peer_clock_ms(root.now_ms, root.now_ms) == region.now_ms
+    assert (
+        above.session.heartbeats.peer_clock_ms(root.now_ms + 7, root.now_ms + 7)
+        == region.now_ms + 7
+    )
 
 
 def test_a_peers_clock_that_was_set_back_shows_at_once(root: MemoryController) -> None:
     region = controller_below(root, "region-a-control", "region-a")
     true_ms, region.now_ms = region.now_ms, region.now_ms + 86_400_000
     _, above = connected(region, root)
-    assert above.session.peer_clock_ms(root.now_ms, true_ms) == true_ms + 86_400_000
+    assert above.session.heartbeats.peer_clock_ms(root.now_ms, true_ms) == true_ms + 86_400_000
     heartbeat = sync_pb2.Heartbeat(clock=stamp_of(true_ms))
     above.take(sync_pb2.Frame(heartbeat=heartbeat))
-    assert above.session.peer_clock_ms(root.now_ms, true_ms) == true_ms
+    assert above.session.heartbeats.peer_clock_ms(root.now_ms, true_ms) == true_ms
 
 
 def test_heartbeats_are_as_frequent_as_the_strategy_says(root: MemoryController) -> None:

@@ -141,7 +141,7 @@ def test_time_on_the_way_is_no_skew_and_a_wrong_clock_is_found(
     for second in range(40):
         line.run(1)
         for end, sign in ((line.above, 1), (line.below, -1)):
-            clock_ms = end.session.peer_clock_ms(end.now_ms, end.now_ms)
+            clock_ms = end.session.heartbeats.peer_clock_ms(end.now_ms, end.now_ms)
             if clock_ms is None:
                 assert second < 15
                 continue
@@ -196,3 +196,14 @@ def test_a_parent_that_takes_no_packets_gets_whole_frames(
     line.run_until(lambda: root.state.winner(last), 5)
     assert not any(run.HasField("stream") for run in line.below.runs_sent())
     assert line.sessions == 1
+
+
+def test_the_peer_knows_while_a_backlog_is_on_its_way(
+    root: MemoryController, region: MemoryController
+) -> None:
+    last = write_noise(region, 100, 1, 2000)
+    line = SlowLine(region, root, *THIN)
+    heartbeats = line.above.session.heartbeats
+    line.run(1)
+    assert line.run_until(lambda: not heartbeats.peer_has_backlog, 100) > 50
+    line.run_until(lambda: root.state.winner(last), 3)

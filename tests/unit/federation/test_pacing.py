@@ -1,0 +1,73 @@
+"""Reports share frames, and nothing else waits for them."""
+
+from __future__ import annotations
+
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+
+from federation.events.aspects import ACTUAL_STATE, NODE_SPEC
+from federation.events.identifiers import Key
+from federation.state.applied import Applied
+from federation.sync.pacing import BURST, holds_only_reports
+from souverix.v1 import node_pb2
+from tests.federation_fixture import MemoryController
+from tests.unit.federation.session_wire import Side, connected, exchange, write_node
+
+DOMAIN = "region-a"
+REPORT = Key(DOMAIN, "nodes/n1", ACTUAL_STATE)
+
+
+def report(below: Side, above: Side) -> None:
+    state = node_pb2.ActualState(reported_version=f"1.{len(below.controller.commits)}")
+    below.controller.submit(lambda p: p.write(*REPORT, state, principal="node:n1"))
+    below.carry_out(below.session.advanced(below.now_ms, only_reports=True))
+    exchange(below, above)
+
+
+def has_all(below: Side, above: Side) -> bool:
+    streams = below.controller.state.streams
+    return all(above.controller.state.received(s) == held.received for s, held in streams.items())
+
+
+def test_only_commits_of_nothing_but_reports_may_wait() -> None:
+    spec = Key(DOMAIN, "nodes/n1", NODE_SPEC)
+    commits: list[list[Key]] = [[REPORT], [REPORT, spec], []]
+    assert [holds_only_reports(Applied(0, keys)) for keys in commits] == [True, False, False]
+
+
+def test_the_first_reports_go_at_once_and_a_steady_flow_once_a_tick(
+    root: MemoryController, region: MemoryController
+) -> None:
+    below, above = connected(region, root)
+    below.commits_a_reading = 100
+    for _ in range(BURST):
+        report(below, above)
+        assert has_all(below, above)
+    below.sent.clear()
+    for _ in range(3):
+        for _ in range(20):
+            report(below, above)
+        below.tick()
+    assert [len(run.events) for run in below.runs_sent()] == [20, 20, 20]
+    below.tick()
+    report(below, above)
+    assert has_all(below, above)
+
+
+@settings(suppress_health_check=[HealthCheck.function_scoped_fixture], max_examples=20)
+@given(st.lists(st.tuples(st.integers(0, 2 * BURST), st.booleans()), max_size=5))
+def test_after_a_tick_or_another_write_the_peer_has_what_it_would_have_without_pacing(
+    root: MemoryController, region: MemoryController, steps: list[tuple[int, bool]]
+) -> None:
+    below, above = connected(region, root)
+    for reports, is_tick in steps:
+        for _ in range(reports):
+            report(below, above)
+        if is_tick:
+            below.tick()
+        else:
+            write_node(region, DOMAIN)
+            below.wake()
+        exchange(below, above)
+        assert has_all(below, above)
+        assert below.session.is_in_sync
