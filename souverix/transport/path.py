@@ -91,11 +91,16 @@ class PathEstimate:
         self._smooth(took_s)
         self._note_minimum(took_s, now_s, may_rise=True)
 
-    def note_delivery(self, in_flight_bytes: int, took_s: float, now_s: float) -> None:
+    def note_delivery(
+        self, in_flight_bytes: int, took_s: float, now_s: float, return_queue_s: float = 0.0
+    ) -> None:
         """Records the time that an acknowledgement took. `in_flight_bytes` includes the acknowledged message, and all
-        that was unacknowledged when it was sent.
+        that was unacknowledged when it was sent. The acknowledgement waited `return_queue_s` behind the peer's own
+        data, which says nothing about this direction.
         """
         self._smooth(took_s)
+        if return_queue_s:
+            took_s = max(took_s - return_queue_s, min(took_s, self.min_round_trip_s or took_s))
         is_small = in_flight_bytes < MIN_FRAGMENT_BYTES
         is_drained = in_flight_bytes <= MIN_WINDOW_BYTES + MIN_FRAGMENT_BYTES
         may_rise = is_small or (is_drained and self.window_bytes == MIN_WINDOW_BYTES)
@@ -172,9 +177,12 @@ class SendWindow:
         self.sent_bytes += size_bytes
         self._unacknowledged.append(_Sent(self.sent_bytes, self.in_flight_bytes, now_s))
 
-    def acknowledged(self, total_bytes: int, now_s: float, delay_s: float = 0.0) -> None:
+    def acknowledged(
+        self, total_bytes: int, now_s: float, delay_s: float = 0.0, return_queue_s: float = 0.0
+    ) -> None:
         """Records that the first `total_bytes` of the link have arrived, and that the peer waited `delay_s` before it
         said so. A peer may say so in bytes, or by answering a ping that was sent when `sent_bytes` had this value.
+        See `PathEstimate.note_delivery` for `return_queue_s`.
         """
         self._acknowledged_bytes = max(self._acknowledged_bytes, min(total_bytes, self.sent_bytes))
         last = None
@@ -182,4 +190,4 @@ class SendWindow:
             last = self._unacknowledged.popleft()
         if last is not None:
             took_s = max(0.0, now_s - last.at_s - delay_s)
-            self._path.note_delivery(last.in_flight_bytes, took_s, now_s)
+            self._path.note_delivery(last.in_flight_bytes, took_s, now_s, return_queue_s)

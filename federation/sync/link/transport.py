@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import copy
 import enum
+import math
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -36,6 +37,9 @@ SMALL_FRAME_BYTES = 512
 
 #: zstd's default. It takes about a microsecond for an event.
 COMPRESSION_LEVEL = 3
+
+#: Most by which two monotonic clocks run apart: each may be slewed by 500 ppm.
+MAX_DRIFT = 0.001
 
 #: Maximum number of waiting frames: all forwarded writes that may be in progress, and as many acknowledgements.
 MAX_WAITING_FRAMES = 8192
@@ -97,6 +101,8 @@ class Transport:
         #: What the peer holds of frames that an earlier session began.
         self._peer_holds: dict[bytes, int] = {}
         self._received_bytes = self._confirmed_bytes = self._received_ms = 0
+        #: The least time that a packet took, plus the offset of the two clocks, minus their possible drift until then.
+        self._least_transit_ms = math.inf
 
     def offer(self, peer: str, hello: sync_pb2.Hello) -> None:
         """Continues on the path of earlier sessions with this peer, and adds to our hello what they left incomplete."""
@@ -157,6 +163,7 @@ class Transport:
         if self._confirmed_bytes < self._received_bytes:
             frame.packet.received_bytes = self._confirmed_bytes = self._received_bytes
             frame.packet.delay_ms = now_ms - self._received_ms
+            frame.packet.sent_ms = now_ms
         return frame
 
     def _fill(self, packet: sync_pb2.Packet) -> int:
@@ -199,7 +206,8 @@ class Transport:
 
     def unpack(self, packet: sync_pb2.Packet, now_ms: int) -> list[sync_pb2.Frame]:
         """Returns the frames that a packet completes. Raises `PeerError`."""
-        self._window.acknowledged(packet.received_bytes, now_ms / 1000, packet.delay_ms / 1000)
+        if packet.received_bytes:
+            self._acknowledged(packet, now_ms)
         frames, part = packet.frames[:], packet.fragment
         fragment = Fragment(part.digest, part.total_bytes, part.offset, part.data)
         if size := sum(map(len, frames)) + len(fragment.data):
@@ -213,6 +221,15 @@ class Transport:
             return [sync_pb2.Frame.FromString(each) for each in frames]
         except (FragmentError, zstandard.ZstdError, DecodeError) as error:
             raise PeerError(f"malformed packet: {error}") from error
+
+    def _acknowledged(self, packet: sync_pb2.Packet, now_ms: int) -> None:
+        """Tells the window how long the packet was queued on its way here (the one-way delay of RFC 6817)."""
+        transit_ms = now_ms - packet.sent_ms - MAX_DRIFT * now_ms
+        self._least_transit_ms = min(self._least_transit_ms, transit_ms)
+        queued_s = (transit_ms - self._least_transit_ms) / 1000
+        self._window.acknowledged(
+            packet.received_bytes, now_ms / 1000, packet.delay_ms / 1000, queued_s
+        )
 
 
 def _priority(frame: sync_pb2.Frame, size_bytes: int, is_backlog: bool) -> Priority:
