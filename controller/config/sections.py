@@ -11,6 +11,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Annotated
 
+from controller.config.downstream import DownstreamSection
 from controller.config.history import HistorySection
 from controller.config.receivers import (
     SEVERITIES,
@@ -206,7 +207,8 @@ class SyncSection:
 
     #: When the controller connects to its parent.
     mode: Annotated[str, one_of("continuous", "periodic", "opportunistic", "manual")] = "continuous"
-    #: Time between two sessions; with mode "continuous", the longest time without a heartbeat. 0: the mode's default.
+    #: "periodic": time between two sessions. "opportunistic": how often a link is expected at least. "continuous": the
+    #: longest time without a heartbeat. 0: the mode's default.
     frequency_s: float = 0.0
     #: Most events that are sent together. 0: the default.
     batch_size: int = 0
@@ -240,6 +242,8 @@ class ChildSection:
     conflict_strategy: Annotated[str, one_of("last-write-wins", "master-wins")] = "last-write-wins"
     autonomy: AutonomySection = field(default_factory=AutonomySection)
     sync: SyncSection = field(default_factory=SyncSection)
+    #: Replaces `[downstream]` for this child.
+    downstream: DownstreamSection | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -446,6 +450,7 @@ class ControllerConfig:
     parent: ParentSection | None = None
     #: Without this section, the settings that the parent declared apply.
     sync: SyncSection | None = None
+    downstream: DownstreamSection = field(default_factory=DownstreamSection)
     children: tuple[ChildSection, ...] = ()
     agents: AgentsSection = field(default_factory=AgentsSection)
     payloads: PayloadsSection = field(default_factory=PayloadsSection)

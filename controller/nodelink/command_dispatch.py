@@ -126,7 +126,9 @@ class Dispatcher:
             return False
         if self._deliverer is None or self._changed_commands:
             return True
-        return not self._deliverer.has_served(link.node, link.session.token) or any(
+        return not self._deliverer.has_served(
+            link.node, link.session.token, self._clock.now_ms()
+        ) or any(
             isinstance(effect, SendCommand | SendCancel) and effect.target.node == link.node
             for effect in self._effects
         )

@@ -167,7 +167,7 @@ class Dialer:
                 keep_open=strategy.keep_open,
                 sync_interval_ms=int(strategy.interval_s * 1000),
                 master_for_ms=int((time.monotonic() - self._master_since_s) * 1000),
-                batch_events=strategy.batch_events,
+                batch_events_of=lambda parent: strategy.batch_events,
                 heartbeat_ms=min(HEARTBEAT_MS, int(strategy.frequency_s * 1000)),
                 backlog_events=self._backlog_events(),
                 path_of=self._links.path_of,

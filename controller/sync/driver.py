@@ -23,6 +23,7 @@ from controller.replica.owners import Owned
 from controller.replica.replica import Replica
 from controller.scheduling.tasks import cancel_and_wait
 from controller.sync.comparing import StreamComparison
+from controller.sync.downstream import Downstream
 from controller.telemetry.sessions import SessionTrace
 from federation.errors import InvalidWrite, PeerError
 from federation.events.aspects import DOMAIN_SPEC
@@ -119,6 +120,8 @@ class SessionDriver:
         #: Set when the session exchanges events.
         self.live = asyncio.Event()
         self.closed: Close | None = None
+        #: Set for a session with a child.
+        self.downstream: Downstream | None = None
         self._may_have_frames = asyncio.Event()
         self._replica = replica
         self._journal = journal
@@ -184,6 +187,19 @@ class SessionDriver:
         """Sends a frame that is not part of syncing."""
         self._put(frame)
 
+    def flush(self) -> None:
+        """Sends a child now what waits for the downstream frequency."""
+        if self.downstream is not None:
+            self.downstream.flush()
+            self._only_reports = False
+            self._schedule_wake()
+
+    def request_flush(self) -> None:
+        """Asks the parent to `flush`, if it may hold changes back. It counts as in sync only once it says so again."""
+        if self.live.is_set() and self.session.peer_hello.holds_changes:
+            self.session.peer_in_sync = False
+            self.send(sync_pb2.Frame(flush={}))
+
     def durable_above(self, domain: str, positions: Mapping[StreamId, int]) -> None:
         """Passes on an acknowledgement from a higher level."""
         self._execute(self.session.durable_above(domain, positions, monotonic_ms()))
@@ -217,6 +233,8 @@ class SessionDriver:
             elif isinstance(effect, Deliver):
                 if effect.frame.WhichOneof("kind") in COMPARING_FRAMES:
                     self._spawn(self._on_compare_frame(effect.frame))
+                elif effect.frame.HasField("flush"):
+                    self.flush()
                 else:
                     self._links.on_frame(self, effect.frame)
             elif isinstance(effect, Live):
@@ -361,6 +379,8 @@ class SessionDriver:
         if applied.authority_changed or applied.of(DOMAIN_SPEC):
             self._tree_changed = True
         self._only_reports = self._only_reports and holds_only_reports(applied)
+        if self.downstream is not None:
+            self.downstream.note(applied)
         self._schedule_wake()
 
     def _schedule_wake(self) -> None:

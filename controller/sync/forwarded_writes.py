@@ -162,6 +162,7 @@ class Forwards:
         parent = parse(forward.traceparent)
         with self._replica.telemetry.span("sync.forward", kind="SERVER", parent=parent):
             reply = await self._reply(driver, forward, caller)
+        driver.flush()  # Who has written expects to read it.
         driver.send(sync_pb2.Frame(forward_reply=reply))
 
     async def _reply(

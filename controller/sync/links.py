@@ -6,7 +6,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
@@ -15,7 +14,6 @@ from controller.auth.caller import Caller
 from controller.errors.exceptions import AccessDenied
 from controller.fleet.connectivity.peer_links import (
     InSyncPeriod,
-    NextSync,
     known_until_s,
     with_latest,
 )
@@ -25,7 +23,7 @@ from controller.sync.blobs import BlobExchange
 from controller.sync.child_budgets import ChildBudgets
 from controller.sync.driver import SessionDriver, monotonic_ms, wall_ms
 from controller.sync.forwarded_writes import Forwards, LocalExecutor
-from controller.sync.strategy import interval_of_child_s, strategy_of
+from controller.sync.schedules import Schedules
 from federation.events.identifiers import StreamId
 from federation.sync.child_limits import Use, Wait
 from federation.sync.lag import SyncDebt
@@ -33,7 +31,6 @@ from federation.sync.link.transport import PeerPath
 from federation.sync.phases import Phase
 from federation.sync.session import Session
 from federation.sync.settings import PeerRole
-from souverix.formatting import format_whole_duration
 from souverix.internal.v1 import event_pb2, sync_pb2
 
 _log = logging.getLogger(__name__)
@@ -72,7 +69,7 @@ class PeerView:
     uses: Sequence[Use] = ()
     #: What waits because a limit is used up: at the child, or here if the peer is the parent.
     waits: Sequence[Wait] = ()
-    #: When the next periodic sync is due, if the link is closed and on time.
+    #: When the next periodic sync is due, if the link is closed and on time; or when held changes are sent.
     next_sync_ms: int | None = None
 
 
@@ -104,10 +101,7 @@ class Links:
         self._heard_s: dict[str, float] = {}
         #: By peer, the periods in which earlier sessions had delivered everything.
         self._in_sync_periods: dict[str, list[InSyncPeriod]] = {}
-        #: By peer, its next periodic sync. The recorder of links adds what an earlier master knew.
-        self.next_syncs: dict[str, NextSync] = {}
-        #: Set when a sync has ended as planned.
-        self.synced = asyncio.Event()
+        self.schedules = Schedules()
         self._paths: dict[str, PeerPath] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         #: Asks the dialer to open a session now. The dialer sets this function.
@@ -148,7 +142,7 @@ class Links:
         if self._last_session.get(peer) is driver.session and driver.heard_s is not None:
             self._heard_s[peer] = driver.heard_s
         period = driver.in_sync_period
-        if self._note_next_sync(driver):
+        if self.schedules.ended(self._replica, driver):
             message = ""
             if period is not None:
                 # The visit was short, but the child has watched its own links since it became master.
@@ -166,27 +160,6 @@ class Links:
             )
         self._blob_exchange.ended(driver)
         self._forwards.ended(driver)
-
-    def _note_next_sync(self, driver: SessionDriver) -> bool:
-        """Notes when the next session is due, if this one has ended as planned. Returns whether it has."""
-        session, replica = driver.session, self._replica
-        interval_s = (
-            interval_of_child_s(replica, session.peer_hello)
-            if driver.is_child
-            else strategy_of(replica).interval_s
-        )
-        is_level = (
-            driver.closed is not None and driver.closed.reason == sync_pb2.GOODBYE_REASON_LEVEL
-        )
-        # A child's goodbye can get lost.
-        was_in_sync = driver.is_child and session.last_in_sync_ms is not None
-        if interval_s and (is_level or was_in_sync):
-            self.next_syncs[session.peer] = NextSync.after(interval_s, time.monotonic())
-            self.synced.set()
-            return True
-        if not interval_s:
-            self.next_syncs.pop(session.peer, None)
-        return is_level
 
     def attempt_failed(self, controller: str, message: str, next_attempt_ms: int) -> None:
         """Records that the parent could not be reached."""
@@ -341,6 +314,8 @@ class Links:
         deadline_s = loop.time() + timeout_s
         start_in_sync_ms = self._in_sync_ms(replica.config.parent.controller)
         dial_at_s = loop.time()
+        if self.parent is not None:
+            self.parent.request_flush()
         while (now_s := loop.time()) < deadline_s:
             if self.parent is None and now_s >= dial_at_s:
                 dial_at_s = now_s + REDIAL_INTERVAL_S
@@ -387,7 +362,14 @@ class Links:
         elif driver is not None:
             view = replace(view, waits=[_in_wall_time(wait) for wait in driver.session.waits])
         if driver is None:
-            return self._with_schedule(view)
+            due_in_s, error = (None, view.last_error)
+            if not error:
+                due_in_s, error = self.schedules.status(controller)
+            return replace(view, last_error=error, next_sync_ms=_wall_ms_in(due_in_s))
+        if driver.downstream is not None and view.debt is not None:
+            view = replace(
+                view, next_sync_ms=_wall_ms_in(driver.downstream.due_in_s(view.debt.behind_ms))
+            )
         own_ms = wall_ms()
         clock_ms = driver.session.heartbeats.peer_clock_ms(monotonic_ms(), own_ms)
         return replace(
@@ -400,16 +382,6 @@ class Links:
             next_attempt_ms=None,
             last_in_sync_ms=driver.last_in_sync_wall_ms or history.last_in_sync_ms,
         )
-
-    def _with_schedule(self, view: PeerView) -> PeerView:
-        """Adds to the view of a closed link when its next sync is due, or that it is overdue."""
-        next_sync, now_s = self.next_syncs.get(view.controller), time.monotonic()
-        if next_sync is None or view.last_error:
-            return view
-        if now_s >= next_sync.overdue_s:
-            late = format_whole_duration(now_s - next_sync.due_s)
-            return replace(view, last_error=f"its sync is overdue by {late}")
-        return replace(view, next_sync_ms=wall_ms() + int((next_sync.due_s - now_s) * 1000))
 
     # Forwarding (writes.Forwarder).
 
@@ -496,3 +468,7 @@ def _inherit_in_sync_period(earlier: SessionDriver, driver: SessionDriver) -> No
 def _in_wall_time(wait: Wait) -> Wait:
     """Returns a wait with its end in milliseconds since the epoch."""
     return wait._replace(until_ms=wait.until_ms - monotonic_ms() + wall_ms())
+
+
+def _wall_ms_in(seconds: float | None) -> int | None:
+    return None if seconds is None else wall_ms() + int(seconds * 1000)

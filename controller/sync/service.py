@@ -16,6 +16,7 @@ from controller.replica.children import refused_children
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.scheduling.tasks import cancel_and_wait
+from controller.sync.downstream import Downstream
 from controller.sync.driver import GOODBYE_TIMEOUT_S, SessionDriver
 from controller.sync.links import Links
 from federation.sync.session import Session
@@ -94,7 +95,8 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
             return
         replay_limit = ReplayLimiter(self._replaying)
         config = self._replica.config
-        session = Session(
+        downstream = Downstream(config)
+        session = downstream.session = Session(
             self._replica.state,
             Settings(
                 controller=config.controller.id,
@@ -106,6 +108,8 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
                 peers=self._possible_peers(),
                 refused=refused_children(config, self._replica.state),
                 replay_limit=replay_limit,
+                batch_events_of=downstream.batch_events,
+                is_held=downstream.is_held if downstream.may_hold else None,
                 budget_of=self._links.budgets.of,
                 path_of=self._links.path_of,
             ),
@@ -119,6 +123,7 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
             context.peer(),
             client.fingerprint if client else "",
         )
+        driver.downstream = downstream
         self._drivers.add(driver)
         self._links.opened(driver, PeerRole.CHILD)
         frames = (request.frame async for request in request_iterator)

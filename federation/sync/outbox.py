@@ -193,7 +193,8 @@ class Outbox:
         self._index: dict[StreamId, int] = {}
         self._state = state
         self._is_selected = is_selected
-        self._batch_events = batch_events or DEFAULT_BATCH_EVENTS
+        #: Most events in one joined run; 0: the default.
+        self.batch_events = batch_events
         #: Lanes that the peer does not accept now.
         self.held_lanes: frozenset[Lane] = frozenset()
         self._live_from = state.next_offset
@@ -379,7 +380,7 @@ class Outbox:
             batch.seal.key_id != seal.key_id
             or batch.lacks_events != lacks_events
             or batch.size + size > MAX_JOINED_BYTES
-            or len(batch.events) + len(events) > self._batch_events
+            or len(batch.events) + len(events) > (self.batch_events or DEFAULT_BATCH_EVENTS)
         ):
             # No run overtakes the declaration of its domain, by which the peer finds a clash of names.
             earlier = takewhile(stream.__ne__, joined)

@@ -7,6 +7,7 @@ event, together with the reports before it.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 from federation.events.aspects import ACTUAL_STATE, INVENTORY, LOCAL_EVENT
@@ -25,9 +26,13 @@ def holds_only_reports(applied: Applied) -> bool:
 
 
 class Pacer:
-    """Decides how much of the log a session may read. `end` is the offset of the log's next commit."""
+    """Decides how much of the log a session may read. `end` is the offset of the log's next commit.
 
-    def __init__(self) -> None:
+    While `is_held` says so, no new commit is let go.
+    """
+
+    def __init__(self, is_held: Callable[[], bool] | None = None) -> None:
+        self._is_held = is_held
         self._released = 0
         self._burst = BURST
 
@@ -37,16 +42,17 @@ class Pacer:
 
     def release(self, end: int) -> None:
         """Lets all commits go."""
-        self._released = end
+        if self._is_held is None or not self._is_held():
+            self._released = end
 
     def reported(self, end: int) -> None:
         """Handles new commits that hold only reports."""
         if self._burst:
             self._burst -= 1
-            self._released = end
+            self.release(end)
 
     def tick(self, end: int) -> None:
         """Lets the waiting commits go."""
         if self._released == end:
             self._burst = min(BURST, self._burst + 1)
-        self._released = end
+        self.release(end)

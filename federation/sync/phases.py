@@ -58,6 +58,7 @@ ALLOWED: Final[Mapping[Phase, Mapping[str, str]]] = {
         "truncate": "the parent's version of a stream wins",
         "show_run": "a parent forgot what a child holds of it",
         "run_shown": "what it forgot",
+        "flush": "an operator at the child does not want to wait for the downstream frequency",
         "heartbeat": "liveness",
     },
     Phase.CLOSED: {},

@@ -84,7 +84,7 @@ class Session:
         self.heartbeats = Heartbeats(
             self.transport, settings.heartbeat_ms, settings.peer_heartbeat_ms
         )
-        self._pacer = Pacer()
+        self._pacer = Pacer(settings.is_held)
         self.last_in_sync_ms: int | None = None
         self._state = state
         self._settings = settings
@@ -95,7 +95,7 @@ class Session:
         self._outbox = Outbox(
             state,
             self._is_sent_now,
-            settings.batch_events,
+            0,
             MAX_DEFERRED_BYTES[settings.peer_role],
             self.transport,
         )
@@ -355,6 +355,7 @@ class Session:
         self.peer_replica = hello.replica
         self.scope.peer, self.scope.peer_domain = hello.controller, hello.domain
         self._outbox.may_lack_events = REMOVED_EVENTS_VERSION in hello.versions
+        self._outbox.batch_events = self._settings.batch_events_of(self.peer)
         self._credit.opened(hello.credit_bytes)
         self._intake.opened(hello.controller)
         self._replay = Replay(self._settings.replay_limit, self.peer, hello.backlog_events, now_ms)

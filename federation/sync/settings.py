@@ -49,7 +49,10 @@ class Settings:
     #: As in `Hello`. Only the side that dials sets them.
     sync_interval_ms: int | None = None
     master_for_ms: int = 0
-    batch_events: int = 0
+    #: Returns the most events in one run for a peer, by its id; 0: the default.
+    batch_events_of: Callable[[str], int] = lambda peer: 0
+    #: Tells whether new commits must wait now. None: they never wait for a schedule.
+    is_held: Callable[[], bool] | None = None
     heartbeat_ms: int = HEARTBEAT_MS
     #: Longest time between two frames of the peer. Its strategy may set a shorter time, never a longer one.
     peer_heartbeat_ms: int = HEARTBEAT_MS

@@ -102,7 +102,7 @@ class Endpoint:
                 peer_role=role,
                 peers=peers,
                 keep_open=keep_open,
-                batch_events=batch_events,
+                batch_events_of=lambda peer: batch_events,
                 replay_limit=Crowd(replica),
                 budget_of=replica.controller.budget_of if role is PeerRole.CHILD else None,
                 path_of=(lambda _: path) if takes_packets else None,

@@ -234,7 +234,7 @@ class ControllerService(Part):
 
 def peer_state(view: PeerView) -> controller_pb2.PeerState:
     """Returns the state of a link. A live link counts as catching up while the peer has not acknowledged all events."""
-    if view.next_sync_ms is not None:
+    if view.phase is Phase.CLOSED and view.next_sync_ms is not None:
         return controller_pb2.PEER_STATE_SCHEDULED
     if view.phase is Phase.CLOSED:
         return controller_pb2.PEER_STATE_DISCONNECTED

@@ -43,9 +43,9 @@ class PeerLinkRecorder:
     async def run(self, journal: Journal) -> None:
         """Records changes until cancelled. The records of an earlier master stay valid until a change is found."""
         peer_links = PeerLinks()
-        self._links.next_syncs.clear()
+        self._links.schedules.next_syncs.clear()
         while True:
-            self._links.synced.clear()
+            self._links.schedules.synced.clear()
             now_s = time.monotonic()
             changes = [
                 (hop, change)
@@ -55,7 +55,7 @@ class PeerLinkRecorder:
             if changes:
                 await commit(journal, lambda p, changes=changes: self._write(p, changes))  # type: ignore[misc]
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._links.synced.wait(), POLL_INTERVAL_S)
+                await asyncio.wait_for(self._links.schedules.synced.wait(), POLL_INTERVAL_S)
 
     def _hops(self) -> Iterator[Hop]:
         """Yields all links: to the configured parent, and to children that are configured or have connected."""
@@ -76,7 +76,7 @@ class PeerLinkRecorder:
         driver = self._links.syncing().get(hop.far)
         in_sync = driver.session.last_in_sync_ms is not None if driver is not None else None
         contact = Contact(
-            self._links.heard_s(hop.far), in_sync, self._links.next_syncs.get(hop.far)
+            self._links.heard_s(hop.far), in_sync, self._links.schedules.next_syncs.get(hop.far)
         )
         limits = self._of_domain.get(hop.domain, self._default)
         return peer_links.update(hop.far, contact, limits.autonomous_after_s, now_s)
@@ -105,7 +105,7 @@ class PeerLinkRecorder:
             interval_s = link.sync_interval.ToMilliseconds() / 1000
             recorded = PeerLinkState.SCHEDULED
             next_sync = NextSync.restored(min(due_s, now_s + interval_s), interval_s, now_s)
-            self._links.next_syncs.setdefault(hop.far, next_sync)
+            self._links.schedules.next_syncs.setdefault(hop.far, next_sync)
         peer_links.restore(hop.far, recorded, heard_s, now_s, next_sync)
 
     def _write(self, proposal: Proposal, changes: list[tuple[Hop, PeerChange]]) -> None:

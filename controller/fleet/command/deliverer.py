@@ -168,10 +168,17 @@ class Deliverer:
         """Returns the link over which each open delivery was sent last, for a deliverer that replaces this one."""
         return {target: tracked.link_id for target, tracked in self._open.items()}
 
-    def has_served(self, node: str, link_id: bytes) -> bool:
-        """Tells whether a link is known here, and its node has had its turn."""
+    def has_served(self, node: str, link_id: bytes, now_ms: int) -> bool:
+        """Tells whether a link is known here, its node has had its turn, and no command is about to be sent again."""
         link = self._links.get(node)
-        return link is not None and link.link_id == link_id and not self._window.is_waiting(node)
+        if link is None or link.link_id != link_id or self._window.is_waiting(node):
+            return False
+        return not any(
+            each.delivery.state is DeliveryState.DISPATCHED
+            and each.link_id != link_id
+            and each.due_ms > now_ms
+            for each in self._by_node.get(node, {}).values()
+        )
 
     def next_due_ms(self) -> int | None:
         """Returns when `tick` must be called next, in milliseconds since the epoch; None if nothing waits for a time."""

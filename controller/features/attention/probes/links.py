@@ -50,6 +50,7 @@ def probe_peers(context: ProbeContext) -> Iterator[Condition]:
     for view in context.peers():
         if view.phase is Phase.SYNCING:
             lag = (view.debt.behind_ms, view.debt.events) if view.debt is not None else (0, 0)
+            lag = lag if view.next_sync_ms is None else (0, 0)  # It is held back on purpose.
             peer = PeerSignals(view.controller, *lag, view.skew_ms)
             yield from check_peer(peer, context.domain, context.limits, context.now_ms)
 

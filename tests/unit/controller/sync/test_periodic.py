@@ -84,7 +84,9 @@ async def test_every_level_shows_it_on_time_also_after_a_restart_of_the_parent(t
             assert (shown.state, shown.last_error) == (controller_pb2.PEER_STATE_SCHEDULED, "")
         await area.stop()
         await area.start()
-        await until(lambda: area.session_up() and bool(area.links.next_syncs), "the area's start")
+        await until(
+            lambda: area.session_up() and bool(area.links.schedules.next_syncs), "the area's start"
+        )
         await until(lambda: top.links.link_up(area.name), "the link to the area")
 
 

@@ -1,0 +1,79 @@
+"""Applies a parent's downstream settings to its session with one child (decision 117)."""
+
+from __future__ import annotations
+
+import time
+from typing import Final
+
+from controller.config.downstream import DownstreamSection
+from controller.config.sections import ControllerConfig
+from controller.fleet.connectivity.schedule import grace_s
+from federation.events import aspects
+from federation.events.identifiers import Lane
+from federation.state.applied import Applied
+from federation.sync.session import Session
+
+#: The control events that wait in the mode "batch". All others expire, or decide about trust and authority.
+_BATCHED: Final = frozenset(
+    {
+        aspects.POLICY, aspects.DOMAIN_SPEC, aspects.EXISTENCE, aspects.DELIVERY,
+        aspects.ROLLOUT, aspects.ROLLOUT_RUN, aspects.ROLLOUT_ATTEMPT,
+    }
+)  # fmt: skip
+
+_CONTROL: Final = frozenset(each for each in aspects.DECLARED if each.lane is Lane.CONTROL)
+
+#: By mode, the events that are sent at once, together with all that waits.
+_URGENT: Final = {"push": _CONTROL, "batch": _CONTROL - _BATCHED}
+
+
+class Downstream:
+    """Decides when new commits go to a child. Until `session` has been in sync once, nothing waits."""
+
+    session: Session
+
+    def __init__(self, config: ControllerConfig) -> None:
+        self._default = config.downstream
+        self._sections = {c.controller: c.downstream or config.downstream for c in config.children}
+        self._due_s = 0.0
+
+    @property
+    def may_hold(self) -> bool:
+        """Whether changes may wait for any child."""
+        return any(section.frequency_s for section in self._sections.values())
+
+    def batch_events(self, child: str) -> int:
+        """Returns the most events in one run for a child; 0: the default."""
+        return self._sections.get(child, self._default).batch_size
+
+    def note(self, applied: Applied) -> None:
+        """Ends the wait if a commit holds something urgent for the child."""
+        section, session = self._section, self.session
+        if section.frequency_s and any(map(session.scope.is_sent, applied.streams)):
+            urgent = _URGENT[section.mode]
+            if any(key.aspect in urgent and session.shares(key.domain) for key in applied.keys):
+                self.flush()
+
+    def flush(self) -> None:
+        """Ends the wait."""
+        self._due_s = 0.0
+
+    def is_held(self) -> bool:
+        """Tells whether new commits must wait now. If they go, the next wait begins."""
+        frequency_s, now_s = self._section.frequency_s, time.monotonic()
+        if not frequency_s:
+            return False
+        if now_s >= self._due_s or self.session.last_in_sync_ms is None:
+            self._due_s = now_s + frequency_s
+            return False
+        return self.session.debt(0).events > 0
+
+    def due_in_s(self, behind_ms: int) -> float | None:
+        """Returns the seconds until waiting changes are sent; None unless the settings explain the child's lag."""
+        frequency_s = self._section.frequency_s
+        is_planned = frequency_s and 0 < behind_ms / 1000 <= frequency_s + grace_s(frequency_s)
+        return max(0.0, self._due_s - time.monotonic()) if is_planned else None
+
+    @property
+    def _section(self) -> DownstreamSection:
+        return self._sections.get(self.session.peer, self._default)

@@ -1,0 +1,87 @@
+"""A parent's downstream settings: what waits for the frequency, what does not, and the size of runs."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Any
+
+import pytest
+
+from controller.config.downstream import DownstreamSection
+from federation.events.aspects import DESIRED_STATE
+from federation.events.identifiers import Key
+from souverix.v1 import command_pb2, controller_pb2, node_pb2
+from tests.unit.controller.harness import Controller, as_caller
+from tests.unit.controller.linked_federation import PlayedChild, Tree
+from tools.lab.waiting import until
+
+
+async def started(tree: Tree, downstream: DownstreamSection) -> tuple[Controller, Controller]:
+    """A parent with these settings for all children, in sync with its child."""
+    top, zone = tree.add("global"), tree.add("zone", "global", master="global-control")
+    top.config = dataclasses.replace(top.config, downstream=downstream)
+    await tree.start()
+    await top.create_node("n1", "zone")
+    async for _ in zone.links.sync_now(20):
+        pass
+    await until(lambda: top.links.children[zone.name].session.last_in_sync_ms, "a first sync")
+    return top, zone
+
+
+async def child_of(top: Controller) -> Any:
+    await top.clock.advance(seconds=2)
+    return (await top.api.list_peers(controller_pb2.ListPeersRequest(), as_caller())).peers[0]
+
+
+async def test_in_batches_a_policy_waits_for_the_frequency(tree: Tree) -> None:
+    top, zone = await started(tree, DownstreamSection("batch", 9.0))
+    await top.create_policy("global", "p")
+    assert (await child_of(top)).HasField("next_sync_time")
+    assert not zone.knows("global", "p")
+    session = top.links.children[zone.name]
+    await top.clock.advance(seconds=7)
+    await until(lambda: zone.knows("global", "p"), "the batch")
+    assert top.links.children[zone.name] is session
+
+
+@pytest.mark.parametrize("cause", ["command", "sync-now", "forwarded write"])
+async def test_what_somebody_waits_for_takes_the_batch_along(tree: Tree, cause: str) -> None:
+    top, zone = await started(tree, DownstreamSection("batch", 300.0))
+    await top.create_policy("global", "p")
+    await child_of(top)
+    assert not zone.knows("global", "p")
+    if cause == "command":
+        request = command_pb2.IssueCommandRequest(targets={"nodes": ["n1"]}, action={"ping": {}})
+        await top.api.issue_command(request, as_caller())
+    elif cause == "forwarded write":
+        await zone.create_policy("zone", "q")
+    else:
+        async for _ in zone.links.sync_now(20):
+            pass
+        assert zone.knows("global", "p")
+    await until(lambda: zone.knows("global", "p"), "the batch")
+
+
+async def test_push_sends_policies_at_once_and_lets_other_changes_wait(tree: Tree) -> None:
+    top, zone = await started(tree, DownstreamSection("push", 300.0))
+    key = Key("zone", "nodes/n1", DESIRED_STATE)
+    await top.write(key, node_pb2.DesiredState(target_version="2"))
+    assert (await child_of(top)).HasField("next_sync_time")
+    assert zone.body(*key) is None
+    await top.create_policy("global", "p")
+    await until(lambda: zone.knows("global", "p") and zone.body(*key), "both changes")
+
+
+async def test_the_batch_size_of_a_child_limits_its_runs(tree: Tree) -> None:
+    top = tree.add("global")
+    tree.add("zone", "global")
+    child = dataclasses.replace(top.config.children[0], downstream=DownstreamSection(batch_size=6))
+    top.config = dataclasses.replace(top.config, children=(child,))
+    await top.start()
+    await until(lambda: "zone" in top.state.authority.records, "the child's domain")
+    for number in range(20):
+        await top.create_policy("global", f"p{number}")
+    played = PlayedChild(top, "zone-control", "zone")
+    await played.begin()
+    sizes = [len(run.events) for run in (await played.receive("runs")).runs]
+    assert max(sizes) == 6
