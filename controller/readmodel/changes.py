@@ -60,7 +60,6 @@ class Changes:
         self._view_subscriptions: set[Subscription] = set()
         #: In order of registration: a listener may rely on the updates of earlier ones.
         self._listeners: dict[Callable[[Applied], None], None] = {}
-        self._view_listeners: dict[Callable[[Applied], None], None] = {}
 
     def publish(self, applied: Applied) -> None:
         """Sends a commit to all watchers and listeners."""
@@ -71,24 +70,19 @@ class Changes:
 
     def recomputed(self, applied: Applied) -> None:
         """Reports keys whose computed value changed without a commit, to those who subscribed with `views`."""
-        for listener in self._view_listeners:
-            listener(applied)
         for subscription in self._view_subscriptions:
             subscription.offer(applied)
 
     @contextmanager
-    def listen(self, listener: Callable[[Applied], None], *, views: bool = False) -> Iterator[None]:
-        """Calls a function with every commit until the block ends. With `views`, also with the changes from
-        `recomputed`. The function must be quick. It must not raise, and must not add or remove listeners.
+    def listen(self, listener: Callable[[Applied], None]) -> Iterator[None]:
+        """Calls a function with every commit until the block ends. The function must be quick. It must not raise, and
+        must not add or remove listeners.
         """
         self._listeners[listener] = None
-        if views:
-            self._view_listeners[listener] = None
         try:
             yield
         finally:
             self._listeners.pop(listener, None)
-            self._view_listeners.pop(listener, None)
 
     @contextmanager
     def subscribe(self, *, views: bool = False) -> Iterator[Subscription]:

@@ -88,13 +88,19 @@ class Field:
         return self.short_names.split()
 
     @cached_property
-    def descriptor(self) -> Any:
-        """The field of the contract at `path`. Raises `KeyError` if there is none."""
+    def descriptors(self) -> list[Any]:
+        """The fields of the contract along `path`. Raises `KeyError` if one does not exist."""
         message: Any = node_pb2.Node.DESCRIPTOR
+        fields = []
         for name in self.path.split("."):
-            field = message.fields_by_name[name]
-            message = field.message_type
-        return field
+            fields.append(message.fields_by_name[name])
+            message = fields[-1].message_type
+        return fields
+
+    @cached_property
+    def descriptor(self) -> Any:
+        """The last of `descriptors`."""
+        return self.descriptors[-1]
 
     @cached_property
     def type(self) -> FieldType:

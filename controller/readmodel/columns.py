@@ -1,6 +1,6 @@
 """All nodes in NumPy columns, one row for each node. The totals of each domain are updated with every change.
 
-A node needs about 180 bytes; a million nodes need less than 200 MB.
+A node needs about 230 bytes; a million nodes need less than 250 MB.
 """
 
 from __future__ import annotations
@@ -213,30 +213,48 @@ class NodeColumns:
         """Stores new comparisons. `which` gives, for each of `rows`, the index of its comparison in `comparisons`.
         `domain_inputs` gives the code of its domain's inputs. Returns the rows that changed.
         """
-        before, after = {}, {}
-        changed = np.zeros(len(rows), np.bool_)
-        for name, values in zip(Comparison._fields, zip(*comparisons, strict=True), strict=True):
-            interner = self.values.get(name)
-            coded = values if interner is None else list(map(interner.code, values))
-            before[name] = self._columns[name][rows]
-            after[name] = np.array(coded, before[name].dtype)[which]
-            changed |= before[name] != after[name]
-        changed_rows = rows[changed]
-        domains = self._columns["domain"][changed_rows]
-        self._count_many(domains, {n: array[changed] for n, array in before.items()}, -1)
-        self._count_many(domains, {n: array[changed] for n, array in after.items()}, 1)
-        for name, array in after.items():
-            self._columns[name][rows] = array
         self._columns["domain_inputs"][rows] = domain_inputs
         self._columns["stale"][rows] = 0
+        fields = zip(Comparison._fields, zip(*comparisons, strict=True), strict=True)
+        return self._replace(rows, {name: self._array(name, each)[which] for name, each in fields})
+
+    def put_fields(self, rows: npt.NDArray[np.int64], fields: Sequence[Mapping[str, Any]]) -> None:
+        """Stores the same fields of several nodes, each by name. `fields` has one entry for each of `rows`."""
+        values = zip(*(each.values() for each in fields), strict=True)
+        self._replace(rows, {n: self._array(n, v) for n, v in zip(fields[0], values, strict=True)})
+
+    def _array(self, name: str, values: Sequence[Any]) -> Column:
+        """Returns values in the form in which a column holds them."""
+        if name in self.values:
+            values = list(map(self.values[name].code, values))
+        try:
+            return np.array(values, self._columns[name].dtype)
+        except OverflowError:
+            return self._array(name, [_within_range(name, value) for value in values])
+
+    def _replace(
+        self, rows: npt.NDArray[np.int64], after: Mapping[str, Column]
+    ) -> npt.NDArray[np.int64]:
+        """Replaces some columns of some rows. Returns the rows that changed."""
+        changed = np.zeros(len(rows), np.bool_)
+        removed, added = {}, {}
+        for name, array in after.items():
+            before = self._columns[name][rows]
+            if (differs := before != array).any():
+                changed |= differs
+                removed[name], added[name] = before, array
+                self._columns[name][rows] = array
         self._columns["unsaved"][rows] = True
-        return changed_rows
+        domains = self._columns["domain"][rows[changed]]
+        self._count_many(domains, {n: array[changed] for n, array in removed.items()}, -1)
+        self._count_many(domains, {n: array[changed] for n, array in added.items()}, 1)
+        return rows[changed]
 
     def clear_stale(self, node_id: str) -> None:
-        """Keeps a node's row unchanged and no longer marks it as stale."""
+        """Gives up on a node that cannot be read. Its row stays, and its next report has it read again."""
         row = self.ids.row_of(node_id)
         if row is not None:
-            self._columns["stale"][row] = 0
+            self._columns["stale"][row] = self._columns["report_digest"][row] = 0
 
     def read_again(self, rows: npt.NDArray[np.int64]) -> None:
         """Marks rows to be read again, because comparing them is not enough."""
@@ -324,7 +342,7 @@ class NodeColumns:
 
     def subjects(self, rows: npt.NDArray[np.int64]) -> Iterator[str]:
         """Yields the nodes in some rows, as "nodes/{id}"."""
-        return (f"nodes/{self.ids.id_of(row)}" for row in rows.tolist())
+        return (f"nodes/{each.decode()}" for each in self.ids.column(rows).tolist())
 
     def _set_expiry(self, row: int, end_ms: int) -> None:
         self._expiry_ms[row] = end_ms
@@ -370,9 +388,10 @@ def _bounded(summary: NodeSummary) -> NodeSummary:
     values = _integers_of(summary)
     if all(map(le, _MINIMA, values)) and all(map(le, values, _MAXIMA)):
         return summary
-    bounded: dict[str, Any] = {
-        name: 0 if is_enum else min(max(value, minimum), maximum)
-        for (name, (minimum, maximum, is_enum)), value in zip(_RANGES.items(), values, strict=True)
-        if not minimum <= value <= maximum
-    }
+    bounded: dict[str, Any] = {n: _within_range(n, v) for n, v in zip(_RANGES, values, strict=True)}
     return summary._replace(**bounded)
+
+
+def _within_range(name: str, value: int) -> int:
+    minimum, maximum, is_enum = _RANGES[name]
+    return 0 if is_enum and not minimum <= value <= maximum else min(max(value, minimum), maximum)

@@ -10,9 +10,10 @@ import hashlib
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from controller.fleet.facts import Bodies
+from controller.fleet.facts import Bodies, Facts
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.drift import NodeDrift
+from controller.fleet.twin.drift_onset import onset_of
 from controller.fleet.twin.drift_waivers import (
     COMPONENTS_FIELD,
     CONFIGURATION_FIELD,
@@ -21,7 +22,9 @@ from controller.fleet.twin.drift_waivers import (
     VERSION_FIELD,
 )
 from controller.fleet.twin.effective import policies_of
-from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, DRIFT_WAIVER
+from controller.readmodel.column_types import NEVER
+from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, DRIFT_WAIVER, POLICY
+from federation.events.identifiers import Key
 from federation.state.state import State
 from souverix.v1 import artifact_pb2
 
@@ -57,6 +60,10 @@ class Comparison(NamedTuple):
     drift_waived: int = 0
     #: One bit for each of `UNKNOWN_FIELDS`.
     drift_unknown: int = 0
+    #: These two are the fields of `Onset`.
+    drift_policies_ms: int = NEVER
+    drifts_from_own: bool = False
+    has_limits: bool = False
 
 
 class DomainInputs(NamedTuple):
@@ -106,8 +113,9 @@ def inputs_of(bodies: Bodies) -> bytes:
     return _digest(parts)
 
 
-def comparison_of(drift: NodeDrift) -> Comparison:
-    """Returns the part of a drift that is kept."""
+def comparison_of(facts: Facts, subject: str, drift: NodeDrift) -> Comparison:
+    """Returns the part of a node's drift that is kept."""
+    onset = onset_of(facts, subject, drift)
     unknown = {name.partition(".")[0] for name in drift.unknown}
     return Comparison(
         drift.target_version,
@@ -119,6 +127,9 @@ def comparison_of(drift: NodeDrift) -> Comparison:
         len(drift.objects),
         len(drift.waived),
         sum(1 << bit for bit, name in enumerate(UNKNOWN_FIELDS) if name in unknown),
+        NEVER if onset.policies_ms is None else onset.policies_ms,
+        onset.is_own,
+        drift.has_limits,
     )
 
 
@@ -201,9 +212,10 @@ class DomainInputsCache:
         entry = self._policies.get(domain)
         if entry is None:
             parts, tags = [domain.encode()], set[str]()
-            # In order of precedence. A timestamp cap can change this order without a change of any policy.
-            for _, write, spec in policies_of(self._state, domain):
-                parts.append(write.raw)
+            # In order of precedence. A timestamp cap can change this order, and when a policy took effect.
+            for subject, write, spec in policies_of(self._state, domain):
+                stamp = self._state.effective_stamp(Key(domain, subject, POLICY), write)
+                parts += [write.raw, str(stamp).encode()]
                 tags.update(spec.tags)
             digest = _digest(parts) if len(parts) > 1 else b""
             entry = self._policies[domain] = (digest, frozenset(tags))

@@ -1,7 +1,8 @@
 """Keeps the columns of a running replica current by following its commits.
 
 A commit only notes which nodes it touched. If they are few, they are read before the next answer, else in the
-background. Each answer tells how many nodes are still pending. Changes of the domain tree and expired waivers, which
+background. Each answer tells how many nodes are still pending. If only a node's measurements or its link state have
+changed, only the fields that follow from these are computed. Changes of the domain tree and expired waivers, which
 can affect many nodes at once, are handled in the same way. After a change of policy, nodes are not read but only
 compared again, once for each group of equal nodes. Rows are saved to the store after the log is written, and loaded at
 the next start. All this runs in short slices and never delays a commit.
@@ -16,7 +17,7 @@ import time
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Callable, Container, Iterable, Iterator
 from itertools import chain, islice
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -24,15 +25,25 @@ from google.protobuf.message import DecodeError
 
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.drift import DriftAnalyzer
+from controller.fleet.twin.measurements import Change
 from controller.fleet.twin.node import HISTORY_ASPECTS, find_node
 from controller.readmodel.changes import Changes
 from controller.readmodel.columns import COMPARE, READ, NodeColumns
+from controller.readmodel.comparing import compare_rows
 from controller.readmodel.domain_summaries import DomainTree, OldestReports
-from controller.readmodel.drift_cache import Basis, DriftCacheKey
-from controller.readmodel.node_summary import FORM, Summariser, pack, unpack
+from controller.readmodel.drift_cache import Basis
+from controller.readmodel.node_summary import OBSERVED_ASPECTS, Summariser, observed_fields
 from controller.readmodel.store.connections import StoreDamaged
+from controller.readmodel.stored_summary import FORM, pack, unpack
 from controller.scheduling.time_slices import TimeSlices
-from federation.events.aspects import ADMISSION, AUTHORITY, EXISTENCE, SUPPLY_POLICY
+from federation.events.aspects import (
+    ACTUAL_STATE,
+    ADMISSION,
+    AUTHORITY,
+    EXISTENCE,
+    LINK_STATE,
+    SUPPLY_POLICY,
+)
 from federation.events.codec import aspect_named
 from federation.events.identifiers import Key
 from federation.state.scan import Scan
@@ -46,6 +57,9 @@ SLICE = 4
 
 #: The same for background work. This takes about half a millisecond, which does not delay calls noticeably.
 BACKGROUND_SLICE = 2
+
+#: How many nodes get their observed fields in the time in which one is read.
+OBSERVED_PER_READ = 8
 
 #: Rows handled in one slice when most nodes share a comparison. This takes slightly more than a millisecond.
 MAX_COMPARED_AT_ONCE = 512
@@ -61,6 +75,12 @@ MAX_WAIT_S = 0.25
 
 #: Seconds between two checks for expired waivers.
 TICK_S = 1.0
+
+#: Is told of rows that were brought up to date, and what may have changed for their nodes.
+RowListener = Callable[[npt.NDArray[np.int64], Change], None]
+
+#: Aspects whose commits do not have a node read again.
+_NOT_READ = frozenset({*HISTORY_ASPECTS, *OBSERVED_ASPECTS})
 
 
 class ViewFreshness(NamedTuple):
@@ -83,6 +103,8 @@ class LiveColumns:
         self.columns = NodeColumns()
         self.oldest_reports = OldestReports(self.columns)
         self.tree = DomainTree(state)
+        #: Whether all rows were up to date at some time since the start.
+        self.has_caught_up = False
         self._state = state
         self._changes = changes
         self._summariser = Summariser(state)
@@ -90,6 +112,9 @@ class LiveColumns:
         #: Nodes that must be read again, oldest first. In a plain dict, each slice would search past all entries that
         #: were removed before. With a million nodes, that takes longer than reading them.
         self._dirty: OrderedDict[str, None] = OrderedDict()
+        #: Nodes with a new report (MEASUREMENTS, until it is seen to hold more) or a new link state (FACTS).
+        self._observed: OrderedDict[str, Change] = OrderedDict()
+        self._row_listeners: list[RowListener] = []
         #: Domains whose subtree must be read or compared again.
         self._dirty_domains: dict[str, int] = {}
         #: Nodes that do not exist and have no row. This is not saved yet.
@@ -106,7 +131,6 @@ class LiveColumns:
         self.begin()
         background = TimeSlices()
         self._wake.set()
-        is_behind = True
         while True:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._wake.wait(), TICK_S)
@@ -114,16 +138,22 @@ class LiveColumns:
             self.columns.mark_ended(self._now_ms())
             while True:
                 began_s = time.monotonic()
-                if not self.work(SLICE if is_behind else BACKGROUND_SLICE):
+                if not self.work(BACKGROUND_SLICE if self.has_caught_up else SLICE):
                     break
                 spent_s = time.monotonic() - began_s
                 # After a start, unread nodes are missing from all answers, so they are read as fast as possible. Later,
                 # a node that was read is likely to change again before a caller needs it, so there is no hurry.
-                if is_behind:
-                    await asyncio.sleep(0)
-                else:
-                    await background.rest(spent_s)
-            is_behind = False
+                await (background.rest(spent_s) if self.has_caught_up else asyncio.sleep(0))
+            self.has_caught_up = True
+
+    @contextlib.contextmanager
+    def listen(self, listener: RowListener) -> Iterator[None]:
+        """Calls a function whenever rows were brought up to date, until the block ends. It must be quick."""
+        self._row_listeners.append(listener)
+        try:
+            yield
+        finally:
+            self._row_listeners.remove(listener)
 
     def begin(self) -> None:
         """Schedules all nodes to be read, and starts to note what commits touch."""
@@ -231,11 +261,11 @@ class LiveColumns:
         absent = list(islice(self._absent, limit - len(rows)))
         for subject in absent:
             del self._absent[subject]
-        domains_of, dirty = self._state.domains_of_subject, self._dirty
+        domains_of = self._state.domains_of_subject
         to_save = []
         for subject, (summary, basis) in chain(pairs, ((s, (None, Basis())) for s in absent)):
             domains = domains_of.get(subject, ())
-            if len(domains) == 1 and subject not in dirty:
+            if len(domains) == 1 and not self.is_touched(subject):
                 to_save.append((domains[0], subject, summary, basis))
         return lambda: ((d, subject, pack(summary, b)) for d, subject, summary, b in to_save)
 
@@ -253,21 +283,24 @@ class LiveColumns:
         """Returns how current the columns are."""
         self._mark_dirty_domains()
         stale = int(np.count_nonzero(self.columns.column("stale")))
-        pending = len(self._dirty) + self._unread_count + stale
+        pending = len(self._dirty) + len(self._observed) + self._unread_count + stale
         return ViewFreshness(self._state.next_offset, pending)
+
+    def is_touched(self, subject: str) -> bool:
+        """Tells whether a commit has touched a node since it was read."""
+        return subject in self._dirty or subject in self._observed
 
     def read_now(self, subject: str) -> int | None:
         """Reads one node again. Returns its row, or None if it has none."""
-        self._dirty.pop(subject, None)
         self._read([subject])
         return self.columns.ids.row_of(subject.partition("/")[2])
 
     def work(self, limit: int) -> bool:
-        """Reads at most `limit` nodes again. Returns whether there is more to do."""
+        """Does about as much as it takes to read `limit` nodes twice. Returns whether there is more to do."""
         self._mark_dirty_domains()
+        if self._observed:
+            self._observe(dict(islice(self._observed.items(), limit * OBSERVED_PER_READ)))
         touched = list(islice(self._dirty, limit))
-        for subject in touched:
-            del self._dirty[subject]
         if self._unread is not None:
             unread = list(islice(self._unread, limit - len(touched)))
             touched += unread
@@ -280,75 +313,57 @@ class LiveColumns:
             stale = self.columns.stale_rows(READ, limit - done)
             self._notify(self._read(self.columns.subjects(stale)))
             done += len(stale)
-        return done == limit or self._compare(limit)
+        return done == limit or self._compare(limit) or bool(self._observed)
+
+    def _observe(self, changes: dict[str, Change]) -> None:
+        """Computes the observed fields of some nodes. Those for which that is not enough are left to be read."""
+        columns, facts = self.columns, self._scan(changes)
+        domains, domain_codes = columns.values["domain"].values, columns.column("domain")
+        present, digests, has_limits = map(
+            columns.column, ("present", "report_digest", "has_limits")
+        )
+        rows: dict[Change, list[int]] = {}
+        values: dict[int, dict[str, Any]] = {}
+        for subject, change in changes.items():
+            del self._observed[subject]
+            row, fields = columns.ids.row_of(subject.partition("/")[2]), None
+            if row is not None and present[row] and subject not in self._dirty:
+                with contextlib.suppress(Exception):  # `_read` meets it again, and logs it.
+                    fields = observed_fields(facts, domains[domain_codes[row]], subject)
+            if (
+                row is None
+                or fields is None
+                or fields["report_digest"] != digests[row]
+                or (has_limits[row] and Change.MEASUREMENTS in change)
+            ):
+                self._dirty[subject] = None
+            else:
+                values[row] = fields
+                rows.setdefault(change, []).append(row)
+        if values:
+            columns.put_fields(np.array(list(values)), list(values.values()))
+        for change, its_rows in rows.items():
+            self._tell(np.array(its_rows), change)
 
     def _compare(self, limit: int) -> bool:
         """Compares nodes again, with at most `limit` new comparisons. Returns whether there is more to do."""
-        columns, comparisons = self.columns, self._summariser.comparisons
-        rows = columns.stale_rows(COMPARE, self._compare_batch_size)
+        rows = self.columns.stale_rows(COMPARE, self._compare_batch_size)
         if not len(rows):
             return False
-        to_notify: list[str] = []
-        results, members, domain_inputs = [], [], []
-        reads = 0
-        for (cache_key, code), group in self._group_by_cache_key(rows).items():
-            comparison = comparisons.get(cache_key)
-            if comparison is None and reads < limit:
-                reads += 1
-                to_notify += self._read(self.columns.subjects(group[:1]))
-                comparison = comparisons.get(cache_key)
-                if comparison is None:
-                    self.columns.read_again(group[1:])
-            if comparison is not None:
-                results.append(comparison)
-                members.append(group)
-                domain_inputs.append(code)
-        if results:
-            sizes = [len(group) for group in members]
-            changed = columns.put_comparisons(
-                np.concatenate(members),
-                np.repeat(np.arange(len(results)), sizes),
-                results,
-                np.repeat(np.array(domain_inputs, np.int32), sizes),
-            )
-            to_notify += self.columns.subjects(changed)
-        self._notify(to_notify)
-        at_once = self._compare_batch_size * 2 if reads < limit else self._compare_batch_size // 2
-        self._compare_batch_size = min(max(at_once, SLICE), MAX_COMPARED_AT_ONCE)
+        result = compare_rows(self.columns, self._summariser, rows, self._read, limit)
+        self._tell(result.rows, Change.POLICIES)
+        self._notify(result.changed)
+        size = self._compare_batch_size
+        size = size * 2 if result.reads < limit else size // 2
+        self._compare_batch_size = min(max(size, SLICE), MAX_COMPARED_AT_ONCE)
         return True
-
-    def _group_by_cache_key(
-        self, rows: npt.NDArray[np.int64]
-    ) -> dict[tuple[DriftCacheKey, int], npt.NDArray[np.int64]]:
-        """Groups rows by what their comparison depends on, and by the code of their domain's inputs."""
-        columns, inputs_cache = self.columns, self._summariser.domain_inputs
-        domains, tags = columns.values["domain"].values, columns.values["tags"].values
-        domain_inputs = {
-            code: inputs_cache.of(domains[code])
-            for code in np.unique(columns.column("domain", rows)).tolist()
-        }
-        groups: dict[tuple[DriftCacheKey, int], list[int]] = {}
-        for row, domain, inputs, code in zip(
-            rows.tolist(),
-            columns.column("domain", rows).tolist(),
-            columns.column("inputs", rows).tolist(),
-            columns.column("tags", rows).tolist(),
-            strict=True,
-        ):
-            current = domain_inputs[domain]
-            key = (
-                inputs_cache.cache_key(current, inputs, tags[code]),
-                columns.domain_inputs.code(current),
-            )
-            groups.setdefault(key, []).append(row)
-        return {key: np.array(group) for key, group in groups.items()}
 
     def pending(self) -> Iterator[str] | None:
         """Returns the nodes that must be read again, or None while some were never read."""
         if self._unread is not None or not self._started:
             return None
         stale = np.flatnonzero(self.columns.column("stale"))
-        return chain(list(self._dirty), self.columns.subjects(stale))
+        return chain([*self._dirty, *self._observed], self.columns.subjects(stale))
 
     def outdated(self) -> list[str] | None:
         """Like `pending`, but without the nodes of which only the comparison with their policies is outdated."""
@@ -356,7 +371,17 @@ class LiveColumns:
             return None
         self._mark_dirty_domains()
         stale = self.columns.stale_rows(READ, len(self.columns))
-        return [*self._dirty, *self.columns.subjects(stale)]
+        return [*self._dirty, *self._observed, *self.columns.subjects(stale)]
+
+    def _tell(self, rows: npt.NDArray[np.int64], change: Change) -> None:
+        for listener in self._row_listeners:
+            listener(rows, change)
+
+    def _scan(self, subjects: Iterable[str]) -> Scan:
+        try:
+            return Scan(self._state, subjects)
+        except StoreDamaged:
+            return Scan(self._state)  # Each node that cannot be read is then left out.
 
     def _notify(self, changed: list[str]) -> None:
         """Notifies watchers of nodes whose computed values changed without a commit to them."""
@@ -368,13 +393,14 @@ class LiveColumns:
     def _read(self, subjects: Iterable[str]) -> list[str]:
         """Reads nodes again and returns those that changed. Nodes that are not in memory are not loaded into it."""
         subjects = list(subjects)
-        try:
-            facts = Scan(self._state, subjects)
-        except StoreDamaged:
-            facts = Scan(self._state)  # Below, each node that cannot be read is left out.
+        if not subjects:
+            return []
+        facts = self._scan(subjects)
         analyzer = DriftAnalyzer(facts, self._now_ms())
-        changed = []
+        changed, rows = [], []
         for subject in subjects:
+            self._dirty.pop(subject, None)
+            self._observed.pop(subject, None)
             node_id = subject.partition("/")[2]
             try:
                 node_at = find_node(facts, subject)
@@ -389,10 +415,12 @@ class LiveColumns:
                 continue
             if self.columns.put(node_id, summary, basis):
                 changed.append(subject)
-            if summary is None and self.columns.ids.row_of(node_id) is None:
+            if (row := self.columns.ids.row_of(node_id)) is None:
                 self._absent[subject] = None
             else:
                 self._absent.pop(subject, None)
+                rows.append(row)
+        self._tell(np.array(rows, np.int64), Change.FACTS)
         return changed
 
     def _subjects(self) -> Iterator[str]:
@@ -422,9 +450,13 @@ class LiveColumns:
         if not self._started:
             self.tree.forget()
             return
-        dirty = self._dirty
-        for subject in applied.nodes(without=HISTORY_ASPECTS):
+        dirty, observed = self._dirty, self._observed
+        for subject in applied.nodes(without=_NOT_READ):
             dirty[subject] = None
+        for aspect, change in ((ACTUAL_STATE, Change.MEASUREMENTS), (LINK_STATE, Change.FACTS)):
+            for subject in applied.nodes_with(aspect):
+                if observed.setdefault(subject, change) is not change:
+                    observed[subject] |= change
         for key in applied.except_nodes():
             subject = key.subject
             if subject.startswith("policies/"):
@@ -438,7 +470,7 @@ class LiveColumns:
                     self._dirty_domains[key.domain] = READ
             elif key.aspect == EXISTENCE:
                 self._forget_tree()
-        if dirty or self._dirty_domains:
+        if dirty or observed or self._dirty_domains:
             self._wake.set()
 
     def _forget_tree(self) -> None:

@@ -4,6 +4,10 @@ A summary does not depend on the time at which it is made, with one exception: a
 so does a measured date that leaves its limit. `valid_until_ms` tells when. The age of a report, and whether a mode is
 still valid, are computed when it is read. Saved summaries are loaded at the next start. So all releases with the same
 `SUMMARY_VERSION` must make the same summary from the same facts.
+
+Most commits bring only measurements or a link state. The fields that follow from these are the *observed* ones, and can
+be computed alone. The code for the other fields gets neither, so it cannot depend on them by mistake. Only the drift
+reads measurements too, where `has_limits` is set.
 """
 
 from __future__ import annotations
@@ -12,7 +16,7 @@ import hashlib
 import sys
 from collections.abc import Callable
 from functools import reduce
-from operator import attrgetter, itemgetter
+from operator import attrgetter
 from typing import Annotated, Any, Final, NamedTuple
 
 from controller.fleet.attestation.record import state_in
@@ -31,7 +35,9 @@ from controller.fleet.supply.admission_policy import main_component
 from controller.fleet.twin.change_rules import DEFAULT_UPDATE_S, usual_update_s
 from controller.fleet.twin.connectivity import unchanged_until_ms
 from controller.fleet.twin.drift import DriftAnalyzer
+from controller.fleet.twin.measurements import clear_measurements, digest_of_report, is_measured
 from controller.fleet.twin.node import NODE_ASPECTS, NodeAt, any_unconfirmed
+from controller.fleet.twin.updates import UNSUCCESSFUL_STATES
 from controller.readmodel.column_types import (
     NEVER,
     EnumNumber,
@@ -49,7 +55,6 @@ from controller.readmodel.drift_cache import (
     Basis,
     Comparison,
     Comparisons,
-    DomainInputs,
     DomainInputsCache,
     comparison_of,
     inputs_of,
@@ -67,12 +72,12 @@ from federation.events.aspects import (
     RETURN_INCIDENT,
 )
 from federation.events.identifiers import Aspect, Key
+from federation.state.scan import Scan
 from federation.state.state import State
-from souverix.internal.v1 import snapshot_pb2
 from souverix.v1 import node_pb2
 
 #: Increase this whenever the same facts lead to another summary, for instance after a change of the drift rules.
-SUMMARY_VERSION = 5
+SUMMARY_VERSION = 6
 
 #: Largest difference of a node's clock that is kept. It is 68 years, and far beyond any limit.
 MAX_AHEAD_S = 2**31 - 1
@@ -117,7 +122,7 @@ class NodeSummary(NamedTuple):
             "desired_state.target_version", "declared_version", compared_as=_VERSION, copied=True
         ),
     ] = ""
-    #: From here to `drift_unknown`: the fields of `Comparison`.
+    #: From here to `has_limits`: the fields of `Comparison`.
     effective_version: Annotated[
         str,
         Field(
@@ -136,6 +141,17 @@ class NodeSummary(NamedTuple):
     drift_objects: Annotated[UInt32, Field("drift.drifting_object_count", "drift_objects")] = 0
     drift_waived: Annotated[UInt32, Field("drift.waived_objects")] = 0
     drift_unknown: UInt8 = 0
+    drift_policies_ms: Int64 = NEVER
+    drifts_from_own: bool = False
+    has_limits: bool = False
+    #: When the node's own desired state took effect.
+    desired_ms: Int64 = NEVER
+    #: When the node last applied something, by its own clock.
+    applied_ms: Int64 = NEVER
+    #: When its last report took effect.
+    report_ms: Int64 = NEVER
+    #: Hash of that report without its measurements.
+    report_digest: Int64 = 0
     #: Until when the last report describes the node, as `controller/fleet/twin/connectivity.py` says.
     unchanged_until_ms: Int64 = NEVER
     #: How far the node's clock was ahead when its last report took effect, in whole seconds away from zero.
@@ -163,6 +179,8 @@ class NodeSummary(NamedTuple):
     batch_id: Annotated[str, Field("spec.hardware.batch_id", "hardware.batch_id", copied=True)] = ""
     #: The last update of a component failed, and the previous version could not be put back.
     update_stuck: bool = False
+    #: The last update of a component ended without success.
+    update_unsuccessful: bool = False
     #: 255 if it is not reported. That is above every limit, so a node without a battery is never held back.
     battery_pct: Annotated[
         UInt8,
@@ -196,15 +214,18 @@ def summarise(
     domain, subject = node_at.home.domain, node_at.subject
     values = siblings_by_key(facts, domain, subject, NODE_ASPECTS)
     winners = winners_of(facts, values)
-    bodies: Bodies = {
+    bodies: Any = {
         aspect: write.body() for aspect, write in winners.items() if aspect in _READ_ASPECTS
     }
+    fields = _take_observed(facts, domain, subject, winners, bodies)
     if compare is not None:
         compared, valid_until_ms = compare(bodies)
     else:
         drift = analyzer.drift_of(node_at)
-        compared, valid_until_ms = comparison_of(drift), drift.valid_until_ms
-    fields = _copied(bodies) | _derived(bodies) | _times(facts, domain, subject, winners, bodies)
+        compared, valid_until_ms = comparison_of(facts, subject, drift), drift.valid_until_ms
+    fields |= _copied(_STEADY_READERS, bodies) | _derived(bodies)
+    if (desired := winners.get(DESIRED_STATE)) is not None:
+        fields["desired_ms"] = effective_ms(facts, Key(domain, subject, DESIRED_STATE), desired)
     return NodeSummary(
         domain=domain,
         unconfirmed=any_unconfirmed(facts, domain, winners),
@@ -214,6 +235,21 @@ def summarise(
         **fields,
         **compared._asdict(),
     )
+
+
+def observed_fields(facts: Scan, domain: str, subject: str) -> dict[str, Any] | None:
+    """Returns the observed fields of an existing node by name, or None if it has concurrent values.
+
+    If only its link state and its report have changed, and `report_digest` has not, then no other field has.
+    """
+    winners: Any = {}
+    for aspect, siblings in facts.aspects(domain, subject).items():
+        if len(siblings) > 1:
+            return None
+        if aspect in _NODE_ASPECTS:
+            winners[aspect] = siblings[0]
+    bodies: Any = {each: winners[each].body() for each in OBSERVED_ASPECTS if each in winners}
+    return _take_observed(facts, domain, subject, winners, bodies)
 
 
 class Summariser:
@@ -241,7 +277,7 @@ class Summariser:
             if comparison is not None:
                 return comparison, sys.maxsize
             drift = analyzer.drift_of(node_at)
-            comparison = comparison_of(drift)
+            comparison = comparison_of(facts, node_at.subject, drift)
             if drift.has_limits:
                 inputs = UNSHARED
             else:
@@ -252,6 +288,10 @@ class Summariser:
         return summary, Basis(domain_inputs, inputs)
 
 
+#: The aspects that `observed_fields` reads.
+OBSERVED_ASPECTS: Final[tuple[Aspect, ...]] = (ACTUAL_STATE, LINK_STATE)
+
+_NODE_ASPECTS = frozenset(NODE_ASPECTS)
 _READ_ASPECTS = frozenset({
     EXISTENCE, NODE_SPEC, DESIRED_STATE, ACTUAL_STATE, LIFECYCLE, LINK_STATE,
     DRIFT_WAIVER, RETURN_INCIDENT, ATTESTATION, DROPPED_REPORTS,
@@ -268,7 +308,10 @@ _PARTS: Final[dict[str, Aspect]] = {
 }
 
 
-def _reader(field: Field) -> tuple[str, Aspect, Callable[[Any], Any]]:
+_Reader = tuple[str, Aspect, Callable[[Any], Any]]
+
+
+def _reader(field: Field) -> _Reader:
     """Returns the column of a copied field, its aspect, and a function that reads it from a value of that aspect."""
     (prefix,) = (prefix for prefix in _PARTS if field.path.startswith(prefix))
     path = field.path.removeprefix(prefix)
@@ -286,27 +329,49 @@ def _reader(field: Field) -> tuple[str, Aspect, Callable[[Any], Any]]:
     return field.column, _PARTS[prefix], read
 
 
-_READERS: Final = [_reader(field) for column in COLUMNS for field in column.fields if field.copied]
+def _is_observed(field: Field) -> bool:
+    return field.path.startswith("connectivity.link.") or any(map(is_measured, field.descriptors))
 
 
-def _copied(bodies: Bodies) -> dict[str, Any]:
-    return {column: read(bodies[aspect]) for column, aspect, read in _READERS if aspect in bodies}
+_COPIED: Final = [field for column in COLUMNS for field in column.fields if field.copied]
+_STEADY_READERS: Final = [_reader(field) for field in _COPIED if not _is_observed(field)]
+_OBSERVED_READERS: Final = [_reader(field) for field in _COPIED if _is_observed(field)]
+
+#: The observed fields with their defaults: the copied ones, and those that `_take_observed` derives.
+_OBSERVED: Final = {
+    name: NodeSummary._field_defaults[name]
+    for name in (
+        *(column for column, _, _ in _OBSERVED_READERS),
+        *("report_ms", "report_digest", "unchanged_until_ms", "clock_ahead_s"),
+        *("mode_since_ms", "update_ms"),
+    )
+}
+
+
+def _copied(readers: list[_Reader], bodies: Bodies) -> dict[str, Any]:
+    return {column: read(bodies[aspect]) for column, aspect, read in readers if aspect in bodies}
 
 
 def _derived(bodies: Bodies) -> dict[str, Any]:
     fields: dict[str, Any] = {}
     spec, actual = bodies.get(NODE_SPEC), bodies.get(ACTUAL_STATE)
     incident, attested = bodies.get(RETURN_INCIDENT), bodies.get(ATTESTATION)
+    existence = bodies.get(EXISTENCE)
+    if existence is not None and existence.HasField("time"):
+        fields["create_ms"] = existence.time.ToMilliseconds()
     if spec is not None:
         fields["tags"] = tuple(sorted(set(spec.tags)))
         fields["labels"] = tuple(sorted(spec.labels.items()))
         fields["serial_hash"] = hash_of(spec.hardware.serial)
     if actual is not None:
         fields["release"] = (actual.reported_version, actual.config_hash, actual.policy_version)
+        if actual.HasField("last_applied_time"):
+            fields["applied_ms"] = actual.last_applied_time.ToMilliseconds()
         if actual.components:
             fields["usual_update_s"] = usual_update_s(actual)
-            last = (update for each in actual.components for update in each.updates[:1])
-            fields["update_stuck"] = any(u.state == node_pb2.UPDATE_STATE_STUCK for u in last)
+            last = {update.state for each in actual.components for update in each.updates[:1]}
+            fields["update_stuck"] = node_pb2.UPDATE_STATE_STUCK in last
+            fields["update_unsuccessful"] = not last.isdisjoint(UNSUCCESSFUL_STATES)
     if DROPPED_REPORTS in bodies or (
         incident is not None and not incident.HasField("resolve_time")
     ):
@@ -318,30 +383,28 @@ def _derived(bodies: Bodies) -> dict[str, Any]:
     return fields
 
 
-def _times(
-    facts: Facts, domain: str, subject: str, winners: Winners, bodies: Bodies
-) -> dict[str, int]:
-    times: dict[str, int] = {}
-    link, existence = bodies.get(LINK_STATE), bodies.get(EXISTENCE)
-    report = winners.get(ACTUAL_STATE)
+def _take_observed(
+    facts: Facts, domain: str, subject: str, winners: Winners, bodies: dict[Aspect, Any]
+) -> dict[str, Any]:
+    """Returns the observed fields, and removes the link state and the measurements from `bodies`."""
+    fields = _OBSERVED | _copied(_OBSERVED_READERS, bodies)
+    link, report = bodies.pop(LINK_STATE, None), bodies.get(ACTUAL_STATE)
     if report is not None:
-        report_ms = effective_ms(facts, Key(domain, subject, ACTUAL_STATE), report)
-        times["unchanged_until_ms"] = unchanged_until_ms(link, report_ms)
-        reported_ms = optional_ms(bodies[ACTUAL_STATE], "report_time")
-        times["clock_ahead_s"] = (
-            _seconds_ahead(reported_ms, report_ms) if reported_ms is not None else 0
-        )
+        key = Key(domain, subject, ACTUAL_STATE)
+        fields["report_ms"] = report_ms = effective_ms(facts, key, winners[ACTUAL_STATE])
+        fields["unchanged_until_ms"] = unchanged_until_ms(link, report_ms)
+        if (reported_ms := optional_ms(report, "report_time")) is not None:
+            fields["clock_ahead_s"] = _seconds_ahead(reported_ms, report_ms)
+        clear_measurements(report)
+        fields["report_digest"] = digest_of_report(report)
     if link is not None:
         since_ms = optional_ms(link, "since")
         if since_ms is None:
-            key = Key(domain, subject, LINK_STATE)
-            since_ms = effective_ms(facts, key, winners[LINK_STATE])
-        times["mode_since_ms"] = since_ms
-    if existence is not None and existence.HasField("time"):
-        times["create_ms"] = existence.time.ToMilliseconds()
+            since_ms = effective_ms(facts, Key(domain, subject, LINK_STATE), winners[LINK_STATE])
+        fields["mode_since_ms"] = since_ms
     if winners:
-        times["update_ms"] = updated_ms(facts, domain, subject, winners)
-    return times
+        fields["update_ms"] = updated_ms(facts, domain, subject, winners)
+    return fields
 
 
 def _seconds_ahead(reported_ms: int, effective_at_ms: int) -> int:
@@ -349,67 +412,3 @@ def _seconds_ahead(reported_ms: int, effective_at_ms: int) -> int:
     ahead_ms = reported_ms - effective_at_ms
     seconds = -(-abs(ahead_ms) // 1000)
     return min(seconds, MAX_AHEAD_S) * (1 if ahead_ms > 0 else -1)
-
-
-#: Fields whose stored form differs. `pack` and `unpack` convert them.
-_CONVERTED = ("domain", "tags", "labels", "release")
-
-_PLAIN = [name for name in NodeSummary._fields if name not in _CONVERTED]
-_plain_of = attrgetter(*_PLAIN)
-
-#: Plain fields that are stored only if they differ from their default: name, default, and index in `_PLAIN`.
-_OPTIONAL = [
-    (name, NodeSummary._field_defaults[name], index)
-    for index, name in enumerate(_PLAIN)
-    if snapshot_pb2.StoredSummary.DESCRIPTOR.fields_by_name[name].has_presence
-]
-
-#: Puts the values of plain fields, followed by those of converted ones, into the order of a summary.
-_in_order = itemgetter(*map([*_PLAIN, *_CONVERTED].index, NodeSummary._fields))
-
-_STORED = [(field.name, field.number) for field in snapshot_pb2.StoredSummary.DESCRIPTOR.fields]
-_RULES = repr((SUMMARY_VERSION, NodeSummary._fields, _STORED))
-
-#: Name of the format. It changes with the stored fields and their meaning. Summaries of another format cannot be used.
-FORM = hashlib.sha256(_RULES.encode()).hexdigest()[:16]
-
-
-def pack(summary: NodeSummary | None, basis: Basis) -> bytes:
-    """Returns the stored form of a summary, or b"" for a node that does not exist."""
-    if summary is None:
-        return b""
-    fields = dict(zip(_PLAIN, _plain_of(summary), strict=True))
-    for name, default, _ in _OPTIONAL:
-        if fields[name] == default:
-            del fields[name]
-    version, config_hash, policy_version = summary.release
-    return snapshot_pb2.StoredSummary(
-        tags=summary.tags,
-        labels=[text for label in summary.labels for text in label],
-        reported_version=version,
-        config_hash=config_hash,
-        policy_version=policy_version,
-        inputs=basis.inputs,
-        policies=basis.domain_inputs.policies,
-        admissions=basis.domain_inputs.timestamp_caps,
-        gated=basis.domain_inputs.has_supply_policy,
-        **fields,
-    ).SerializeToString()
-
-
-def unpack(domain: str, data: bytes) -> tuple[NodeSummary, Basis]:
-    """Returns the summary from its stored form. Raises `DecodeError`."""
-    stored = snapshot_pb2.StoredSummary.FromString(data)
-    labels = stored.labels
-    values = [
-        *_plain_of(stored),
-        domain,
-        tuple(stored.tags),
-        tuple(zip(labels[::2], labels[1::2], strict=True)) if labels else (),
-        (stored.reported_version, stored.config_hash, stored.policy_version),
-    ]
-    for name, default, index in _OPTIONAL:
-        if not values[index] and not stored.HasField(name):
-            values[index] = default
-    domain_inputs = DomainInputs(stored.policies, stored.admissions, stored.gated)
-    return NodeSummary._make(_in_order(values)), Basis(domain_inputs, stored.inputs)

@@ -79,6 +79,10 @@ class WorkQueue(Generic[K]):
         self._scans[scan] = None
         self._wake.set()
 
+    def wake(self) -> None:
+        """Ends the next `wait` after its pause, for work that is kept elsewhere."""
+        self._wake.set()
+
     def clear(self) -> None:
         """Removes all keys."""
         for collection in (self._ready, self._order, self._delayed, self._scans, self._retries):

@@ -85,6 +85,10 @@ class Applied:
                 found += subjects
         return found
 
+    def nodes_with(self, aspect: Aspect) -> list[str]:
+        """Returns the subjects of the nodes of which one aspect changed. Do not modify the result."""
+        return self._grouped().nodes.get(aspect, [])
+
     def except_nodes(self) -> list[Key]:
         """Returns the changed keys that are not about nodes. Do not modify the result."""
         return self._grouped().others

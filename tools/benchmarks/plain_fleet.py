@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from controller.fleet.twin.versions import read_version
-from controller.readmodel.node_summary import unpack
+from controller.readmodel.stored_summary import unpack
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import connectivity_pb2, drift_pb2, lifecycle_pb2, node_pb2
 from tools.benchmarks.fleet import NodeFacts, region_of

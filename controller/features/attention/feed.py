@@ -1,47 +1,50 @@
 """Keeps the attention queue current. The checks are in `checks/` and `probes/`.
 
-A commit adds the sources of conditions that it touched to a work queue. They are evaluated later, in short slices
-between calls. If a policy affects many nodes, the columns of the read model tell which ones changed. At the start, the
-columns also tell which nodes may need attention. These candidates are checked one by one, and until then the queue
-reports that it is incomplete.
+Nodes are followed through the columns of the read model, which tell what has changed for which rows. `screening.py`
+checks these rows in bulk. What it cannot decide, and all other sources that a commit touched, wait in a work queue.
+All this is done in short slices between calls. While anything waits, the queue reports that it is incomplete.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
+import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from itertools import chain, islice
+from itertools import islice
 
-from controller.features.attention.candidates import attesting_nodes, candidate_nodes, expired_nodes
+import numpy as np
+
 from controller.features.attention.catalogue import declared
-from controller.features.attention.checks.drift import NODE_DRIFT, WAIVER_EXPIRING
-from controller.features.attention.checks.trust import SUPPLY_CHAIN_VIOLATION
+from controller.features.attention.checks.trust import check_attestation, check_supply_chain
 from controller.features.attention.conditions import AttentionKind, CheckResult, Condition
+from controller.features.attention.node_check import NodeCheck
 from controller.features.attention.probe import Probe, ProbeContext
 from controller.features.attention.queue import AttentionQueue
 from controller.features.attention.scores import weight_of
+from controller.features.attention.screening import Rows, Screening
 from controller.features.attention.sources import FactSources
 from controller.fleet.attention.rules import Limits, Weights
 from controller.fleet.attention.signals import Signals
-from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.twin.measurements import Change
+from controller.readmodel.live_columns import SLICE
 from controller.replica.replica import Replica
 from controller.scheduling.deadline_queue import DeadlineQueue
 from controller.scheduling.steady_clock import wall_clock_ms
-from controller.scheduling.work_queue import Scan, WorkQueue
+from controller.scheduling.time_slices import TimeSlices
+from controller.scheduling.work_queue import MAX_COUNTED_S, WorkQueue
 from controller.sync.links import PeerView
 from controller.telemetry import catalogue
 from controller.telemetry.catalogue import GaugeValue
 from federation.events.aspects import ATTENTION_MARK, ATTESTATION_POLICY, SUPPLY_POLICY
 from federation.state.state import Applied
-from souverix.v1 import artifact_pb2
 
 #: Pause between two rounds of work on touched sources. An operator who watches the screen sees no delay.
 PAUSE_S = 0.2
 
-#: Seconds between two runs of the probes, and between two scans for expired attestations.
+#: Seconds between two runs of the probes.
 SWEEP_S = 2.0
 
 #: The same for slow probes.
@@ -50,6 +53,15 @@ SLOW_SWEEP_S = 30.0
 #: Sources that one call evaluates first, so that it sees the writes just before it. This takes about five milliseconds.
 #: The rest is done in the background.
 MAX_SETTLED = 32
+
+#: Rows that are screened in one slice. This takes one or two milliseconds.
+SCREENED_AT_ONCE = 256
+
+#: Single items that get their texts in one slice. This takes about a millisecond.
+DESCRIBED_AT_ONCE = 4
+
+#: The source that has all nodes screened: at the start, and after a failure.
+_ALL_NODES = "all nodes"
 
 _PROBES = declared(Probe)
 
@@ -70,26 +82,34 @@ class AttentionFeed:
         self.queue = AttentionQueue(self._describe, replica.config.attention.group_above)
         self._facts = FactSources(self._state, replica.histories.of, self._limits, self._domain)
         errors = replica.telemetry.instrument(catalogue.RECONCILE_ERRORS)
-        #: Sources of conditions, and the names of `_periodic_sources`.
+        #: Sources of conditions, and the names of `_named_sources`.
         self._sources: WorkQueue[str] = WorkQueue(type(self).__name__, errors)
-        self._periodic_sources: dict[str, Callable[[int], CheckResult]] = {
+        self._nodes = replica.nodes
+        self._screening = Screening(
+            self._nodes.columns, self.queue, self.is_enabled, self._sources.add_all
+        )
+        self._named_sources: dict[str, Callable[[int], CheckResult]] = {
             "probes": partial(self._run_probes, slow=False),
             "slow probes": partial(self._run_probes, slow=True),
-            "columns": self._scan_columns,
+            _ALL_NODES: self._mark_all_nodes,
         }
         #: When sources must be evaluated although nothing is written, in milliseconds since the epoch.
         self._requeued: DeadlineQueue[str] = DeadlineQueue()
-        #: For each scan, the domains in which something changed that it looks for.
-        self._changed_in: dict[Scan[str], set[str]] = {}
-        #: Time up to which expired verifications have been searched; 0 before the columns hold all nodes.
-        self._scanned_until_ms = 0
+        #: For some checks of nodes, the domains below which something changed that only they read.
+        self._changed_below: dict[NodeCheck, set[str]] = {}
         self._changed = asyncio.Event()
-        self._complete = False
+        #: Whether everything was evaluated at some time since the start. Until then, a missing item may not have ended.
+        self.has_caught_up = False
 
     @property
     def complete(self) -> bool:
-        """Returns whether everything known has been evaluated since the start."""
-        return self._complete
+        """Returns whether the items show everything that this replica knows."""
+        return self.has_caught_up and self._is_idle and not self._nodes.freshness().pending
+
+    @property
+    def _is_idle(self) -> bool:
+        is_screened = self._screening.is_idle and not self._changed_below
+        return is_screened and self._sources.is_idle and self.queue.is_refreshed
 
     def is_enabled(self, kind: AttentionKind) -> bool:
         """Returns whether a kind creates items. A kind with weight 0 creates none."""
@@ -98,25 +118,33 @@ class AttentionFeed:
     async def run(self) -> None:
         """Feeds the queue until cancelled. Starts when the log has been replayed."""
         await self._replica.replayed()
-        with self._replica.changes.listen(self._on_commit, views=True):
-            for name in self._periodic_sources:
-                self._sources.add(name)
+        slices = TimeSlices()
+        with self._replica.changes.listen(self._on_commit), self._nodes.listen(self._on_rows):
+            self._sources.add_all(self._named_sources)
             self._sources.scan(self._facts.everything)
             self._sources.scan(self._facts.of_authority)
             while True:
-                self._evaluate(self._sources.due())
-                if self._scanned_until_ms and self._sources.is_idle:
-                    self._complete = True
-                next_ms = self._requeued.next_at()
-                longest_s = (
-                    None if next_ms is None else max(0.0, (next_ms - wall_clock_ms()) / 1000)
-                )
-                await self._sources.wait(PAUSE_S, longest_s)
+                began_s = time.monotonic()
+                self._evaluate(self._sources.due(), DESCRIBED_AT_ONCE)
+                if self._is_idle:
+                    self.has_caught_up = self._nodes.has_caught_up
+                    await self._sources.wait(PAUSE_S, self._longest_wait_s())
+                else:
+                    await slices.rest(min(time.monotonic() - began_s, MAX_COUNTED_S))
+
+    def _longest_wait_s(self) -> float:
+        next_ms = min(self._requeued.next_at() or math.inf, self._screening.next_due_ms)
+        left_s = (next_ms - wall_clock_ms()) / 1000 if self.has_caught_up else 0.0
+        return min(max(0.0, left_s), SWEEP_S)
 
     async def settle(self) -> None:
         """Evaluates what earlier commits touched, up to a limit that is acceptable within a call."""
-        if self._sources.has_due:
-            self._evaluate(islice(self._sources.due(math.inf), MAX_SETTLED))
+        self._nodes.columns.mark_ended(wall_clock_ms())
+        for _ in range(MAX_SETTLED // SLICE):
+            if not self._nodes.work(SLICE):
+                break
+            await asyncio.sleep(0)
+        self._evaluate(islice(self._sources.due(math.inf), MAX_SETTLED), MAX_SETTLED)
 
     async def changed(self, timeout_s: float) -> None:
         """Waits until an item changes, for at most `timeout_s` seconds."""
@@ -140,98 +168,85 @@ class AttentionFeed:
         if applied.authority_changed:
             self._sources.scan(self._facts.of_authority)
         for domain, subject, aspect in applied.except_nodes():
-            if subject.startswith("policies/"):
-                self._scan_below(domain, self._drifting)
-            elif aspect == ATTESTATION_POLICY:
-                self._scan_below(domain, self._attesting)
+            if aspect == ATTESTATION_POLICY:
+                self._mark_below(domain, check_attestation)
             elif aspect == SUPPLY_POLICY or subject.startswith("artifacts/"):
-                self._scan_below(domain, self._under_supply_policy)
+                self._mark_below(domain, check_supply_chain)
             elif aspect == ATTENTION_MARK:
                 self.queue.touch(subject.partition("/")[2])
                 self._notify()
 
-    def _scan_below(self, domain: str, scan: Scan[str]) -> None:
-        """Schedules a scan of the nodes in a domain's subtree."""
-        self._changed_in.setdefault(scan, set()).add(domain)
-        self._sources.scan(scan)
+    def _on_rows(self, rows: Rows, change: Change) -> None:
+        self._screening.mark(rows, change)
+        self._sources.wake()
 
-    def _domains_for(self, scan: Scan[str]) -> list[str]:
-        """Returns the domains that a scan must search, each once."""
-        roots = self._changed_in.pop(scan, ())
-        return list({d: None for root in roots for d in self._state.authority.subtree_of(root)})
+    def _mark_below(self, domain: str, check: NodeCheck) -> None:
+        """Has a check run for the nodes in a domain's subtree."""
+        self._changed_below.setdefault(check, set()).add(domain)
+        self._sources.wake()
 
-    def _drifting(self) -> Iterator[str]:
-        """Yields nodes that drift already. The read model's columns tell which begin or cease to drift."""
-        for domain in self._domains_for(self._drifting):
-            for kind in (NODE_DRIFT, WAIVER_EXPIRING):
-                yield from self.queue.subjects_of(kind, domain)
-
-    def _attesting(self) -> Iterator[str]:
-        return attesting_nodes(self._replica.nodes.columns, self._domains_for(self._attesting))
-
-    def _under_supply_policy(self) -> Iterator[str]:
-        """Yields the nodes of domains with a supply policy; where it is off, the nodes that still have an item."""
-        supply_policy = AdmissionPolicy(self._state, wall_clock_ms())
-        for domain in self._domains_for(self._under_supply_policy):
-            if supply_policy.mode(domain) > artifact_pb2.ENFORCEMENT_MODE_OFF:
-                yield from self._state.subjects_of(domain, "nodes")
-            else:
-                yield from self.queue.subjects_of(SUPPLY_CHAIN_VIOLATION, domain)
+    def _mark_all_nodes(self, _now_ms: int) -> CheckResult:
+        self._screening.mark(np.arange(len(self._nodes.columns)))
+        return CheckResult()
 
     # Evaluating sources.
 
-    def _evaluate(self, sources: Iterable[str]) -> None:
+    def _evaluate(self, sources: Iterable[str], max_described: int) -> None:
         now_ms, before = wall_clock_ms(), self.queue.revision
         while (late := self._requeued.take(now_ms)) is not None:
             self._sources.add(late)
         self._facts.begin(now_ms)
+        with self._sources.attempt(_ALL_NODES):
+            self._screen(now_ms)
         for source in sources:
             with self._sources.attempt(source):
-                if source in self._periodic_sources:
-                    self._put(source, self._periodic_sources[source](now_ms))
+                if source in self._named_sources:
+                    self._put(source, self._named_sources[source](now_ms))
                 else:
-                    self._put(*self._facts.evaluate(source))
+                    self._put(*self._read(source))
                 self._sources.done(source)
-        self.queue.refresh()
+        self.queue.refresh(max_described)
         if self.queue.revision != before:
             self._notify()
+
+    def _screen(self, now_ms: int) -> None:
+        while self._changed_below:
+            check, roots = self._changed_below.popitem()
+            domains = {each for root in roots for each in self._state.authority.subtree_of(root)}
+            self._screening.mark_for(
+                np.flatnonzero(self._nodes.columns.in_domains(domains)), [check]
+            )
+        self._screening.mark_due(now_ms)
+        self._screening.run(self._facts.context, SCREENED_AT_ONCE)
+
+    def _read(self, source: str) -> tuple[str, CheckResult]:
+        """Evaluates a source by its facts."""
+        # The columns must see each report that a check sees. Else they would miss a change that the next one takes
+        # back.
+        if self._nodes.is_touched(subject := source.partition(":")[2]):
+            self._nodes.read_now(subject)
+        return self._facts.evaluate(source)
 
     def _put(self, source: str, result: CheckResult) -> None:
         if result.requeue_at_ms is None:
             self._requeued.drop(source)
         else:
             self._requeued.put(source, result.requeue_at_ms)
+        if result.conditions:
+            self._screening.note_conditions(source)
         self.queue.put(source, [c for c in result.conditions if self.is_enabled(c.kind)])
 
     def _notify(self) -> None:
         self._changed.set()
         self._changed = asyncio.Event()
 
-    def _describe(self, subject: str) -> Sequence[Condition]:
+    def _describe(self, source: str) -> Sequence[Condition]:
         conditions: list[Condition] = []
-        with self._sources.attempt(subject):
-            conditions += self._facts.evaluate(subject)[1].conditions
+        with self._sources.attempt(source):
+            conditions += self._read(source)[1].conditions
         return conditions
 
     # Sources other than facts.
-
-    def _scan_columns(self, now_ms: int) -> CheckResult:
-        """Scans for candidates once all nodes have been read into the columns, and from then on for expiries."""
-        nodes = self._replica.nodes
-        if self._scanned_until_ms:
-            self._sources.add_all(expired_nodes(nodes.columns, self._scanned_until_ms, now_ms))
-        elif (pending := nodes.pending()) is not None:
-            self._sources.scan(
-                lambda: chain(pending, candidate_nodes(nodes.columns, self._limits, now_ms))
-            )
-            for domain in self._state.authority.records:
-                self._scan_below(domain, self._under_supply_policy)
-        else:
-            self._sources.add("columns", PAUSE_S)
-            return CheckResult()
-        self._scanned_until_ms = now_ms
-        self._sources.add("columns", SWEEP_S)
-        return CheckResult()
 
     def _run_probes(self, now_ms: int, *, slow: bool) -> CheckResult:
         self._sources.add("slow probes" if slow else "probes", SLOW_SWEEP_S if slow else SWEEP_S)

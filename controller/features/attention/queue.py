@@ -1,14 +1,15 @@
 """The items of the attention queue, kept up to date condition by condition.
 
-Conditions are replaced by source: a node, a conflict, or all links. Of each kind in each domain, at most `group_above`
-conditions are shown as single items; more become one group item. So there are few items, however many nodes there are,
-and readers look only at items. Little is stored for each condition, so that a million nodes with problems fit into
-memory.
+Conditions are replaced by source: a check of a node, a conflict, or all links. Of each kind in each domain, at most
+`group_above` conditions are shown as single items; more become one group item. So there are few items, however many
+nodes there are, and readers look only at items. Little is stored for each condition, so that a million nodes with
+problems fit into memory.
 """
 
 from __future__ import annotations
 
 import heapq
+import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, fields, replace
 from datetime import UTC, datetime
@@ -44,12 +45,12 @@ class Item(Condition):
 class _Member(NamedTuple):
     """What is stored of a condition."""
 
-    severity: Severity
+    severity: int
     since_ms: int
     #: The full condition, while the members are shown as single items.
     condition: Condition | None
-    #: Its subject is its source, so `Describe` can compute the condition again.
-    is_recomputable: bool
+    #: The source from which `Describe` computes the condition again. Empty if it cannot.
+    source: str
 
 
 class _Bucket:
@@ -65,10 +66,12 @@ class _Bucket:
         self._order: list[tuple[int, str]] | None = None
 
     def put(self, subject: str, member: _Member) -> None:
-        self.drop(subject)
+        before = self.members.get(subject)
+        if before is not None:
+            self._severities[before.severity] -= 1
         self.members[subject] = member
         self._severities[member.severity] += 1
-        if self._order is not None:
+        if self._order is not None and (before is None or before.since_ms != member.since_ms):
             heapq.heappush(self._order, (member.since_ms, subject))
 
     def drop(self, subject: str) -> None:
@@ -85,7 +88,7 @@ class _Bucket:
         """Drops the full conditions to save memory. They are computed again when there are few members again."""
         if not self.is_grouped:
             for subject, member in self.members.items():
-                if member.is_recomputable:
+                if member.source:
                     self.members[subject] = member._replace(condition=None)
         self.is_grouped = True
 
@@ -105,7 +108,7 @@ class _Bucket:
         return entries
 
 
-#: Computes the conditions of a source again, for those whose texts were dropped.
+#: Computes the conditions of a source again, for those whose texts were dropped, or never made.
 Describe = Callable[[str], Iterable[Condition]]
 
 
@@ -118,7 +121,7 @@ class AttentionQueue:
         self._buckets: dict[tuple[AttentionKind, str], _Bucket] = {}
         self._causes_by_source: dict[str, tuple[Cause, ...]] = {}
         self._item_ids: dict[tuple[AttentionKind, str], tuple[str, ...]] = {}
-        self._dirty: set[tuple[AttentionKind, str]] = set()
+        self._dirty: dict[tuple[AttentionKind, str], None] = {}
         self._items: dict[str, Item] = {}
         self._revisions: dict[str, int] = {}
         #: By id: the revision at which an item ended, and its domain.
@@ -141,16 +144,26 @@ class AttentionQueue:
                 self._bucket(cause).drop(cause.subject)
         for condition in conditions:
             bucket = self._bucket(condition.cause)
-            if not condition.kind.dated:
-                condition = _as_first_seen(condition, bucket)
-            is_recomputable = source == condition.subject
-            stored = None if is_recomputable and bucket.is_grouped else condition
-            member = _Member(condition.severity, condition.since_ms, stored, is_recomputable)
-            bucket.put(condition.subject, member)
+            since_ms = _as_first_seen(condition.cause, condition.since_ms, bucket)
+            if since_ms != condition.since_ms:
+                condition = replace(condition, since_ms=since_ms)
+            own_source = source if condition.subject in (source, source.partition(":")[2]) else ""
+            stored = None if own_source and bucket.is_grouped else condition
+            bucket.put(condition.subject, _Member(condition.severity, since_ms, stored, own_source))
         if causes:
             self._causes_by_source[source] = causes
         else:
             del self._causes_by_source[source]
+
+    def put_member(self, source: str, cause: Cause, severity: int, since_ms: int) -> None:
+        """Replaces the conditions of a source by one without texts. These are computed if it becomes a single item."""
+        for previous in self._causes_by_source.get(source, ()):
+            if previous != cause:
+                self._bucket(previous).drop(previous.subject)
+        self._causes_by_source[source] = (cause,)
+        bucket = self._bucket(cause)
+        since_ms = _as_first_seen(cause, since_ms, bucket)
+        bucket.put(cause.subject, _Member(severity, since_ms, None, source))
 
     def since_of(self, cause: Cause) -> int | None:
         """Returns when a condition began, or None if it does not exist."""
@@ -174,9 +187,25 @@ class AttentionQueue:
 
     # Items.
 
-    def refresh(self) -> None:
-        """Brings the items up to date. The time grows with the number of changed kinds and domains."""
-        for bucket_key in self._dirty:
+    @property
+    def is_refreshed(self) -> bool:
+        """Whether the items show all conditions."""
+        return not self._dirty
+
+    def refresh(self, max_described: float = math.inf) -> None:
+        """Brings the items up to date. The time grows with the number of changed kinds and domains.
+
+        Once `max_described` conditions have got their texts, single items stay as they are until a later call.
+        """
+        for bucket_key in list(self._dirty):
+            bucket = self._buckets[bucket_key]
+            if len(bucket.members) <= self._group_above:
+                bucket.is_grouped = False
+                if max_described > 0:
+                    max_described -= self._describe_members(bucket_key, max_described)
+                if max_described <= 0:
+                    continue
+            del self._dirty[bucket_key]
             current = {item.id: item for item in self._items_of(bucket_key)}
             for old_id in self._item_ids.get(bucket_key, ()):
                 if old_id not in current:
@@ -190,7 +219,6 @@ class AttentionQueue:
             else:
                 self._item_ids.pop(bucket_key, None)
                 self._buckets.pop(bucket_key, None)
-        self._dirty.clear()
 
     def touch(self, id_: str) -> None:
         """Marks an item as changed, for a change that is not stored here, such as an operator's mark."""
@@ -228,8 +256,8 @@ class AttentionQueue:
             self.forgotten_revision, _ = self._ended.pop(oldest)
 
     def _bucket(self, cause: Cause) -> _Bucket:
-        bucket_key = (cause.kind, cause.domain)
-        self._dirty.add(bucket_key)
+        bucket_key = cause[:2]
+        self._dirty[bucket_key] = None
         bucket = self._buckets.get(bucket_key)
         if bucket is None:
             bucket = self._buckets[bucket_key] = _Bucket()
@@ -241,26 +269,31 @@ class AttentionQueue:
             bucket.group()
             yield _group(bucket_key, bucket)
             return
-        bucket.is_grouped = False
-        for subject, member in bucket.members.items():
-            condition = member.condition or self._rebuild_condition(
-                Cause(*bucket_key, subject), member
-            )
-            if condition is not None:
-                bucket.members[subject] = member._replace(condition=condition)
-                yield _single(condition)
+        yield from (
+            _single(m.condition) for m in bucket.members.values() if m.condition is not None
+        )
 
-    def _rebuild_condition(self, cause: Cause, member: _Member) -> Condition | None:
-        """Returns the full condition, or None if it no longer exists. `put` reports that change separately."""
-        condition = next((c for c in self._describe(cause.subject) if c.cause == cause), None)
-        return replace(condition, since_ms=member.since_ms) if condition is not None else None
+    def _describe_members(self, bucket_key: tuple[AttentionKind, str], limit: float) -> int:
+        """Gives at most `limit` members their texts. Returns how many had none."""
+        members = self._buckets[bucket_key].members
+        lacking = [(s, member) for s, member in members.items() if member.condition is None]
+        for number, (subject, member) in enumerate(lacking):
+            if number >= limit:
+                break
+            cause = Cause(*bucket_key, subject)
+            condition = next((c for c in self._describe(member.source) if c.cause == cause), None)
+            if condition is None:  # It has ended meanwhile.
+                self._buckets[bucket_key].drop(subject)
+            else:
+                condition = replace(condition, since_ms=member.since_ms)
+                members[subject] = member._replace(condition=condition)
+        return len(lacking)
 
 
-def _as_first_seen(condition: Condition, bucket: _Bucket) -> Condition:
-    member = bucket.members.get(condition.subject)
-    if member is None or member.since_ms >= condition.since_ms:
-        return condition
-    return replace(condition, since_ms=member.since_ms)
+def _as_first_seen(cause: Cause, since_ms: int, bucket: _Bucket) -> int:
+    """Returns since when a condition exists. If no fact dates it, that is when it was first seen."""
+    member = None if cause.kind.dated else bucket.members.get(cause.subject)
+    return since_ms if member is None else min(member.since_ms, since_ms)
 
 
 def _single(condition: Condition) -> Item:

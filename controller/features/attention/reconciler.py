@@ -52,7 +52,7 @@ class MarkCleaner(Reconciler[Key[attention_pb2.AttentionMark]]):
         if not self._feed.is_enabled(kind):
             return None
         is_active = self._feed.queue.is_active(Cause(kind, key.domain, mark.subject))
-        if is_active or not self._feed.complete or not self.decides(key.domain):
+        if is_active or not self._feed.has_caught_up or not self.decides(key.domain):
             return RECHECK_S
         return partial(self._end, key=key)
 

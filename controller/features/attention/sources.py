@@ -1,7 +1,7 @@
 """Runs the checks of `checks/`: finds the sources that a commit touches, and evaluates them.
 
-A source is what one evaluation covers: "nodes/{id}", or the name of a check and its target, such as
-"check_rollout/{domain}/rollouts/{id}".
+A source is what one evaluation covers: the name of a check and its target, such as "check_drift:nodes/{id}" or
+"check_rollout/{domain}/rollouts/{id}". "nodes/{id}" stands for all checks of that node.
 """
 
 from __future__ import annotations
@@ -22,8 +22,7 @@ from controller.fleet.attention.rules import Limits
 from controller.fleet.facts import Facts, authority_in, state_of
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.drift import DriftAnalyzer
-from controller.fleet.twin.node import HISTORY_ASPECTS, find_node
-from federation.events.aspects import INVENTORY
+from controller.fleet.twin.node import find_node
 from federation.state.scan import Scan
 from federation.state.state import Applied, State
 
@@ -32,8 +31,11 @@ _SUBJECT_CHECKS: Final = {check.evaluate.__name__: check for check in declared(S
 _DOMAIN_CHECKS: Final = {check.evaluate.__name__: check for check in declared(DomainCheck)}
 _TRACKERS: Final = [each for each in declared(type) if Tracker in each.__bases__]
 
-#: Aspects of a node that cause no condition.
-SILENT_ASPECTS = frozenset({INVENTORY, *HISTORY_ASPECTS})
+#: The checks of nodes, by the first part of a source.
+_NODE_CHECKS_OF: Final = {
+    "nodes": NODE_CHECKS,
+    **{f"{check.source_prefix}nodes": [check] for check in NODE_CHECKS},
+}
 
 
 class FactSources:
@@ -54,9 +56,13 @@ class FactSources:
         self._analyzer = DriftAnalyzer(facts, now_ms)
         self._supply_policy = AdmissionPolicy(facts, now_ms)
 
+    @property
+    def context(self) -> CheckContext:
+        """What checks see in this slice."""
+        return self._context
+
     def touched(self, applied: Applied) -> Iterator[str]:
-        """Yields the sources that a commit touched. Runs with every commit, so it reads no values."""
-        yield from applied.nodes(without=SILENT_ASPECTS)
+        """Yields the sources that a commit touched, except nodes. Runs with every commit, so it reads no values."""
         for domain, subject, aspect in applied.except_nodes():
             collection = subject.partition("/")[0]
             for name, subject_check in _SUBJECT_CHECKS.items():
@@ -86,8 +92,8 @@ class FactSources:
     def evaluate(self, source: str) -> tuple[str, CheckResult]:
         """Evaluates a source. Also returns the source whose conditions the result replaces, usually the same."""
         name, _, target = source.partition("/")
-        if name == "nodes":
-            return source, self._check_node(source)
+        if name in _NODE_CHECKS_OF:
+            return source, self._check_node(f"nodes/{target}", _NODE_CHECKS_OF[name])
         if name in _DOMAIN_CHECKS:
             return source, _DOMAIN_CHECKS[name].evaluate(self._context, target)
         if name in _SUBJECT_CHECKS:
@@ -99,13 +105,13 @@ class FactSources:
     def _domains(self) -> list[str]:
         return list(authority_in(self._context.facts).records)
 
-    def _check_node(self, subject: str) -> CheckResult:
+    def _check_node(self, subject: str, checks: list[NodeCheck]) -> CheckResult:
         node_at = find_node(self._node_context.facts, subject)
         if node_at is None:
             return CheckResult()
         node = CheckedNode(
             self._node_context, self._history, self._analyzer, self._supply_policy, node_at
         )
-        checks = (check for check in NODE_CHECKS if node.stage in check.stages)
+        checks = [check for check in checks if node.stage in check.stages]
         conditions = tuple(condition for check in checks for condition in check.evaluate(node))
         return CheckResult(conditions, node.requeue_at_ms)

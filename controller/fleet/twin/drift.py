@@ -118,6 +118,8 @@ class NodeDrift:
     has_limits: bool
     #: When time alone can change the drift: a waiver ends, or a measured date leaves its limit. `sys.maxsize`: never.
     valid_until_ms: int
+    #: What the report was compared with.
+    effective: EffectiveState
 
     @property
     def state(self) -> drift_pb2.DriftState:
@@ -277,6 +279,7 @@ class DriftAnalyzer:
             effective.desired.constraints.SerializeToString(deterministic=True),
             bool(limits),
             min(next_ms, waivers.next_end_ms()),
+            effective,
         )
 
     def _version(

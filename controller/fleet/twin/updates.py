@@ -3,11 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import Final
 
 from souverix.v1 import node_pb2, observation_pb2
 
 #: The program of the agent's own events.
 AGENT = "souverix-node"
+
+#: How an update can end without success, and what this means for the component. `{}` is what it was to get.
+UNSUCCESSFUL_STATES: Final = {
+    node_pb2.UPDATE_STATE_STUCK: "did not work with {}, and the previous state could not be put back",
+    node_pb2.UPDATE_STATE_ROLLED_BACK: "did not work with {}, and it was rolled back",
+    node_pb2.UPDATE_STATE_FAILED: "did not get {}",
+    node_pb2.UPDATE_STATE_UNDONE: "does not keep {}",
+}
 
 
 def is_installation(event: observation_pb2.LocalEvent) -> bool:

@@ -5,7 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from controller.features.attention.conditions import AttentionKind, Condition
-from controller.features.attention.node_check import IN_SERVICE, CheckedNode, node_check
+from controller.features.attention.node_check import (
+    IN_SERVICE,
+    CheckedNode,
+    Members,
+    node_check,
+)
+from controller.fleet.twin.measurements import Change
 from souverix.v1 import attention_pb2
 
 #: Agents report in steps of 5 points, so the item appears while at least 10 % are left.
@@ -20,7 +26,12 @@ NODE_BATTERY_LOW = AttentionKind(
 )
 
 
-@node_check(stages=IN_SERVICE, candidates=lambda fleet: fleet.column("battery_pct") < LOW_PCT)
+@node_check(
+    stages=IN_SERVICE,
+    candidates=lambda fleet: fleet.column("battery_pct") < LOW_PCT,
+    members=lambda fleet: [Members(NODE_BATTERY_LOW, True, fleet.now_ms)],
+    ignores=Change.POLICIES,
+)
 def check_battery(node: CheckedNode) -> Iterator[Condition]:
     """Finds a low charge in the last report."""
     runtime = node.report.runtime

@@ -5,7 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from controller.features.attention.conditions import AttentionKind, Condition
-from controller.features.attention.node_check import IN_SERVICE, CheckedNode, node_check
+from controller.features.attention.node_check import (
+    IN_SERVICE,
+    MEASUREMENTS_AND_POLICIES,
+    CheckedNode,
+    Fleet,
+    Members,
+    node_check,
+)
 from controller.fleet.attention.rules import Severity
 from controller.fleet.connectivity.schedule import is_visit
 from controller.fleet.connectivity.spectrum import Mode
@@ -39,11 +46,23 @@ NODE_RETURN_STUCK = AttentionKind(
 )
 
 
+def _members_by_mode(fleet: Fleet) -> Iterator[Members]:
+    since_ms, limit_s = fleet.column("mode_since_ms"), fleet.limits.return_stuck_after_s
+    yield Members(NODE_AUTONOMOUS, fleet.any_of("mode", Mode.AUTONOMOUS), since_ms)
+    yield Members(
+        NODE_DISCONNECTED, fleet.any_of("mode", Mode.DISCONNECTED), since_ms, Severity.HIGH
+    )
+    returning = fleet.any_of("mode", Mode.RETURNING, Mode.REPLAYING)
+    yield Members(NODE_RETURN_STUCK, fleet.has_lasted(returning, since_ms, limit_s), since_ms)
+
+
 @node_check(
     stages=IN_SERVICE,
     candidates=lambda fleet: fleet.any_of(
         "mode", Mode.AUTONOMOUS, Mode.DISCONNECTED, Mode.RETURNING, Mode.REPLAYING
     ),
+    members=_members_by_mode,
+    ignores=MEASUREMENTS_AND_POLICIES,
 )
 def check_mode(node: CheckedNode) -> Iterator[Condition]:
     """Finds a node that is away, or takes too long to reconnect."""
@@ -79,6 +98,7 @@ NODE_FLAPPING = AttentionKind(
     candidates=lambda fleet: (
         fleet.column("mode_since_ms") > fleet.now_ms - int(fleet.limits.flap_window_s * 1000)
     ),
+    ignores=MEASUREMENTS_AND_POLICIES,
 )
 def check_flapping(node: CheckedNode) -> Iterator[Condition]:
     """Finds a link that has changed too often. The history may be on disk, so it is read only after a recent change."""

@@ -4,17 +4,26 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
-from typing import Final
+
+import numpy as np
 
 from controller.features.attention.conditions import AttentionKind, Condition
-from controller.features.attention.node_check import IN_SERVICE, OPERATING, CheckedNode, node_check
+from controller.features.attention.node_check import (
+    IN_SERVICE,
+    OPERATING,
+    CheckedNode,
+    Fleet,
+    Mask,
+    Members,
+    node_check,
+)
 from controller.fleet.attention.rules import Severity
-from controller.fleet.facts import effective_ms, optional_ms, some_of
-from controller.fleet.twin.drift import WEIGHTS, DriftObject, NodeDrift
-from controller.fleet.twin.drift_waivers import POLICY_FIELD
-from controller.fleet.twin.effective import effective_state, policy_to_follow
+from controller.fleet.facts import optional_ms, some_of
+from controller.fleet.twin.drift import WEIGHTS, DriftObject
+from controller.fleet.twin.drift_onset import onset_of, values_outside
+from controller.fleet.twin.updates import UNSUCCESSFUL_STATES
+from controller.readmodel.column_types import NEVER
 from federation.events.aspects import DESIRED_STATE
-from federation.events.identifiers import Key
 from souverix.formatting import format_exact_duration
 from souverix.v1 import attention_pb2, drift_pb2, node_pb2
 
@@ -29,10 +38,20 @@ NODE_DRIFT = AttentionKind(
 )
 
 
-@node_check(
-    stages=OPERATING,
-    candidates=lambda fleet: fleet.any_of("drift_state", drift_pb2.DRIFT_STATE_DRIFTING),
-)
+def _drifting(fleet: Fleet) -> Mask:
+    return fleet.any_of("drift_state", drift_pb2.DRIFT_STATE_DRIFTING)
+
+
+def _drifting_members(fleet: Fleet) -> Iterator[Members]:
+    """The times are those of `_drift_since_ms`. The read model follows waivers and dates that end."""
+    own_ms = np.where(fleet.column("drifts_from_own"), fleet.column("desired_ms"), NEVER)
+    applied_ms = np.minimum(fleet.column("report_ms"), fleet.column("applied_ms"))
+    since_ms = np.maximum.reduce([fleet.column("drift_policies_ms"), own_ms, applied_ms])
+    severity = np.maximum(fleet.column("drift_severity"), int(Severity.LOW))
+    yield Members(NODE_DRIFT, True, since_ms, severity)
+
+
+@node_check(stages=OPERATING, candidates=_drifting, members=_drifting_members)
 def check_drift(node: CheckedNode) -> Iterator[Condition]:
     """Names the fields that differ. The worst one decides the severity."""
     drift = node.drift
@@ -59,37 +78,15 @@ def _drift_since_ms(node: CheckedNode) -> int:
     """Returns when the drift can have begun. That is when the declarations it differs from were written, or when the
     node last applied something, or when a measured date left its limit. These times do not change with every report.
     """
-    times_ms = [
-        effective_ms(node.facts, key, write)
-        for key in _deciding_keys(node)
-        if (write := node.facts.winner(key)) is not None
-    ]
-    times_ms += [each.since_time.ToMilliseconds() for each in _values_outside(node.drift)]
-    report_ms = node.drift.report_ms or 0
-    if node.report.HasField("last_applied_time"):
+    onset, report_ms = onset_of(node.facts, node.subject, node.drift), node.report_ms or 0
+    applied_ms = optional_ms(node.report, "last_applied_time")
+    times_ms = (
+        onset.policies_ms,
+        node.written_ms(DESIRED_STATE) if onset.is_own else None,
         # The node's clock may be wrong, so this is limited to the time when the report took effect.
-        times_ms.append(min(report_ms, node.report.last_applied_time.ToMilliseconds()))
-    return max(times_ms, default=report_ms)
-
-
-def _deciding_keys(node: CheckedNode) -> set[Key]:
-    """Returns the declarations that decide the differing fields. Others do not affect the drift."""
-    policies = node.analyzer.policies_along(node.domain)
-    effective = effective_state(node.facts, node.domain, node.subject, policies, node.supply_policy)
-    keys = {policy.name: policy.key for policy in effective.policies}
-    keys[node.subject] = node.key(DESIRED_STATE)
-    differing = {each.field for each in node.drift.objects}
-    differing |= {field.partition(".")[0] for field in differing}
-    deciding = {effective.decided_by[name] for name in differing & effective.decided_by.keys()}
-    followed = policy_to_follow(effective)
-    if POLICY_FIELD in differing and followed is not None:
-        deciding.add(followed.name)
-    deciding.update(each.policy for each in _values_outside(node.drift))
-    return {keys[name] for name in deciding}
-
-
-def _values_outside(drift: NodeDrift) -> list[drift_pb2.ValueDrift]:
-    return [each.detail for each in drift.objects if isinstance(each.detail, drift_pb2.ValueDrift)]
+        None if applied_ms is None else min(report_ms, applied_ms),
+    )
+    return max((each for each in times_ms if each is not None), default=report_ms)
 
 
 def _format_field(each: DriftObject) -> str:
@@ -107,19 +104,11 @@ UPDATE_FAILED = AttentionKind(
     group="{count} nodes of {domain} have a component that could not be updated",
 )
 
-#: How an update can end without success, and what this means for the component.
-_UNSUCCESSFUL: Final = {
-    node_pb2.UPDATE_STATE_STUCK: "did not work with {}, and the previous state could not be put back",
-    node_pb2.UPDATE_STATE_ROLLED_BACK: "did not work with {}, and it was rolled back",
-    node_pb2.UPDATE_STATE_FAILED: "did not get {}",
-    node_pb2.UPDATE_STATE_UNDONE: "does not keep {}",
-}
-
 
 @node_check(
     stages=OPERATING,
     candidates=lambda fleet: (
-        fleet.column("update_stuck") | fleet.any_of("drift_state", drift_pb2.DRIFT_STATE_DRIFTING)
+        fleet.column("update_stuck") | (fleet.column("update_unsuccessful") & _drifting(fleet))
     ),
 )
 def check_failed_update(node: CheckedNode) -> Iterator[Condition]:
@@ -127,8 +116,8 @@ def check_failed_update(node: CheckedNode) -> Iterator[Condition]:
     its desired state: otherwise nobody wants the update any more. Measured values are no part of that state.
     """
     stuck = node_pb2.UPDATE_STATE_STUCK
-    is_as_desired = len(node.drift.objects) == len(_values_outside(node.drift))
-    states = {stuck} if is_as_desired else _UNSUCCESSFUL.keys()
+    is_as_desired = len(node.drift.objects) == len(values_outside(node.drift))
+    states = {stuck} if is_as_desired else UNSUCCESSFUL_STATES.keys()
     failed = [
         (component.name, last)
         for component in node.report.components
@@ -139,10 +128,10 @@ def check_failed_update(node: CheckedNode) -> Iterator[Condition]:
         return
     component, update = max(failed, key=lambda each: each[1].state == stuck)
     target = f"version {update.version}" if update.version else "the new configuration"
-    message = f"{component} {_UNSUCCESSFUL[update.state].format(target)}"
+    message = f"{component} {UNSUCCESSFUL_STATES[update.state].format(target)}"
     message += f": {update.reason}" if update.reason else ""
     # The node's clock may be wrong, so this is limited to the time when the report took effect.
-    report_ms = node.drift.report_ms or 0
+    report_ms = node.report_ms or 0
     since_ms = min(report_ms, optional_ms(update, "update_time") or report_ms)
     severity = Severity.HIGH if update.state == stuck else Severity.MEDIUM
     yield node.condition(UPDATE_FAILED, since_ms, message, severity=severity)

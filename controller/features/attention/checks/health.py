@@ -4,12 +4,24 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+import numpy as np
+
 from controller.features.attention.conditions import AttentionKind, Condition
-from controller.features.attention.node_check import IN_SERVICE, OPERATING, CheckedNode, node_check
+from controller.features.attention.node_check import (
+    IN_SERVICE,
+    MEASUREMENTS_AND_POLICIES,
+    OPERATING,
+    CheckedNode,
+    Fleet,
+    Members,
+    node_check,
+)
 from controller.fleet.attention.rules import Severity
 from controller.fleet.facts import optional_ms
 from controller.fleet.lifecycle.stages import Stage
+from controller.fleet.twin.measurements import Change
 from controller.fleet.twin.node import DROPS_MATTER_S
+from controller.readmodel.column_types import NEVER
 from federation.events.aspects import DROPPED_REPORTS
 from souverix.v1 import attention_pb2, node_pb2
 
@@ -23,11 +35,25 @@ NODE_UNHEALTHY = AttentionKind(
 )
 
 
+def _unhealthy_members(fleet: Fleet) -> Iterator[Members]:
+    has_failed = fleet.any_of("health", node_pb2.RUNTIME_HEALTH_FAILED)
+    # The columns do not tell since when a node is in its stage.
+    since_ms = np.where(
+        fleet.any_of("phase", Stage.DEGRADED.phase), NEVER, fleet.column("report_ms")
+    )
+    yield Members(
+        NODE_UNHEALTHY, True, since_ms, np.where(has_failed, Severity.HIGH, Severity.MEDIUM)
+    )
+
+
 @node_check(
     stages=OPERATING,
     candidates=lambda fleet: (
         fleet.any_of("health", *_UNHEALTHY) | fleet.any_of("phase", Stage.DEGRADED.phase)
     ),
+    members=_unhealthy_members,
+    # The kind is not dated, so the time of a later report changes nothing.
+    ignores=MEASUREMENTS_AND_POLICIES,
 )
 def check_health(node: CheckedNode) -> Iterator[Condition]:
     """Finds a node that is unhealthy by its own report, or by its lifecycle."""
@@ -38,7 +64,7 @@ def check_health(node: CheckedNode) -> Iterator[Condition]:
     has_failed = runtime.health == node_pb2.RUNTIME_HEALTH_FAILED
     reason = runtime.health_reason if by_report else node.lifecycle.reason
     message = f"health {'FAILED' if has_failed else 'DEGRADED'}: {reason or 'no reason was given'}"
-    since_ms = node.drift.report_ms if node.drift.report_ms is not None else node.stage_since_ms
+    since_ms = node.report_ms if node.report_ms is not None else node.stage_since_ms
     if by_lifecycle:
         since_ms = min(since_ms, node.stage_since_ms)
     severity = Severity.HIGH if has_failed else Severity.MEDIUM
@@ -53,16 +79,29 @@ NODE_CLOCK_OFF = AttentionKind(
 )
 
 
+def _members_by_clock(fleet: Fleet) -> Iterator[Members]:
+    # The column is rounded away from zero, by less than a second.
+    ahead_s, limits = fleet.column("clock_ahead_s"), fleet.limits
+    is_sure = (ahead_s >= limits.node_clock_ahead_s + 1) | (
+        ahead_s <= -limits.node_clock_behind_s - 1
+    )
+    yield Members(
+        NODE_CLOCK_OFF, True, np.where(is_sure, fleet.column("report_ms"), NEVER), Severity.LOW
+    )
+
+
 @node_check(
     stages=IN_SERVICE,
     candidates=lambda fleet: (
         (fleet.column("clock_ahead_s") > fleet.limits.node_clock_ahead_s)
         | (fleet.column("clock_ahead_s") < -fleet.limits.node_clock_behind_s)
     ),
+    members=_members_by_clock,
+    ignores=Change.POLICIES,
 )
 def check_clock(node: CheckedNode) -> Iterator[Condition]:
     """Compares when the last report was made, by the node's clock, with when it took effect."""
-    node_time_ms, report_ms = optional_ms(node.report, "report_time"), node.drift.report_ms
+    node_time_ms, report_ms = optional_ms(node.report, "report_time"), node.report_ms
     if node_time_ms is None or report_ms is None:
         return
     ahead_s = (node_time_ms - report_ms) / 1000
@@ -79,7 +118,7 @@ NODE_REPORTS_DROPPED = AttentionKind(
 )
 
 
-@node_check(candidates=lambda fleet: fleet.column("incident"))
+@node_check(candidates=lambda fleet: fleet.column("incident"), ignores=MEASUREMENTS_AND_POLICIES)
 def check_dropped_reports(node: CheckedNode) -> Iterator[Condition]:
     """Finds a node whose reports were recently dropped or repaired."""
     dropped = node.value(DROPPED_REPORTS)

@@ -5,7 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from controller.features.attention.conditions import AttentionKind, Condition
-from controller.features.attention.node_check import DECOMMISSIONING, CheckedNode, node_check
+from controller.features.attention.node_check import (
+    DECOMMISSIONING,
+    MEASUREMENTS_AND_POLICIES,
+    CheckedNode,
+    node_check,
+)
 from controller.fleet.attention.rules import Severity
 from controller.fleet.facts import optional_ms
 from controller.fleet.lifecycle.stages import MAINTENANCE, Stage
@@ -23,6 +28,7 @@ NODE_QUARANTINED = AttentionKind(
 @node_check(
     stages=[Stage.QUARANTINED],
     candidates=lambda fleet: fleet.any_of("phase", Stage.QUARANTINED.phase),
+    ignores=MEASUREMENTS_AND_POLICIES,
 )
 def check_quarantine(node: CheckedNode) -> Iterator[Condition]:
     """Names the reason of a quarantine, and the way out."""
@@ -44,6 +50,7 @@ MAINTENANCE_OVERDUE = AttentionKind(
 @node_check(
     stages=MAINTENANCE,
     candidates=lambda fleet: fleet.any_of("phase", *(stage.phase for stage in MAINTENANCE)),
+    ignores=MEASUREMENTS_AND_POLICIES,
 )
 def check_maintenance(node: CheckedNode) -> Iterator[Condition]:
     """Finds a maintenance that its controller should have ended."""
@@ -63,7 +70,9 @@ UPDATE_STUCK = AttentionKind(
 
 
 @node_check(
-    stages=[Stage.UPDATE], candidates=lambda fleet: fleet.any_of("phase", Stage.UPDATE.phase)
+    stages=[Stage.UPDATE],
+    candidates=lambda fleet: fleet.any_of("phase", Stage.UPDATE.phase),
+    ignores=MEASUREMENTS_AND_POLICIES,
 )
 def check_update_duration(node: CheckedNode) -> Iterator[Condition]:
     """Finds an update that takes too long."""
@@ -90,6 +99,7 @@ DECOMMISSION_STUCK = AttentionKind(
 @node_check(
     stages=DECOMMISSIONING,
     candidates=lambda fleet: fleet.any_of("phase", *(stage.phase for stage in DECOMMISSIONING)),
+    ignores=MEASUREMENTS_AND_POLICIES,
 )
 def check_decommissioning(node: CheckedNode) -> Iterator[Condition]:
     """Finds an unconfirmed wipe at once, and any other decommissioning when it takes too long."""

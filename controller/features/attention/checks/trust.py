@@ -3,16 +3,28 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from functools import partial
 
 from controller.features.attention.conditions import AttentionKind, Condition
-from controller.features.attention.node_check import IN_SERVICE, CheckedNode, node_check
+from controller.features.attention.node_check import (
+    IN_SERVICE,
+    MEASUREMENTS_AND_POLICIES,
+    CheckedNode,
+    Fleet,
+    Mask,
+    Members,
+    node_check,
+)
 from controller.fleet.attention.rules import Severity
 from controller.fleet.attestation.policy import expected_in
 from controller.fleet.attestation.record import format_findings, state_at, state_in
 from controller.fleet.attestation.states import Integrity
-from controller.fleet.facts import domains_of, effective_ms
+from controller.fleet.facts import Facts, domains_of, effective_ms
 from controller.fleet.lifecycle.stages import Stage
+from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.effective import component_type_of, effective_state, versions_in
+from controller.fleet.twin.measurements import Change
+from controller.readmodel.column_types import NEVER
 from federation.events.aspects import ATTESTATION, PLACEMENT, RETURN_INCIDENT
 from federation.events.identifiers import Key
 from souverix.formatting import enum_name
@@ -25,7 +37,7 @@ NODE_CLAIMED_TWICE = AttentionKind(
 )
 
 
-@node_check(candidates=lambda fleet: fleet.column("conflicted"))
+@node_check(candidates=lambda fleet: fleet.column("conflicted"), ignores=MEASUREMENTS_AND_POLICIES)
 def check_placement(node: CheckedNode) -> Iterator[Condition]:
     """Finds a node that two domains claim. The problem began with the later claim."""
     if not node.at.home.disputed:
@@ -50,7 +62,7 @@ NODE_AGENT_REFUSED = AttentionKind(
 )
 
 
-@node_check(candidates=lambda fleet: fleet.column("incident"))
+@node_check(candidates=lambda fleet: fleet.column("incident"), ignores=MEASUREMENTS_AND_POLICIES)
 def check_incident(node: CheckedNode) -> Iterator[Condition]:
     """Finds an unresolved incident with an agent that claimed to be this node's."""
     incident, since_ms = node.dated_value(RETURN_INCIDENT, "time")
@@ -68,7 +80,12 @@ SUPPLY_CHAIN_VIOLATION = AttentionKind(
 )
 
 
-@node_check(stages=IN_SERVICE, candidates=None)
+def _under_supply_policy(fleet: Fleet) -> Mask:
+    mode_in = AdmissionPolicy(fleet.facts, fleet.now_ms).mode
+    return fleet.where("domain", lambda domain: mode_in(domain) > artifact_pb2.ENFORCEMENT_MODE_OFF)
+
+
+@node_check(stages=IN_SERVICE, candidates=_under_supply_policy, ignores=Change.MEASUREMENTS)
 def check_supply_chain(node: CheckedNode) -> Iterator[Condition]:
     """Finds versions without a verified artifact. One that runs is more severe than one that is only declared."""
     supply_policy, domain = node.supply_policy, node.domain
@@ -120,22 +137,42 @@ ATTESTATION_MISSING = AttentionKind(
 )
 
 
+def _attestation_matters(facts: Facts, domain: str) -> bool:
+    expected = expected_in(facts, domain)
+    return (
+        expected.has_expectations
+        and expected.on_failure >= attestation_pb2.FAILURE_ACTION_ATTENTION
+    )
+
+
+def _attesting(fleet: Fleet) -> Mask:
+    has_attested = fleet.column("integrity") > 0
+    if not has_attested.any():
+        return has_attested
+    return has_attested & fleet.where("domain", partial(_attestation_matters, fleet.facts))
+
+
+def _unverified_members(fleet: Fleet) -> Iterator[Members]:
+    """All verifications of a zone expire while it is cut off. Other problems are left to the check."""
+    is_verified, until_ms = (
+        fleet.any_of("integrity", Integrity.VERIFIED),
+        fleet.column("attested_until_ms"),
+    )
+    has_expired = fleet.has_lasted(is_verified, until_ms, 0)
+    yield Members(ATTESTATION_MISSING, has_expired & fleet.in_stages(IN_SERVICE), until_ms)
+    yield Members(ATTESTATION_FAILED, ~is_verified, NEVER)
+
+
 @node_check(
     stages=set(Stage) - {Stage.RETIRED},
-    candidates=lambda fleet: fleet.any_of(
-        "integrity", Integrity.FAILED, Integrity.EXPIRED, Integrity.UNKNOWN
-    ),
+    candidates=_attesting,
+    members=_unverified_members,
+    ignores=Change.MEASUREMENTS,
 )
 def check_attestation(node: CheckedNode) -> Iterator[Condition]:
     """Failures count during maintenance, too, because somebody who works on a node may have changed it."""
     recorded = node.value(ATTESTATION)
-    if recorded is None:
-        return
-    expected = expected_in(node.facts, node.domain)
-    if (
-        not expected.has_expectations
-        or expected.on_failure < attestation_pb2.FAILURE_ACTION_ATTENTION
-    ):
+    if recorded is None or not _attestation_matters(node.facts, node.domain):
         return
     state = state_at(recorded, node.now_ms)
     since = recorded.transition_time if state is state_in(recorded) else recorded.expire_time

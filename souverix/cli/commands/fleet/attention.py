@@ -111,7 +111,7 @@ def get_attention(session: Session, name: str, **given: Any) -> None:
             )
         if not reply.complete:
             session.output.note(
-                "the controller has just started and has not checked everything yet"
+                "the controller has not checked everything yet; items may be missing or outdated"
             )
         if reply.unknown_kinds:
             kinds = (

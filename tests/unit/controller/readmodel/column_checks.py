@@ -1,14 +1,43 @@
-"""Reads all columns, and checks their totals."""
+"""Keeps columns for a log, reads all of them, and checks their totals."""
 
 from __future__ import annotations
 
 from collections import Counter
 from typing import Any
 
+from controller.fleet.twin.history import Histories
+from controller.readmodel.changes import Changes
 from controller.readmodel.columns import NodeColumns
+from controller.readmodel.live_columns import LiveColumns
 from controller.readmodel.node_summary import NodeSummary
 from controller.readmodel.totals import DISTRIBUTIONS, ENUMS, SUMMED
+from tests.federation_fixture import MemoryController
 from tests.unit.controller.readmodel.fleets import DOMAINS
+
+
+class Follower:
+    """A state and live columns that follow the log of a controller."""
+
+    def __init__(self, controller: MemoryController) -> None:
+        self.controller = controller
+        self.state = controller.replayed()
+        self.changes = Changes()
+        self.histories = Histories(self.state)
+        self.live = LiveColumns(self.state, self.changes, lambda: controller.now_ms)
+        self.live.begin()
+
+    def follow(self) -> None:
+        """Applies the new commits."""
+        for commit in self.controller.commits[self.state.next_offset :]:
+            applied = self.state.apply(commit.offset, commit)
+            self.histories.record_commit(applied)
+            self.changes.publish(applied)
+
+    def settle(self) -> None:
+        """Brings all rows up to date."""
+        self.live.columns.mark_ended(self.controller.now_ms)
+        while self.live.work(50):
+            pass
 
 
 def contents(columns: NodeColumns) -> dict[str, NodeSummary | None]:

@@ -48,10 +48,11 @@ def tree() -> MemoryController:
 class RandomFleet:
     """Facts drawn from a seed, one commit at a time."""
 
-    def __init__(self, seed: int, nodes: int) -> None:
+    def __init__(self, seed: int, nodes: int, domains: tuple[str, ...] = DOMAINS) -> None:
         self.chance = Random(seed)
         self.controller = tree()
         self.nodes = nodes
+        self._domains = domains
         self.homes: dict[str, str] = {}
         self.epochs: dict[str, int] = {}
         #: Moves of which the old domain has not heard yet. It does before the next move.
@@ -89,7 +90,7 @@ class RandomFleet:
         )
 
     def _create(self, subject: str) -> None:
-        domain = self.homes[subject] = self.chance.choice(DOMAINS)
+        domain = self.homes[subject] = self.chance.choice(self._domains)
         time = timestamp(self.controller.now_ms)
         self._write(subject, EXISTENCE, facts_pb2.Existence(exists=True, time=time))
         placement = facts_pb2.Placement(domain=domain, epoch=1)

@@ -9,7 +9,8 @@ from controller.readmodel.column_types import ColumnSpec
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.drift_cache import Basis
 from controller.readmodel.fields import BY_NAME, FIELDS
-from controller.readmodel.node_summary import COLUMNS, NodeSummary, pack, unpack
+from controller.readmodel.node_summary import COLUMNS, NodeSummary
+from controller.readmodel.stored_summary import pack, unpack
 from souverix.cli.output.reported_columns import reported_columns
 
 INTEGERS = [c for c in COLUMNS if c.number and np.issubdtype(c.number.dtype, np.integer)]

@@ -22,9 +22,10 @@ from controller.readmodel.changes import Changes
 from controller.readmodel.columns import READ
 from controller.readmodel.drift_cache import Basis, DomainInputs
 from controller.readmodel.live_columns import LiveColumns
-from controller.readmodel.node_summary import NodeSummary, pack, unpack
+from controller.readmodel.node_summary import NodeSummary
 from controller.readmodel.store import store
 from controller.readmodel.store.store import Store
+from controller.readmodel.stored_summary import pack, unpack
 from federation.events.aspects import POLICY
 from federation.events.identifiers import Lane, Origin
 from federation.state.state import State
@@ -35,6 +36,7 @@ from tests.examples import examples
 from tests.federation_fixture import ROOT, MemoryController
 from tests.unit.controller.readmodel.column_checks import check_totals, contents
 from tests.unit.controller.readmodel.fleets import RandomFleet
+from tests.unit.controller.readmodel.reporting_fleets import ReportingFleet
 
 
 class Life:
@@ -112,19 +114,19 @@ def made_anew(controller: MemoryController) -> LiveColumns:
 
 
 @examples(40)
-@given(seed=st.integers(0, 100_000))
-@example(seed=4588)  # A node that was found not to exist came into being before that was stored.
+@given(seed=st.integers(0, 100_000), fleet_type=st.sampled_from([RandomFleet, ReportingFleet]))
+# A node that was found not to exist came into being before that was stored.
+@example(seed=4588, fleet_type=RandomFleet)
 def test_restored_columns_are_those_rebuilt_from_the_log(
-    tmp_path_factory: pytest.TempPathFactory, seed: int
+    tmp_path_factory: pytest.TempPathFactory, seed: int, fleet_type: type[RandomFleet]
 ) -> None:
     path = tmp_path_factory.mktemp("store") / "store.sqlite"
     with patch.object(logging.getLogger(live_columns.__name__), "warning") as warning:
-        asyncio.run(_live_and_die(seed, path))
+        asyncio.run(_live_and_die(fleet_type(seed, nodes=10), Random(seed), path))
     assert not warning.called, "a row was taken for wrong"
 
 
-async def _live_and_die(seed: int, path: Path) -> None:
-    chance, fleet = Random(seed), RandomFleet(seed, nodes=10)
+async def _live_and_die(fleet: RandomFleet, chance: Random, path: Path) -> None:
     for _ in range(3):
         life = Life(path, fleet.controller)
         await life.begin()

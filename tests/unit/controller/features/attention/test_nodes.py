@@ -5,9 +5,9 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import Any
 
+import numpy as np
 import pytest
 
-from controller.features.attention.candidates import candidate_nodes
 from controller.features.attention.checks.battery import NODE_BATTERY_LOW
 from controller.features.attention.checks.connectivity import (
     NODE_AUTONOMOUS,
@@ -32,6 +32,8 @@ from controller.features.attention.checks.trust import (
 )
 from controller.features.attention.conditions import AttentionKind, CheckResult, Condition
 from controller.features.attention.node_check import IN_SERVICE
+from controller.features.attention.queue import AttentionQueue
+from controller.features.attention.screening import Screening
 from controller.features.attention.sources import FactSources
 from controller.fleet.attention.rules import Limits, Severity
 from controller.fleet.connectivity.spectrum import Mode
@@ -119,17 +121,26 @@ class Node:
         self.put(ATTESTATION, result)
 
     def check(self, now_ms: int | None = None) -> CheckResult:
-        """Runs the checks. A node with a problem must also be a candidate, or a restart would lose its item."""
+        """Runs the checks. The columns must lead to the same problems."""
         now_ms = self.root.now_ms if now_ms is None else now_ms
         state = self.root.state
         sources = FactSources(state, self._history, LIMITS, ROOT)
         sources.begin(now_ms)
         _, result = sources.evaluate(NODE)
-        if result.conditions:
-            at, columns = find_node(state, NODE), NodeColumns()
-            assert at is not None
-            columns.put("n1", summarise(state, DriftAnalyzer(state, now_ms), at))
-            assert list(candidate_nodes(columns, LIMITS, now_ms)) == [NODE]
+        at, columns, undecided = find_node(state, NODE), NodeColumns(), list[str]()
+        columns.put("n1", at and summarise(state, DriftAnalyzer(state, now_ms), at))
+        reads = self.history_reads
+        queue = AttentionQueue(lambda source: sources.evaluate(source)[1].conditions, 1)
+        screening = Screening(columns, queue, lambda _: True, undecided.extend)
+        screening.mark(np.arange(len(columns)))
+        screening.run(sources.context, 1)
+        for source in undecided:
+            queue.put(source, sources.evaluate(source)[1].conditions)
+        queue.refresh()
+        assert {(i.cause, i.since_ms) for i in queue.items()} == {
+            (c.cause, c.since_ms) for c in result.conditions
+        }
+        self.history_reads = reads
         return result
 
     def kinds(self) -> set[AttentionKind]:

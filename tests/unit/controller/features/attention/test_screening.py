@@ -1,0 +1,210 @@
+"""The items that come from the columns are those that checking each node by its facts gives."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import patch
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from controller.config.sections import AttentionSection
+from controller.features.attention import feed as feed_module
+from controller.features.attention.checks.connectivity import NODE_AUTONOMOUS
+from controller.features.attention.checks.drift import NODE_DRIFT
+from controller.features.attention.checks.health import NODE_UNHEALTHY
+from controller.features.attention.feed import AttentionFeed
+from controller.features.attention.queue import AttentionQueue, Item
+from controller.features.attention.sources import FactSources
+from controller.fleet.attention.signals import Signals
+from federation.events.aspects import ACTUAL_STATE, EXISTENCE, LINK_STATE, PLACEMENT, POLICY
+from federation.events.identifiers import Aspect
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import connectivity_pb2, node_pb2, policy_pb2
+from tests.examples import examples
+from tests.federation_fixture import ROOT, MemoryController
+from tests.unit.controller.readmodel.column_checks import Follower
+from tests.unit.controller.readmodel.fleets import tree
+from tests.unit.controller.readmodel.reporting_fleets import ReportingFleet
+
+#: Limits that a random fleet reaches within its hour.
+RULES = AttentionSection(
+    group_above=1,
+    flaps=3,
+    flap_window_s=600,
+    return_stuck_after_s=200,
+    update_stuck_after_s=200,
+    decommission_stuck_after_s=200,
+    waiver_notice_s=300,
+    node_clock_ahead_s=120.5,
+    node_clock_behind_s=300,
+)
+
+
+class Fed(Follower):
+    """A feed on the log of a controller in memory, and a queue that gets all checks of all nodes."""
+
+    def __init__(self, controller: MemoryController) -> None:
+        super().__init__(controller)
+        self.errors: list[Any] = []
+        self.feed = self.new_feed()
+        self._sources = FactSources(self.state, self.histories.of, RULES, ROOT)
+        self._plain = AttentionQueue(
+            lambda source: self._sources.evaluate(source)[1].conditions, RULES.group_above
+        )
+
+    def new_feed(self) -> AttentionFeed:
+        replica: Any = SimpleNamespace(
+            state=self.state,
+            changes=self.changes,
+            nodes=self.live,
+            histories=self.histories,
+            config=SimpleNamespace(attention=RULES, controller=SimpleNamespace(domain=ROOT)),
+            telemetry=SimpleNamespace(instrument=lambda _: lambda *e: self.errors.append(e)),
+            replayed=lambda: asyncio.sleep(0),
+        )
+        return AttentionFeed(replica, list, Signals())
+
+    async def items(self, feed: AttentionFeed) -> set[Item]:
+        """Returns the items of nodes as soon as the feed says that they are complete."""
+        feed.has_caught_up = self.live.has_caught_up = True
+        for _ in range(100):
+            await feed.settle()
+            if feed.complete:
+                break
+        assert feed.complete
+        assert not self.errors
+        return {item for item in feed.queue.items() if item.nodes}
+
+    def plain_items(self) -> set[Item]:
+        self._sources.begin(self.controller.now_ms)
+        for _, subject in self.state.subjects_everywhere("nodes"):
+            self._plain.put(subject, self._sources.evaluate(subject)[1].conditions)
+        self._plain.refresh()
+        return set(self._plain.items())
+
+    def write(self, subjects: list[str], *values: tuple[Aspect, Any]) -> None:
+        writes = [(ROOT, subject, *value) for subject in subjects for value in values]
+        self.controller.submit(lambda p: [p.write(*each, principal="user:a") for each in writes])
+        self.follow()
+
+
+@contextlib.asynccontextmanager
+async def running(fed: Fed, feed: AttentionFeed) -> AsyncIterator[None]:
+    with (
+        patch.object(time, "time_ns", lambda: fed.controller.now_ms * 1_000_000),
+        patch.object(feed_module, "_PROBES", []),
+    ):
+        task = asyncio.create_task(feed.run())
+        for _ in range(2):
+            await asyncio.sleep(0)
+        try:
+            yield
+        finally:
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
+
+
+def without_first_seen(items: set[Item]) -> set[Item]:
+    """Leaves out what depends on when a process first saw a problem."""
+    return {
+        item
+        if item.kind.dated
+        else replace(
+            item, since_ms=0, examples=(), message=item.message.partition(", the first")[0]
+        )
+        for item in items
+    }
+
+
+@examples(14)
+@given(seed=st.integers(0, 100_000))
+def test_after_each_commit_the_items_are_those_of_the_plain_checks(seed: int) -> None:
+    async def compare() -> None:
+        fleet = ReportingFleet(seed, nodes=5)
+        fed = Fed(fleet.controller)
+        async with running(fed, fed.feed):
+            for _ in range(100):
+                fleet.step()
+                fed.follow()
+                assert await fed.items(fed.feed) == fed.plain_items()
+
+    asyncio.run(compare())
+
+
+@examples(14)
+@given(seed=st.integers(0, 100_000))
+def test_a_feed_that_lags_and_one_that_starts_late_come_to_the_same_items(seed: int) -> None:
+    async def compare() -> None:
+        fleet = ReportingFleet(seed, nodes=6)
+        fed = Fed(fleet.controller)
+        async with running(fed, fed.feed):
+            for number in range(1, 161):
+                fleet.step()
+                fed.follow()
+                if fleet.chance.random() < 0.3:
+                    fed.live.work(1)
+                if fleet.chance.random() < 0.5:
+                    with patch.object(feed_module, "MAX_SETTLED", 1):
+                        await fed.feed.settle()
+                if number % 20 == 0:
+                    expected = without_first_seen(fed.plain_items())
+                    assert without_first_seen(await fed.items(fed.feed)) == expected
+        late = fed.new_feed()
+        async with running(fed, late):
+            assert without_first_seen(await fed.items(late)) == expected
+
+    asyncio.run(compare())
+
+
+NODES = [f"nodes/n{number}" for number in range(300)]
+EXISTS = (EXISTENCE, facts_pb2.Existence(exists=True))
+PLACED = (PLACEMENT, facts_pb2.Placement(domain=ROOT, epoch=1))
+
+
+def report(health: Any = node_pb2.RUNTIME_HEALTH_OK, battery_pct: int = 50) -> tuple[Aspect, Any]:
+    runtime = node_pb2.RuntimeState(health=health, battery_pct=battery_pct)
+    return ACTUAL_STATE, node_pb2.ActualState(reported_version="1.0.0", runtime=runtime)
+
+
+async def test_changes_for_many_nodes_make_groups_without_reading_the_nodes() -> None:
+    fed = Fed(tree())
+    fed.write(NODES, EXISTS, PLACED, report())
+    away = connectivity_pb2.LinkState(mode="CONNECTIVITY_MODE_AUTONOMOUS", since={"seconds": 1})
+    async with running(fed, fed.feed):
+        assert await fed.items(fed.feed) == set()
+        with patch.object(FactSources, "_check_node") as check_node:
+            fed.write(
+                ["policies/p"], EXISTS, (POLICY, policy_pb2.PolicySpec(target_version="2.0.0"))
+            )
+            assert not fed.feed.complete
+            fed.write(NODES, (LINK_STATE, away))
+            fed.write(NODES, report(battery_pct=40))
+            items = await fed.items(fed.feed)
+        assert not check_node.called
+        assert {(item.kind, item.nodes) for item in items} == {
+            (NODE_DRIFT, 300),
+            (NODE_AUTONOMOUS, 300),
+        }
+        assert items == fed.plain_items()
+
+
+async def test_a_report_that_only_a_check_has_seen_is_not_kept() -> None:
+    fed = Fed(tree())
+    fed.write(NODES[:1], EXISTS, PLACED, report())
+    async with running(fed, fed.feed):
+        await fed.items(fed.feed)
+        fed.write(NODES[:1], report(node_pb2.RUNTIME_HEALTH_DEGRADED))
+        fed.settle()
+        fed.write(NODES[:1], report(node_pb2.RUNTIME_HEALTH_FAILED))
+        with patch.object(fed.live, "work", return_value=False):
+            await fed.feed.settle()
+        fed.write(NODES[:1], report(node_pb2.RUNTIME_HEALTH_DEGRADED))
+        (item,) = await fed.items(fed.feed)
+        assert (item.kind, item.message.split(":")[0]) == (NODE_UNHEALTHY, "health DEGRADED")

@@ -1,0 +1,136 @@
+"""Random fleets whose nodes mostly report small changes, and have every problem that attention finds in the columns."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import Any
+
+from google.protobuf.descriptor import FieldDescriptor
+
+from controller.fleet.facts import timestamp
+from controller.fleet.lifecycle.stages import Stage
+from federation.events.aspects import (
+    ACTUAL_STATE,
+    ATTESTATION,
+    ATTESTATION_POLICY,
+    DROPPED_REPORTS,
+    LIFECYCLE,
+    SUPPLY_POLICY,
+)
+from federation.events.identifiers import Aspect
+from souverix.v1 import artifact_pb2, attestation_pb2, lifecycle_pb2, node_pb2, observation_pb2
+from tests.unit.controller.readmodel.fleets import DOMAINS, VERSIONS, RandomFleet
+
+#: How far a time may be from the present, in milliseconds. Some are close to the limit for clocks.
+_OFFSETS_MS = (0, 0, -400_000, 119_500, 120_400, 120_900, 400_000)
+
+
+class ReportingFleet(RandomFleet):
+    """Its nodes live in two domains, so that their items form groups."""
+
+    def __init__(self, seed: int, nodes: int) -> None:
+        super().__init__(seed, nodes, DOMAINS[1:3])
+        #: The report before the last one, by subject.
+        self._earlier: dict[str, node_pb2.ActualState] = {}
+
+    def step(self) -> None:
+        """One commit of some kind."""
+        chance = self.chance
+        if not self.homes or chance.random() < 0.4:
+            super().step()
+            return
+        self.controller.now_ms += chance.randrange(1, 30_000)
+        subject = chance.choice(list(self.homes))
+        kind = chance.choice(["report"] * 12 + ["link"] * 3 + ["attestation", "dropped", "rules"])
+        if kind == "report":
+            self.change_report(subject)
+        elif kind == "rules":
+            self._change_rules()
+        else:
+            self._write(subject, *getattr(self, f"_{kind}")())
+
+    def change_report(self, subject: str) -> None:
+        """Reports the same as last time but for one field, or the same as the time before."""
+        last = ACTUAL_STATE.read(self.state, self.homes[subject], subject) or self._report()[1]
+        report = node_pb2.ActualState()
+        report.CopyFrom(last)
+        choice = self.chance.random()
+        if choice < 0.2:
+            report = self._earlier.get(subject, report)
+        elif choice < 0.35:
+            report.report_time.CopyFrom(self._time())
+        elif choice < 0.5 and report.components:
+            self._change_field(report.components[0], "values")
+        else:
+            self._change_field(report.runtime if choice < 0.7 else report)
+        self._earlier[subject] = last
+        self._write(subject, ACTUAL_STATE, report, unconfirmed=False)
+
+    def _change_field(self, message: Any, name: str = "") -> None:
+        """Changes a field at any depth. They are taken from the contract, so new ones are tried too."""
+        chance, fields = self.chance, message.DESCRIPTOR.fields_by_name
+        field = fields[name or chance.choice(sorted(fields))]
+        value, inner = getattr(message, field.name), field.message_type
+        if chance.random() < 0.15 or (inner is None and field.is_repeated):
+            message.ClearField(field.name)
+        elif inner is None:
+            setattr(message, field.name, self._scalar(field))
+        elif inner.name == "Timestamp":
+            value.CopyFrom(self._time())
+        elif inner.name == "Struct":
+            value["a"] = chance.randrange(3)
+        elif inner.GetOptions().map_entry:
+            end = datetime.fromtimestamp(self._time().seconds + 700, UTC).isoformat()
+            value.update({"peers": str(chance.randrange(4)), "certificate_end": end})
+        elif field.is_repeated:
+            self._change_field(chance.choice([*value]) if value else value.add())
+        else:
+            self._change_field(value)
+
+    def _scalar(self, field: Any) -> Any:
+        if field.enum_type is not None:
+            return self.chance.choice(sorted(field.enum_type.values_by_number))
+        by_type = {FieldDescriptor.TYPE_STRING: VERSIONS, FieldDescriptor.TYPE_BYTES: (b"", b"a")}
+        is_flag = field.type == FieldDescriptor.TYPE_BOOL
+        return self.chance.choice((False, True) if is_flag else by_type.get(field.type, range(30)))
+
+    def _time(self) -> Any:
+        return timestamp(self.controller.now_ms + self.chance.choice(_OFFSETS_MS))
+
+    def _report(self) -> tuple[Aspect, Any]:
+        aspect, report = super()._report()
+        if self.chance.random() < 0.5:
+            report.last_applied_time.CopyFrom(self._time())
+        if report.components and self.chance.random() < 0.4:
+            state = self.chance.choice(node_pb2.UpdateState.values())
+            report.components[0].updates.add(state=state, update_time=self._time())
+        return aspect, report
+
+    def _lifecycle(self) -> tuple[Aspect, Any]:
+        stage = self.chance.choice([Stage.ACTIVE] * 8 + [Stage.DEGRADED] * 3 + [*Stage])
+        return LIFECYCLE, lifecycle_pb2.LifecycleState(
+            phase=stage.phase, state=stage.state, expire_time=self._time()
+        )
+
+    def _attestation(self) -> tuple[Aspect, Any]:
+        name = self.chance.choice(["VERIFIED", "VERIFIED", "FAILED", "EXPIRED", "UNKNOWN"])
+        return ATTESTATION, attestation_pb2.NodeAttestation(
+            state=f"INTEGRITY_STATE_{name}", transition_time=self._time(), expire_time=self._time()
+        )
+
+    def _dropped(self) -> tuple[Aspect, Any]:
+        return DROPPED_REPORTS, observation_pb2.DroppedReports(invalid=1, last_time=self._time())
+
+    def _change_rules(self) -> None:
+        chance = self.chance
+        mode: Any = chance.choice(artifact_pb2.EnforcementMode.values())
+        pinned = ["agent.program"] if chance.random() < 0.8 else []
+        rules: list[tuple[Aspect, Any]] = [
+            (SUPPLY_POLICY, artifact_pb2.SupplyPolicySpec(enforcement=mode)),
+            *[(ATTESTATION_POLICY, attestation_pb2.AttestationPolicySpec(pinned_registers=pinned))]
+            * 2,
+        ]
+        domain, (aspect, body) = chance.choice(DOMAINS), chance.choice(rules)
+        self.controller.submit(
+            lambda p: p.write(domain, f"domains/{domain}", aspect, body, principal="user:a")
+        )

@@ -1,0 +1,87 @@
+"""A report with only new measurements, or a new link state, gives the same row as reading the whole node."""
+
+from __future__ import annotations
+
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from controller.fleet.twin.drift import DriftAnalyzer
+from controller.fleet.twin.measurements import Change
+from controller.fleet.twin.node import find_node
+from controller.readmodel.node_summary import Summariser, summarise
+from federation.events.aspects import ACTUAL_STATE, EXISTENCE, LINK_STATE, PLACEMENT
+from federation.events.identifiers import Aspect
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import connectivity_pb2, node_pb2
+from tests.examples import examples
+from tests.federation_fixture import ROOT
+from tests.unit.controller.readmodel.column_checks import Follower, check_totals, contents
+from tests.unit.controller.readmodel.fleets import tree
+from tests.unit.controller.readmodel.reporting_fleets import ReportingFleet
+
+
+@examples(20)
+@given(seed=st.integers(0, 100_000), pauses=st.integers(1, 6))
+def test_rows_are_always_those_of_whole_nodes(seed: int, pauses: int) -> None:
+    fleet = ReportingFleet(seed, nodes=4)
+    follower = Follower(fleet.controller)
+    for number in range(100):
+        fleet.step()
+        follower.follow()
+        if number % pauses:
+            continue
+        follower.settle()
+        analyzer = DriftAnalyzer(fleet.state, fleet.controller.now_ms)
+        nodes = filter(None, (find_node(fleet.state, subject) for subject in fleet.homes))
+        whole = {node.node_id: summarise(fleet.state, analyzer, node) for node in nodes}
+        assert contents(follower.live.columns) == whole
+    check_totals(follower.live.columns)
+
+
+def report(battery_pct: int = 50, sessions: str = "1", **fields: Any) -> node_pb2.ActualState:
+    body = node_pb2.ActualState(runtime={"battery_pct": battery_pct}, **fields)
+    body.components.add(name="gateway", values={"sessions": sessions})
+    return body
+
+
+#: Field 999, a number.
+OF_A_LATER_RELEASE = node_pb2.ActualState.FromString(report().SerializeToString() + b"\xb8\x3e\x01")
+
+
+@pytest.mark.parametrize(
+    ("aspect", "body", "change", "reads"),
+    [
+        (ACTUAL_STATE, report(9, "7", report_time={"seconds": 5}), Change.MEASUREMENTS, 0),
+        (LINK_STATE, connectivity_pb2.LinkState(reason="lost"), Change.FACTS, 0),
+        (ACTUAL_STATE, report(config_name="other"), Change.FACTS, 1),
+        (ACTUAL_STATE, OF_A_LATER_RELEASE, Change.FACTS, 1),
+    ],
+    ids=["measurements", "link", "another field", "an unknown field"],
+)
+def test_a_node_is_read_again_unless_the_change_is_known_to_be_small(
+    aspect: Aspect, body: Any, change: Change, reads: int
+) -> None:
+    root = tree()
+    follower = Follower(root)
+
+    def write(aspect: Aspect, body: Any) -> None:
+        root.submit(lambda p: p.write(ROOT, "nodes/n1", aspect, body, principal="user:a"))
+        follower.follow()
+        follower.settle()
+
+    write(EXISTENCE, facts_pb2.Existence(exists=True))
+    write(PLACEMENT, facts_pb2.Placement(domain=ROOT, epoch=1))
+    write(ACTUAL_STATE, report())
+    told: list[Change] = []
+    with (
+        patch.object(
+            Summariser, "summarise", autospec=True, side_effect=Summariser.summarise
+        ) as read,
+        follower.live.listen(lambda _, change: told.append(change)),
+    ):
+        write(aspect, body)
+    assert (told, read.call_count) == ([change], reads)
