@@ -169,6 +169,7 @@ nav:
           - develop/protocol/merge.md
           - develop/protocol/log.md
           - develop/protocol/sync.md
+          - develop/protocol/sync-packets.md
           - develop/protocol/node-link.md
           - develop/protocol/relay-link.md
           - develop/protocol/signed-messages.md

@@ -114,7 +114,7 @@ async def test_a_childs_goodbye_arrives_though_it_ends_the_call(tree: Tree) -> N
             pass
         await until(lambda: not top.links.children, "the end of the session")
         assert top.knows("zone", f"p-{number}")
-        assert "in sync" in top.links.peers()[0].last_error
+        assert top.links.peers()[0].last_error == "", "only a lost goodbye leaves an error"
 
 
 def session_tasks() -> list[str]:
