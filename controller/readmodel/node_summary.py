@@ -105,6 +105,9 @@ class NodeSummary(NamedTuple):
     labels: Annotated[Labels, Field("spec.labels", "labels", compared_as=FieldType.LABELS)] = ()
     mode: Annotated[EnumNumber, Field("connectivity.link.mode", "mode", copied=True)] = 0
     mode_since_ms: Annotated[Int64, Field("connectivity.link.since", "mode_since")] = NEVER
+    #: `last_seen_time` and `return_time` of the link state.
+    last_seen_ms: Int64 = NEVER
+    return_ms: Int64 = NEVER
     phase: Annotated[EnumNumber, Field("lifecycle.phase", "phase", copied=True)] = 0
     lifecycle_state: Annotated[str, Field("lifecycle.state", "state", copied=True)] = ""
     health: Annotated[EnumNumber, Field("actual_state.runtime.health", "health", copied=True)] = 0
@@ -343,7 +346,7 @@ _OBSERVED: Final = {
     for name in (
         *(column for column, _, _ in _OBSERVED_READERS),
         *("report_ms", "report_digest", "unchanged_until_ms", "clock_ahead_s"),
-        *("mode_since_ms", "update_ms"),
+        *("mode_since_ms", "last_seen_ms", "return_ms", "update_ms"),
     )
 }
 
@@ -402,6 +405,10 @@ def _take_observed(
         if since_ms is None:
             since_ms = effective_ms(facts, Key(domain, subject, LINK_STATE), winners[LINK_STATE])
         fields["mode_since_ms"] = since_ms
+        if link.HasField("last_seen_time"):
+            fields["last_seen_ms"] = link.last_seen_time.ToMilliseconds()
+        if link.HasField("return_time"):
+            fields["return_ms"] = link.return_time.ToMilliseconds()
     if winners:
         fields["update_ms"] = updated_ms(facts, domain, subject, winners)
     return fields

@@ -268,14 +268,19 @@ def _counts_nodes(method: str, request: Any) -> bool:
     fields = request.DESCRIPTOR.fields_by_name
     if "as_of_time" in fields and request.HasField("as_of_time"):
         return False
-    is_summary = "view" not in fields or request.view == domain_pb2.DOMAIN_VIEW_SUMMARY
+    is_summary = not _has_domain_view(request) or request.view == domain_pb2.DOMAIN_VIEW_SUMMARY
     return is_summary and method.rpartition("/")[2] in COUNTING_METHODS
+
+
+def _has_domain_view(request: Any) -> bool:
+    view = request.DESCRIPTOR.fields_by_name.get("view")
+    return view is not None and view.enum_type is domain_pb2.DomainView.DESCRIPTOR
 
 
 def _evaluates(method: str, request: Any) -> bool:
     if method.rpartition("/")[2] not in EVALUATING_METHODS:
         return False
-    if "view" in request.DESCRIPTOR.fields_by_name:
+    if _has_domain_view(request):
         return bool(request.view == domain_pb2.DOMAIN_VIEW_SUMMARY)
     mask = getattr(request, "read_mask", None)
     if mask is None or not mask.paths:

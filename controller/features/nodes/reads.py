@@ -5,7 +5,7 @@ past of a node is in `history`.
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Container, Iterable, Iterator
 from typing import Any
 
 import numpy as np
@@ -13,6 +13,7 @@ import numpy as np
 from controller.auth.authorizer import DomainVisibility
 from controller.auth.caller import Caller
 from controller.auth.methods import method_of
+from controller.features.nodes.basic_view import BASIC_FIELDS, fill_basic
 from controller.fleet.facts import Facts, domains_of, home_of, set_span, set_time
 from controller.fleet.lifecycle.stages import legal_from, stage_of
 from controller.fleet.resource import POLICY
@@ -107,7 +108,9 @@ class NodeReads(Part):
         view_freshness = await replica.nodes.caught_up()
         freshness = freshness_of(replica)
         snapshot = snapshot_of(replica, freshness, query.domains())
-        reply = page.answer(replica.state, snapshot, freshness, self._node_cache.fill)
+        subjects = replica.nodes.outdated() if page.is_basic else None
+        outdated = None if subjects is None else set(subjects)
+        reply = page.answer(replica.state, snapshot, freshness, self._node_cache.fill, outdated)
         fill_freshness(reply.read_model, view_freshness)
         return reply
 
@@ -228,14 +231,24 @@ class _NodePage:
     def __init__(self, query: NodeQuery, request: node_pb2.ListNodesRequest) -> None:
         self._query = query
         self._read_mask = request.read_mask
+        self.is_basic = request.view == node_pb2.NODE_VIEW_BASIC
         self._order = parse_order(request.order_by)
         self._page = page_of(request)
         self._after = read_cursor(self._page.after, self._order) if self._page.after else None
 
     def answer(
-        self, facts: Facts, snapshot: Snapshot, freshness: Freshness, fill: Fill
+        self,
+        facts: Facts,
+        snapshot: Snapshot,
+        freshness: Freshness,
+        fill: Fill,
+        outdated: Container[str] | None = None,
     ) -> node_pb2.ListNodesResponse:
-        """Returns the page. The columns must have been made from the same facts."""
+        """Returns the page. The columns must have been made from the same facts.
+
+        With `outdated`, the subjects whose rows are not up to date, the BASIC view of all others comes from the
+        columns.
+        """
         matching = self._query.matching(snapshot)
         rows = next_rows(snapshot, matching, self._order, self._after, self._page.size + 1).tolist()
         reply = node_pb2.ListNodesResponse(
@@ -248,17 +261,27 @@ class _NodePage:
         summaries = snapshot.columns.summaries(np.array(rows, np.int64))
         budget = PageBudget()
         for number, (row, (summary, _)) in enumerate(zip(rows, summaries, strict=True)):
-            node_at = find_node(facts, f"nodes/{snapshot.columns.ids.id_of(row)}")
+            node_id = snapshot.columns.ids.id_of(row)
+            subject = f"nodes/{node_id}"
             # Leave out nodes that were deleted after the row was read.
-            if node_at is not None and summary is not None:
+            if summary is None:
+                continue
+            if outdated is not None and subject not in outdated and not summary.conflicted:
+                node = reply.nodes.add()
+                fill_basic(node, node_id, summary, freshness)
+            elif (node_at := find_node(facts, subject)) is not None:
                 node = reply.nodes.add()
                 fill(node, facts, node_at, freshness)
                 self._query.complete(node, summary, freshness)
-                keep_masked(self._read_mask, node)
-                if not budget.try_add(node):
-                    del reply.nodes[-1]
-                    reply.next_page_token = self._token_after(snapshot, rows[number - 1])
-                    break
+                if self.is_basic:
+                    keep_masked(BASIC_FIELDS, node)
+            else:
+                continue
+            keep_masked(self._read_mask, node)
+            if not budget.try_add(node):
+                del reply.nodes[-1]
+                reply.next_page_token = self._token_after(snapshot, rows[number - 1])
+                break
         return reply
 
     def _token_after(self, snapshot: Snapshot, row: int) -> str:

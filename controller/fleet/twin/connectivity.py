@@ -97,28 +97,41 @@ def fill_present_link(node: node_pb2.Node, freshness: Freshness) -> None:
     view = node.connectivity
     if not view.HasField("link"):
         return
+    measured = fill_present_mode(node, freshness)
+    unreachable_since_ms = freshness.unreachable_since_ms(node.domain)
+    if unreachable_since_ms is not None:
+        set_span(view.last_known_age, max(0, freshness.now_ms - unreachable_since_ms))
+        _fill_debt(view, view.last_known, None, unreachable_since_ms, freshness, is_known=False)
+        return
+    if measured is not None and measured.rtt_s is not None:
+        view.quality.rtt.FromMicroseconds(int(measured.rtt_s * 1_000_000))
+    _fill_debt(view, view.link, measured, freshness.as_of_ms(node.domain), freshness, is_known=True)
+
+
+def fill_present_mode(node: node_pb2.Node, freshness: Freshness) -> Measured | None:
+    """Fills whether the recorded link state is still valid, the last contact, and when the node is expected back.
+
+    Returns the measurements of its link, if it is valid and there are any.
+    """
+    view = node.connectivity
+    visits = schedule_of_node(view.link)
     unreachable_since_ms = freshness.unreachable_since_ms(node.domain)
     if unreachable_since_ms is not None:
         view.last_known.CopyFrom(view.link)
         view.ClearField("link")
         set_time(view.unreachable_since_time, unreachable_since_ms)
-        set_span(view.last_known_age, max(0, freshness.now_ms - unreachable_since_ms))
         # Whether a visit that was due has taken place is not known here.
-        if (visits := schedule_of_node(view.last_known)) and visits.next_ms > freshness.now_ms:
+        if visits is not None and visits.next_ms > freshness.now_ms:
             set_time(view.return_eta, visits.next_ms)
         if (next_sync_ms := freshness.next_sync_ms(node.domain)) is not None:
             set_time(view.next_sync_time, next_sync_ms)
-        _fill_debt(view, view.last_known, None, unreachable_since_ms, freshness, is_known=False)
-        return
+        return None
     measured = freshness.measured(node.id)
-    if measured is not None:
-        if measured.last_seen_s is not None:
-            set_time(view.last_seen_time, freshness.wall_ms(measured.last_seen_s))
-        if measured.rtt_s is not None:
-            view.quality.rtt.FromMicroseconds(int(measured.rtt_s * 1_000_000))
-    if (visits := schedule_of_node(view.link)) is not None and not (measured and measured.linked):
+    if measured is not None and measured.last_seen_s is not None:
+        set_time(view.last_seen_time, freshness.wall_ms(measured.last_seen_s))
+    if visits is not None and not (measured and measured.linked):
         set_time(view.return_eta, visits.next_ms)
-    _fill_debt(view, view.link, measured, freshness.as_of_ms(node.domain), freshness, is_known=True)
+    return measured
 
 
 def _fill_debt(

@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 from typing import Any
 
+import grpc
+import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
@@ -13,6 +15,8 @@ from souverix.cli.output.table import NOTHING
 from souverix.cli.output.yaml_writer import emitted, written
 from souverix.cli.results import cells, rows_of
 from souverix.v1 import node_pb2
+from tests.unit.cli.conftest import Serve
+from tests.unit.cli.scripted import Fail, ScriptedController, ctl
 
 WORDS = [
     "no",
@@ -83,3 +87,22 @@ def test_the_rows_of_a_table_are_those_of_single_messages(nodes: list[node_pb2.N
 
     columns = {field: field for field in FIELDS}
     assert shown(rows_of(columns, nodes)) == shown(cells(columns, node) for node in nodes)
+
+
+@pytest.mark.parametrize(
+    ("output", "views"),
+    [
+        ("table", [node_pb2.NODE_VIEW_BASIC, node_pb2.NODE_VIEW_UNSPECIFIED]),
+        ("name", [node_pb2.NODE_VIEW_BASIC, node_pb2.NODE_VIEW_UNSPECIFIED]),
+        *((output, [node_pb2.NODE_VIEW_UNSPECIFIED]) for output in ("wide", "csv", "yaml")),
+    ],
+)
+async def test_tables_ask_for_the_basic_view_and_do_without_it_at_an_earlier_release(
+    serve: Serve, controller: ScriptedController, output: str, views: list[int]
+) -> None:
+    refusals = [Fail(grpc.StatusCode.UNIMPLEMENTED, reason="FIELDS_UNKNOWN")] * (len(views) - 1)
+    listed = node_pb2.ListNodesResponse(nodes=[{"name": "nodes/n1", "id": "n1"}])
+    controller.on(node_pb2.ListNodesRequest, *refusals, listed)
+    ran = await ctl("get", "nodes", "-o", output, "--server", await serve(controller))
+    assert "n1" in ran.out
+    assert [each.view for each in controller.requests(node_pb2.ListNodesRequest)] == views

@@ -21,6 +21,7 @@ from souverix.cli.editing import (
     parse_label_changes,
     write_labels,
 )
+from souverix.cli.global_options import Format
 from souverix.cli.output.output import Cell, styled
 from souverix.cli.output.reported_columns import reported_columns
 from souverix.cli.output.table import Minor, Wide
@@ -167,6 +168,8 @@ def get_nodes(session: Session, name: str, **given: Any) -> None:
         "no nodes; --subtree includes the domains below" if excludes_subtree else "no nodes"
     )
     show = partial(listing.send_list, session, request, given, NODES.columns, empty_note, name)
+    if session.output.format in (Format.TABLE, Format.NAME) and not given["watch"]:
+        show = partial(_fetch_basic_view, request, show)
     note_freshness(session, _fetch_without_stale_policies(session, request, show))
 
 
@@ -194,6 +197,20 @@ def _count(session: Session, option_values: Mapping[str, Any]) -> None:
     rows.append(node_pb2.NodeGroup(value="(all)", counts=reply.total))
     present_rows(session, reply, COUNTS, rows)
     note_freshness(session, reply)
+
+
+def _fetch_basic_view(request: node_pb2.ListNodesRequest, fetch: Callable[[], Reply]) -> Reply:
+    """Returns the answer of `fetch` with only what the table shows, or with whole nodes from a controller of an
+    earlier release. Raises Refused.
+    """
+    request.view = node_pb2.NODE_VIEW_BASIC
+    try:
+        return fetch()
+    except Refused as refused:
+        if refused.code is not StatusCode.UNIMPLEMENTED:
+            raise
+        request.ClearField("view")
+        return fetch()
 
 
 def _fetch_without_stale_policies(

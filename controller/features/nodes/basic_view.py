@@ -1,0 +1,57 @@
+"""Makes the BASIC view of nodes from the columns. It reads no facts, so it is several times as fast as whole nodes."""
+
+from __future__ import annotations
+
+from google.protobuf.field_mask_pb2 import FieldMask
+
+from controller.fleet.facts import set_time
+from controller.fleet.twin.connectivity import fill_present_mode
+from controller.fleet.twin.freshness import Freshness
+from controller.readmodel.column_types import NEVER
+from controller.readmodel.node_summary import NodeSummary
+from souverix.v1 import node_pb2
+
+#: The fields of the view. node.proto lists them too, for `NODE_VIEW_BASIC`.
+BASIC_FIELDS = FieldMask(
+    paths=[
+        *("name", "id", "domain", "as_of_time", "unconfirmed", "conflicted_aspects"),
+        *("spec.kind", "lifecycle.phase", "drift.state", "drift.score"),
+        *("actual_state.reported_version", "actual_state.runtime.health"),
+        "effective_desired_state.desired_state.target_version",
+        *(
+            f"connectivity.{link}.{field}"
+            for link in ("link", "last_known")
+            for field in ("mode", "last_seen_time", "return_time")
+        ),
+        *("connectivity.unreachable_since_time", "connectivity.last_seen_time"),
+        *("connectivity.next_sync_time", "connectivity.return_eta"),
+    ]
+)
+
+
+def fill_basic(
+    node: node_pb2.Node, node_id: str, summary: NodeSummary, freshness: Freshness
+) -> None:
+    """Fills an empty message with `BASIC_FIELDS`. The summary must be up to date, and the node without conflicts."""
+    node.name, node.id, node.domain = f"nodes/{node_id}", node_id, summary.domain
+    node.unconfirmed = summary.unconfirmed
+    if (as_of_ms := freshness.as_of_ms(summary.domain)) is not None:
+        set_time(node.as_of_time, as_of_ms)
+    node.spec.kind = summary.kind  # type: ignore[assignment]
+    node.lifecycle.phase = summary.phase  # type: ignore[assignment]
+    drift = node.drift
+    drift.state, drift.score = summary.drift_state, summary.drift_score  # type: ignore[assignment]
+    if summary.effective_version:
+        node.effective_desired_state.desired_state.target_version = summary.effective_version
+    if summary.report_ms != NEVER:
+        actual = node.actual_state
+        actual.reported_version = summary.release[0]
+        actual.runtime.health = summary.health  # type: ignore[assignment]
+    if summary.mode_since_ms != NEVER:
+        link = node.connectivity.link
+        link.mode = summary.mode  # type: ignore[assignment]
+        if summary.last_seen_ms != NEVER:
+            set_time(link.last_seen_time, summary.last_seen_ms)
+        if summary.return_ms != NEVER:
+            set_time(link.return_time, summary.return_ms)
+        fill_present_mode(node, freshness)

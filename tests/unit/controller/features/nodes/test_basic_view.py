@@ -1,0 +1,105 @@
+"""The BASIC view, which is made from the columns, has the values of whole nodes, and gives the same table."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+import pytest
+from google.protobuf.json_format import MessageToDict
+from hypothesis import given
+from hypothesis import strategies as st
+
+from controller.features.nodes.basic_view import BASIC_FIELDS, fill_basic
+from controller.fleet.facts import timestamp
+from controller.fleet.twin.field_masks import apply_read_mask
+from controller.readmodel.live_columns import LiveColumns
+from federation.events.aspects import ACTUAL_STATE, LINK_STATE
+from federation.events.identifiers import Aspect
+from souverix.cli.commands.fleet.nodes import NODES
+from souverix.cli.output.table import Wide
+from souverix.cli.results import cells
+from souverix.v1 import connectivity_pb2, node_pb2
+from tests.examples import examples
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.readmodel.column_checks import Follower, contents
+from tests.unit.controller.readmodel.fleets import CutOff, twins
+from tests.unit.controller.readmodel.reporting_fleets import ReportingFleet
+
+TABLE = {name: source for name, source in NODES.columns.items() if not isinstance(name, Wide)}
+
+DAY_MS = 86_400_000
+
+
+class VisitingFleet(ReportingFleet):
+    """Some of its nodes connect at intervals."""
+
+    def _link(self) -> tuple[Aspect, Any]:
+        aspect, link = super()._link()
+        if self.chance.random() < 0.5:
+            link.mode = connectivity_pb2.CONNECTIVITY_MODE_EDGE_CACHED
+            return_ms = self.controller.now_ms + self.chance.choice((-DAY_MS, 1, 900 * DAY_MS))
+            link.return_time.CopyFrom(timestamp(return_ms))
+        return aspect, link
+
+
+def values(document: Any) -> Any:
+    """Leaves out empty messages."""
+    if not isinstance(document, dict):
+        return document
+    return {key: kept for key, value in document.items() if (kept := values(value)) != {}}
+
+
+def basic_values(nodes: Iterable[node_pb2.Node]) -> list[Any]:
+    return [values(MessageToDict(apply_read_mask(BASIC_FIELDS, node))) for node in nodes]
+
+
+@examples(30)
+@given(seed=st.integers(0, 10_000), is_cut_off=st.booleans())
+def test_the_columns_give_the_values_and_the_table_of_whole_nodes(
+    seed: int, is_cut_off: bool
+) -> None:
+    fleet = VisitingFleet(seed, nodes=6)
+    follower = Follower(fleet.controller)
+    for _ in range(80):
+        fleet.step()
+        follower.follow()
+        follower.settle()
+    now_ms = fleet.controller.now_ms
+    unknown = {"edge-a1": now_ms - DAY_MS} if is_cut_off else {}
+    whole = twins(follower.state, now_ms, unknown)
+    summaries = contents(follower.live.columns)
+    assert summaries.keys() == whole.keys()
+    for node_id, summary in summaries.items():
+        assert summary is not None
+        if not summary.conflicted:
+            basic = node_pb2.Node()
+            fill_basic(basic, node_id, summary, CutOff(follower.state, now_ms, unknown))
+            assert [values(MessageToDict(basic))] == basic_values([whole[node_id]])
+            assert cells(TABLE, basic) == cells(TABLE, whole[node_id])
+
+
+async def test_a_list_shows_changes_that_the_columns_do_not_have_yet(
+    root: Controller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def write(node: str, aspect: Aspect, body: Any) -> None:
+        await root.replica.journal().submit(
+            lambda p: p.write("global", f"nodes/{node}", aspect, body, principal=f"node:{node}")
+        )
+
+    for node in ("a", "b"):
+        spec = node_pb2.NodeSpec(kind=node_pb2.NODE_KIND_EDGE, tags=["lab"])
+        await root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id=node, spec=spec))
+        await write(node, ACTUAL_STATE, node_pb2.ActualState(reported_version="1"))
+    await root.stub.ListNodes(node_pb2.ListNodesRequest())
+    monkeypatch.setattr(LiveColumns, "work", lambda *_: False)
+    await write("b", LINK_STATE, connectivity_pb2.LinkState(mode="CONNECTIVITY_MODE_AUTONOMOUS"))
+
+    reply = await root.stub.ListNodes(node_pb2.ListNodesRequest(view=node_pb2.NODE_VIEW_BASIC))
+    assert reply.read_model.pending_node_count == 1
+    assert [node.connectivity.link.mode for node in reply.nodes] == [
+        connectivity_pb2.CONNECTIVITY_MODE_UNSPECIFIED,
+        connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS,
+    ]
+    assert [node.actual_state.reported_version for node in reply.nodes] == ["1", "1"]
+    assert [values(MessageToDict(node)) for node in reply.nodes] == basic_values(reply.nodes)
