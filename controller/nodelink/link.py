@@ -161,7 +161,7 @@ class Link:
     @property
     def allowed_silence_s(self) -> float:
         """Time without a frame after which the link counts as dead, on its path."""
-        return self.flow.path.silence_limit_s(self.silence_limit_s)
+        return self.flow.silence_limit_s(self.silence_limit_s)
 
     def receive(self, frame: nodelink_pb2.ConnectRequest) -> nodelink_pb2.ConnectRequest | None:
         """Returns an authenticated frame with all its content, or None if there is none yet. Raises `FragmentError`."""

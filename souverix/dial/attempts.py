@@ -196,7 +196,8 @@ def _explained(cause: str) -> str:
 
 
 def _in_thread(work: Callable[[], T]) -> Future[T]:
-    """Runs blocking work in a thread of its own. Unlike a pool's, it delays no other work, and not the program's end."""
+    """Runs blocking work in a thread of its own. Unlike a pool's, it delays no other work, and not the program's end.
+    """
     future: Future[T] = Future()
 
     def run() -> None:

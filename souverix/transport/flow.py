@@ -16,7 +16,7 @@ from typing import Any, Generic, TypeVar
 from google.protobuf.message import DecodeError
 
 from souverix.transport.fragments import Fragment, Fragmenter, FragmentError, Reassembler
-from souverix.transport.path import PathEstimate, SendWindow
+from souverix.transport.path import MAX_SILENCE_S, PathEstimate, SendWindow
 
 Out = TypeVar("Out", bound=Any)
 In = TypeVar("In", bound=Any)
@@ -31,13 +31,16 @@ REPLAY_KIND = "replay_chunk"
 #: on up to two links: about 400 bytes with the headers.
 EFFICIENT_BYTES = 4 * 1024
 
+#: Largest fragment. If a fast path drops to 32 kbit/s, it takes two seconds: less than a heartbeat may be late.
+LARGEST_BYTES = 8 * 1024
+
 #: By how much a frame may exceed the size of a fragment, and still be sent whole.
-SLACK_BYTES = 4 * 1024
+SLACK_BYTES = 1024
 
 #: Whole frames ask for a receipt when this share of a fragment was sent within this time. So a quiet link has none.
 RECEIPT_SHARE, BURST_S = 0.75, 1.0
 
-#: Contents that a receiver names in a handshake: a desired state, a command, and two that were cut off.
+#: Contents that a receiver names in a handshake: those that were cut off last.
 MAX_HELD = 4
 
 #: Other contents that it keeps without dropping one of these. After as many, the sender relies on none of them.
@@ -59,8 +62,7 @@ def resumption_of(reassembler: Reassembler) -> dict[str, Any]:
 class Flow(Generic[Out, In]):
     """One end of a stream. It sends frames of `frame_type`. Until `start` is called, they pass as they are.
 
-    Small, urgent frames may go past it. With `keeps_complete`, contents that have arrived stay in the reassembler, so
-    that it costs nothing if they are sent again.
+    Small, urgent frames may go past it.
     """
 
     __slots__ = (
@@ -68,7 +70,6 @@ class Flow(Generic[Out, In]):
         "_fragmenter",
         "_frame_type",
         "_held",
-        "_keeps_complete",
         "_others",
         "_receipt",
         "_unmarked_bytes",
@@ -84,15 +85,12 @@ class Flow(Generic[Out, In]):
         frame_type: type[Out],
         path: PathEstimate,
         reassembler: Reassembler,
-        *,
-        keeps_complete: bool = False,
     ) -> None:
         self.path = path
         self.reassembler = reassembler
         #: When a fragment or a receipt arrived last.
         self.moved_s = float("-inf")
         self._frame_type = frame_type
-        self._keeps_complete = keeps_complete
         self._window: SendWindow | None = None
         self._held: dict[bytes, int] = {}
         self._others = 0
@@ -125,7 +123,15 @@ class Flow(Generic[Out, In]):
     @property
     def fragment_bytes(self) -> int:
         """The size for a fragment, or for a batch of small things."""
-        return max(self.path.fragment_bytes, min(EFFICIENT_BYTES, self.path.window_bytes * 2 // 3))
+        least_bytes = min(EFFICIENT_BYTES, self.path.window_bytes * 2 // 3)
+        return min(max(self.path.fragment_bytes, least_bytes), LARGEST_BYTES)
+
+    def silence_limit_s(self, floor_s: float) -> float:
+        """Returns how long the stream may be silent. `floor_s` is the limit on a fast path.
+
+        What the path needs is added, because most of the floor is the pause between two heartbeats.
+        """
+        return max(floor_s, min(floor_s + self.path.silence_limit_s(0.0), MAX_SILENCE_S))
 
     def note_round_trip(self, took_s: float, now_s: float) -> None:
         """Records the round trip of a heartbeat, unless it has waited behind our own bytes. Receipts measure those."""
@@ -188,10 +194,7 @@ class Flow(Generic[Out, In]):
         if is_last != (fragment.offset + len(fragment.data) == fragment.total_bytes):
             raise FragmentError("a frame must come with its last fragment, and with no other")
         self.moved_s = now_s
-        content = self.reassembler.add(fragment) or b""
-        if self._keeps_complete and len(content) > 1:
-            self.reassembler.add(fragment._replace(offset=0, data=content[:-1]))
-        return content
+        return self.reassembler.add(fragment) or b""
 
     def _next_fragment(self, fragmenter: Fragmenter, window: SendWindow, now_s: float) -> Out:
         fields = fragmenter.take(self.fragment_bytes)._asdict()

@@ -159,7 +159,7 @@ class RelayStream:
         """Returns the time without a message after which the stream is dead. `floor_s` is that on a fast path."""
         if self.flow.is_started and not self._has_answered:
             return max(floor_s, MAX_SILENCE_S)
-        return self.flow.path.silence_limit_s(floor_s)
+        return self.flow.silence_limit_s(floor_s)
 
     # Incoming frames.
 

@@ -163,7 +163,7 @@ class Reconnect:
         """Returns how many reports remain at the node after the replay, or a violation. None: the node was silent."""
         flow = self.link.flow
         while not result.done():
-            limit_s = flow.path.silence_limit_s(STALLED_AFTER_S)
+            limit_s = flow.silence_limit_s(STALLED_AFTER_S)
             left_s = max(self._heard_s, flow.moved_s) + limit_s - time.monotonic()
             if left_s <= 0:
                 message = f"nothing of the backlog came for {limit_s:.0f} s"

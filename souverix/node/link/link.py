@@ -223,7 +223,7 @@ class Link:
         except FragmentError as error:
             problem = str(error)
         if self.state in ESTABLISHED:
-            self._silent_at_s = now_s + self._path.silence_limit_s(self._silence_limit_s)
+            self._silent_at_s = now_s + self.flow.silence_limit_s(self._silence_limit_s)
         if problem:
             return effects + self.leave(Trigger.PROTOCOL_BROKEN, problem, now_s)
         if not is_whole:
@@ -310,7 +310,7 @@ class Link:
         self._silent_at_s, self._has_turn = now_s + limit_s, True
 
     def _new_flow(self) -> Flow[nodelink_pb2.ConnectRequest, nodelink_pb2.ConnectResponse]:
-        return Flow(nodelink_pb2.ConnectRequest, self._path, self._reassembler, keeps_complete=True)
+        return Flow(nodelink_pb2.ConnectRequest, self._path, self._reassembler)
 
     def _set_timing(
         self, timing: nodelink_pb2.Welcome | nodelink_pb2.HeartbeatTiming, now_s: float

@@ -38,7 +38,10 @@ MAX_HEARTBEAT_DELAY_S = 1.0
 """Longest time for which heartbeats are gathered. Below it, they wait a quarter of the round trip: on a thin line, the
 headers of one message for each heartbeat would take all the room."""
 
-LATE_S, KEEPALIVE_S = 0.5, 2.0
+HEARTBEAT_BURST = 4
+"""Batches of heartbeats that need not wait, so that the round trips of a small site stay as short as they are."""
+
+LATE_S, KEEPALIVE_S = 0.25, 1.0
 """While the answer to its heartbeat is late by the first, an agent is told at the second interval that bytes arrive."""
 
 MAX_SESSION_FRAMES = 4 * MAX_BATCH_FRAMES
@@ -181,7 +184,7 @@ class RelaySession:
 
     def is_silent(self, now_s: float) -> bool:
         """Whether nothing was heard for too long. Then another replica may be master."""
-        return now_s - self.heard_s > self._flow.path.silence_limit_s(self.silence_limit_s)
+        return now_s - self.heard_s > self._flow.silence_limit_s(self.silence_limit_s)
 
     @property
     def moved_s(self) -> float:
@@ -283,7 +286,9 @@ class RelaySession:
         self._batch += 1
         rtt_s = self._flow.path.round_trip_s or 0.0
         self._batch_at_s = now_s
-        self._gathers_until_s = now_s + min(rtt_s / 4, MAX_HEARTBEAT_DELAY_S)
+        pause_s = min(rtt_s / 4, MAX_HEARTBEAT_DELAY_S)
+        unused_since_s = max(self._gathers_until_s, now_s - HEARTBEAT_BURST * pause_s)
+        self._gathers_until_s = unused_since_s + pause_s
         heartbeats = [self._heartbeats.pop(index) for index in indices]
         batch = relay_pb2.HeartbeatBatch(
             number=self._batch, nodes=indices, relay_rtt_us=_microseconds(rtt_s)

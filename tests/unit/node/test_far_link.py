@@ -39,10 +39,11 @@ def welcomed_after(round_trip_s: float) -> Link:
 
 
 @pytest.mark.parametrize(
-    ("round_trip_s", "limit_s"), [(0.05, LIMIT_S), (5.0, 60.0), (100.0, MAX_SILENCE_S)]
+    ("round_trip_s", "limit_s"),
+    [(0.001, LIMIT_S + 0.012), (5.0, LIMIT_S + 60.0), (100.0, MAX_SILENCE_S)],
 )
 def test_the_limit_for_silence_follows_the_round_trip(round_trip_s: float, limit_s: float) -> None:
-    assert welcomed_after(round_trip_s).deadline_s() == round_trip_s + limit_s
+    assert welcomed_after(round_trip_s).deadline_s() == pytest.approx(round_trip_s + limit_s)
 
 
 def test_a_fragment_counts_as_life_and_has_no_effect() -> None:

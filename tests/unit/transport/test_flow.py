@@ -12,9 +12,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from souverix.agent.v1.nodelink_pb2 import ConnectRequest, ConnectResponse, Report, Resumption
-from souverix.transport.flow import SLACK_BYTES, Flow, new_reassembler, resumption_of
+from souverix.transport.flow import LARGEST_BYTES, SLACK_BYTES, Flow, new_reassembler, resumption_of
 from souverix.transport.fragments import FragmentError
-from souverix.transport.path import INITIAL_WINDOW_BYTES, MAX_FRAGMENT_BYTES, PathEstimate
+from souverix.transport.path import INITIAL_WINDOW_BYTES, PathEstimate
 
 MAX_BYTES = 200_000
 
@@ -33,24 +33,22 @@ def command(size_bytes: int, attempt: int = 1) -> ConnectResponse:
 class Peers:
     """A sender and a receiver, over one stream after the other."""
 
-    def __init__(self, frame_type: Any = ConnectResponse, *, keeps_complete: bool = True) -> None:
-        self.frame_type, self.keeps_complete = frame_type, keeps_complete
+    def __init__(self, frame_type: Any = ConnectResponse) -> None:
+        self.frame_type = frame_type
         self.reassembler = new_reassembler(MAX_BYTES)
         self.sent_bytes = 0
         self.connect()
 
     def connect(self) -> None:
         self.sender: Any = Flow(self.frame_type, PathEstimate(), new_reassembler(MAX_BYTES))
-        self.receiver: Any = Flow(
-            self.frame_type, PathEstimate(), self.reassembler, keeps_complete=self.keeps_complete
-        )
+        self.receiver: Any = Flow(self.frame_type, PathEstimate(), self.reassembler)
         self.sender.start(Resumption(**resumption_of(self.reassembler)).held)
 
     def carry(self, frame: Any) -> Iterator[Any]:
         """Yields what the receiver makes of each message."""
         message = self.sender.send(frame, 0.0)
         while message is not None:
-            assert message.ByteSize() < MAX_FRAGMENT_BYTES + SLACK_BYTES + 100
+            assert message.ByteSize() < LARGEST_BYTES + SLACK_BYTES + 100
             self.sent_bytes += message.ByteSize()
             yield self.receiver.receive(
                 self.frame_type.FromString(message.SerializeToString()), 0.0
@@ -71,13 +69,12 @@ def without_transport(frame: Any) -> Any:
         st.sampled_from([10, 5_000, 9_000, 20_000, 21_000, 22_000, 60_000, 61_000]), max_size=12
     ),
     cuts=st.sets(st.integers(0, 40)),
-    keeps_complete=st.booleans(),
     repeats=st.booleans(),
 )
 def test_frames_arrive_unchanged_and_in_order_over_any_cuts(
-    sizes: list[int], cuts: set[int], keeps_complete: bool, repeats: bool
+    sizes: list[int], cuts: set[int], repeats: bool
 ) -> None:
-    peers, waiting, step = Peers(keeps_complete=keeps_complete), deque(sizes), 0
+    peers, waiting, step = Peers(), deque(sizes), 0
     while waiting:
         attempt = step
         for arrived in peers.carry(command(waiting[0], attempt)):
@@ -99,18 +96,8 @@ def test_a_frame_that_is_cut_again_and_again_is_sent_once() -> None:
     assert peers.sent_bytes < 61_000
 
 
-def test_what_has_arrived_costs_little_when_the_next_stream_repeats_it() -> None:
-    peers = Peers()
-    list(peers.carry(command(60_000)))
-    peers.connect()
-    peers.sent_bytes = 0
-    [again] = peers.carry(command(60_000, attempt=2))
-    assert without_transport(again) == command(60_000, attempt=2)
-    assert peers.sent_bytes < 100
-
-
 def test_a_report_that_was_cut_off_is_continued_in_a_replay() -> None:
-    peers = Peers(ConnectRequest, keeps_complete=False)
+    peers = Peers(ConnectRequest)
     report = Report(sequence=7, actual_state={"reported_version": noise(60_000)})
     parts = peers.carry(ConnectRequest(report=report))
     assert [next(parts) for _ in range(3)] == [None] * 3

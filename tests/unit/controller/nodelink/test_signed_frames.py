@@ -98,6 +98,33 @@ async def test_a_relay_cannot_send_fragments_for_a_node(
     assert "unsigned" in (await relay.hear_node(0)).response.goodbye.message
 
 
+async def test_when_a_relays_line_is_full_the_newest_hello_is_challenged_first(
+    served: Controller,
+) -> None:
+    relay, nodes = ScriptedRelay(served, shown=served.leaf(Kind.RELAY, "relay-1")), range(40)
+    await relay.say(hello={"relay": relay.relay, "source": relay.source, "resumption": {}})
+    await relay.hear_kind("welcome")
+    public_key, exchange_key = key_of("n1").public_key, bytes([9]) + bytes(31)
+    hello = {
+        "node": "n1",
+        "source": "s",
+        "run": "r",
+        "public_key": public_key,
+        "exchange_key": exchange_key,
+    }
+    for index in nodes:
+        await relay.request(index, hello=hello)
+    await relay.say(heartbeats={"number": 1})
+    await relay.hear_kind("heartbeats")
+    await served.idle()
+    await relay.say(heartbeats={"number": 2})
+    await relay.hear_kind("heartbeats")
+    challenged = {frame.node for frame in relay.waiting}
+    assert 0 < len(challenged) < len(nodes) / 2
+    await relay.say(receipt=1_000_000)
+    assert (await relay.hear()).responses.responses[0].node == max(set(nodes) - challenged)
+
+
 async def test_nobody_who_dials_himself_is_asked_to_sign_what_he_says(
     served: Controller, own: Credentials
 ) -> None:

@@ -14,7 +14,7 @@ import grpc.aio
 import pytest
 from google.protobuf.struct_pb2 import Struct
 
-from controller.config.sections import ConnectivitySection
+from controller.config.sections import AgentsSection, ConnectivitySection
 from controller.nodelink.reports import chunks_of
 from federation.events.aspects import ACTUAL_STATE, INVENTORY, LINK_STATE
 from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc
@@ -145,7 +145,11 @@ def _default_thresholds(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @contextlib.asynccontextmanager
 async def site_with(path: Path, place: str, speed: tuple[float, float]) -> AsyncIterator[Site]:
-    directory = Directory(path / "controller", enrollment="open", heartbeat_interval_s=5.0)
+    directory = Directory(
+        path / "controller",
+        enrollment="open",
+        heartbeat_interval_s=AgentsSection().heartbeat_interval_s,
+    )
     async with directory.served() as served, contextlib.AsyncExitStack() as stack:
         line = SlowMemoryLink(served.address, *speed)
         site = Site(served, path, stack, line, line.address)
