@@ -480,8 +480,8 @@ class BlockingCall:
     def initial_metadata(self) -> grpc.aio.Metadata:
         return self._runner.run(self._call.initial_metadata())
 
-    def cancel(self) -> bool:
-        return self._call.cancel()
+    def cancel(self) -> None:
+        self._runner.get_loop().call_soon_threadsafe(self._call.cancel)
 
 
 class BlockingMethod:

@@ -33,8 +33,8 @@ def is_serving(address: str, tls: ClientTls | None, service: str = "") -> bool:
 
     Raises `grpc.RpcError` if it does not answer.
     """
-    dialer = Dialer(timeout_s=ANSWER_TIMEOUT_S, is_blocking=True, environment={})
-    with run_blocking(dialer.open([address], tls)).channel as channel:
+    dialer = Dialer(is_blocking=True, environment={})
+    with run_blocking(dialer.open([address], tls, ANSWER_TIMEOUT_S)).channel as channel:
         stub: Any = health_pb2_grpc.HealthStub(channel)
         reply = stub.Check(health_pb2.HealthCheckRequest(service=service), timeout=ANSWER_TIMEOUT_S)
         return bool(reply.status == health_pb2.HealthCheckResponse.SERVING)

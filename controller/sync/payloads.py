@@ -12,8 +12,9 @@ from controller.replica.replica import Replica
 from controller.sync.links import Links
 from controller.sync.strategy import strategy_of
 from souverix.dial.dialer import Dialer
-from souverix.payloads.download import OPTIONS, Pieces, download
+from souverix.payloads.download import OPTIONS, download
 from souverix.payloads.errors import PayloadUnavailable
+from souverix.payloads.files import Pieces
 from souverix.payloads.link_limits import NO_LIMITS, LinkLimits
 from souverix.trust.channels import ClientTls
 from souverix.v1 import authority_pb2, payload_pb2, payload_pb2_grpc

@@ -2,7 +2,8 @@
 
 from grpc import StatusCode
 
-from souverix.client.client import AsyncClient, AsyncCommand, Client, Command
+from souverix.client.blocking import Client, Command
+from souverix.client.client import AsyncClient, AsyncCommand
 from souverix.client.contexts import Context
 from souverix.client.errors import BadInput, ClientError, Refused, WaitedTooLong
 

@@ -1,18 +1,13 @@
-"""The client: `Client` blocks, `AsyncClient` is for programs with an event loop.
-
-Both run the same coroutines. Over blocking channels, a coroutine never waits for an event loop, so `Client` runs it
-to its end in one step.
-"""
+"""The client for programs with an event loop. `souverix.client.blocking` runs the same coroutines without one."""
 
 from __future__ import annotations
 
 import asyncio
-import inspect
-import itertools
 import logging
+import math
 import time
 import uuid
-from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Callable, Iterator
+from collections.abc import AsyncGenerator, AsyncIterable, Callable, Iterator
 from contextlib import aclosing
 from functools import cache
 from typing import Any, Protocol, Self, TypeVar
@@ -23,8 +18,13 @@ from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 from grpc import StatusCode
 
+from souverix.client.connections import Connections
 from souverix.client.contexts import Context
-from souverix.client.errors import ClientError, Refused, WaitedTooLong, diagnose
+from souverix.client.errors import ClientError, Refused, WaitedTooLong
+from souverix.dial.attempts import awaited
+from souverix.dial.dialer import Connection, Unreachable
+from souverix.dial.limits import piece_bytes, transit_s
+from souverix.dial.routes import Route
 from souverix.v1 import command_pb2
 
 T = TypeVar("T")
@@ -38,21 +38,18 @@ MAX_RETRY_AFTER_S = 5.0
 MAX_EMPTY_STREAMS = 5
 # The largest page that a controller returns.
 MAX_PAGE_SIZE = 1000
-# A page of 1000 nodes with their inventories is a few MiB.
-MAX_REPLY_BYTES = 32 * 1024 * 1024
-# The longest time for connecting, whatever the time limit of a call is: several round trips over satellites.
-MAX_CONNECT_MS = 60_000
+# The first page has as many entries as this number divided by the seconds that the handshake took.
+FIRST_PAGE_SIZE_S = 250
+# Pages are sized to take about this many seconds and a handshake's time, because a cut loses a whole page.
+PAGE_S = 5.0
+# The largest piece of a payload.
+MAX_PIECE_BYTES = 512 * 1024
+# Time limit for a reply that has begun to arrive. It only ends a call whose controller has said that it is stale, and
+# then hangs. A dead link is noticed by pings.
+MAX_REPLY_S = 3600.0
+# On a slow link, calls are repeated for this many handshakes longer: its outages are longer, too.
+RETRY_FOR_HANDSHAKES = 10
 
-_CHANNEL_OPTIONS = (
-    ("grpc.max_receive_message_length", MAX_REPLY_BYTES),
-    ("grpc.enable_http_proxy", 0),
-    # Retry a refused connection in the next round, not after gRPC's own longer backoff.
-    ("grpc.initial_reconnect_backoff_ms", 100),
-    ("grpc.max_reconnect_backoff_ms", 1000),
-    # Detects a dead peer during a watch without changes.
-    ("grpc.keepalive_time_ms", 30_000),
-    ("grpc.keepalive_timeout_ms", 10_000),
-)
 _RESUMABLE_CODES = {
     StatusCode.UNAVAILABLE,
     StatusCode.RESOURCE_EXHAUSTED,
@@ -88,19 +85,15 @@ class AsyncClient:
     or close it.
     """
 
-    _grpc: Any = grpc.aio
+    _is_blocking = False
     _sleep: Callable[[float], Any] = staticmethod(asyncio.sleep)
-    _run: Any = staticmethod(asyncio.to_thread)
 
     def __init__(
         self, context: Context | None = None, note: Callable[[str], None] = _LOG.info
     ) -> None:
         #: Where the client connects, and as whom.
         self.context = Context.load() if context is None else context
-        self._credentials = self.context.credentials()
-        self._addresses = self.context.addresses()
-        self._address_index = 0
-        self._channels: dict[str, Any] = {}
+        self._connections = Connections(self.context, self._is_blocking)
         self._stale_addresses: set[str] = set()
         self._note = note
 
@@ -112,14 +105,17 @@ class AsyncClient:
 
     async def close(self) -> None:
         """Closes all channels."""
-        for channel in self._channels.values():
-            await _awaited(channel.close())
-        self._channels.clear()
+        await self._connections.close()
 
     @property
     def address(self) -> str:
         """The address in use."""
-        return self._addresses[self._address_index]
+        return self._connections.address
+
+    @property
+    def handshake_s(self) -> float:
+        """How long connecting took, in seconds, which tells how slow the link may be. 0 before the first call."""
+        return self._connections.handshake_s
 
     async def call(self, request: Unary[T] | Callable[[], Iterator[Unary[T]]]) -> T:
         """Sends a request and returns the reply. Raises Refused.
@@ -128,8 +124,7 @@ class AsyncClient:
         one, so that it is carried out at most once. If the method takes a stream of requests, give a function that
         returns them. It is called for each address that is tried, and there is no time limit.
         """
-        limit_s = None if callable(request) else self.context.timeout_s
-        replies: list[T] = [reply async for reply in self._replies(request, limit_s)]
+        replies: list[T] = [each async for each in self._replies(request, None, is_unary=True)]
         return replies[0]
 
     def stream(
@@ -183,7 +178,7 @@ class AsyncClient:
                     raise
                 then = "continuing" if resume_token else "starting again; changes may be missing"
                 self._note(f"{refused.address}: {refused.message}; the watch is {then}")
-            await _awaited(self._sleep(INITIAL_BACKOFF_S))
+            await awaited(self._sleep(INITIAL_BACKOFF_S))
 
     async def fetch_all(self, request: Unary[T], limit: int = 0) -> T:
         """Fetches the pages of a list, up to `limit` entries (0: all), and returns them as one reply. Raises Refused.
@@ -194,10 +189,18 @@ class AsyncClient:
         """
         sent = _copy(request)
         merged: Any = None
-        count = 0
+        count = size = 0
+
+        def fit(request: Any, handshake_s: float) -> None:
+            nonlocal size
+            size = min(size or int(FIRST_PAGE_SIZE_S / max(handshake_s, 0.001)) + 1, MAX_PAGE_SIZE)
+            request.page_size = min(size, limit - count) if limit else size
+
         while merged is None or (merged.next_page_token and (not limit or count < limit)):
-            sent.page_size = min(MAX_PAGE_SIZE, limit - count) if limit else MAX_PAGE_SIZE
-            page: Any = await self.call(sent)
+            began_s = time.monotonic()
+            (page,) = [each async for each in self._replies(sent, None, is_unary=True, fit=fit)]
+            took_s = max(time.monotonic() - began_s, 0.001)
+            size = int(size * min(max((PAGE_S + self.handshake_s) / took_s, 0.5), 2)) + 1
             if page.next_page_token and page.next_page_token == sent.page_token:
                 raise ClientError(
                     "the controller returned the same page token twice: the list is incomplete"
@@ -219,52 +222,69 @@ class AsyncClient:
         """Issues a command to nodes. Raises Refused."""
         return AsyncCommand(self, (await self.call(request)).command)
 
-    async def _replies(self, request: Any, limit_s: float | None) -> AsyncGenerator[Any, None]:
-        """Sends a request, or a stream of them, to one address after the other until one replies. Raises Refused."""
+    async def _replies(
+        self,
+        request: Any,
+        limit_s: float | None,
+        *,
+        is_unary: bool = False,
+        fit: Callable[[Any, float], None] = lambda request, handshake_s: None,
+    ) -> AsyncGenerator[Any, None]:
+        """Sends a request, or a stream of them, to one listener after the other until one replies. Raises Refused.
+
+        `fit` adapts the request to the link, given the time of its handshake.
+        """
         sample: Message = next(request()) if callable(request) else request
+        method, _ = _method_of(sample.DESCRIPTOR)
         if getattr(request, "request_id", None) == "":
             request = _copy(request)
             request.request_id = uuid.uuid4().hex
         request_id = getattr(request, "request_id", "")
-        deadline_s = time.monotonic() + self.context.retry_for_s
-        timed_out = False
+        end_s = time.monotonic() + (math.inf if limit_s is None else limit_s)
+        failed_s, rounds, timed_out = math.inf, 0, False
         ambiguous: Refused | None = None
-        for attempt in itertools.count(1):
-            address, answered = self.address, False
-            method, call = self._start(address, sample, request, limit_s)
-            replies = _iterate(call)
+        left: tuple[Route, str] | None = None
+        while True:
+            began_s, answered, has_other = time.monotonic(), False, False
+            unreachable: Unreachable | None = None
+            metadata = self.context.metadata()
             try:
-                async for reply in replies:
-                    if not answered:
-                        answered = True
-                        self._note_if_stale(address, await _awaited(call.initial_metadata()))
-                    yield reply
+                async with self._connections.use(end_s - began_s) as connection:
+                    if left is not None and left[0] != connection.route:
+                        self._note(f"{left[0]}: {left[1]}; trying {connection.route}")
+                    fit(request, connection.handshake_s)
+                    attempt = self._attempt(connection, sample, request, metadata, end_s, is_unary)
+                    async with aclosing(attempt):
+                        async for reply in attempt:
+                            answered = True
+                            yield reply
                 return
-            except grpc.RpcError as error:
-                refused = Refused.of(error, method, address)
-                if answered:
-                    raise refused from error
-            finally:
-                call.cancel()
-                await replies.aclose()
-            if refused.outcome_unknown:
-                ambiguous = refused
-            if refused.code is StatusCode.DEADLINE_EXCEEDED:
-                # A write that timed out is repeated once. The controller answers the repeat with the first outcome.
-                if timed_out or not request_id:
+            except Unreachable as error:
+                unreachable, refused = error, Refused.of(error, method, self.address)
+            except Refused as error:
+                refused, is_late = error, error.code is StatusCode.DEADLINE_EXCEEDED
+                if answered or not (is_late or refused.is_retryable_elsewhere):
+                    raise  # This controller knows the outcome of earlier attempts.
+                ambiguous = refused if refused.outcome_unknown else ambiguous
+                if is_late and not is_unary:
                     break
-                timed_out = True
-            elif not refused.is_retryable_elsewhere:
-                raise refused  # This controller knows the outcome of earlier attempts.
-            if not await self._fail_over(refused, attempt, deadline_s):
-                break
-        if refused.code is StatusCode.UNAVAILABLE and not refused.reason:
-            # No controller answered. The advice depends on what listens at the address.
-            uses_tls = self._credentials is not None
-            found, nothing_was_sent = await _awaited(self._run(diagnose, refused.address, uses_tls))
-            refused.next_step = found or refused.next_step
-            if nothing_was_sent:
-                raise refused
+                left = (connection.route, refused.reason or refused.code.name)
+                hint = refused.metadata.get("master_address", "")
+                has_other = self._connections.leave(connection, hint)
+                # A write that timed out is repeated once. The controller answers the repeat with the first outcome.
+                if is_late and (timed_out or not request_id):
+                    break
+                timed_out |= is_late
+            # The time for retries begins with the first failure, unless that was a long wait for nothing.
+            is_silent = unreachable is not None and unreachable.timed_out
+            failed_s = min(failed_s, began_s if is_silent else time.monotonic())
+            if not has_other:
+                rounds += 1
+                if not await self._pause(refused, rounds, failed_s, end_s):
+                    break
+        if unreachable is not None and not unreachable.timed_out:
+            advice = await self._connections.advice(time.monotonic() - began_s)
+            refused.next_step = advice or refused.next_step
         if request_id and ambiguous is not None:
             refused = ambiguous
             refused.next_step += (
@@ -273,48 +293,70 @@ class AsyncClient:
             )
         raise refused
 
-    def _start(
-        self, address: str, sample: Message, request: Any, limit_s: float | None
-    ) -> tuple[str, Any]:
-        """Starts the call of the method that takes messages like `sample`. Returns the method's name, and the call."""
-        if address not in self._channels:
-            # Despite its name, this option is gRPC's time limit for connecting. The other half of the call's time is
-            # left, so that a silent address ends as unavailable, and the next one is tried.
-            connect_ms = int(self.context.timeout_s * 1000 / 2)
-            options: list[tuple[str, Any]] = [
-                *_CHANNEL_OPTIONS,
-                ("grpc.min_reconnect_backoff_ms", min(connect_ms, MAX_CONNECT_MS)),
-            ]
-            if self._credentials is None:
-                channel = self._grpc.insecure_channel(address, options)
-            else:
-                if self.context.server_name:
-                    options.append(("grpc.ssl_target_name_override", self.context.server_name))
-                channel = self._grpc.secure_channel(address, self._credentials, options)
-            self._channels[address] = channel
+    async def _attempt(
+        self,
+        connection: Connection,
+        sample: Message,
+        request: Any,
+        metadata: Any,
+        end_s: float,
+        is_unary: bool,
+    ) -> AsyncGenerator[Any, None]:
+        """Yields the replies of one call of the method that takes messages like `sample`. Raises Refused."""
+        address, handshake_s = connection.route.address, connection.handshake_s
         method, reply_type = _method_of(sample.DESCRIPTOR)
+        limit_s = None if end_s == math.inf else end_s - time.monotonic()
+        begins_within_s = None
+        if is_unary and not callable(request):
+            # A write's reply is about as large as its request. It has a deadline, by which the controller limits its
+            # wait for durability. A read's reply has any size, so only its beginning has a limit.
+            limit_s = self.context.timeout_s + transit_s(handshake_s, 2 * request.ByteSize())
+            if not hasattr(request, "request_id"):
+                begins_within_s, limit_s = limit_s, max(limit_s, MAX_REPLY_S)
+        if getattr(request, "piece_bytes", None) == 0:
+            request = _copy(request)
+            request.piece_bytes = piece_bytes(handshake_s, MAX_PIECE_BYTES)
         # On the wire, a single message is a stream of one, so that all methods can be called in the same way.
         kind = "stream_stream" if callable(request) else "unary_stream"
-        start = getattr(self._channels[address], kind)(
+        start = getattr(connection.channel, kind)(
             method, type(sample).SerializeToString, reply_type.FromString
         )
         sent = request() if callable(request) else request
-        return method, start(sent, timeout=limit_s, metadata=self.context.metadata())
+        call = start(sent, timeout=limit_s, metadata=metadata)
+        replies, is_first = _iterate(call), True
+        try:
+            if begins_within_s is not None and not await self._begins(call, begins_within_s):
+                raise Refused(StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded", method, address)
+            async for reply in replies:
+                if is_first:
+                    is_first = False
+                    self._note_if_stale(address, await awaited(call.initial_metadata()))
+                yield reply
+        except grpc.RpcError as error:
+            raise Refused.of(error, method, address) from error
+        finally:
+            call.cancel()
+            await replies.aclose()
 
-    async def _fail_over(self, refused: Refused, attempts: int, deadline_s: float) -> bool:
-        """Chooses the next address, after a pause if all were tried. Returns False if it is too late."""
-        rounds, rest = divmod(attempts, len(self._addresses))
-        if rest == 0:
-            backoff_s = min(INITIAL_BACKOFF_S * 2 ** (rounds - 1), MAX_BACKOFF_S)
-            backoff_s = max(backoff_s, min(refused.retry_after_s or 0.0, MAX_RETRY_AFTER_S))
-            if time.monotonic() + backoff_s > deadline_s:
-                return False
-            await _awaited(self._sleep(backoff_s))
-        # Another call may have moved on meanwhile.
-        if self.address == refused.address and len(self._addresses) > 1:
-            self._address_index = (self._address_index + 1) % len(self._addresses)
-            cause = refused.reason or refused.code.name
-            self._note(f"{refused.address}: {cause}; trying {self.address}")
+    async def _begins(self, call: Any, limit_s: float) -> bool:
+        """Waits for the headers of a reply, which come before its first byte. Returns False if the time is up."""
+        try:
+            async with asyncio.timeout(limit_s):
+                await call.initial_metadata()
+        except TimeoutError:
+            return False
+        return True
+
+    async def _pause(self, refused: Refused, rounds: int, failed_s: float, end_s: float) -> bool:
+        """Waits after a round in which all routes have failed. Returns False if it is too late for another."""
+        backoff_s = min(INITIAL_BACKOFF_S * 2 ** min(rounds - 1, 8), MAX_BACKOFF_S)
+        backoff_s = max(backoff_s, min(refused.retry_after_s or 0.0, MAX_RETRY_AFTER_S))
+        retry_for_s = self.context.retry_for_s
+        if retry_for_s and not refused.reason:
+            retry_for_s += RETRY_FOR_HANDSHAKES * self.handshake_s
+        if time.monotonic() + backoff_s > min(failed_s + retry_for_s, end_s):
+            return False
+        await awaited(self._sleep(backoff_s))
         return True
 
     def _note_if_stale(self, address: str, metadata: Any) -> None:
@@ -351,75 +393,6 @@ class AsyncCommand:
         )
 
 
-class _BlockingCalls(AsyncClient):
-    """The same calls over blocking channels."""
-
-    _grpc = grpc
-    _sleep = staticmethod(time.sleep)
-    _run = staticmethod(lambda function, *arguments: function(*arguments))
-
-
-class Client:
-    """Does the same as `AsyncClient`, for programs without an event loop."""
-
-    def __init__(
-        self, context: Context | None = None, note: Callable[[str], None] = _LOG.info
-    ) -> None:
-        self._calls = _BlockingCalls(context, note)
-        #: Where the client connects, and as whom.
-        self.context = self._calls.context
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
-
-    def close(self) -> None:
-        """Closes all channels."""
-        _run_blocking(self._calls.close())
-
-    def call(self, request: Unary[T] | Callable[[], Iterator[Unary[T]]]) -> T:
-        """See `AsyncClient.call`."""
-        return _run_blocking(self._calls.call(request))
-
-    def stream(
-        self,
-        request: Streaming[T] | Callable[[], Iterator[Streaming[T]]],
-        limit_s: float | None = None,
-    ) -> Iterator[T]:
-        """See `AsyncClient.stream`."""
-        return _iterate_blocking(self._calls.stream(request, limit_s))
-
-    def watch(
-        self,
-        request: Streaming[T],
-        limit_s: float | None = None,
-        opened: Callable[[], object] = lambda: None,
-    ) -> Iterator[T]:
-        """See `AsyncClient.watch`."""
-        return _iterate_blocking(self._calls.watch(request, limit_s, opened))
-
-    def fetch_all(self, request: Unary[T], limit: int = 0) -> T:
-        """See `AsyncClient.fetch_all`."""
-        return _run_blocking(self._calls.fetch_all(request, limit))
-
-    def command(self, request: command_pb2.IssueCommandRequest) -> Command:
-        """See `AsyncClient.command`."""
-        return Command(_run_blocking(self._calls.command(request)))
-
-
-class Command:
-    """Does the same as `AsyncCommand`, for programs without an event loop."""
-
-    def __init__(self, command: AsyncCommand) -> None:
-        self._command = command
-
-    def wait(self, limit_s: float | None = None) -> command_pb2.Command:
-        """See `AsyncCommand.wait`."""
-        return _run_blocking(self._command.wait(limit_s))
-
-
 @cache
 def _method_of(descriptor: Any) -> tuple[str, type[Message]]:
     """Returns the method that takes this request, and its type of replies. No other method takes the request."""
@@ -450,28 +423,3 @@ async def _iterate(call: Any) -> AsyncGenerator[Any, None]:
     else:
         for reply in call:
             yield reply
-
-
-async def _awaited(value: Any) -> Any:
-    """Returns the value itself, which a blocking call has at once and an asynchronous one later."""
-    return await value if inspect.isawaitable(value) else value
-
-
-def _run_blocking(calls: Awaitable[T]) -> T:
-    """Runs a coroutine that never waits for an event loop."""
-    try:
-        calls.__await__().send(None)
-    except StopIteration as ended:
-        result: T = ended.value
-        return result
-    raise RuntimeError("a blocking call waited for an event loop")
-
-
-def _iterate_blocking(replies: AsyncGenerator[T, None]) -> Iterator[T]:
-    try:
-        while True:
-            yield _run_blocking(anext(replies))
-    except StopAsyncIteration:
-        return
-    finally:
-        _run_blocking(replies.aclose())

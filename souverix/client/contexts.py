@@ -33,6 +33,8 @@ _ENVIRONMENT_FIELDS = (
     "server_name",
 )
 
+DEFAULT_TIMEOUT_S = 10
+
 # A controller has only a few replicas, so more addresses are a mistake.
 MAX_ADDRESSES = 16
 # Larger than any key, and than any token that gRPC transports.
@@ -67,8 +69,9 @@ class Context:
     token: str = field(default="", repr=False)
     #: DNS name that the server must prove. Empty: the host in `server`.
     server_name: str = ""
-    #: Longest wait for one answer.
-    timeout_s: float = 10
+    #: Longest wait until an answer begins. What a slow link needs is added. Below the default, it also limits
+    #: connecting.
+    timeout_s: float = DEFAULT_TIMEOUT_S
     #: For how long a call is repeated while no replica can answer it. A fail-over takes some seconds.
     retry_for_s: float = 30
     #: True: refuse reads whose answer may be old.

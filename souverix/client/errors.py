@@ -5,8 +5,6 @@ In messages, a word between backticks is a field of `Context` or of the request.
 
 from __future__ import annotations
 
-import socket
-import ssl
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
@@ -49,11 +47,6 @@ _NEXT_STEPS: Mapping[grpc.StatusCode | str, str] = {
     POLICIES_NOT_CURRENT: "`souverixctl federation status` shows what is out of reach; remove `current` to get an"
     " answer based on the policies that are known here",
 }
-
-#: Enough for a listener to answer; advice is not worth a longer wait.
-PROBE_TIMEOUT_S = 2.0
-#: OpenSSL's errors for an answer that is not TLS.
-_NO_TLS = {"WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG", "HTTP_REQUEST"}
 
 
 class ClientError(Exception):
@@ -135,36 +128,3 @@ class Refused(ClientError):
         if self.code is grpc.StatusCode.UNAVAILABLE:
             return self.reason in ("", OUTCOME_UNKNOWN)
         return self.code is grpc.StatusCode.DEADLINE_EXCEEDED
-
-
-def diagnose(address: str, uses_tls: bool) -> tuple[str, bool]:
-    """Returns advice after a failed call, or "", and whether it is certain that no request arrived.
-
-    To find out what listens there, it makes one TLS handshake without certificate checks, and sends no data.
-    """
-    host, _, port = address.rpartition(":")
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname = False
-    context.verify_mode = ssl.CERT_NONE
-    context.set_alpn_protocols(["h2"])
-    try:
-        with socket.create_connection((host.strip("[]"), int(port)), PROBE_TIMEOUT_S) as plain:
-            context.wrap_socket(plain).close()
-    except ssl.SSLError as error:
-        if error.reason in _NO_TLS:
-            text = f"{address} does not use TLS: remove `tls` and the other TLS options"
-            return (text, True) if uses_tls else ("", False)
-    except OSError:
-        return "", False
-    if uses_tls:
-        return (
-            f"{address} uses TLS, but one side may not accept the other's certificate: `souverixctl pki inspect DIR`"
-            " shows whether your certificate is valid and which roots you trust; if the controller has another name"
-            " than the address, give `server_name`",
-            False,
-        )
-    return (
-        f"{address} uses TLS: prove your identity with `tls`, or with `token_file` and `ca` at the controller's"
-        " listen.people_address",
-        True,
-    )

@@ -15,7 +15,7 @@ from typing import Any, Protocol, TypeVar
 import grpc
 import grpc.aio
 
-from souverix.dial.limits import CHANNEL_OPTIONS, CONNECT_TIMEOUT_S
+from souverix.dial.limits import CHANNEL_OPTIONS
 from souverix.dial.proxies import ip_of, join, split
 from souverix.dial.routes import Route
 
@@ -96,13 +96,13 @@ class ChannelAttempt:
             )
         self._is_blocking = is_blocking
 
-    def outcome(self) -> bool | None:
-        """Implements `Attempt.outcome`."""
+    def outcome(self, connect: bool = True) -> bool | None:
+        """Implements `Attempt.outcome`. Without `connect`, a channel that has lost its connection makes no new one."""
         if self._is_blocking:
             # The public `subscribe` starts a thread, which delays `close` by 0.2 s: half the run of a command.
-            state = self.channel._channel.check_connectivity_state(True)
+            state = self.channel._channel.check_connectivity_state(connect)
         else:
-            state = self.channel.get_state(try_to_connect=True).value[0]
+            state = self.channel.get_state(connect).value[0]
         if state == grpc.ChannelConnectivity.READY.value[0]:
             return True
         return False if state == grpc.ChannelConnectivity.TRANSIENT_FAILURE.value[0] else None
@@ -123,7 +123,7 @@ class ChannelAttempt:
 class CertificateAttempt:
     """Fetches a listener's certificate, in DER, by a handshake that verifies nothing and sends nothing."""
 
-    def __init__(self, route: Route, timeout_s: float = CONNECT_TIMEOUT_S) -> None:
+    def __init__(self, route: Route, timeout_s: float) -> None:
         self.certificate = _in_thread(lambda: _fetch_certificate(route, timeout_s))
 
     def outcome(self) -> bool | None:

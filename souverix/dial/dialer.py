@@ -47,6 +47,8 @@ class Unreachable(grpc.aio.AioRpcError):
         text = "; ".join(f"{route}: {cause}" for route, cause in causes.items())
         nothing = grpc.aio.Metadata()
         super().__init__(grpc.StatusCode.UNAVAILABLE, nothing, nothing, text or "no address")
+        #: Why each route or name has failed.
+        self.causes = causes
         #: True if an attempt was still running when the time was up.
         self.timed_out = timed_out
 
@@ -58,9 +60,18 @@ class Unreachable(grpc.aio.AioRpcError):
 class Connection:
     """A connected channel. `handshake_s` tells how slow its link may be (see `souverix.dial.limits`)."""
 
-    channel: Any
+    _attempt: ChannelAttempt
     route: Route
     handshake_s: float
+
+    @property
+    def channel(self) -> Any:
+        """The channel of `grpc.aio`, or of `grpc` if the dialer is a blocking one."""
+        return self._attempt.channel
+
+    def is_ready(self) -> bool:
+        """Tells whether the connection still stands, as far as gRPC knows."""
+        return bool(self._attempt.outcome(connect=False))
 
     async def __aenter__(self) -> Connection:
         return self
@@ -70,7 +81,7 @@ class Connection:
 
     async def close(self) -> None:
         """Closes the channel, and cancels its calls."""
-        await awaited(self.channel.close())
+        await self._attempt.close()
 
 
 class _Running(NamedTuple):
@@ -91,13 +102,11 @@ class Dialer:
         self,
         options: Options = (),
         *,
-        timeout_s: float = CONNECT_TIMEOUT_S,
         is_blocking: bool = False,
         proxy_first: bool = False,
         environment: Mapping[str, str] = os.environ,
     ) -> None:
         self._options = options
-        self._timeout_s = timeout_s
         self._is_blocking = is_blocking
         self._environment = environment
         self._history = History(proxy_first)
@@ -114,7 +123,9 @@ class Dialer:
     async def __aexit__(self, *_: object) -> None:
         await self.close()
 
-    async def open(self, addresses: Sequence[str], tls: Tls | None) -> Connection:
+    async def open(
+        self, addresses: Sequence[str], tls: Tls | None, timeout_s: float = CONNECT_TIMEOUT_S
+    ) -> Connection:
         """Returns a connection to one of the addresses, HOST:PORT each. Raises `Unreachable`.
 
         Names are resolved anew. Without TLS, which is for this machine only, no proxy is used.
@@ -123,8 +134,8 @@ class Dialer:
         def start(route: Route) -> ChannelAttempt:
             return ChannelAttempt(route, tls, self._options, self._is_blocking)
 
-        route, attempt = await self._race(addresses, tls is not None, start, tls)
-        return Connection(attempt.channel, route, self._history.handshake_s)
+        route, attempt = await self._race(addresses, tls is not None, start, tls, timeout_s)
+        return Connection(attempt, route, self._history.handshake_s)
 
     async def reopen(self, route: Route, tls: Tls | None) -> Connection:
         """Returns another connection to the listener of an earlier one. Raises `Unreachable`."""
@@ -139,15 +150,17 @@ class Dialer:
         except BaseException:
             await attempt.close()
             raise
-        return Connection(attempt.channel, route, time.monotonic() - since_s)
+        return Connection(attempt, route, time.monotonic() - since_s)
 
-    async def certificate(self, addresses: Sequence[str]) -> tuple[Route, bytes]:
+    async def certificate(
+        self, addresses: Sequence[str], timeout_s: float = CONNECT_TIMEOUT_S
+    ) -> tuple[Route, bytes]:
         """Returns the unverified certificate of a listener, in DER, and the route to it. Raises `Unreachable`."""
 
         def start(route: Route) -> CertificateAttempt:
-            return CertificateAttempt(route, self._timeout_s)
+            return CertificateAttempt(route, timeout_s)
 
-        route, attempt = await self._race(addresses, True, start, CertificateAttempt)
+        route, attempt = await self._race(addresses, True, start, CertificateAttempt, timeout_s)
         return route, attempt.certificate.result()
 
     def refused(self, route: Route, hint: str = "") -> bool:
@@ -188,15 +201,16 @@ class Dialer:
         uses_tls: bool,
         start: Callable[[Route], Attempt],
         purpose: object,
+        timeout_s: float,
     ) -> tuple[Route, Any]:
         """Returns the first attempt that succeeds. Raises `Unreachable`."""
         began_s, self._uses_tls = time.monotonic(), uses_tls
-        race = Race(self._history, self._timeout_s / 4)
+        race = Race(self._history, timeout_s / 4)
         causes: dict[str, str] = {}
         lookups = self._look_up(addresses)
         running = await self._take_over(addresses, purpose)
         try:
-            while (now_s := time.monotonic()) < began_s + self._timeout_s:
+            while (now_s := time.monotonic()) < began_s + timeout_s:
                 is_resolved = all(lookup.done() for lookup in lookups.values())
                 routes = self._routes = self._routes_of(lookups, uses_tls, causes)
                 for route, (attempt, since_s, _) in list(running.items()):
@@ -209,9 +223,7 @@ class Dialer:
                         await running.pop(route).attempt.close()
                         race.failed(route)
                 # A name that does not resolve delays the others no longer than an address that hangs.
-                if is_resolved or now_s > began_s + min(
-                    self._history.stagger_s, self._timeout_s / 4
-                ):
+                if is_resolved or now_s > began_s + min(self._history.stagger_s, timeout_s / 4):
                     started = {route: each.since_s for route, each in running.items()}
                     if (due := race.next(routes, started, now_s)) is not None:
                         running[due] = _Running(start(due), now_s, purpose)
@@ -221,7 +233,7 @@ class Dialer:
                 await self._pause(began_s)
             unresolved = [name for (name, _, _), lookup in lookups.items() if not lookup.done()]
             for silent in (*unresolved, *running):
-                causes[str(silent)] = f"no answer within {self._timeout_s:g} s"
+                causes[str(silent)] = f"no answer within {timeout_s:g} s"
             raise Unreachable(causes, timed_out=True)
         finally:
             for each in running.values():
@@ -234,9 +246,8 @@ class Dialer:
         for earlier in list(running):
             if earlier == route:
                 break
-            if earlier not in self._overtaken:
-                self._overtaken[earlier] = running.pop(earlier)
-                self._history.overtaken(earlier)
+            self._overtaken[earlier] = running.pop(earlier)
+            self._history.overtaken(earlier)
         del running[route]
         self._history.connected(route, took_s if is_timed else self._history.handshake_s)
 

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
+import time
 from collections.abc import AsyncGenerator, Callable, Sequence
-from typing import NamedTuple
+from contextlib import aclosing, suppress
+from typing import Any
 
 import grpc
 import grpc.aio
 
-from souverix.dial.dialer import Dialer, Unreachable
+from souverix.dial.dialer import Connection, Dialer, Unreachable
 from souverix.dial.limits import piece_bytes
 from souverix.payloads.errors import (
     NoRoom,
@@ -17,22 +20,11 @@ from souverix.payloads.errors import (
     PayloadError,
     PayloadUnavailable,
 )
-from souverix.payloads.files import PIECE_BYTES
+from souverix.payloads.files import PIECE_BYTES, Piece, Pieces
 from souverix.payloads.link_limits import NO_LIMITS, LinkLimits
+from souverix.payloads.pacing import ReceiveWindow
 from souverix.trust.channels import ClientTls
 from souverix.v1 import payload_pb2, payload_pb2_grpc
-
-
-class Piece(NamedTuple):
-    """Some bytes of a payload. Not a message, which copies its data whenever they are read."""
-
-    offset: int
-    data: bytes
-    size_bytes: int
-    """Size of the whole payload."""
-
-
-Pieces = AsyncGenerator[Piece]
 
 #: Opens the stream of a payload (its digest) from an offset on. The first piece tells the size. Raises `PayloadError`.
 Source = Callable[[str, int], Pieces]
@@ -43,7 +35,7 @@ OPTIONS = (
     ("grpc.keepalive_time_ms", 10_000),
 )
 
-#: The server must not send far ahead of a reader that rests: the link would carry more than it may.
+#: A server of an earlier release must not send far ahead of a reader that rests: the link would carry more than it may.
 _LIMITED_OPTIONS = (*OPTIONS, ("grpc.http2.lookahead_bytes", 64 * 1024))
 
 _ERRORS: dict[grpc.StatusCode, type[PayloadError]] = {
@@ -75,17 +67,13 @@ async def download(
                 break
             route = connection.route
             try:
-                max_bytes = piece_bytes(connection.handshake_s, limits.piece_bytes or PIECE_BYTES)
-                request = payload_pb2.DownloadPayloadRequest(
-                    digest=digest, offset=offset, piece_bytes=max_bytes
-                )
-                stub = payload_pb2_grpc.PayloadServiceStub(connection.channel)
-                async for message in stub.DownloadPayload(request):
-                    piece = Piece(message.offset, message.data, message.size_bytes)
-                    if piece.offset != offset:
-                        raise PayloadDamaged(f"{route} left out a part of {digest}")
-                    offset += len(piece.data)
-                    yield piece
+                async with aclosing(_messages(connection, digest, offset, limits)) as messages:
+                    async for message in messages:
+                        piece = Piece(message.offset, message.data, message.size_bytes)
+                        if piece.offset != offset:
+                            raise PayloadDamaged(f"{route} left out a part of {digest}")
+                        offset += len(piece.data)
+                        yield piece
                 return
             except grpc.aio.AioRpcError as error:
                 failure = _ERRORS.get(error.code(), PayloadUnavailable)
@@ -99,3 +87,42 @@ async def download(
                 break
     # Another replica may have the payload again later: "absent" needs all of them.
     raise next((e for e in failures if not isinstance(e, PayloadAbsent)), failures[0])
+
+
+async def _messages(
+    connection: Connection, digest: str, offset: int, limits: LinkLimits
+) -> AsyncGenerator[Any]:
+    """Yields the messages of one download, which is paced if the server can do that. Raises `grpc.aio.AioRpcError`."""
+    stub = payload_pb2_grpc.PayloadServiceStub(connection.channel)
+    # A handshake has two round trips or more.
+    window = ReceiveWindow(offset, connection.handshake_s / 2, limits.piece_bytes, time.monotonic())
+    first = window.grant()
+    first.digest, first.offset = digest, offset
+    call, has_begun = stub.DownloadPayloadPaced(), False
+    try:
+        await _write(call, first)
+        while (message := await call.read()) is not grpc.aio.EOF:
+            has_begun = True
+            position = message.offset + len(message.data)
+            if window.arrived(position, message.size_bytes, time.monotonic()):
+                await _write(call, window.grant())
+            yield message
+        return
+    except grpc.aio.AioRpcError as error:
+        # gRPC reports INTERNAL if a refusal overtakes the first write.
+        if has_begun or error.code() not in (
+            grpc.StatusCode.UNIMPLEMENTED,
+            grpc.StatusCode.INTERNAL,
+        ):
+            raise
+    max_bytes = piece_bytes(connection.handshake_s, limits.piece_bytes or PIECE_BYTES)
+    request = payload_pb2.DownloadPayloadRequest(
+        digest=digest, offset=offset, piece_bytes=max_bytes
+    )
+    async for message in stub.DownloadPayload(request):
+        yield message
+
+
+async def _write(call: Any, grant: payload_pb2.DownloadPayloadPacedRequest) -> None:
+    with suppress(asyncio.InvalidStateError):  # The call has ended, and reading tells how.
+        await call.write(grant)

@@ -15,7 +15,7 @@ import hashlib
 import os
 import re
 import shutil
-from collections.abc import Callable, Container
+from collections.abc import AsyncGenerator, Callable, Container
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
@@ -26,6 +26,9 @@ from souverix.trust.durable_files import sync_directory
 
 #: Size of the pieces in which payloads are read and sent. Agents accept messages of 1 MiB.
 PIECE_BYTES = 512 * 1024
+
+#: Smallest piece that is sent alone. Each message costs CPU time.
+MIN_PIECE_BYTES = 4096
 
 #: Space that payloads leave free on the disk: the event log, or the agent's database, must be able to grow.
 RESERVED_BYTES = 128 * 1024 * 1024
@@ -39,6 +42,18 @@ ARRIVING, CACHED, KEPT = PLACES = ("arriving", "cached", "kept")
 _THREADS = ThreadPoolExecutor(2, "payloads")
 
 T = TypeVar("T")
+
+
+class Piece(NamedTuple):
+    """Some bytes of a payload. Not a message, which copies its data whenever they are read."""
+
+    offset: int
+    data: bytes
+    size_bytes: int
+    """Size of the whole payload."""
+
+
+Pieces = AsyncGenerator[Piece]
 
 
 async def on_disk(call: Callable[..., T], *arguments: Any) -> T:

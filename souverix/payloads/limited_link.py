@@ -13,9 +13,9 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from souverix.payloads.download import Pieces, Source
+from souverix.payloads.download import Source
 from souverix.payloads.errors import PayloadPostponed
-from souverix.payloads.files import on_disk
+from souverix.payloads.files import Pieces, on_disk
 from souverix.payloads.link_limits import MIB, NO_LIMITS, LinkBudget, LinkLimits
 from souverix.trust.durable_files import write_durably
 

@@ -13,21 +13,21 @@ from contextlib import aclosing, closing
 from itertools import islice
 from typing import Any, BinaryIO, NamedTuple
 
-from souverix.payloads.download import Piece, Pieces, Source
+from souverix.payloads.download import Source
 from souverix.payloads.errors import PayloadAbsent, PayloadDamaged, PayloadError, PayloadUnavailable
 from souverix.payloads.files import (
     ARRIVING,
     CACHED,
     KEPT,
+    MIN_PIECE_BYTES,
     PIECE_BYTES,
     PartialFile,
     PayloadStore,
+    Piece,
+    Pieces,
     on_disk,
 )
 from souverix.v1 import payload_pb2
-
-#: Smallest piece that is sent alone. Each message costs CPU time.
-MIN_PIECE_BYTES = 4096
 
 #: Payloads that may arrive at once. More would only share the same link.
 MAX_TRANSFERS = 16

@@ -70,8 +70,8 @@ class CertificateReloader:
         """Logs whether an address serves the new certificate. gRPC gives no error if it keeps the old one."""
         expected = fingerprint(self._credentials.current.leaf)
         try:
-            async with Dialer(timeout_s=PROBE_TIMEOUT_S, environment={}) as dialer:
-                _, certificate = await dialer.certificate([address])
+            async with Dialer(environment={}) as dialer:
+                _, certificate = await dialer.certificate([address], PROBE_TIMEOUT_S)
             presented = fingerprint(parse_der(certificate))
         except (Unreachable, TrustError) as error:
             _log.warning("failed to probe the listener certificate", extra={"error": str(error)})

@@ -22,9 +22,9 @@ from controller.rpc.services import Part
 from controller.sync.payload_rights import PayloadRights
 from federation.errors import InvalidField, NotFound
 from federation.state.data_policy import PAYLOADS
-from souverix.payloads.download import Piece, Pieces
 from souverix.payloads.errors import PayloadError
-from souverix.payloads.files import PIECE_BYTES
+from souverix.payloads.files import PIECE_BYTES, Piece, Pieces
+from souverix.payloads.pacing import next_grant, paced
 from souverix.payloads.transfers import MAX_RECENT, Payloads
 from souverix.v1 import payload_pb2
 
@@ -78,19 +78,34 @@ class PayloadMethods(Part):
         self, request: payload_pb2.DownloadPayloadRequest, caller: Caller
     ) -> AsyncGenerator[bytes]:
         """Yields a payload in encoded pieces. It may be arriving from the parent at the same time."""
-        check_digest(request.digest, "digest")
-        readers = self._readers(caller)
-        check_reader(self._replica, caller, PAYLOADS)
-        if readers:
-            try:
-                await self._rights.check(readers, request.digest)
-            except PayloadError as error:
-                self._payloads.remember(request.digest, error)
-                raise
+        await self._check_download(request.digest, caller)
         arguments = (request.digest, request.offset, request.piece_bytes)
         async with aclosing(self._payloads.read(*arguments)) as pieces:
             async for piece in pieces:
                 yield _encoded(piece)
+
+    async def download_payload_paced(
+        self, grants: AsyncIterator[payload_pb2.DownloadPayloadPacedRequest], caller: Caller
+    ) -> AsyncGenerator[bytes]:
+        """Like `download_payload`, as far as the caller grants."""
+        first = await next_grant(grants)
+        await self._check_download(first.digest, caller)
+        whole = self._payloads.read(first.digest, first.offset)
+        async with aclosing(paced(whole, first, grants)) as pieces:
+            async for piece in pieces:
+                yield _encoded(piece)
+
+    async def _check_download(self, digest: str, caller: Caller) -> None:
+        """Raises `InvalidField`, `AccessDenied` and `PayloadError` unless the caller may have a payload."""
+        check_digest(digest, "digest")
+        readers = self._readers(caller)
+        check_reader(self._replica, caller, PAYLOADS)
+        if readers:
+            try:
+                await self._rights.check(readers, digest)
+            except PayloadError as error:
+                self._payloads.remember(digest, error)
+                raise
 
     async def get_payload_owners(
         self, request: payload_pb2.GetPayloadOwnersRequest, caller: Caller

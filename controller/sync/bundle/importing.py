@@ -40,8 +40,8 @@ from federation.writes.receipt import Receipt
 from souverix.formats.bundle.errors import BundleRefused, Reason
 from souverix.formats.bundle.reader import BundleReader
 from souverix.internal.v1 import bundle_pb2, event_pb2
-from souverix.payloads.download import Piece, Pieces
 from souverix.payloads.errors import PayloadUnavailable
+from souverix.payloads.files import Piece, Pieces
 from souverix.payloads.transfers import Payloads
 from souverix.v1 import controller_pb2, payload_pb2
 

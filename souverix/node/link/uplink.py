@@ -16,7 +16,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from souverix.node.settings import Settings
-from souverix.payloads.download import Pieces, download
+from souverix.payloads.download import download
+from souverix.payloads.files import Pieces
 from souverix.payloads.limited_link import limited
 from souverix.payloads.link_limits import NO_LIMITS, LinkLimits
 from souverix.trust.channels import ClientTls

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +13,7 @@ from souverix.node.link.certificates import AgentCertificate
 from souverix.payloads.download import Source
 from souverix.payloads.errors import PayloadError, PayloadUnavailable
 from souverix.payloads.files import PayloadStore
+from souverix.payloads.pacing import next_grant, paced
 from souverix.payloads.transfers import Payloads
 from souverix.v1 import payload_pb2, payload_pb2_grpc
 
@@ -42,15 +43,35 @@ class RelayPayloads(payload_pb2_grpc.PayloadServiceServicer):
         self, request: payload_pb2.DownloadPayloadRequest, context: Any
     ) -> AsyncGenerator[payload_pb2.DownloadPayloadResponse, None]:
         """Sends a payload, which may be arriving from the controller at the same time."""
+        await self._check(context)
+        whole = self._payloads.read(request.digest, request.offset, request.piece_bytes)
+        async with _status_of_errors(context), aclosing(whole) as pieces:
+            async for piece in pieces:
+                yield payload_pb2.DownloadPayloadResponse(**piece._asdict())
+
+    async def DownloadPayloadPaced(  # noqa: N802 the method's name in the contract
+        self, grants: AsyncIterator[payload_pb2.DownloadPayloadPacedRequest], context: Any
+    ) -> AsyncGenerator[payload_pb2.DownloadPayloadPacedResponse, None]:
+        """The same, as far as the agent grants."""
+        await self._check(context)
+        async with _status_of_errors(context):
+            first = await next_grant(grants)
+            whole = self._payloads.read(first.digest, first.offset)
+            async with aclosing(paced(whole, first, grants)) as pieces:
+                async for piece in pieces:
+                    yield payload_pb2.DownloadPayloadPacedResponse(**piece._asdict())
+
+    async def _check(self, context: Any) -> None:
         problem = self._certificate and self._certificate.check_agent(context)
         if problem:
             await context.abort(grpc.StatusCode.PERMISSION_DENIED, problem)
-        try:
-            arguments = (request.digest, request.offset, request.piece_bytes)
-            async with aclosing(self._payloads.read(*arguments)) as pieces:
-                async for piece in pieces:
-                    yield payload_pb2.DownloadPayloadResponse(**piece._asdict())
-        except PayloadError as error:
-            await context.abort(error.code, str(error))
-        except OSError as error:
-            await context.abort(PayloadUnavailable.code, f"the relay's disk does not work: {error}")
+
+
+@asynccontextmanager
+async def _status_of_errors(context: Any) -> AsyncIterator[None]:
+    try:
+        yield
+    except PayloadError as error:
+        await context.abort(error.code, str(error))
+    except OSError as error:
+        await context.abort(PayloadUnavailable.code, f"the relay's disk does not work: {error}")

@@ -42,7 +42,6 @@ async def test_next_address_is_tried_when_nobody_listens(
     address = await serve(controller)
     ran = await ctl("--server", f"{unused_address()},{address}", *CREATE)
     assert ran.exit_code == ExitCode.OK
-    assert f"trying {address}" in ran.err
     assert len(controller.calls) == 1
 
 
@@ -386,8 +385,7 @@ async def test_who_forgets_the_certificate_is_told_so(
     assert "uses TLS: prove your identity with --tls" in forgotten.err
     assert "it is unknown whether" not in forgotten.err
     assert "pki inspect" in disbelieved.err
-    # A connection that was lost on the way looks the same from here.
-    assert "it is unknown whether the write was carried out" in disbelieved.err
+    assert "it is unknown whether" not in disbelieved.err
 
 
 @pytest.mark.usefixtures("outside")

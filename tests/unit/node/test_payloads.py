@@ -35,6 +35,9 @@ class Replica(payload_pb2_grpc.PayloadServiceServicer):
         self.offsets: list[int] = []
         self.address = ""
 
+    async def DownloadPayloadPaced(self, grants: Any, context: Any) -> Any:  # noqa: N802 the contract's name
+        await context.abort(grpc.StatusCode.UNIMPLEMENTED, "as an earlier release answers")
+
     async def DownloadPayload(  # noqa: N802 the method's name in the contract
         self, request: payload_pb2.DownloadPayloadRequest, context: Any
     ) -> AsyncIterator[payload_pb2.DownloadPayloadResponse]:

@@ -11,7 +11,7 @@ import pytest
 
 from souverix.node.link import uplink
 from souverix.node.link.uplink import Loss, Segments, Uplink, connections_to
-from souverix.payloads.download import Piece, Pieces
+from souverix.payloads.files import Piece, Pieces
 from tests.unit.node.made_up import settings
 
 

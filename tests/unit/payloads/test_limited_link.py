@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from souverix.payloads.download import Piece, Pieces
 from souverix.payloads.errors import PayloadUnavailable
+from souverix.payloads.files import Piece, Pieces
 from souverix.payloads.limited_link import FILE_NAME, limited, read_usage
 from souverix.payloads.link_limits import KIB, MIB, NO_LIMITS, LinkLimits
 

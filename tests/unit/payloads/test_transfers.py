@@ -11,9 +11,15 @@ from typing import BinaryIO
 
 import pytest
 
-from souverix.payloads.download import Piece, Pieces
 from souverix.payloads.errors import NoRoom, PayloadAbsent, PayloadDamaged, PayloadUnavailable
-from souverix.payloads.files import PIECE_BYTES, RESERVED_BYTES, PayloadStore, name_of
+from souverix.payloads.files import (
+    PIECE_BYTES,
+    RESERVED_BYTES,
+    PayloadStore,
+    Piece,
+    Pieces,
+    name_of,
+)
 from souverix.payloads.transfers import Payloads
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import payload_pb2

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import hashlib
+import os
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO
@@ -16,13 +18,24 @@ from souverix.cli.results import columns_of, present, show_table
 from souverix.cli.session import Session
 from souverix.client import StatusCode
 from souverix.client.errors import Refused
+from souverix.dial.limits import piece_bytes
 from souverix.settings.options import option
 from souverix.v1 import payload_pb2
 
 # The largest piece that a controller accepts.
 PIECE_BYTES = 512 * 1024
+# An upload sends about this many seconds of the link and a handshake's time, and then asks what has arrived. Otherwise
+# buffers would take all of it at once, and neither the progress nor a dead link would show.
+ROUND_S = 5.0
+# Largest first round. A fast link pays one round trip for it.
+MAX_FIRST_ROUND_BYTES = 16 * 1024 * 1024
+# For how many seconds an upload is repeated that makes no progress. After a cut that the controller has not noticed, it
+# refuses the next upload for 30 s.
+RETRY_FOR_S = 45.0
 # A larger download is an error of the controller. No image of a host comes near it.
 MAX_PAYLOAD_BYTES = 256 * 1024**3
+
+_RESUMABLE = ("UPLOAD_OFFSET", "UPLOAD_SILENT")
 
 COLUMNS = columns_of("digest", "state", "held_bytes", "size_bytes", "uploaded", "reason")
 
@@ -75,27 +88,49 @@ def _upload(
     """Sends what the controller lacks of a file. Raises Refused."""
     size_bytes = Path(file.name).stat().st_size
     task = progress.add_task(digest[:19], total=size_bytes)
-    stalls, held_before = 0, -1
+    stalls, held_before, moved_s = 0, -1, time.monotonic()
     while True:
         held_bytes = _held_bytes(session, digest)
+        if held_bytes != held_before:
+            stalls, held_before, moved_s = 0, held_bytes, time.monotonic()
 
         def pieces(offset: int = held_bytes) -> Iterator[payload_pb2.UploadPayloadRequest]:
             yield payload_pb2.UploadPayloadRequest(
                 digest=digest, size_bytes=size_bytes, offset=offset, domain=domain
             )
-            file.seek(offset)
-            while data := file.read(PIECE_BYTES):
+            for position, data in _paced(session, digest, file, offset):
                 yield payload_pb2.UploadPayloadRequest(data=data)
-                progress.update(task, completed=file.tell())
+                progress.update(task, completed=position)
 
         try:
             return session.connection.call(pieces).payload
         except Refused as refused:
-            stalls = stalls + 1 if held_bytes == held_before else 0
-            held_before = held_bytes
-            is_retryable = refused.is_retryable_elsewhere or refused.reason == "UPLOAD_OFFSET"
-            if not is_retryable or stalls >= MAX_BREAKS:
+            stalls += 1
+            is_retryable = refused.is_retryable_elsewhere or refused.reason in _RESUMABLE
+            is_waiting = held_bytes > 0 and time.monotonic() < moved_s + RETRY_FOR_S
+            if not is_retryable or (stalls > MAX_BREAKS and not is_waiting):
                 raise
+
+
+def _paced(
+    session: Session, digest: str, file: BinaryIO, offset: int
+) -> Iterator[tuple[int, bytes]]:
+    """Yields a file from an offset on, in pieces with their ends, as fast as they arrive. It stops if the link fails."""
+    handshake_s = session.connection.handshake_s
+    round_bytes = piece_bytes(handshake_s, MAX_FIRST_ROUND_BYTES) * 2
+    size_bytes = piece_bytes(handshake_s, PIECE_BYTES)
+    began, began_s = offset, time.monotonic()
+    while data := os.pread(file.fileno(), size_bytes, offset):
+        if offset - began >= round_bytes:
+            try:
+                _held_bytes(session, digest)  # The question waits behind the pieces.
+            except Refused:
+                return
+            rate = (offset - began) / max(time.monotonic() - began_s, 0.001)
+            round_bytes = min(int(rate * (ROUND_S + handshake_s)), 4 * round_bytes)
+            began, began_s = offset, time.monotonic()
+        offset += len(data)
+        yield offset, data
 
 
 @verbs.get.command("payload")

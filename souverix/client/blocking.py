@@ -1,0 +1,115 @@
+"""The client for programs without an event loop.
+
+It runs the coroutines of `AsyncClient`. Over blocking channels, a coroutine never waits for an event loop, so it runs
+to its end in one step.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import AsyncGenerator, Callable, Iterator
+from typing import Any, Self, TypeVar
+
+from souverix.client.client import AsyncClient, AsyncCommand, Streaming, Unary
+from souverix.client.contexts import Context
+from souverix.dial.dialer import run_blocking
+from souverix.v1 import command_pb2
+
+T = TypeVar("T")
+
+_LOG = logging.getLogger("souverix.client")
+
+
+class _BlockingCalls(AsyncClient):
+    """The same calls over blocking channels."""
+
+    _is_blocking = True
+    _sleep = staticmethod(time.sleep)
+
+    async def _begins(self, call: Any, limit_s: float) -> bool:
+        began_s = time.monotonic()
+        timer = threading.Timer(limit_s, call.cancel)
+        timer.start()
+        try:
+            call.initial_metadata()
+        finally:
+            timer.cancel()
+        return time.monotonic() - began_s < limit_s
+
+
+class Client:
+    """Does the same as `AsyncClient`, for programs without an event loop."""
+
+    def __init__(
+        self, context: Context | None = None, note: Callable[[str], None] = _LOG.info
+    ) -> None:
+        self._calls = _BlockingCalls(context, note)
+        #: Where the client connects, and as whom.
+        self.context = self._calls.context
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Closes all channels."""
+        run_blocking(self._calls.close())
+
+    @property
+    def handshake_s(self) -> float:
+        """See `AsyncClient.handshake_s`."""
+        return self._calls.handshake_s
+
+    def call(self, request: Unary[T] | Callable[[], Iterator[Unary[T]]]) -> T:
+        """See `AsyncClient.call`."""
+        return run_blocking(self._calls.call(request))
+
+    def stream(
+        self,
+        request: Streaming[T] | Callable[[], Iterator[Streaming[T]]],
+        limit_s: float | None = None,
+    ) -> Iterator[T]:
+        """See `AsyncClient.stream`."""
+        return _iterate_blocking(self._calls.stream(request, limit_s))
+
+    def watch(
+        self,
+        request: Streaming[T],
+        limit_s: float | None = None,
+        opened: Callable[[], object] = lambda: None,
+    ) -> Iterator[T]:
+        """See `AsyncClient.watch`."""
+        return _iterate_blocking(self._calls.watch(request, limit_s, opened))
+
+    def fetch_all(self, request: Unary[T], limit: int = 0) -> T:
+        """See `AsyncClient.fetch_all`."""
+        return run_blocking(self._calls.fetch_all(request, limit))
+
+    def command(self, request: command_pb2.IssueCommandRequest) -> Command:
+        """See `AsyncClient.command`."""
+        return Command(run_blocking(self._calls.command(request)))
+
+
+class Command:
+    """Does the same as `AsyncCommand`, for programs without an event loop."""
+
+    def __init__(self, command: AsyncCommand) -> None:
+        self._command = command
+
+    def wait(self, limit_s: float | None = None) -> command_pb2.Command:
+        """See `AsyncCommand.wait`."""
+        return run_blocking(self._command.wait(limit_s))
+
+
+def _iterate_blocking(replies: AsyncGenerator[T, None]) -> Iterator[T]:
+    try:
+        while True:
+            yield run_blocking(anext(replies))
+    except StopAsyncIteration:
+        return
+    finally:
+        run_blocking(replies.aclose())

@@ -1,0 +1,137 @@
+"""The connection that the calls of one client share, and the advice if there is none."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections import Counter
+from collections.abc import AsyncIterator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from dataclasses import dataclass
+
+import grpc
+
+from souverix.client.contexts import DEFAULT_TIMEOUT_S, Context
+from souverix.dial.attempts import NO_TLS
+from souverix.dial.dialer import Connection, Dialer, Unreachable
+
+# A page of 1000 nodes with their inventories is a few MiB.
+MAX_REPLY_BYTES = 32 * 1024 * 1024
+# Time limit for connecting, in seconds: ten round trips over a bad satellite link. A short `timeout_s` replaces it.
+CONNECT_TIMEOUT_S = 60.0
+# Enough for a near listener to answer; advice is not worth a longer wait.
+PROBE_TIMEOUT_S = 2.0
+
+_OPTIONS = (
+    ("grpc.max_receive_message_length", MAX_REPLY_BYTES),
+    # Detects a dead peer during a watch without changes, and in the middle of a reply.
+    ("grpc.keepalive_time_ms", 30_000),
+)
+
+
+@dataclass(frozen=True, slots=True)
+class _Tls:
+    credentials: grpc.ChannelCredentials
+    server_name: str | None
+
+    def channel_credentials(self) -> grpc.ChannelCredentials:
+        return self.credentials
+
+
+class Connections:
+    """Gives each call the present connection. One that was replaced stays open until its last call ends.
+
+    Raises `BadInput` if the context is invalid.
+    """
+
+    def __init__(self, context: Context, is_blocking: bool) -> None:
+        credentials = context.credentials()
+        self._tls = None if credentials is None else _Tls(credentials, context.server_name or None)
+        self._addresses = context.addresses()
+        #: The address that was connected last; before that, the first.
+        self.address = self._addresses[0]
+        #: How long the last handshake took, in seconds. 0 before the first.
+        self.handshake_s = 0.0
+        is_short = context.timeout_s < DEFAULT_TIMEOUT_S
+        self._timeout_s = (
+            context.timeout_s if is_short else max(context.timeout_s, CONNECT_TIMEOUT_S)
+        )
+        self._is_blocking = is_blocking
+        self._dialer = Dialer(_OPTIONS, is_blocking=is_blocking)
+        self._lock: AbstractAsyncContextManager[None] = (
+            _ThreadLock() if is_blocking else asyncio.Lock()
+        )
+        self._current: Connection | None = None
+        self._calls: Counter[Connection] = Counter()
+
+    @asynccontextmanager
+    async def use(self, limit_s: float) -> AsyncIterator[Connection]:
+        """Lends the connection to a call, and first dials for at most `limit_s` if needed. Raises `Unreachable`."""
+        async with self._lock:
+            if self._current is None or not self._current.is_ready():
+                self._current = None
+                for unused in [each for each, calls in self._calls.items() if not calls]:
+                    del self._calls[unused]
+                    await unused.close()
+                timeout_s = min(limit_s, self._timeout_s)
+                self._current = await self._dialer.open(self._addresses, self._tls, timeout_s)
+            connection = self._current
+            self.address, self.handshake_s = connection.route.address, connection.handshake_s
+            self._calls[connection] += 1
+        try:
+            yield connection
+        finally:
+            if connection in self._calls:
+                self._calls[connection] -= 1
+
+    def leave(self, connection: Connection, hint: str) -> bool:
+        """Makes the next call go elsewhere. Returns whether a route is left that should be tried without a pause."""
+        if connection is not self._current:
+            return True  # Another call has moved on meanwhile.
+        self._current = None
+        return self._dialer.refused(connection.route, hint)
+
+    async def close(self) -> None:
+        """Closes all connections."""
+        self._current = None
+        await self._dialer.close()
+        while self._calls:
+            await self._calls.popitem()[0].close()
+
+    async def advice(self, took_s: float) -> str:
+        """Returns advice after connecting has failed in `took_s`, or "".
+
+        To find out what listens there, it makes one TLS handshake without certificate checks, and sends no data.
+        """
+        try:
+            async with Dialer(is_blocking=self._is_blocking) as dialer:
+                timeout_s = PROBE_TIMEOUT_S + 2 * took_s
+                route, _ = await dialer.certificate(self._addresses, timeout_s)
+        except Unreachable as error:
+            plain = [route for route, cause in error.causes.items() if cause == NO_TLS]
+            if plain and self._tls:
+                return f"{plain[0]} does not use TLS: remove `tls` and the other TLS options"
+            return ""
+        if self._tls:
+            return (
+                f"{route} uses TLS, but one side may not accept the other's certificate: `souverixctl pki inspect DIR`"
+                " shows whether your certificate is valid and which roots you trust; if the controller has another"
+                " name than the address, give `server_name`"
+            )
+        return (
+            f"{route} uses TLS: prove your identity with `tls`, or with `token_file` and `ca` at the controller's"
+            " listen.people_address"
+        )
+
+
+class _ThreadLock:
+    """A lock for coroutines that never wait for an event loop, and may run in several threads."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+
+    async def __aenter__(self) -> None:
+        self._lock.acquire()
+
+    async def __aexit__(self, *_: object) -> None:
+        self._lock.release()
