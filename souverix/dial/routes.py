@@ -170,13 +170,14 @@ class History:
     def refused(self, route: Route, hint: str, routes: Sequence[Route]) -> bool:
         """Notes that a listener does not serve us. Returns whether one of `routes`, or the hint, still has its turn."""
         is_repeated = route in self._round
+        # A chain of hints could keep a caller busy without a pause.
+        hint = "" if route.is_hinted else hint
         is_news = bool(hint) and (self.hint is None or self.hint[0] != hint)
         self.hint = (hint, route.address) if hint else None
         self._note(self._refusals, route)
         self._round.add(route)
         is_left = any(each not in self._round and not self._is_detour(each) for each in routes)
-        # A hint of a hinted listener waits for the next round, so that hints cannot keep a caller busy.
-        self._round_goes_on = not is_repeated and (is_left or (is_news and not route.is_hinted))
+        self._round_goes_on = not is_repeated and (is_left or is_news)
         return self._round_goes_on
 
     def _is_detour(self, route: Route) -> bool:

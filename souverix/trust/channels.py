@@ -1,4 +1,4 @@
-"""gRPC channels and listeners with TLS. The only module of this package that imports gRPC.
+"""TLS for gRPC's channels and listeners. The only module of this package that imports gRPC.
 
 A client trusts the roots and requires a DNS name. By default this is the name of the domain whose controller it wants.
 Because of name constraints, only the authority of that domain, or of one above it, can issue a server certificate with
@@ -7,24 +7,12 @@ this name. The dialled address proves nothing and may change.
 
 from __future__ import annotations
 
-import socket
-import ssl
-from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any
 
 import grpc
 import grpc.aio
-from cryptography import x509
 
-from souverix.trust.certificates import parse_der
-from souverix.trust.errors import FilesUnusable
 from souverix.trust.files import Credentials, ReloadedCredentials
-
-#: Time limit, in seconds, for connecting to a listener to read its certificate.
-PROBE_TIMEOUT_S = 5.0
-
-Options = Sequence[tuple[str, Any]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,12 +32,6 @@ class ClientTls:
         """TLS settings with the credentials of a client."""
         return cls(credentials.roots_pem, server_name, credentials.key_pem, credentials.chain_pem)
 
-    def options(self) -> list[tuple[str, Any]]:
-        """The channel options that are needed in addition to the credentials."""
-        if self.server_name is None:
-            return []
-        return [("grpc.ssl_target_name_override", self.server_name)]
-
     def channel_credentials(self) -> grpc.ChannelCredentials:
         """Credentials for a new channel."""
         return grpc.ssl_channel_credentials(
@@ -57,15 +39,6 @@ class ClientTls:
             private_key=self.key_pem,
             certificate_chain=self.chain_pem,
         )
-
-
-def open_channel(address: str, options: Options, tls: ClientTls | None) -> grpc.aio.Channel:
-    """A channel for asyncio. Use it without TLS only if the connection stays on this machine."""
-    if tls is None:
-        return grpc.aio.insecure_channel(address, options=list(options))
-    return grpc.aio.secure_channel(
-        address, tls.channel_credentials(), options=[*options, *tls.options()]
-    )
 
 
 class ListenerTls:
@@ -101,23 +74,6 @@ class ListenerTls:
             renewed,  # type: ignore[arg-type]  # the stubs do not allow None, which gRPC accepts
             require_client_authentication=self._require_certificates,
         )
-
-
-def served_certificate(address: str, timeout_s: float = PROBE_TIMEOUT_S) -> x509.Certificate:
-    """The unverified certificate of a listener. Raises `OSError`, `FilesUnusable`, `CertificateRefused`."""
-    host, _, port = address.rpartition(":")
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname = False
-    context.verify_mode = ssl.CERT_NONE
-    context.set_alpn_protocols(["h2"])
-    with (
-        socket.create_connection((host.strip("[]"), int(port)), timeout_s) as plain,
-        context.wrap_socket(plain) as secured,
-    ):
-        found = secured.getpeercert(binary_form=True)
-    if found is None:
-        raise FilesUnusable(f"{address} shows no certificate")
-    return parse_der(found)
 
 
 def _configuration(credentials: Credentials) -> grpc.ServerCertificateConfiguration:

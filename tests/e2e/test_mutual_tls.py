@@ -21,7 +21,7 @@ import pytest
 from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc
 from souverix.trust.authority import Authority, new_root
 from souverix.trust.certificates import fingerprint
-from souverix.trust.channels import ClientTls, open_channel, served_certificate
+from souverix.trust.channels import ClientTls
 from souverix.trust.files import TrustFiles, read_authority, write_identity, write_roots
 from souverix.trust.identity import Kind, dns_name_of, nodes_name_of
 from souverix.trust.keys import new_tls_key, to_pem
@@ -36,6 +36,7 @@ from souverix.v1 import (
 from tests import forked_programs
 from tests.certificates import authority_below
 from tools.lab.certificates import TRUST_DOMAIN
+from tools.lab.channels import open_channel, served_certificate
 from tools.lab.clients import PRINCIPAL, Clients, reason_of
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan

@@ -16,12 +16,13 @@ import grpc
 import pytest
 
 from souverix.trust.certificates import fingerprint, issuer_among, parse_pem
-from souverix.trust.channels import ClientTls, served_certificate
+from souverix.trust.channels import ClientTls
 from souverix.trust.files import AUTHORITY_FILE, AUTHORITY_KEY_FILE, IDENTITY_FILE, ROOTS_FILE
 from souverix.trust.identity import Kind
 from souverix.v1 import audit_pb2, connectivity_pb2, controller_pb2, node_pb2
 from tests.e2e.ctl import Ctl
 from tools.lab.certificates import TRUST_DOMAIN
+from tools.lab.channels import served_certificate
 from tools.lab.clients import Clients, reason_of
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan

@@ -11,8 +11,8 @@ from collections.abc import AsyncIterator, Sequence
 
 import grpc
 
-from souverix.trust.channels import open_channel
 from souverix.v1 import policy_pb2
+from tools.lab.channels import open_channel
 from tools.lab.federation import LocalFederation
 from tools.lab.stubs import Stub
 

@@ -19,7 +19,8 @@ from typing import Any
 from google.protobuf.message import Message
 
 from souverix.v1 import controller_pb2, stream_pb2
-from tools.lab.federation import LocalFederation, open_blocking_channel
+from tools.lab.channels import open_blocking_channel
+from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.processes import RunningProcess
 from tools.lab.stubs import Stub

@@ -21,10 +21,10 @@ import uvloop
 from souverix.node.work.payloads import fetch
 from souverix.payloads.download import OPTIONS, download
 from souverix.payloads.files import PIECE_BYTES
-from souverix.trust.channels import open_channel
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import payload_pb2, payload_pb2_grpc
 from tools.benchmarks.report import report, rounded, say
+from tools.lab.channels import open_channel
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.processes import find_program, free_port, start_process

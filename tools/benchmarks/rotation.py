@@ -26,7 +26,7 @@ from typing import Any
 import grpc
 
 from souverix.trust.certificates import issuer_among, parse_pem
-from souverix.trust.channels import ClientTls, open_channel, served_certificate
+from souverix.trust.channels import ClientTls
 from souverix.trust.files import AUTHORITY_FILE
 from souverix.trust.identity import Kind
 from souverix.v1 import (
@@ -41,6 +41,7 @@ from souverix.v1 import (
 )
 from tools.benchmarks.constant_load import Load
 from tools.benchmarks.report import percentile, report, rounded, say
+from tools.lab.channels import open_channel, served_certificate
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.stubs import Stub

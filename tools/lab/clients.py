@@ -15,7 +15,7 @@ from souverix.v1 import (
     policy_pb2,
     stream_pb2,
 )
-from tools.lab.federation import open_blocking_channel
+from tools.lab.channels import open_blocking_channel
 from tools.lab.stubs import Stub
 from tools.lab.waiting import DEADLINE_S, wait_until
 

@@ -16,23 +16,15 @@ from typing import Self
 
 import grpc
 
-from souverix.trust.channels import ClientTls, Options
+from souverix.trust.channels import ClientTls
 from souverix.trust.identity import Kind
 from souverix.v1 import controller_pb2, controller_pb2_grpc, domain_pb2, domain_pb2_grpc
+from tools.lab.channels import open_blocking_channel
 from tools.lab.layout import LocalLayout
 from tools.lab.processes import RunningProcess, allocator_environment, find_program, start_process
 
 #: Longest wait until a process is ready. A start takes about a second, and five times that on a loaded machine.
 START_TIMEOUT_S = 60.0
-
-
-def open_blocking_channel(address: str, options: Options, tls: ClientTls | None) -> grpc.Channel:
-    """Like `souverix.trust.channels.open_channel`, for programs without an event loop."""
-    if tls is None:
-        return grpc.insecure_channel(address, options=list(options))
-    return grpc.secure_channel(
-        address, tls.channel_credentials(), options=[*options, *tls.options()]
-    )
 
 
 @dataclass(slots=True)

@@ -169,3 +169,27 @@ async def test_a_violation_that_repeats_the_beginning_of_the_message_is_left_out
         with pytest.raises(Refused) as refused:
             await client.call(node_pb2.ListNodesRequest())
     assert refused.value.violations == ["domain: too long"]
+
+
+@pytest.mark.usefixtures("outside")
+async def test_a_reply_that_keeps_arriving_may_take_longer_than_the_time_limit(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    large = node_pb2.GetNodeResponse(node=node_pb2.Node(id="n" * 100_000))
+    controller.on(node_pb2.GetNodeRequest, large)
+    async with TcpProxy("127.0.0.1", int((await serve(controller)).rpartition(":")[2])) as link:
+        link.slow(50_000)
+        async with AsyncClient(Context(server=link.endpoint, timeout_s=1)) as client:
+            assert await client.call(node_pb2.GetNodeRequest(name="nodes/n1")) == large
+
+
+async def test_a_write_goes_to_the_master_that_a_standby_names(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    controller.on(policy_pb2.CreatePolicyRequest, policy_pb2.CreatePolicyResponse())
+    standby, hint = ScriptedController(), {"master_address": await serve(controller)}
+    refusal = Fail(grpc.StatusCode.UNAVAILABLE, "a standby", reason="NOT_MASTER", metadata=hint)
+    standby.on(policy_pb2.CreatePolicyRequest, refusal)
+    async with AsyncClient(Context(server=await serve(standby), retry_for_s=0)) as client:
+        await client.call(policy_pb2.CreatePolicyRequest(policy_id="p1"))
+    assert (len(standby.calls), len(controller.calls)) == (1, 1)

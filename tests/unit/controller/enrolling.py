@@ -16,10 +16,11 @@ from controller.replica.replica import Replica
 from souverix.agent.v1 import join_pb2
 from souverix.node.link.joining import Issued, Pinned
 from souverix.trust.authority import new_request
-from souverix.trust.channels import ClientTls, open_channel
+from souverix.trust.channels import ClientTls
 from souverix.trust.files import write_identity, write_roots
 from souverix.trust.keys import TlsKey, to_pem
 from souverix.v1 import audit_pb2, enrollment_pb2
+from tools.lab.channels import open_channel
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.stubs import Stub

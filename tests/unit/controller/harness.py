@@ -39,7 +39,7 @@ from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
 from souverix.internal.v1 import facts_pb2
 from souverix.trust.certificates import to_der
-from souverix.trust.channels import ClientTls, open_channel
+from souverix.trust.channels import ClientTls
 from souverix.trust.files import Credentials
 from souverix.trust.identity import Kind, dns_name_of
 from souverix.v1 import authority_pb2, domain_pb2, node_pb2, policy_pb2
@@ -47,6 +47,7 @@ from tests.certificates import CertificateTree
 from tests.clock import Clock
 from tests.federation_fixture import ROOT, genesis_of
 from tests.unit.controller.gated_log import LeasedLog
+from tools.lab.channels import open_channel
 from tools.lab.stubs import Stub
 from tools.lab.waiting import DEADLINE_S, until
 

@@ -14,10 +14,11 @@ import pytest
 from cryptography import x509
 
 from souverix.trust.authority import Authority
-from souverix.trust.channels import ClientTls, ListenerTls, open_channel, served_certificate
+from souverix.trust.channels import ClientTls, ListenerTls
 from souverix.trust.files import Credentials, ReloadedCredentials, TrustFiles
 from souverix.trust.identity import Kind
 from tests.certificates import CertificateTree
+from tools.lab.channels import open_channel, served_certificate
 
 pytestmark = pytest.mark.usefixtures("outside")
 

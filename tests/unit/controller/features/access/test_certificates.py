@@ -14,12 +14,13 @@ from controller.features.access import certificates
 from controller.features.access.certificates import CertificateReloader
 from controller.readmodel.changes import Changes
 from souverix.trust.certificates import fingerprint
-from souverix.trust.channels import ListenerTls, served_certificate
+from souverix.trust.channels import ListenerTls
 from souverix.trust.files import ReloadedCredentials
 from souverix.trust.identity import Kind
 from tests.certificates import CertificateTree
 from tests.clock import Clock
 from tests.federation_fixture import root_controller
+from tools.lab.channels import served_certificate
 
 pytestmark = pytest.mark.usefixtures("outside")
 

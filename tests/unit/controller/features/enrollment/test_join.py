@@ -30,7 +30,7 @@ from souverix.node.link.joining import (
 )
 from souverix.trust.authority import new_request
 from souverix.trust.certificates import check_time, fingerprint, identity_of, to_der, to_pem
-from souverix.trust.channels import ClientTls, open_channel
+from souverix.trust.channels import ClientTls
 from souverix.trust.files import Credentials, TrustFiles, read_authority
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
@@ -39,6 +39,7 @@ from souverix.v1 import controller_pb2, enrollment_pb2, revocation_pb2
 from tests.clock import Clock
 from tests.unit.controller.enrolling import DOMAIN, RELAY, Enrolling, enrolling, kept, laid_out
 from tests.unit.controller.single_controllers import refusal
+from tools.lab.channels import open_channel
 from tools.lab.stubs import Stub
 from tools.lab.waiting import until
 

@@ -27,7 +27,7 @@ from souverix.node.link.certificates import certificate_of
 from souverix.node.link.renewing import Renewer
 from souverix.trust.authority import new_request
 from souverix.trust.certificates import fingerprint, to_der
-from souverix.trust.channels import ClientTls, open_channel, served_certificate
+from souverix.trust.channels import ClientTls
 from souverix.trust.files import (
     Credentials,
     TrustFiles,
@@ -43,6 +43,7 @@ from tests.certificates import authority_below
 from tests.clock import Clock
 from tests.unit.controller.enrolling import DOMAIN, Enrolling, enrolling, laid_out
 from tests.unit.controller.single_controllers import refusal
+from tools.lab.channels import open_channel, served_certificate
 from tools.lab.stubs import Stub
 from tools.lab.waiting import until, wait_until
 

@@ -20,7 +20,6 @@ from federation.events.identifiers import Lane
 from souverix.internal.v1 import bundle_pb2
 from souverix.payloads.files import PayloadStore
 from souverix.payloads.transfers import Payloads
-from souverix.trust.channels import open_channel
 from souverix.v1 import audit_pb2, controller_pb2, policy_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.enrolling import DOMAIN, enrolling, laid_out
@@ -28,6 +27,7 @@ from tests.unit.controller.features.peers.bundle_results import result_of
 from tests.unit.controller.gated_log import GatedLog
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.unlinked_federation import federation_in
+from tools.lab.channels import open_channel
 from tools.lab.stubs import Stub
 from tools.lab.waiting import DEADLINE_S, until
 

@@ -1,0 +1,49 @@
+from __future__ import annotations
+
+import pytest
+
+from souverix.dial.proxies import Proxy, ProxyInvalid, proxy_for
+
+PROXY = {"https_proxy": "http://proxy.example:3128"}
+
+
+@pytest.mark.parametrize("variable", ["https_proxy", "HTTPS_PROXY", "grpc_proxy", "http_proxy"])
+def test_each_usual_variable_names_the_proxy(variable: str) -> None:
+    assert proxy_for("hub.example:7400", {variable: "[::1]:3128"}) == Proxy("[::1]:3128")
+    assert proxy_for("hub.example:7400", {variable: ""}) is None
+
+
+@pytest.mark.parametrize(
+    ("address", "no_proxy", "is_exempt"),
+    [
+        ("localhost:7400", "", True),
+        ("127.0.0.1:7400", "", True),
+        ("[::1]:7400", "", True),
+        ("hub.example:7400", "*", True),
+        ("Hub.Example:7400", "a.test, .example", True),
+        ("hub.example:7400", "example", True),
+        ("hub.example:7400", "hub.example:7400", True),
+        ("hub.example:7400", "hub.example:443", False),
+        ("myhub.example:7400", "hub.example", False),
+        ("10.1.2.3:7400", "example,10.0.0.0/8", True),
+        ("10.1.2.3:7400", "2.3", False),
+        ("[fd00::7]:7400", "10.0.0.0/8,fd00::/8", True),
+    ],
+)
+def test_exempt_hosts_have_no_proxy(address: str, no_proxy: str, is_exempt: bool) -> None:
+    assert (proxy_for(address, {**PROXY, "NO_PROXY": no_proxy}) is None) == is_exempt
+
+
+def test_credentials_are_decoded_and_not_shown() -> None:
+    proxy = proxy_for("hub.example:1", {"https_proxy": "http://site:p%40ss@proxy.example:3128/"})
+    assert proxy == Proxy("proxy.example:3128", "Basic c2l0ZTpwQHNz")
+    assert "c2l0" not in repr(proxy)
+
+
+@pytest.mark.parametrize(
+    "url", ["socks5://me:secret@p:1", "http://secret:12/34@p:1", "http://me:secret", "http://"]
+)
+def test_an_unusable_value_is_not_quoted(url: str) -> None:
+    with pytest.raises(ProxyInvalid, match="https_proxy is ignored") as invalid:
+        proxy_for("hub.example:7400", {"https_proxy": url})
+    assert "secret" not in str(invalid.value)

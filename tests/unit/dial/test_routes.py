@@ -1,0 +1,135 @@
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from souverix.dial.proxies import Proxy
+from souverix.dial.routes import (
+    MAX_TARGETS,
+    MIN_STAGGER_S,
+    OTHER_WAY_DELAY_S,
+    History,
+    Race,
+    Route,
+    is_usable_hint,
+    routes_to,
+)
+
+NAME = "hub.example:7400"
+A, B, C = routes_to(NAME, ["10.0.0.1:7400", "10.0.0.2:7400", "10.0.0.3:7400"])
+A6 = Route(NAME, "[fd00::1]:7400")
+PROXIED = Route(NAME, NAME, Proxy("proxy.example:3128"))
+
+
+def starts(
+    history: History, routes: Sequence[Route], for_s: int, failing: Collection[Route] = ()
+) -> list[tuple[float, Route]]:
+    """When each attempt starts, if the `failing` ones fail at once and all others hang."""
+    race, running, started = Race(history), dict[Route, float](), []
+    for now_s in range(for_s):
+        while (route := race.next(routes, running, now_s)) is not None:
+            started.append((float(now_s), route))
+            if route in failing:
+                race.failed(route)
+            else:
+                running[route] = now_s
+    return started
+
+
+def test_the_families_of_a_name_alternate_and_are_bounded() -> None:
+    assert routes_to(NAME, [A.target, B.target, A.target, A6.target]) == [A, A6, B]
+    assert len(routes_to(NAME, [f"10.0.0.{n}:1" for n in range(99)])) == MAX_TARGETS
+
+
+def test_a_route_that_hangs_is_joined_by_the_next_and_is_never_started_twice() -> None:
+    assert starts(History(), [A, B, C], 120) == [(0, A), (MIN_STAGGER_S, B), (3 * MIN_STAGGER_S, C)]
+
+
+def test_a_route_that_fails_delays_nothing() -> None:
+    assert starts(History(), [A, B, PROXIED], 1, failing={A, B}) == [(0, A), (0, B), (0, PROXIED)]
+
+
+def test_a_route_that_failed_is_tried_again_while_another_hangs() -> None:
+    assert [at_s for at_s, route in starts(History(), [A, B], 35, {B}) if route == B] == [
+        2,
+        6,
+        14,
+        24,
+        34,
+    ]
+
+
+def test_a_slow_link_gets_one_handshake_once_it_is_known() -> None:
+    history = History()
+    history.connected(A, handshake_s=4)
+    assert starts(history, [A, B], 8) == [(0, A)]
+
+
+def test_an_overloaded_controller_is_not_dialled_by_a_second_way() -> None:
+    history = History()
+    history.connected(A, handshake_s=0.01)
+    history.ended(A)
+    assert starts(history, [A6, A, PROXIED], 31) == [(0, A), (OTHER_WAY_DELAY_S, A6)]
+
+
+@pytest.mark.parametrize(("proxy_first", "first"), [(False, A), (True, PROXIED)])
+def test_the_way_of_the_earlier_release_comes_first(proxy_first: bool, first: Route) -> None:
+    assert History(proxy_first).ordered([A, PROXIED])[0] == first
+
+
+def test_refusals_of_standbys_do_not_move_a_caller_to_the_proxy() -> None:
+    history, routes = History(), [A, B, PROXIED]
+    history.connected(A, 0.01)
+    assert [history.refused(each, "", routes) for each in (A, B)] == [True, False]
+    assert history.ordered(routes) == routes
+
+
+def test_a_hint_moves_a_configured_route_to_the_front_and_adds_another_behind_them() -> None:
+    history, other = History(), Route("other.example:7400", "10.0.1.1:7400")
+    assert history.refused(A, C.target, [A, B, C])
+    assert history.ordered([A, B, C, *routes_to(NAME, [C.target], is_hinted=True)]) == [C, B, A]
+    (unknown,) = routes_to(NAME, ["10.9.9.9:7400"], is_hinted=True)
+    assert history.ordered([A, other, unknown]) == [other, unknown, A]
+
+
+@pytest.mark.parametrize(
+    ("hint", "uses_tls", "is_usable"),
+    [
+        ("10.0.0.2:7400", True, True),
+        ("replica-2.example:7400", True, True),
+        ("10.0.0.2:7400", False, False),
+        ("0.0.0.0:7400", True, False),
+        ("[::]:7400", True, False),
+        ("127.0.0.1:7400", True, False),
+        ("unix:/run/some.sock:1", True, False),
+        ("a\r\nHeader: x:1", True, False),
+        ("hub.example:99999", True, False),
+        ("", True, False),
+    ],
+)
+def test_a_hint_is_checked(hint: str, uses_tls: bool, is_usable: bool) -> None:
+    assert is_usable_hint(hint, A, uses_tls) == is_usable
+
+
+@given(st.lists(st.integers(1, 9), min_size=12, max_size=12), st.integers(1, 4))
+def test_a_round_ends_whatever_listeners_hint_and_each_has_had_its_turn(
+    hints: list[int], count: int
+) -> None:
+    history, asked = History(), []
+    configured = routes = routes_to(NAME, [f"10.0.0.{n + 1}:7400" for n in range(count)])
+    for hint in (f"10.0.0.{n}:7400" for n in hints):
+        route = Race(history).next(routes, {}, 0)
+        if route is None:
+            break
+        asked.append(route)
+        history.connected(route, 0.01)
+        if not history.refused(route, hint, routes):
+            break
+        routes = configured + routes_to(
+            NAME, history.hint[:1] if history.hint else (), is_hinted=True
+        )
+    assert set(configured) <= set(asked)
+    assert len(asked) == len(set(asked)) <= 2 * count

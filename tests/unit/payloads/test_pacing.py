@@ -1,0 +1,86 @@
+from __future__ import annotations
+
+import asyncio
+import heapq
+from collections.abc import AsyncIterator
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from souverix.payloads.errors import PayloadUnavailable
+from souverix.payloads.files import MIN_PIECE_BYTES, PIECE_BYTES, Piece, Pieces
+from souverix.payloads.pacing import ReceiveWindow, paced
+from souverix.v1.payload_pb2 import DownloadPayloadPacedRequest as Grant
+
+
+def simulate(bytes_per_s: float, round_trip_s: float, size_bytes: int) -> tuple[float, float, int]:
+    """Downloads over a line with an endless queue. Returns the line's use, the longest wait in that queue after the
+    first ten pieces, and the last size of pieces.
+    """
+    window = ReceiveWindow(0, 1.5 * round_trip_s, 0, 0.0)
+    grant, sent, free_s, waits = window.grant(), 0, 0.0, []
+    arrivals, at_sender_s = [(round_trip_s, 0)], round_trip_s / 2
+    while True:
+        while sent < min(grant.end, size_bytes):
+            piece = min(grant.piece_bytes, grant.end - sent, size_bytes - sent)
+            sent, free_s = sent + piece, max(free_s, at_sender_s) + piece / bytes_per_s
+            waits.append(free_s - at_sender_s)
+            heapq.heappush(arrivals, (free_s + round_trip_s / 2, sent))
+        now_s, position = heapq.heappop(arrivals)
+        if position == size_bytes:
+            return size_bytes / bytes_per_s / now_s, max(waits[10:]), grant.piece_bytes
+        if window.arrived(position, size_bytes, now_s):
+            grant, at_sender_s = window.grant(), now_s + round_trip_s / 2
+
+
+@pytest.mark.parametrize(
+    ("bytes_per_s", "round_trip_s", "piece_bytes"),
+    [
+        (4_000, 0.6, MIN_PIECE_BYTES),
+        (32_000, 5.0, 8_192),
+        (100e6, 0.001, PIECE_BYTES),
+        (5e6, 0.6, PIECE_BYTES),
+    ],
+)
+def test_a_download_fills_its_line_but_not_the_queue(
+    bytes_per_s: float, round_trip_s: float, piece_bytes: int
+) -> None:
+    use, wait_s, last_piece_bytes = simulate(bytes_per_s, round_trip_s, int(300 * bytes_per_s))
+    assert use > 0.85
+    assert wait_s < 2 + round_trip_s
+    assert last_piece_bytes <= piece_bytes
+
+
+async def whole(content: bytes) -> Pieces:
+    yield Piece(0, b"", len(content))
+    for at in range(0, len(content), 10_000):
+        yield Piece(at, content[at : at + 10_000], len(content))
+
+
+@given(st.lists(st.tuples(st.integers(0, 40_000), st.integers(0, 20_000)), max_size=8))
+async def test_a_sender_keeps_to_any_grants_and_changes_no_byte(
+    steps: list[tuple[int, int]],
+) -> None:
+    content, got, end = bytes(range(250)) * 120, b"", 0
+
+    async def grants() -> AsyncIterator[Grant]:
+        nonlocal end
+        for end, piece_bytes in [*steps, (len(content), 0)]:
+            yield Grant(end=end, piece_bytes=piece_bytes)
+
+    async for piece in paced(whole(content), Grant(), grants()):
+        assert piece.offset == len(got)
+        got += piece.data
+        assert len(got) <= end
+    assert got == content
+
+
+@pytest.mark.usefixtures("clock")
+async def test_a_receiver_that_grants_nothing_is_given_up() -> None:
+    async def silence() -> AsyncIterator[Grant]:
+        await asyncio.Event().wait()
+        yield Grant()
+
+    with pytest.raises(PayloadUnavailable, match="asks for no more"):
+        _ = [piece async for piece in paced(whole(b"x"), Grant(), silence())]

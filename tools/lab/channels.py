@@ -1,0 +1,45 @@
+"""Plain channels to one known listener, for tests and tools. They connect on demand, and again after a restart."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import grpc
+import grpc.aio
+from cryptography import x509
+
+from souverix.dial.attempts import Options
+from souverix.dial.dialer import Dialer, Unreachable, run_blocking
+from souverix.trust.certificates import parse_der
+from souverix.trust.channels import ClientTls
+
+#: Time limit for fetching a certificate, in seconds.
+PROBE_TIMEOUT_S = 5.0
+
+
+def open_channel(address: str, options: Options, tls: ClientTls | None) -> grpc.aio.Channel:
+    """A channel for asyncio."""
+    channel: grpc.aio.Channel = _open(grpc.aio, address, options, tls)
+    return channel
+
+
+def open_blocking_channel(address: str, options: Options, tls: ClientTls | None) -> grpc.Channel:
+    """A channel for programs without an event loop."""
+    channel: grpc.Channel = _open(grpc, address, options, tls)
+    return channel
+
+
+def served_certificate(address: str) -> x509.Certificate:
+    """The unverified certificate of a listener. Raises `OSError`."""
+    dialer = Dialer(is_blocking=True, environment={})
+    try:
+        return parse_der(run_blocking(dialer.certificate([address], PROBE_TIMEOUT_S))[1])
+    except Unreachable as error:
+        raise OSError(str(error)) from error
+
+
+def _open(api: Any, address: str, options: Options, tls: ClientTls | None) -> Any:
+    if tls is None:
+        return api.insecure_channel(address, options=list(options))
+    name = [("grpc.ssl_target_name_override", tls.server_name)] if tls.server_name else []
+    return api.secure_channel(address, tls.channel_credentials(), options=[*options, *name])
