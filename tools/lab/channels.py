@@ -39,6 +39,7 @@ def served_certificate(address: str) -> x509.Certificate:
 
 
 def _open(api: Any, address: str, options: Options, tls: ClientTls | None) -> Any:
+    options = [*options, ("grpc.enable_http_proxy", 0)]
     if tls is None:
         return api.insecure_channel(address, options=list(options))
     name = [("grpc.ssl_target_name_override", tls.server_name)] if tls.server_name else []
