@@ -15,7 +15,7 @@ from typing import Any, Protocol, TypeVar
 import grpc
 import grpc.aio
 
-from souverix.dial.limits import CHANNEL_OPTIONS
+from souverix.dial.limits import CHANNEL_OPTIONS, CONNECT_TIMEOUT_S
 from souverix.dial.proxies import ip_of, join, split
 from souverix.dial.routes import Route
 
@@ -196,8 +196,7 @@ def _explained(cause: str) -> str:
 
 
 def _in_thread(work: Callable[[], T]) -> Future[T]:
-    """Runs blocking work in a thread of its own. Unlike a pool's, it delays no other work, and not the program's end.
-    """
+    """Runs work in a thread of its own, which delays neither other work nor the program's end, as a pool would."""
     future: Future[T] = Future()
 
     def run() -> None:

@@ -266,8 +266,7 @@ class Dialer:
         return taken
 
     def _look_up(self, addresses: Sequence[str]) -> dict[tuple[str, str, bool], Future[list[str]]]:
-        """Begins to resolve the addresses and the hint. The keys are: name, configured address, whether it is a hint.
-        """
+        """Begins to resolve the addresses and the hint. A key is a name, its configured address, and `is_hinted`."""
         names = [(address, address, False) for address in addresses]
         if (hint := self._history.hint) is not None:
             names.append((*hint, True))

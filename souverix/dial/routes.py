@@ -192,7 +192,7 @@ class History:
 
 
 class Race:
-    """The attempts of one connection. Times are monotonic seconds. `max_stagger_s` serves callers with a short limit."""
+    """The attempts of one connection. Times are monotonic seconds. `max_stagger_s` is for short time limits."""
 
     def __init__(self, history: History, max_stagger_s: float = math.inf) -> None:
         self._history = history
