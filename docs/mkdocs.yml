@@ -50,6 +50,7 @@ nav:
           - how-to/deploy-a-controller.md
           - how-to/run-replicas.md
           - how-to/run-an-agent.md
+          - how-to/connect-at-intervals.md
           - how-to/run-a-relay.md
           - how-to/simulate-a-fleet.md
       - Tools:

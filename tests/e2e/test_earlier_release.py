@@ -67,6 +67,19 @@ def test_agents_and_relays_of_the_last_release_stay_connected(
             assert "not authentic" not in log, log
 
 
+def test_an_agent_at_intervals_visits_a_controller_of_the_last_release(
+    release: Path, tmp_path: Path
+) -> None:
+    with MixedFederation(tmp_path / "federation", [TOP], secured=True, release=release) as federation:
+        federation.earlier = {"global/r1"}
+        federation.start_all()
+        agent = federation.start_agent("global", "buoy", "--connect-interval", "1")
+        wait_until(lambda: "visit_over" in agent.log_path.read_text(), "the end of a visit")
+        with Clients(federation.address("global"), federation.client_tls("global")) as controller:
+            ping(controller, "buoy")
+        assert "link_lost" not in agent.log_path.read_text()
+
+
 def test_controllers_are_upgraded_from_either_end_and_go_back(
     release: Path, tmp_path: Path
 ) -> None:

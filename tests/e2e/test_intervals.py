@@ -6,11 +6,15 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from souverix.trust.identity import Kind
 from tests.e2e.ctl import Ctl
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.waiting import wait_until
+
+pytestmark = pytest.mark.system
 
 ROOT, ZONE, NODE = "global", "zone", "buoy"
 
