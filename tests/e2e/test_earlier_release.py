@@ -70,7 +70,9 @@ def test_agents_and_relays_of_the_last_release_stay_connected(
 def test_an_agent_at_intervals_visits_a_controller_of_the_last_release(
     release: Path, tmp_path: Path
 ) -> None:
-    with MixedFederation(tmp_path / "federation", [TOP], secured=True, release=release) as federation:
+    with MixedFederation(
+        tmp_path / "federation", [TOP], secured=True, release=release
+    ) as federation:
         federation.earlier = {"global/r1"}
         federation.start_all()
         agent = federation.start_agent("global", "buoy", "--connect-interval", "1")

@@ -69,10 +69,15 @@ def test_it_says_when_it_is_back_takes_commands_then_and_renews_before_a_long_pa
         federation.wait_for_master(ZONE)
         assert after_a_visit(zone)["returnEta"] == shown["returnEta"]
 
+        zone("create", "attestation", NODE)
+        federation.processes["agent/mast"].kill()
         agent = federation.start_agent(ZONE, NODE, "--connect-interval", "1", server=relay)
+        wait_until(lambda: "dial_failed" in agent.log_path.read_text(), "a visit that fails")
+        federation.start_relay(ZONE, "mast")
         wait_until(lambda: agent.log_path.read_text().count("visit_over") >= 3, "further visits")
         root("command", "ping", NODE, "--wait")
         assert root("get", "command", command["id"], "-o", "json").json["command"]["done"]
+        assert "registers" in zone("describe", "attestation", NODE, "-o", "json").out
         history = zone("get", "history", NODE, "--type", "connectivity").out
         assert not any(mode in history for mode in ("LIVE", "RETURNING", "AUTONOMOUS"))
         assert NODE not in root("get", "attention", "--kind", "node-flapping").out

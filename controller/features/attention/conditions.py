@@ -33,6 +33,8 @@ class AttentionKind:
     from_log: bool = True
     #: True: it is unknown while the controller of the item's domain is unreachable.
     needs_link: bool = False
+    #: True: it arises because news is missing. So it is also unknown between two periodic syncs of that controller.
+    by_timeout: bool = False
 
     @property
     def name(self) -> str:

@@ -140,9 +140,11 @@ class ItemReader:
 
 def is_known(item: Item, freshness: Freshness) -> bool:
     """Tells whether an item is known to exist now. The connectivity of nodes is unknown while their controller cannot
-    be reached.
+    be reached. If it syncs periodically and is on time, what it last reported counts.
     """
-    return not item.kind.needs_link or freshness.unreachable_since_ms(item.domain) is None
+    if not item.kind.needs_link or freshness.unreachable_since_ms(item.domain) is None:
+        return True
+    return not item.kind.by_timeout and bool(freshness.schedules(item.domain))
 
 
 def _message_of(

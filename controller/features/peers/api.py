@@ -220,6 +220,9 @@ class ControllerService(Part):
                 if field.name in _EXCHANGED
             },
         )
+        if view.next_sync_ms is not None and debt is not None:  # Nothing is being sent.
+            peer.lag.ClearField("estimated_duration")
+            peer.lag.ClearField("replay_eta")
         if view.skew_ms is not None:
             peer.clock_skew.FromMilliseconds(view.skew_ms)
         return peer

@@ -19,6 +19,7 @@ from typing import Protocol
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from controller.fleet.connectivity.peer_links import SYNC_OVERDUE
 from controller.fleet.connectivity.schedule import Schedule
 from controller.fleet.connectivity.spectrum import AUTONOMOUS_AFTER_S
 from controller.fleet.connectivity.table import ConnectivityTable, Measured
@@ -164,7 +165,11 @@ class Freshness:
             for passed, hop in enumerate(hops, 1)
             if self.link_down_since_ms(hop, hops[passed:]) is not None
         ]
-        return bool(down) and not any(is_kept_open(self._state.authority, hop) for hop in down)
+        return bool(down) and not any(
+            is_kept_open(self._state.authority, hop)
+            or recorded_link(self._state, hop).reason == SYNC_OVERDUE
+            for hop in down
+        )
 
     def schedules(self, domain: str) -> Sequence[Schedule]:
         """Returns the schedules of the periodic links towards a domain's controller, nearest first. Empty unless they

@@ -43,6 +43,7 @@ NODE_RETURN_STUCK = AttentionKind(
     weight=10,
     group="{count} nodes of {domain} are stuck reconnecting",
     needs_link=True,
+    by_timeout=True,
 )
 
 

@@ -41,8 +41,8 @@ def note_waits(session: Session, command: command_pb2.Command) -> None:
             needed_s = wait.delivery_time.seconds - command.issue_time.seconds + TTL_MARGIN_S
             ttl = format_exact_duration(math.ceil(needed_s / 60) * 60)
             session.output.warn(
-                f"the command will expire unsent for {wait_text(wait)}, and its ttl ends before. Issue it again for "
-                f"these nodes with --ttl {ttl}, or without --ttl"
+                f"the command will expire unsent for {wait_text(wait)}, but it {expires}. Issue it again for these "
+                f"nodes without --ttl, or with --ttl {ttl}"
             )
         elif wait.HasField("delivery_time"):
             session.output.note(f"waiting for {wait_text(wait)}; it {expires}")

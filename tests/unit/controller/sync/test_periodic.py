@@ -11,8 +11,11 @@ import pytest
 
 from controller.config.sections import SyncSection
 from controller.replica.node_rules import freshness_of
+from federation.events.aspects import LIFECYCLE, LINK_STATE
+from federation.events.identifiers import Key
 from souverix.v1 import attention_pb2, command_pb2, controller_pb2, domain_pb2
-from souverix.v1.connectivity_pb2 import ConnectivityMode
+from souverix.v1.connectivity_pb2 import ConnectivityMode, LinkState
+from souverix.v1.lifecycle_pb2 import LifecycleState
 from tests.unit.controller.harness import Controller, as_caller
 from tests.unit.controller.linked_federation import Tree, tree_in
 from tools.lab.waiting import until
@@ -101,12 +104,28 @@ async def test_only_the_parent_finds_it_overdue_and_a_level_cut_off_from_it_does
     peer = await peer_at(area, region.name)
     assert peer.state == controller_pb2.PEER_STATE_DISCONNECTED
     assert "overdue" in peer.last_error
+    assert not freshness_of(area.replica).is_between_syncs("region")
     await area.clock.advance(seconds=5)
     assert any("sync overdue" in cause for cause in await cut_off_at(area))
     await area.stop()
     await top.start()
     assert not (await domain_at(top, "region")).HasField("next_sync_time")
     assert not any("overdue" in cause for cause in await cut_off_at(top))
+
+
+async def test_a_node_that_was_away_at_the_last_sync_needs_attention_above(tree: Tree) -> None:
+    top, region = tree["global"], tree["region"]
+    await region.write(
+        Key("region", "nodes/n1", LIFECYCLE), LifecycleState(phase="LIFECYCLE_PHASE_ACTIVE")
+    )
+    away = LinkState(mode=ConnectivityMode.CONNECTIVITY_MODE_DISCONNECTED, since={"seconds": 1})
+    await region.write(Key("region", "nodes/n1", LINK_STATE), away, f"controller:{region.name}")
+    await sync(tree)
+    await top.clock.advance(seconds=3)
+    reply = await top.stub.ListAttentionItems(attention_pb2.ListAttentionItemsRequest())
+    (item,) = (each for each in reply.items if each.resource == "nodes/n1")
+    assert item.kind == attention_pb2.ATTENTION_KIND_NODE_DISCONNECTED
+    assert item.HasField("unreachable_since_time")
 
 
 async def test_a_command_outlasts_the_next_sync_by_default_and_a_shorter_one_is_warned_of(

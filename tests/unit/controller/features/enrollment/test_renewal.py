@@ -276,3 +276,23 @@ async def test_a_controller_renews_its_own_and_follows_a_replaced_authority(
 
         await asyncio.to_thread(wait_until, is_shown, "the renewed one shown")
         assert read(own).leaf.not_valid_after_utc > utc_now() + DAY
+
+
+@pytest.mark.parametrize(
+    ("age_h", "pause_h", "is_renewed", "allowed_h"),
+    [
+        (1, 6, False, 6),
+        (1, 168, False, 15),
+        (12, 2, False, 2),
+        (12, 6, True, 6),
+        (12, 168, True, 16),
+    ],
+)
+async def test_a_machine_at_intervals_renews_before_a_pause_or_comes_back_in_time(
+    zone: Enrolling, age_h: int, pause_h: int, is_renewed: bool, allowed_h: int
+) -> None:
+    directory = leaf(zone, "buoy", DAY * age_h / 24)
+    before = fingerprint(read(directory).leaf)
+    pause_s = await renewer(zone, directory, "buoy").prepare_pause(pause_h * 3600.0)
+    assert (fingerprint(read(directory).leaf) != before) == is_renewed
+    assert round(pause_s / 3600) == allowed_h
