@@ -83,7 +83,8 @@ class _Connection:
         """Waits for a monotonic time, or for a reset."""
         if (left_s := time_s - time.monotonic()) > 0:
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._is_reset.wait(), left_s)
+                async with asyncio.timeout(left_s):
+                    await self._is_reset.wait()
 
     def reset(self) -> None:
         self._is_reset.set()
