@@ -1,6 +1,6 @@
 """All nodes in NumPy columns, one row for each node. The totals of each domain are updated with every change.
 
-A node needs about 230 bytes; a million nodes need less than 250 MB.
+A node needs about 260 bytes; a million nodes need about 250 MiB.
 """
 
 from __future__ import annotations
