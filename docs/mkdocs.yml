@@ -75,6 +75,7 @@ nav:
           - how-to/write-an-updater.md
           - how-to/publish-artifacts.md
           - how-to/limit-downloads.md
+          - how-to/use-a-proxy.md
           - how-to/roll-out-a-version.md
           - how-to/set-maintenance-windows.md
           - how-to/require-approval.md

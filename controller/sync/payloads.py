@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from contextlib import aclosing
 
 import grpc
@@ -21,6 +22,9 @@ from souverix.v1 import authority_pb2, payload_pb2, payload_pb2_grpc
 
 #: Longest wait for the owners of a payload, in seconds: new connections over a few satellite links, one after another.
 REQUEST_TIMEOUT_S = 120.0
+
+#: Once a replica has answered, the others get this many seconds more, and four times as long as it took.
+LATE_ANSWER_S = 2.0
 
 
 class PayloadsOfParent:
@@ -45,28 +49,38 @@ class PayloadsOfParent:
         All replicas are asked: each knows the uploads that it has taken.
         """
         self._check_may_connect()
-        answers = await asyncio.gather(
-            *(self._ask(address, digest) for address in self._addresses())
-        )
+        answers: list[payload_pb2.GetPayloadOwnersResponse] = []
+        problems: list[str] = []
+        began_s = time.monotonic()
+
+        async def ask(address: str) -> None:
+            """Asks each replica that has this name. Not every IP address of a name needs to lead to one."""
+            request = payload_pb2.GetPayloadOwnersRequest(digest=digest)
+            has_answer, has_other = False, True
+            async with Dialer(OPTIONS) as dialer:
+                try:
+                    while has_other:
+                        async with await dialer.open([address], self._tls()) as connection:
+                            stub = payload_pb2_grpc.PayloadServiceStub(connection.channel)
+                            answers.append(await stub.GetPayloadOwners(request))
+                        if len(answers) == 1 and not limit.expired():
+                            wait_s = LATE_ANSWER_S + 4 * (time.monotonic() - began_s)
+                            limit.reschedule(asyncio.get_running_loop().time() + wait_s)
+                        has_answer, has_other = True, dialer.refused(connection.route)
+                except grpc.aio.AioRpcError as error:
+                    if not has_answer:
+                        problems.append(f"{address}: {error.details()}")
+
+        try:
+            async with asyncio.timeout(REQUEST_TIMEOUT_S) as limit:
+                await asyncio.gather(*map(ask, self._addresses()))
+        except TimeoutError:
+            problems.append(f"a replica of {self._parent.controller} did not answer in time")
+        problems += [answer.problem for answer in answers if answer.problem]
         return payload_pb2.GetPayloadOwnersResponse(
             domains=sorted({domain for answer in answers for domain in answer.domains}),
-            problem=next((answer.problem for answer in answers if answer.problem), ""),
+            problem=next(iter(problems), ""),
         )
-
-    async def _ask(self, address: str, digest: str) -> payload_pb2.GetPayloadOwnersResponse:
-        request = payload_pb2.GetPayloadOwnersRequest(digest=digest)
-        try:
-            async with (
-                Dialer(OPTIONS) as dialer,
-                await dialer.open([address], self._tls()) as connection,
-            ):
-                stub = payload_pb2_grpc.PayloadServiceStub(connection.channel)
-                reply: payload_pb2.GetPayloadOwnersResponse = await stub.GetPayloadOwners(
-                    request, timeout=REQUEST_TIMEOUT_S
-                )
-        except grpc.aio.AioRpcError as error:
-            return payload_pb2.GetPayloadOwnersResponse(problem=f"{address}: {error.details()}")
-        return reply
 
     def _check_may_connect(self) -> None:
         if strategy_of(self._replica).mode == authority_pb2.SYNC_MODE_MANUAL:

@@ -13,6 +13,7 @@ controller:
   authoritySecret: ""              # ca-key.pem, ca.pem and roots.pem: the controller makes and renews all certificates
   tlsSecret: ""                    # identity.pem and roots.pem: you renew them
   serverName: ""                   # required: name in its certificate, such as region-a.global.fleet.example
+  proxySecret: ""                  # https_proxy and no_proxy, if the parent is reached through an HTTP proxy
 
   # The settings of docs/reference/settings.md. The chart sets addresses, directories and the files of the Secrets.
   settings:

@@ -95,6 +95,10 @@ spec:
           env:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
+          {{- with $own.proxySecret }}
+          envFrom:
+            - secretRef: {name: {{ . | quote }}}
+          {{- end }}
           ports:
             - {name: grpc, containerPort: 7400}
             - {name: health, containerPort: 7402}

@@ -115,7 +115,7 @@ def _upload(
 def _paced(
     session: Session, digest: str, file: BinaryIO, offset: int
 ) -> Iterator[tuple[int, bytes]]:
-    """Yields a file from an offset on, in pieces with their ends, as fast as they arrive. It stops if the link fails."""
+    """Yields a file from an offset on, in pieces with their ends, as fast as they arrive. Stops if the link fails."""
     handshake_s = session.connection.handshake_s
     round_bytes = piece_bytes(handshake_s, MAX_FIRST_ROUND_BYTES) * 2
     size_bytes = piece_bytes(handshake_s, PIECE_BYTES)

@@ -19,5 +19,9 @@ souverix_address: "{{ ansible_facts.default_ipv4.address }}"
 # The id of each node: lower-case letters, digits and '-'.
 souverix_node: "{{ inventory_hostname_short | lower }}"
 
+# The HTTP proxy of a host, and the hosts that it reaches without it (docs/how-to/use-a-proxy.md). Empty: none.
+souverix_https_proxy: ""
+souverix_no_proxy: ""
+
 # More settings (TOML tables) for the files of nodes, such as [components.gateway].
 souverix_node_settings: ""

@@ -1,3 +1,10 @@
+- name: Give the controller a changed proxy
+  ansible.builtin.debug:
+    msg: /etc/souverix/proxy.env has changed
+  changed_when: true
+  when: souverix_proxy_file is changed # noqa: no-handler
+  notify: Restart the controller
+
 - name: Create the directory for the authority
   ansible.builtin.file:
     path: /etc/souverix/ca

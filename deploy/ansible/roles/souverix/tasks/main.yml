@@ -15,6 +15,10 @@
 - name: Install the packages of each host
   ansible.builtin.import_tasks: packages.yml
 
+- name: Set up the proxy
+  ansible.builtin.import_tasks: proxy.yml
+  when: souverix_https_proxy | length > 0
+
 - name: Set up an etcd of several members
   ansible.builtin.import_tasks: etcd.yml
   when: souverix_has_etcd

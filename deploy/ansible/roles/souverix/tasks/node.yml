@@ -1,3 +1,10 @@
+- name: Give the agent a changed proxy
+  ansible.builtin.debug:
+    msg: /etc/souverix/proxy.env has changed
+  changed_when: true
+  when: souverix_proxy_file is changed # noqa: no-handler
+  notify: Restart the agent
+
 - name: Configure the agent
   ansible.builtin.template:
     src: node.toml.j2
@@ -34,6 +41,9 @@
           --root-fingerprint {{ (souverix_token.stdout | from_json).rootFingerprint }}
         stdin: "{{ (souverix_token.stdout | from_json).secret }}"
         creates: /var/lib/souverix-node/tls/identity.pem
+      environment:
+        https_proxy: "{{ souverix_https_proxy }}"
+        no_proxy: "{{ souverix_no_proxy }}"
 
 - name: Start the agent
   ansible.builtin.systemd:
