@@ -303,7 +303,9 @@ class Dialer:
 
 
 def run_blocking(calls: Awaitable[T]) -> T:
-    """Runs a coroutine that never waits for an event loop, such as those of a blocking `Dialer`."""
+    """Runs a coroutine that never waits for an event loop, as those of a blocking `Dialer`. Raises
+    `RuntimeError` if it does wait.
+    """
     try:
         calls.__await__().send(None)
     except StopIteration as ended:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import re
 import sys
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from shutil import copyfileobj
 from tempfile import TemporaryFile
@@ -47,7 +48,14 @@ def get_blob(session: Session, source: str, name: str | None, path: str, replace
     souverixctl get blob sha256:9f86d0… --out sbom.json
     """
     digest = source if source.startswith("sha256:") else _digest_at(session, source, name)
-    save(session, node_pb2.DownloadBlobRequest(digest=digest), path, replace, MAX_BLOB_BYTES)
+    save(
+        session,
+        node_pb2.DownloadBlobRequest(digest=digest),
+        path,
+        replace,
+        MAX_BLOB_BYTES,
+        session.connection.stream,
+    )
 
 
 def _digest_at(session: Session, id: str, name: str | None) -> str:
@@ -63,10 +71,17 @@ def _digest_at(session: Session, id: str, name: str | None) -> str:
     return str(matches[0].digest)
 
 
-def save(session: Session, request: Any, path: str, replace: bool, max_bytes: int) -> None:
+def save(
+    session: Session,
+    request: Any,
+    path: str,
+    replace: bool,
+    max_bytes: int,
+    stream: Callable[[Any], Iterator[Any]],
+) -> None:
     """Downloads what a request names by its `digest`, and writes it once it is verified; "-" is stdout.
 
-    Raises BadInput, NotIntact.
+    `stream` makes the call. Raises BadInput, NotIntact.
     """
     digest = request.digest
     if not _DIGEST.fullmatch(digest):
@@ -75,17 +90,23 @@ def save(session: Session, request: Any, path: str, replace: bool, max_bytes: in
         )
     if path == "-":
         with TemporaryFile() as buffer:
-            _fetch(session, request, buffer, max_bytes)
+            _fetch(session, request, buffer, max_bytes, stream)
             buffer.seek(0)
             copyfileobj(buffer, sys.stdout.buffer)
         return
     advice = "choose another --out, or replace the file with --replace"
     with new_file(Path(path), replace=replace, advice=advice) as file:
-        _fetch(session, request, file, max_bytes)
+        _fetch(session, request, file, max_bytes, stream)
     session.output.note(f"{digest} verified and written to {path}")
 
 
-def _fetch(session: Session, request: Any, file: IO[bytes], max_bytes: int) -> None:
+def _fetch(
+    session: Session,
+    request: Any,
+    file: IO[bytes],
+    max_bytes: int,
+    stream: Callable[[Any], Iterator[Any]],
+) -> None:
     """Downloads to `file`, and resumes after a broken stream. Raises NotIntact."""
     digest = request.digest
     hasher = hashlib.sha256()
@@ -98,7 +119,7 @@ def _fetch(session: Session, request: Any, file: IO[bytes], max_bytes: int) -> N
             before = received
             try:
                 request.offset = received
-                for piece in session.connection.stream(request):
+                for piece in stream(request):
                     size_bytes = piece.size_bytes
                     if piece.offset != received or received + len(piece.data) > size_bytes:
                         raise NotIntact(f"{digest}: the parts of the value do not match")

@@ -6,8 +6,11 @@ import hashlib
 import os
 import time
 from collections.abc import Iterator
+from functools import partial
+from itertools import chain
 from pathlib import Path
-from typing import BinaryIO
+from queue import SimpleQueue
+from typing import Any, BinaryIO
 
 import click
 from rich.progress import Progress
@@ -19,6 +22,7 @@ from souverix.cli.session import Session
 from souverix.client import StatusCode
 from souverix.client.errors import Refused
 from souverix.dial.limits import piece_bytes
+from souverix.payloads.pacing import ReceiveWindow
 from souverix.settings.options import option
 from souverix.v1 import payload_pb2
 
@@ -32,6 +36,8 @@ MAX_FIRST_ROUND_BYTES = 16 * 1024 * 1024
 # For how many seconds an upload is repeated that makes no progress. After a cut that the controller has not noticed, it
 # refuses the next upload for 30 s.
 RETRY_FOR_S = 45.0
+# A link is slow if its handshake takes longer, in seconds.
+SLOW_HANDSHAKE_S = 0.5
 # A larger download is an error of the controller. No image of a host comes near it.
 MAX_PAYLOAD_BYTES = 256 * 1024**3
 
@@ -133,6 +139,40 @@ def _paced(
         yield offset, data
 
 
+def _download(session: Session, request: payload_pb2.DownloadPayloadRequest) -> Iterator[Any]:
+    """Yields the pieces of a payload. Raises `Refused`.
+
+    Once a slow link was cut, the download is paced. Otherwise the controller fills whole records of TLS, and each cut
+    loses one: four seconds at 32 kbit/s.
+    """
+    client = session.connection
+    if client.handshake_s < SLOW_HANDSHAKE_S:
+        yield from client.stream(request)
+        return
+    window = ReceiveWindow(request.offset, client.handshake_s / 2, 0, time.monotonic())
+    # Each attempt has a thread of gRPC that reads its own queue.
+    queues: list[SimpleQueue[Any]] = []
+
+    def grants() -> Iterator[payload_pb2.DownloadPayloadPacedRequest]:
+        first = window.grant()
+        first.digest, first.offset = request.digest, request.offset
+        queues.append(SimpleQueue())
+        return chain([first], iter(queues[-1].get, None))
+
+    try:
+        for piece in client.stream(grants):
+            if window.arrived(piece.offset + len(piece.data), piece.size_bytes, time.monotonic()):
+                queues[-1].put(window.grant())
+            yield piece
+    except Refused as refused:
+        if refused.code is not StatusCode.UNIMPLEMENTED:
+            raise
+        yield from client.stream(request)
+    finally:
+        for queue in queues:
+            queue.put(None)
+
+
 @verbs.get.command("payload")
 @click.argument("digest")
 @option("--out FILE", "Download it to this file; - is stdout.", "path")
@@ -155,6 +195,7 @@ def get_payload(session: Session, digest: str, path: str | None, replace: bool) 
             path,
             replace,
             MAX_PAYLOAD_BYTES,
+            partial(_download, session),
         )
         return
     reply = session.connection.call(payload_pb2.GetPayloadRequest(digest=digest))
