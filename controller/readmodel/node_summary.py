@@ -105,6 +105,7 @@ class NodeSummary(NamedTuple):
     labels: Annotated[Labels, Field("spec.labels", "labels", compared_as=FieldType.LABELS)] = ()
     mode: Annotated[EnumNumber, Field("connectivity.link.mode", "mode", copied=True)] = 0
     mode_since_ms: Annotated[Int64, Field("connectivity.link.since", "mode_since")] = NEVER
+    relay: Annotated[str, Field("connectivity.link.relay", "relay", copied=True)] = ""
     #: `last_seen_time` and `return_time` of the link state.
     last_seen_ms: Int64 = NEVER
     return_ms: Int64 = NEVER

@@ -70,6 +70,8 @@ class Condition:
     extent: float = 1.0
     #: Number of affected nodes.
     nodes: int = 0
+    #: For a node that is away: the relay through which it was connected, as "nodes/{id}". Empty: none.
+    relay: str = ""
 
     @property
     def cause(self) -> Cause:

@@ -196,6 +196,8 @@ class Members(NamedTuple):
     nodes: Mask | bool
     since_ms: Times | int
     severity: Column | Severity = Severity.MEDIUM
+    #: True: the conditions name the relay of each node.
+    names_relay: bool = False
 
 
 CheckNode = Callable[[CheckedNode], Iterable[Condition]]

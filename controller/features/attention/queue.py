@@ -4,19 +4,23 @@ Conditions are replaced by source: a check of a node, a conflict, or all links. 
 `group_above` conditions are shown as single items; more become one group item. So there are few items, however many
 nodes there are, and readers look only at items. Little is stored for each condition, so that a million nodes with
 problems fit into memory.
+
+While a relay is away, the nodes that are away behind it have no items. The relay's item counts them.
 """
 
 from __future__ import annotations
 
 import heapq
 import math
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, fields, replace
 from datetime import UTC, datetime
 from typing import NamedTuple
 
+from controller.features.attention.checks.connectivity import NODE_AUTONOMOUS, NODE_DISCONNECTED
 from controller.features.attention.conditions import AttentionKind, Cause, Condition, item_id
 from controller.fleet.attention.rules import Severity
+from souverix.formatting import counted
 
 #: How many members of a group are named.
 EXAMPLES = 5
@@ -26,6 +30,8 @@ MAX_ENDED = 4096
 
 #: A group's heap is rebuilt when it has this many outdated entries, plus one for each member.
 STALE_ENTRIES = 64
+
+_AWAY_KINDS = (NODE_AUTONOMOUS, NODE_DISCONNECTED)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,6 +57,8 @@ class _Member(NamedTuple):
     condition: Condition | None
     #: The source from which `Describe` computes the condition again. Empty if it cannot.
     source: str
+    #: As `Condition.relay`.
+    relay: str
 
 
 class _Bucket:
@@ -120,6 +128,9 @@ class AttentionQueue:
         self._group_above = group_above
         self._buckets: dict[tuple[AttentionKind, str], _Bucket] = {}
         self._causes_by_source: dict[str, tuple[Cause, ...]] = {}
+        #: The conditions that name a relay, and their causes by domain and subject of that relay.
+        self._relayed: dict[Cause, _Member] = {}
+        self._behind: dict[tuple[str, str], set[Cause]] = {}
         self._item_ids: dict[tuple[AttentionKind, str], tuple[str, ...]] = {}
         self._dirty: dict[tuple[AttentionKind, str], None] = {}
         self._items: dict[str, Item] = {}
@@ -141,7 +152,7 @@ class AttentionQueue:
         causes = tuple(condition.cause for condition in conditions)
         for cause in previous:
             if cause not in causes:
-                self._bucket(cause).drop(cause.subject)
+                self._drop(cause)
         for condition in conditions:
             bucket = self._bucket(condition.cause)
             since_ms = _as_first_seen(condition.cause, condition.since_ms, bucket)
@@ -149,26 +160,69 @@ class AttentionQueue:
                 condition = replace(condition, since_ms=since_ms)
             own_source = source if condition.subject in (source, source.partition(":")[2]) else ""
             stored = None if own_source and bucket.is_grouped else condition
-            bucket.put(condition.subject, _Member(condition.severity, since_ms, stored, own_source))
+            member = _Member(condition.severity, since_ms, stored, own_source, condition.relay)
+            self._add(condition.cause, member)
         if causes:
             self._causes_by_source[source] = causes
         else:
             del self._causes_by_source[source]
 
-    def put_member(self, source: str, cause: Cause, severity: int, since_ms: int) -> None:
+    def put_member(
+        self, source: str, cause: Cause, severity: int, since_ms: int, relay: str
+    ) -> None:
         """Replaces the conditions of a source by one without texts. These are computed if it becomes a single item."""
         for previous in self._causes_by_source.get(source, ()):
             if previous != cause:
-                self._bucket(previous).drop(previous.subject)
+                self._drop(previous)
         self._causes_by_source[source] = (cause,)
         bucket = self._bucket(cause)
         since_ms = _as_first_seen(cause, since_ms, bucket)
-        bucket.put(cause.subject, _Member(severity, since_ms, None, source))
+        self._add(cause, _Member(severity, since_ms, None, source, relay))
+
+    def _add(self, cause: Cause, member: _Member) -> None:
+        if member.relay or cause in self._relayed:
+            self._drop(cause)
+        if member.relay:
+            self._relayed[cause] = member
+            self._behind.setdefault((cause.domain, member.relay), set()).add(cause)
+            if self._touch_relay(cause.domain, member.relay):
+                return
+        self._bucket(cause).put(cause.subject, member)
+        for behind in self._causes_behind(cause):
+            self._bucket(behind).drop(behind.subject)
+
+    def _drop(self, cause: Cause) -> None:
+        self._bucket(cause).drop(cause.subject)
+        if (member := self._relayed.pop(cause, None)) is not None:
+            key = cause.domain, member.relay
+            self._behind[key].remove(cause)
+            if not self._behind[key]:
+                del self._behind[key]
+            self._touch_relay(*key)
+        elif (causes := self._causes_behind(cause)) and not self._touch_relay(*cause[1:]):
+            for behind in causes:
+                self._bucket(behind).put(behind.subject, self._relayed[behind])
+
+    def _touch_relay(self, domain: str, relay: str) -> bool:
+        """Returns whether a relay is away. If so, its item is refreshed."""
+        for kind in _AWAY_KINDS:
+            bucket = self._buckets.get((kind, domain))
+            member = bucket.members.get(relay) if bucket is not None else None
+            if member is not None and not member.relay:
+                self._dirty[kind, domain] = None
+                return True
+        return False
+
+    def _causes_behind(self, cause: Cause) -> Collection[Cause]:
+        """Returns the causes for which the item of a cause stands, too. Relays do not connect through relays."""
+        is_relay = cause.kind in _AWAY_KINDS and cause not in self._relayed
+        return self._behind.get(cause[1:], ()) if is_relay else ()
 
     def since_of(self, cause: Cause) -> int | None:
         """Returns when a condition began, or None if it does not exist."""
         bucket = self._buckets.get((cause.kind, cause.domain))
         member = bucket.members.get(cause.subject) if bucket is not None else None
+        member = member or self._relayed.get(cause)
         return member.since_ms if member is not None else None
 
     def is_active(self, cause: Cause) -> bool:
@@ -267,11 +321,16 @@ class AttentionQueue:
         bucket = self._buckets[bucket_key]
         if len(bucket.members) > self._group_above:
             bucket.group()
-            yield _group(bucket_key, bucket)
+            behind = sum(
+                len(self._causes_behind(Cause(*bucket_key, relay)))
+                for domain, relay in self._behind
+                if domain == bucket_key[1] and relay in bucket.members
+            )
+            yield _group(bucket_key, bucket, behind)
             return
-        yield from (
-            _single(m.condition) for m in bucket.members.values() if m.condition is not None
-        )
+        for member in bucket.members.values():
+            if member.condition is not None:
+                yield _single(member.condition, len(self._causes_behind(member.condition.cause)))
 
     def _describe_members(self, bucket_key: tuple[AttentionKind, str], limit: float) -> int:
         """Gives at most `limit` members their texts. Returns how many had none."""
@@ -283,7 +342,7 @@ class AttentionQueue:
             cause = Cause(*bucket_key, subject)
             condition = next((c for c in self._describe(member.source) if c.cause == cause), None)
             if condition is None:  # It has ended meanwhile.
-                self._buckets[bucket_key].drop(subject)
+                self._drop(cause)
             else:
                 condition = replace(condition, since_ms=member.since_ms)
                 members[subject] = member._replace(condition=condition)
@@ -296,25 +355,35 @@ def _as_first_seen(cause: Cause, since_ms: int, bucket: _Bucket) -> int:
     return since_ms if member is None else min(member.since_ms, since_ms)
 
 
-def _single(condition: Condition) -> Item:
+def _single(condition: Condition, behind: int) -> Item:
+    """`behind` is the number of nodes that are away behind the subject."""
+    if behind:
+        relay = condition.subject.partition("/")[2]
+        condition = replace(
+            condition,
+            message=f"{condition.message}; {counted(behind, 'node')} behind this relay cannot be reached",
+            next_step=f"souverixctl get nodes --domain {condition.domain} --filter relay={relay}",
+            nodes=condition.nodes + behind,
+        )
     content = {each.name: getattr(condition, each.name) for each in fields(Condition)}
     return Item(**content, id=item_id(condition.cause))
 
 
-def _group(bucket_key: tuple[AttentionKind, str], bucket: _Bucket) -> Item:
+def _group(bucket_key: tuple[AttentionKind, str], bucket: _Bucket, behind: int) -> Item:
     kind, domain = bucket_key
     cause = Cause(kind, domain, f"domains/{domain}")
     oldest = bucket.oldest(EXAMPLES)
     since_ms = oldest[0][0]
     count = len(bucket.members)
     since = datetime.fromtimestamp(since_ms // 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+    more = f"; {counted(behind, 'more node')} behind them cannot be reached" if behind else ""
     return Item(
         *cause,
         bucket.severity,
         since_ms,
-        f"{kind.group.format(count=count, domain=domain)}, the first since {since}",
+        f"{kind.group.format(count=count, domain=domain)}, the first since {since}{more}",
         f"souverixctl {kind.group_step.format(domain=domain)}",
-        nodes=count,
+        nodes=count + behind,
         id=item_id(cause),
         examples=tuple(subject for _, subject in oldest),
     )

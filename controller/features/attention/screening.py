@@ -14,7 +14,7 @@ import numpy.typing as npt
 
 from controller.features.attention.conditions import AttentionKind, Cause
 from controller.features.attention.fact_check import CheckContext
-from controller.features.attention.node_check import Fleet, NodeCheck, Times
+from controller.features.attention.node_check import Fleet, Members, NodeCheck, Times
 from controller.features.attention.queue import AttentionQueue
 from controller.features.attention.sources import NODE_CHECKS
 from controller.fleet.twin.measurements import Change
@@ -117,29 +117,34 @@ class Screening:
             return np.ones(len(rows), np.bool_)
         has_problem = np.zeros(len(rows), np.bool_)
         for members in check.members(Fleet(context, self._columns, rows, self._requeue_at)):
-            is_member, since_ms, severity, _ = np.broadcast_arrays(*members[1:], rows)
+            is_member, since_ms, severity, _ = np.broadcast_arrays(*members[1:4], rows)
             is_unknown = is_member & (since_ms == NEVER)
             self._evaluate_later(self._sources(check, rows[is_unknown]))
             has_problem |= is_unknown
             if self._is_enabled(members.kind):
                 known = is_member & ~is_unknown
-                self._put(check, members.kind, rows[known], since_ms[known], severity[known])
+                self._put(check, members, rows[known], since_ms[known], severity[known])
                 has_problem |= known
         return has_problem
 
     def _put(
-        self, check: NodeCheck, kind: AttentionKind, rows: Rows, since_ms: Times, severity: Rows
+        self, check: NodeCheck, members: Members, rows: Rows, since_ms: Times, severity: Rows
     ) -> None:
         domains, prefix = self._columns.values["domain"].values, check.source_prefix
-        for subject, code, its_severity, its_since_ms in zip(
+        relays = self._columns.values["relay"].values
+        for subject, code, relay_code, its_severity, its_since_ms in zip(
             self._columns.subjects(rows),
             self._columns.column("domain", rows).tolist(),
+            self._columns.column("relay", rows).tolist(),
             severity.tolist(),
             since_ms.tolist(),
             strict=True,
         ):
-            cause = Cause(kind, domains[code], subject)
-            self._queue.put_member(prefix + subject, cause, its_severity, its_since_ms)
+            cause = Cause(members.kind, domains[code], subject)
+            relay = relays[relay_code] if members.names_relay else ""
+            self._queue.put_member(
+                prefix + subject, cause, its_severity, its_since_ms, relay and f"nodes/{relay}"
+            )
         self._found[rows] |= _BITS[check]
 
     def _clear(self, check: NodeCheck, rows: Rows) -> None:

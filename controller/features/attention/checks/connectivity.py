@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 
 from controller.features.attention.conditions import AttentionKind, Condition
 from controller.features.attention.node_check import (
@@ -49,9 +50,15 @@ NODE_RETURN_STUCK = AttentionKind(
 
 def _members_by_mode(fleet: Fleet) -> Iterator[Members]:
     since_ms, limit_s = fleet.column("mode_since_ms"), fleet.limits.return_stuck_after_s
-    yield Members(NODE_AUTONOMOUS, fleet.any_of("mode", Mode.AUTONOMOUS), since_ms)
     yield Members(
-        NODE_DISCONNECTED, fleet.any_of("mode", Mode.DISCONNECTED), since_ms, Severity.HIGH
+        NODE_AUTONOMOUS, fleet.any_of("mode", Mode.AUTONOMOUS), since_ms, names_relay=True
+    )
+    yield Members(
+        NODE_DISCONNECTED,
+        fleet.any_of("mode", Mode.DISCONNECTED),
+        since_ms,
+        Severity.HIGH,
+        names_relay=True,
     )
     returning = fleet.any_of("mode", Mode.RETURNING, Mode.REPLAYING)
     yield Members(NODE_RETURN_STUCK, fleet.has_lasted(returning, since_ms, limit_s), since_ms)
@@ -72,13 +79,17 @@ def check_mode(node: CheckedNode) -> Iterator[Condition]:
     waiting = f"; {backlog} report{'' if backlog == 1 else 's'} waited at it" if backlog else ""
     reason = ", ".join(filter(None, (link.reason, link.evidence))) or "no reason was recorded"
     mode: int = link.mode
+    relay = link.relay and f"nodes/{link.relay}"
     if mode == Mode.AUTONOMOUS:
         message = f"cut off, running autonomously: {reason}{waiting}"
-        yield node.condition(NODE_AUTONOMOUS, since_ms, message, _history_step(node))
+        yield replace(
+            node.condition(NODE_AUTONOMOUS, since_ms, message, _history_step(node)), relay=relay
+        )
     elif mode == Mode.DISCONNECTED:
         message = f"disconnected: {reason}{waiting}"
-        yield node.condition(
-            NODE_DISCONNECTED, since_ms, message, _history_step(node), Severity.HIGH
+        step = _history_step(node)
+        yield replace(
+            node.condition(NODE_DISCONNECTED, since_ms, message, step, Severity.HIGH), relay=relay
         )
     elif mode in (Mode.RETURNING, Mode.REPLAYING) and node.has_lasted(since_ms, limit_s):
         message = f"{Mode(mode).name} for longer than {format_exact_duration(limit_s)}{waiting}"

@@ -160,6 +160,7 @@ class RandomFleet:
         if self.controller.now_ms % 3:
             link.last_seen_time.CopyFrom(timestamp(self.controller.now_ms // 100_000 * 100_000))
             link.backlog_messages = self.controller.now_ms % 2
+        link.relay = ("", "n000", "n001")[self.controller.now_ms % 3]
         return LINK_STATE, link
 
     def _lifecycle(self) -> tuple[Aspect, Any]:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import random
+from dataclasses import replace
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from controller.features.attention import queue as queue_module
-from controller.features.attention.checks.connectivity import NODE_DISCONNECTED
+from controller.features.attention.checks.connectivity import NODE_AUTONOMOUS, NODE_DISCONNECTED
 from controller.features.attention.checks.drift import NODE_DRIFT
 from controller.features.attention.checks.health import NODE_UNHEALTHY
 from controller.features.attention.conditions import AttentionKind, Cause, Condition, item_id
@@ -215,3 +216,61 @@ def test_items_depend_on_the_last_word_of_each_source_alone(
     assert [(i.id, i.nodes) for i in shown(live) if i.kind in undated] == [
         (i.id, i.nodes) for i in shown(rebuilt) if i.kind in undated
     ]
+
+
+def away(node: int, relay: int | None = None, kind: AttentionKind = NODE_AUTONOMOUS) -> Condition:
+    return replace(condition(node, kind=kind), relay="" if relay is None else f"nodes/n{relay:03}")
+
+
+def queue_of(current: dict[str, Condition], group_above: int) -> AttentionQueue:
+    return AttentionQueue(lambda source: [current[source]], group_above)
+
+
+def test_a_relay_that_is_away_is_one_item_until_it_is_back() -> None:
+    relay, stays_away, returns, direct = (
+        away(0, kind=NODE_DISCONNECTED),
+        away(1, 0),
+        away(2, 0),
+        away(3),
+    )
+    current = {each.subject: each for each in (stays_away, relay, returns, direct)}
+    queue = queue_of(current, 20)
+    put(queue, *current.values())
+    items = {item.subject: item for item in queue.items()}
+    assert set(items) == {relay.subject, direct.subject}
+    assert items[relay.subject].nodes == 3
+    assert "2 nodes behind this relay" in items[relay.subject].message
+    assert queue.is_active(returns.cause)
+    for back in (relay, returns):
+        queue.put(back.subject, [])
+    queue.refresh()
+    assert {item.subject for item in queue.items()} == {stays_away.subject, direct.subject}
+
+
+@given(
+    st.lists(
+        st.tuples(
+            st.integers(0, 5),
+            st.none() | st.integers(0, 2),
+            st.sampled_from([None, NODE_AUTONOMOUS, NODE_DISCONNECTED]),
+        ),
+        max_size=30,
+    ),
+    st.integers(1, 4),
+)
+def test_each_node_that_is_away_counts_once_whatever_came_before(
+    steps: list[tuple[int, int | None, AttentionKind | None]], group_above: int
+) -> None:
+    current: dict[str, Condition] = {}
+    queue = queue_of(current, group_above)
+    for node, relay, kind in steps:
+        subject = condition(node).subject
+        current.pop(subject, None)
+        if kind is not None:
+            current[subject] = away(node, relay, kind)
+        queue.put(subject, [current[subject]] if kind else [])
+        queue.refresh()
+        assert sum(item.nodes for item in queue.items()) == len(current)
+    fresh = queue_of(current, group_above)
+    put(fresh, *current.values())
+    assert set(queue.items()) == set(fresh.items())
