@@ -17,7 +17,7 @@ from federation.state.applied import Applied
 REPORTS: Final = (ACTUAL_STATE, INVENTORY, LOCAL_EVENT)
 
 #: Number of commits with reports that are sent at once. A tick without waiting reports restores one.
-BURST = 8
+BURST = 4
 
 
 def holds_only_reports(applied: Applied) -> bool:

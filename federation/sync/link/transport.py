@@ -35,8 +35,8 @@ MAX_FRAME_BYTES = 4 * 1024 * 1024
 #: Frames up to this size are not compressed: they would hardly shrink. They share packets.
 SMALL_FRAME_BYTES = 512
 
-#: zstd's default. It takes about a microsecond for an event.
-COMPRESSION_LEVEL = 3
+#: Reports come out a tenth smaller than at zstd's default of 3. Higher levels gain little, and are slower than the log.
+COMPRESSION_LEVEL = 6
 
 #: Most by which two monotonic clocks run apart: each may be slewed by 500 ppm.
 MAX_DRIFT = 0.001
