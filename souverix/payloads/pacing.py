@@ -61,6 +61,8 @@ class ReceiveWindow:
         took_s = max(now_s - since_s, 0.001)
         if position == start:  # The first piece is empty.
             self._round_trip_s = min(self._round_trip_s, took_s)
+            # The first window follows it without a gap, so it shows the line's rate, however far the sender is.
+            self._round = (start, end, now_s)
         elif position >= end or took_s > 2 * self._span_s:
             rate = (position - start) / took_s
             largest = min(MAX_GROWTH * self._window_bytes, MAX_WINDOW_BYTES)

@@ -94,6 +94,7 @@ def _upload(
     """Sends what the controller lacks of a file. Raises Refused."""
     size_bytes = Path(file.name).stat().st_size
     task = progress.add_task(digest[:19], total=size_bytes)
+    upload = _PacedUpload(session, digest, file)
     stalls, held_before, moved_s = 0, -1, time.monotonic()
     while True:
         held_bytes = _held_bytes(session, digest)
@@ -104,7 +105,7 @@ def _upload(
             yield payload_pb2.UploadPayloadRequest(
                 digest=digest, size_bytes=size_bytes, offset=offset, domain=domain
             )
-            for position, data in _paced(session, digest, file, offset):
+            for position, data in upload.pieces(offset):
                 yield payload_pb2.UploadPayloadRequest(data=data)
                 progress.update(task, completed=position)
 
@@ -118,25 +119,38 @@ def _upload(
                 raise
 
 
-def _paced(
-    session: Session, digest: str, file: BinaryIO, offset: int
-) -> Iterator[tuple[int, bytes]]:
-    """Yields a file from an offset on, in pieces with their ends, as fast as they arrive. Stops if the link fails."""
-    handshake_s = session.connection.handshake_s
-    round_bytes = piece_bytes(handshake_s, MAX_FIRST_ROUND_BYTES) * 2
-    size_bytes = piece_bytes(handshake_s, PIECE_BYTES)
-    began, began_s = offset, time.monotonic()
-    while data := os.pread(file.fileno(), size_bytes, offset):
-        if offset - began >= round_bytes:
-            try:
-                _held_bytes(session, digest)  # The question waits behind the pieces.
-            except Refused:
-                return
-            rate = (offset - began) / max(time.monotonic() - began_s, 0.001)
-            round_bytes = min(int(rate * (ROUND_S + handshake_s)), 4 * round_bytes)
-            began, began_s = offset, time.monotonic()
-        offset += len(data)
-        yield offset, data
+class _PacedUpload:
+    """Reads a file as fast as it arrives at the controller. What it learns of the link outlasts a cut."""
+
+    def __init__(self, session: Session, digest: str, file: BinaryIO) -> None:
+        self._session = session
+        self._digest = digest
+        self._file = file
+        self._round_bytes = 0
+
+    def pieces(self, offset: int) -> Iterator[tuple[int, bytes]]:
+        """Yields the pieces from an offset on, each with its end. Stops if the link fails."""
+        handshake_s = self._session.connection.handshake_s
+        size_bytes = piece_bytes(handshake_s, PIECE_BYTES)
+        # The first round is always small, because the controller may refuse the offset.
+        round_bytes = 2 * piece_bytes(handshake_s, MAX_FIRST_ROUND_BYTES)
+        began, began_s, is_first = offset, time.monotonic(), True
+        while data := os.pread(self._file.fileno(), size_bytes, offset):
+            if offset - began >= round_bytes:
+                try:
+                    _held_bytes(
+                        self._session, self._digest
+                    )  # The question waits behind the pieces.
+                except Refused:
+                    return
+                if not (is_first and self._round_bytes):
+                    rate = (offset - began) / max(time.monotonic() - began_s, 0.001)
+                    fitting = int(rate * (ROUND_S + handshake_s))
+                    self._round_bytes = min(max(fitting, round_bytes // 2), 4 * round_bytes)
+                round_bytes, is_first = self._round_bytes, False
+                began, began_s = offset, time.monotonic()
+            offset += len(data)
+            yield offset, data
 
 
 def _download(session: Session, request: payload_pb2.DownloadPayloadRequest) -> Iterator[Any]:
