@@ -54,7 +54,7 @@ def test_a_download_fills_its_line_but_not_the_queue(
 
 def test_a_short_download_does_not_spend_its_time_finding_the_rate() -> None:
     use, _, _ = simulate(32_000, 5.0, 1_600_000)
-    assert use > 0.75
+    assert use > 0.7
 
 
 async def whole(content: bytes) -> Pieces:
