@@ -59,7 +59,10 @@ SLICE = 4
 BACKGROUND_SLICE = 2
 
 #: How many nodes get their observed fields in the time in which one is read.
-OBSERVED_PER_READ = 8
+OBSERVED_PER_READ = 16
+
+#: After a pass over this many reports, further ones wait for the next tick. In a burst, most are replaced until then.
+BURST_REPORTS = 200
 
 #: Rows handled in one slice when most nodes share a comparison. This takes slightly more than a millisecond.
 MAX_COMPARED_AT_ONCE = 512
@@ -73,7 +76,7 @@ PROBES = 64
 #: Longest time that an answer waits for pending nodes. The answer tells how many are left.
 MAX_WAIT_S = 0.25
 
-#: Seconds between two checks for expired waivers.
+#: Longest pause between two passes, in seconds. Each checks for expired waivers.
 TICK_S = 1.0
 
 #: Is told of rows that were brought up to date, and what may have changed for their nodes.
@@ -121,7 +124,7 @@ class LiveColumns:
         self._absent: OrderedDict[str, None] = OrderedDict()
         self._unread: Iterator[str] | None = None
         self._unread_count = 0
-        self._started = False
+        self._started = self._is_in_burst = False
         self._wake = asyncio.Event()
         self._listening = contextlib.ExitStack()
         self._listening.enter_context(changes.listen(self._on_commit))
@@ -135,6 +138,7 @@ class LiveColumns:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._wake.wait(), TICK_S)
             self._wake.clear()
+            self._is_in_burst = len(self._observed) >= BURST_REPORTS
             self.columns.mark_ended(self._now_ms())
             while True:
                 began_s = time.monotonic()
@@ -470,7 +474,8 @@ class LiveColumns:
                     self._dirty_domains[key.domain] = READ
             elif key.aspect == EXISTENCE:
                 self._forget_tree()
-        if dirty or observed or self._dirty_domains:
+        is_urgent = dirty or self._dirty_domains or applied.nodes_with(LINK_STATE)
+        if is_urgent or (observed and not self._is_in_burst):
             self._wake.set()
 
     def _forget_tree(self) -> None:

@@ -35,7 +35,7 @@ from controller.fleet.supply.admission_policy import main_component
 from controller.fleet.twin.change_rules import DEFAULT_UPDATE_S, usual_update_s
 from controller.fleet.twin.connectivity import unchanged_until_ms
 from controller.fleet.twin.drift import DriftAnalyzer
-from controller.fleet.twin.measurements import clear_measurements, digest_of_report, is_measured
+from controller.fleet.twin.measurements import clear_measurements, digest_of_report, remove_invalid_measurements, is_measured
 from controller.fleet.twin.node import NODE_ASPECTS, NodeAt, any_unconfirmed
 from controller.fleet.twin.updates import UNSUCCESSFUL_STATES
 from controller.readmodel.column_types import (
@@ -218,15 +218,17 @@ def summarise(
     domain, subject = node_at.home.domain, node_at.subject
     values = siblings_by_key(facts, domain, subject, NODE_ASPECTS)
     winners = winners_of(facts, values)
-    bodies: Any = {
+    bodies: Bodies = {
         aspect: write.body() for aspect, write in winners.items() if aspect in _READ_ASPECTS
     }
-    fields = _take_observed(facts, domain, subject, winners, bodies)
+    if ACTUAL_STATE in bodies:
+        clear_measurements(bodies[ACTUAL_STATE])
     if compare is not None:
         compared, valid_until_ms = compare(bodies)
     else:
         drift = analyzer.drift_of(node_at)
         compared, valid_until_ms = comparison_of(facts, subject, drift), drift.valid_until_ms
+    fields = _observed(facts, domain, subject, winners)
     fields |= _copied(_STEADY_READERS, bodies) | _derived(bodies)
     if (desired := winners.get(DESIRED_STATE)) is not None:
         fields["desired_ms"] = effective_ms(facts, Key(domain, subject, DESIRED_STATE), desired)
@@ -252,8 +254,7 @@ def observed_fields(facts: Scan, domain: str, subject: str) -> dict[str, Any] | 
             return None
         if aspect in _NODE_ASPECTS:
             winners[aspect] = siblings[0]
-    bodies: Any = {each: winners[each].body() for each in OBSERVED_ASPECTS if each in winners}
-    return _take_observed(facts, domain, subject, winners, bodies)
+    return _observed(facts, domain, subject, winners)
 
 
 class Summariser:
@@ -297,7 +298,7 @@ OBSERVED_ASPECTS: Final[tuple[Aspect, ...]] = (ACTUAL_STATE, LINK_STATE)
 
 _NODE_ASPECTS = frozenset(NODE_ASPECTS)
 _READ_ASPECTS = frozenset({
-    EXISTENCE, NODE_SPEC, DESIRED_STATE, ACTUAL_STATE, LIFECYCLE, LINK_STATE,
+    EXISTENCE, NODE_SPEC, DESIRED_STATE, ACTUAL_STATE, LIFECYCLE,
     DRIFT_WAIVER, RETURN_INCIDENT, ATTESTATION, DROPPED_REPORTS,
 })  # fmt: skip
 
@@ -341,7 +342,7 @@ _COPIED: Final = [field for column in COLUMNS for field in column.fields if fiel
 _STEADY_READERS: Final = [_reader(field) for field in _COPIED if not _is_observed(field)]
 _OBSERVED_READERS: Final = [_reader(field) for field in _COPIED if _is_observed(field)]
 
-#: The observed fields with their defaults: the copied ones, and those that `_take_observed` derives.
+#: The observed fields with their defaults: the copied ones, and those that `_observed` derives.
 _OBSERVED: Final = {
     name: NodeSummary._field_defaults[name]
     for name in (
@@ -387,12 +388,16 @@ def _derived(bodies: Bodies) -> dict[str, Any]:
     return fields
 
 
-def _take_observed(
-    facts: Facts, domain: str, subject: str, winners: Winners, bodies: dict[Aspect, Any]
-) -> dict[str, Any]:
-    """Returns the observed fields, and removes the link state and the measurements from `bodies`."""
+def _observed(facts: Facts, domain: str, subject: str, winners: Winners) -> dict[str, Any]:
+    """Returns the observed fields. Of the report, it may read only measurements: the rest is not checked."""
+    bodies: Any = {}
+    if (write := winners.get(LINK_STATE)) is not None:
+        bodies[LINK_STATE] = write.body()
+    if (report_write := winners.get(ACTUAL_STATE)) is not None:
+        bodies[ACTUAL_STATE] = report_write.unchecked_body()
+        remove_invalid_measurements(bodies[ACTUAL_STATE])
     fields = _OBSERVED | _copied(_OBSERVED_READERS, bodies)
-    link, report = bodies.pop(LINK_STATE, None), bodies.get(ACTUAL_STATE)
+    link, report = bodies.get(LINK_STATE), bodies.get(ACTUAL_STATE)
     if report is not None:
         key = Key(domain, subject, ACTUAL_STATE)
         fields["report_ms"] = report_ms = effective_ms(facts, key, winners[ACTUAL_STATE])

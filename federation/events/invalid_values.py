@@ -74,11 +74,11 @@ def _removers(kind: Descriptor) -> tuple[_Remover, ...]:
         return (lambda struct: sum(_from_value(each, 1) for each in struct.fields.values()) > 0,)
     if kind.full_name == "google.protobuf.Value":
         return (lambda value: _from_value(value, 0),)
-    return tuple(filter(None, map(_remover, kind.fields)))
+    return tuple(filter(None, map(remover_of, kind.fields)))
 
 
-def _remover(field: FieldDescriptor) -> _Remover | None:
-    """Returns the remover of a field, or None if all its values are valid."""
+def remover_of(field: FieldDescriptor) -> _Remover | None:
+    """Returns what `remove_invalid` does for one field of a message, or None if all its values are valid."""
     name, inner, is_valid = field.name, field.message_type, _check_of(field)
     if is_valid is not None:
         return functools.partial(_from_list if field.is_repeated else _from_field, name, is_valid)

@@ -18,6 +18,7 @@ from controller.fleet.lifecycle.evidence import (
     counts_later,
     facts_of,
     immediate_transitions,
+    is_stable,
     pending_transition,
 )
 from controller.fleet.lifecycle.stages import Trigger
@@ -71,8 +72,16 @@ class LifecycleReconciler(Reconciler[str]):
         self.queue.add_all(
             subject
             for domain, subject, _ in applied.of(*TRIGGER_ASPECTS)
-            if domain in self._domains and subject.startswith("nodes/")
+            if domain in self._domains and subject.startswith("nodes/") and self._may_move(domain, subject)
         )
+
+    def _may_move(self, domain: str, subject: str) -> bool:
+        """Tells whether a node must be evaluated. Most reports are of active nodes that stay healthy."""
+        report = self.state.winner(Key(domain, subject, ACTUAL_STATE))
+        if report is None or subject in self._timers:
+            return True
+        recorded = LIFECYCLE.read(self.state, domain, subject)
+        return recorded is None or not is_stable(recorded, report.unchecked_body())
 
     def _follow_domains(self) -> None:
         """Adds the nodes of new domains. If a domain was lost, starts over, because the timers for it are no longer

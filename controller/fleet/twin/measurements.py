@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from google.protobuf.descriptor import FieldDescriptor
 
+from federation.events.invalid_values import remover_of
 from souverix.v1 import node_pb2, options_pb2
 
 
@@ -43,38 +44,48 @@ def clear_measurements(report: node_pb2.ActualState) -> None:
         clear(report)
 
 
+def remove_invalid_measurements(report: node_pb2.ActualState) -> None:
+    """Does for the measurements of a report what `remove_invalid` does for all of it."""
+    for remove in _REMOVERS:
+        remove(report)
+
+
 def digest_of_report(report: node_pb2.ActualState) -> int:
     """Returns a signed 64-bit hash of a report."""
     data = report.SerializeToString(deterministic=True)
     return int.from_bytes(hashlib.blake2b(data, digest_size=8).digest(), signed=True)
 
 
-_Clearer = Callable[[Any], None]
+#: Changes one field of a message.
+_Action = Callable[[Any], object]
 
 
-def _clearers(message: Any) -> list[_Clearer]:
-    clearers: list[_Clearer] = []
+def _actions(message: Any, action_for: Callable[[FieldDescriptor], _Action | None]) -> list[_Action]:
+    """Returns the actions for all measurements in a type of message, at any depth."""
+    actions: list[_Action | None] = []
     for field in message.fields:
         inner = field.message_type
         if is_measured(field):
-            clearers.append(methodcaller("ClearField", field.name))
+            actions.append(action_for(field))
         elif inner is not None and inner.file.package == message.file.package:
-            below = [] if inner.GetOptions().map_entry else _clearers(inner)
-            clearers += [_within(field, below)] if below else []
-    return clearers
+            below = [] if inner.GetOptions().map_entry else _actions(inner, action_for)
+            actions.append(_within(field, below) if below else None)
+    return list(filter(None, actions))
 
 
-def _within(field: FieldDescriptor, clearers: list[_Clearer]) -> _Clearer:
+def _within(field: FieldDescriptor, actions: list[_Action]) -> _Action:
     name, is_repeated = field.name, field.is_repeated
 
-    def clear_within(message: Any) -> None:
+    def act_within(message: Any) -> None:
         if is_repeated or message.HasField(name):
             value = getattr(message, name)
             for inner in value if is_repeated else (value,):
-                for clear in clearers:
-                    clear(inner)
+                for action in actions:
+                    action(inner)
 
-    return clear_within
+    return act_within
 
 
-_CLEARERS: Final = _clearers(node_pb2.ActualState.DESCRIPTOR)
+_REPORT: Final = node_pb2.ActualState.DESCRIPTOR
+_CLEARERS: Final = _actions(_REPORT, lambda field: methodcaller("ClearField", field.name))
+_REMOVERS: Final = _actions(_REPORT, remover_of)

@@ -50,7 +50,8 @@ def flags_of(domain: str, aspects: Aspects) -> int:
     if recorded.HasField("expire_time"):
         flags |= EXPIRES
     report = aspects.get(ACTUAL_STATE)
-    if not is_stable(recorded, report[0].body() if report else node_pb2.ActualState()):
+    # An invalid health counts like none, so the report need not be checked.
+    if not is_stable(recorded, report[0].unchecked_body() if report else node_pb2.ActualState()):
         flags |= MAY_MOVE
     if inventory and inventory[0].body_as(INVENTORY).blobs:
         flags |= HAS_BLOBS

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime
+from itertools import product
 from typing import Any
 
 from google.protobuf.descriptor import FieldDescriptor
@@ -32,22 +33,36 @@ class ReportingFleet(RandomFleet):
         super().__init__(seed, nodes, DOMAINS[1:3])
         #: The report before the last one, by subject.
         self._earlier: dict[str, node_pb2.ActualState] = {}
+        self._changes_policy_next = False
 
     def step(self) -> None:
         """One commit of some kind."""
         chance = self.chance
+        if self._changes_policy_next:
+            self._changes_policy_next = False
+            self.change_policy()
+            return
         if not self.homes or chance.random() < 0.4:
             super().step()
             return
         self.controller.now_ms += chance.randrange(1, 30_000)
         subject = chance.choice(list(self.homes))
-        kind = chance.choice(["report"] * 12 + ["link"] * 3 + ["attestation", "dropped", "rules"])
+        kind = chance.choice(["report"] * 12 + ["link"] * 3 + ["attestation", "dropped", "rules", "alike"])
         if kind == "report":
             self.change_report(subject)
+        elif kind == "alike":
+            self._make_alike()
         elif kind == "rules":
             self._change_rules()
         else:
             self._write(subject, *getattr(self, f"_{kind}")())
+
+    def _make_alike(self) -> None:
+        """Gives all nodes the same declaration and report, so that they share a comparison with the next policy."""
+        values = self._desired(), self._report()
+        for subject, (aspect, body) in product(self.homes, values):
+            self._write(subject, aspect, body)
+        self._changes_policy_next = True
 
     def change_report(self, subject: str) -> None:
         """Reports the same as last time but for one field, or the same as the time before."""

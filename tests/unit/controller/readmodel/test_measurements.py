@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.measurements import Change
 from controller.fleet.twin.node import find_node
-from controller.readmodel.node_summary import Summariser, summarise
+from controller.readmodel.node_summary import MAX_AHEAD_S, Summariser, summarise
 from federation.events.aspects import ACTUAL_STATE, EXISTENCE, LINK_STATE, PLACEMENT
 from federation.events.identifiers import Aspect
 from souverix.internal.v1 import facts_pb2
@@ -56,11 +56,12 @@ OF_A_LATER_RELEASE = node_pb2.ActualState.FromString(report().SerializeToString(
     ("aspect", "body", "change", "reads"),
     [
         (ACTUAL_STATE, report(9, "7", report_time={"seconds": 5}), Change.MEASUREMENTS, 0),
+        (ACTUAL_STATE, report(report_time={"seconds": 2**62}), Change.MEASUREMENTS, 0),
         (LINK_STATE, connectivity_pb2.LinkState(reason="lost"), Change.FACTS, 0),
         (ACTUAL_STATE, report(config_name="other"), Change.FACTS, 1),
         (ACTUAL_STATE, OF_A_LATER_RELEASE, Change.FACTS, 1),
     ],
-    ids=["measurements", "link", "another field", "an unknown field"],
+    ids=["measurements", "an invalid time", "link", "another field", "an unknown field"],
 )
 def test_a_node_is_read_again_unless_the_change_is_known_to_be_small(
     aspect: Aspect, body: Any, change: Change, reads: int
@@ -85,3 +86,4 @@ def test_a_node_is_read_again_unless_the_change_is_known_to_be_small(
     ):
         write(aspect, body)
     assert (told, read.call_count) == ([change], reads)
+    assert abs(follower.live.columns.column("clock_ahead_s")[0]) < MAX_AHEAD_S
