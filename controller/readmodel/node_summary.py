@@ -35,7 +35,12 @@ from controller.fleet.supply.admission_policy import main_component
 from controller.fleet.twin.change_rules import DEFAULT_UPDATE_S, usual_update_s
 from controller.fleet.twin.connectivity import unchanged_until_ms
 from controller.fleet.twin.drift import DriftAnalyzer
-from controller.fleet.twin.measurements import clear_measurements, digest_of_report, remove_invalid_measurements, is_measured
+from controller.fleet.twin.measurements import (
+    clear_measurements,
+    digest_of_report,
+    is_measured,
+    remove_invalid_measurements,
+)
 from controller.fleet.twin.node import NODE_ASPECTS, NodeAt, any_unconfirmed
 from controller.fleet.twin.updates import UNSUCCESSFUL_STATES
 from controller.readmodel.column_types import (

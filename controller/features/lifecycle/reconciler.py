@@ -72,7 +72,9 @@ class LifecycleReconciler(Reconciler[str]):
         self.queue.add_all(
             subject
             for domain, subject, _ in applied.of(*TRIGGER_ASPECTS)
-            if domain in self._domains and subject.startswith("nodes/") and self._may_move(domain, subject)
+            if domain in self._domains
+            and subject.startswith("nodes/")
+            and self._may_move(domain, subject)
         )
 
     def _may_move(self, domain: str, subject: str) -> bool:

@@ -60,7 +60,9 @@ def digest_of_report(report: node_pb2.ActualState) -> int:
 _Action = Callable[[Any], object]
 
 
-def _actions(message: Any, action_for: Callable[[FieldDescriptor], _Action | None]) -> list[_Action]:
+def _actions(
+    message: Any, action_for: Callable[[FieldDescriptor], _Action | None]
+) -> list[_Action]:
     """Returns the actions for all measurements in a type of message, at any depth."""
     actions: list[_Action | None] = []
     for field in message.fields:

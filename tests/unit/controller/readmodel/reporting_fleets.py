@@ -47,7 +47,9 @@ class ReportingFleet(RandomFleet):
             return
         self.controller.now_ms += chance.randrange(1, 30_000)
         subject = chance.choice(list(self.homes))
-        kind = chance.choice(["report"] * 12 + ["link"] * 3 + ["attestation", "dropped", "rules", "alike"])
+        kind = chance.choice(
+            ["report"] * 12 + ["link"] * 3 + ["attestation", "dropped", "rules", "alike"]
+        )
         if kind == "report":
             self.change_report(subject)
         elif kind == "alike":

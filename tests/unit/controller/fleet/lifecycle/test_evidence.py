@@ -14,7 +14,9 @@ from controller.fleet.lifecycle.evidence import (
     CURRENT,
     Automation,
     NodeFacts,
+    counts_later,
     immediate_transitions,
+    is_stable,
     pending_transition,
 )
 from controller.fleet.lifecycle.stages import TRANSITIONS, Stage, Trigger, stage_of
@@ -53,6 +55,8 @@ def test_every_stage_by_every_evidence() -> None:
         elif stage is Stage.DEGRADED and mode in CURRENT and health == OK:
             towards = T.RECOVER
         assert lean(facts) == towards, case
+        if is_stable(facts.recorded, facts.report):
+            assert not (expected or towards or counts_later(facts)), case
 
 
 def test_every_move_is_one_of_the_table() -> None:
