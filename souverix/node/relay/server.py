@@ -2,7 +2,7 @@
 
 While the controller can be reached, streams are forwarded to it. Otherwise the relay stores the reports of nodes that
 it knows, until the controller is back (store and forward). Then it offers a node's stored reports first, and forwards
-the node's stream after that. It must never acknowledge anything itself.
+the node's stream after that, unless the node would wait long. It must never acknowledge anything itself.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import suppress
 from typing import Any
 
 import grpc
@@ -22,7 +23,7 @@ from souverix.agent.v1 import (
     renewal_pb2,
     renewal_pb2_grpc,
 )
-from souverix.node.clock import Clock, duration, first_done
+from souverix.node.clock import Clock, duration, first_done, first_set
 from souverix.node.errors import StateUnavailable
 from souverix.node.link.certificates import AgentCertificate
 from souverix.node.link.dialling import DialPlan
@@ -51,6 +52,10 @@ MAX_SEQUENCE = 2**62
 
 MAX_CONCURRENT_DEPOSITS = 4
 """Most stored batches offered to the controller at the same time, by the protocol."""
+
+DEPOSIT_WAIT_S = 3.0
+"""How long a node waits for the turn of its stored batch. Then it brings the same reports itself: on a far link, the
+batches of a site take many round trips."""
 
 MAX_CONCURRENT_RENEWALS = 16
 """Most renewals at the same time; each is a call to the controller. Refused agents ask again."""
@@ -82,6 +87,9 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
         self._controller_back = asyncio.Event()
         #: Nodes that must wait until their stored reports were offered to the controller.
         self._blocked: dict[str, asyncio.Event] = {}
+        #: Node and source of the stored batches that wait for their turn, and of those that their nodes have overtaken.
+        self._queued: set[tuple[str, str]] = set()
+        self._overtaken: set[tuple[str, str]] = set()
         self._forwarding: asyncio.Task[None] | None = None
 
     async def run(self) -> None:
@@ -104,8 +112,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
                     refused = nodelink_pb2.LINK_END_IDENTITY
                     yield _goodbye(problem, REFUSED_RETRY_S, refused)
                     return
-                while node in self._blocked:
-                    await self._blocked[node].wait()
+                await self._wait_for_deposit(node, first.hello.source)
         except (TimeoutError, StopAsyncIteration):
             yield _goodbye("no handshake in time")
             return
@@ -131,12 +138,14 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
             yield _goodbye(str(full))
             return
         reader = asyncio.create_task(self._forward(session, index, requests))
-        is_welcomed = False
+        is_welcomed, key = False, (hello.hello.node, hello.hello.source)
         try:
             async for frame in stream.frames():
                 if not is_welcomed and (content := unsealed(frame)).HasField("welcome"):
                     is_welcomed = True
                     self._welcomes[hello.hello.node] = StoredWelcome(hello.hello.source, content)
+                if key in self._overtaken:
+                    self._drop_if_durable(key, unsealed(frame))
                 yield frame
         finally:
             reader.cancel()
@@ -228,9 +237,30 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
             self._log.error("stored_batch_unreadable", cause=error)
             return
         self._blocked = {node: asyncio.Event() for node, _ in waiting}
+        self._queued, self._overtaken = set(waiting), set()
         self._forwarding = asyncio.create_task(self._forward_stored_batches(waiting))
         self._controller_back.set()
         self._controller_back = asyncio.Event()
+
+    async def _wait_for_deposit(self, node: str, source: str) -> None:
+        """Returns when a node's stored batch was offered to the controller, or will not be."""
+        while (offered := self._blocked.get(node)) is not None:
+            await first_set(offered, timeout_s=DEPOSIT_WAIT_S)
+            if node in self._blocked and (node, source) in self._queued:
+                self._queued.remove((node, source))
+                self._overtaken.add((node, source))
+                self._blocked.pop(node).set()
+
+    def _drop_if_durable(self, key: tuple[str, str], frame: Response) -> None:
+        """Deletes a batch that its node has overtaken, once the controller tells the node that it has the reports."""
+        sequence = min(
+            frame.report_ack.sequence or frame.welcome.reports_acknowledged, MAX_SEQUENCE
+        )
+        if sequence:
+            with suppress(StateUnavailable):  # The next session offers it.
+                self._store.acknowledge(*key, sequence)
+                if self._store.batch_of(*key) is None:
+                    self._overtaken.discard(key)
 
     async def _forward_stored_batches(self, waiting: list[tuple[str, str]]) -> None:
         slots, blocked = asyncio.Semaphore(MAX_CONCURRENT_DEPOSITS), self._blocked
@@ -238,7 +268,9 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
         async def forward(node: str, source: str) -> None:
             try:
                 async with slots:
-                    await self._forward_stored_batch(node, source)
+                    if (node, source) in self._queued:
+                        self._queued.remove((node, source))
+                        await self._forward_stored_batch(node, source)
             except StateUnavailable as error:
                 self._log.error("stored_batch_unreadable", of=node, cause=error)
             finally:

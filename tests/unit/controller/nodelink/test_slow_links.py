@@ -23,7 +23,7 @@ from souverix.node.agent import Agent
 from souverix.node.clock import Clock
 from souverix.node.host.packages import Packages, PythonPackage
 from souverix.node.link.dialling import DialPlan
-from souverix.node.relay.server import RelayServer
+from souverix.node.relay.server import MAX_CONCURRENT_DEPOSITS, RelayServer
 from souverix.node.relay.store import VERSIONS, RelayStore
 from souverix.node.storage.backlog import Backlog
 from souverix.node.storage.identity import Identity
@@ -66,6 +66,7 @@ class Site:
     stack: contextlib.AsyncExitStack
     line: SlowMemoryLink
     address: str
+    store: RelayStore | None = None
     modes: dict[str, list[int]] = field(default_factory=dict)
 
     def run(self, work: Callable[[asyncio.Event], Any]) -> None:
@@ -79,21 +80,25 @@ class Site:
         node: str,
         host: type[SyntheticHost] = SyntheticHost,
         reports: tuple[nodelink_pb2.Report, ...] = (),
-    ) -> None:
+    ) -> Agent:
         state = StateDir.open(self.path / node)
         self.stack.callback(state.close)
         backlog = Backlog(state.database, Identity(state.database, node))
         for report in reports:
             backlog.append(report, {})
-        chosen = replace(settings(self.address), node=node, report_interval_s=3600.0)
+        chosen = replace(
+            settings(self.address), node=node, report_interval_s=3600.0, max_report_age_s=0.0
+        )
         config = self.path / node / "config"
-        self.run(Agent(chosen, state.database, config, host(node, 1), Clock(), lambda: 0.0).run)
+        agent = Agent(chosen, state.database, config, host(node, 1), Clock(), lambda: 0.5)
+        self.run(agent.run)
+        return agent
 
     async def start_relay(self, controller: str) -> str:
         database = open_database(self.path / "relay.db", VERSIONS, "reports")
         self.stack.callback(database.close)
-        store = RelayStore(database, "relay-1")
-        relay = RelayServer("relay-1", DialPlan([controller], lambda: 0.0), store, Clock(), None)
+        store = self.store = RelayStore(database, "relay-1")
+        relay = RelayServer("relay-1", DialPlan([controller], lambda: 0.5), store, Clock(), None)
         server = grpc.aio.server()
         nodelink_pb2_grpc.add_NodeLinkServiceServicer_to_server(relay, server)
         port = server.add_insecure_port("127.0.0.1:0")
@@ -233,3 +238,23 @@ async def test_on_a_fast_line_a_dead_peer_is_noticed_after_the_plain_limit(
         assert site.line.calls > calls
         await site.served.clock.advance(seconds=2 * links.timing.interval_s)
         assert not link.is_open
+
+
+async def test_far_nodes_do_not_wait_until_their_relay_has_forwarded_all_that_it_stored(
+    tmp_path: Path,
+) -> None:
+    async with site_with(tmp_path, "above the relay", FAR) as site:
+        nodes, store = [f"n{number}" for number in range(3 * MAX_CONCURRENT_DEPOSITS)], site.store
+        assert store is not None
+        agents = [site.start_agent(node) for node in nodes]
+        await site.until(lambda: all(map(site.inventory, nodes)))
+        site.line.cut()
+        site.line.reset()
+        for agent in agents:
+            agent.report()
+        await site.until(lambda: len(store.stored_batches()) == len(nodes))
+        site.line.heal()
+        await site.until(lambda: len(store.stored_batches()) < len(nodes))
+        await site.served.clock.advance(seconds=1.9 * site.line.round_trip_s)
+        assert len(site.served.host.node_links.links) >= len(nodes) - MAX_CONCURRENT_DEPOSITS
+        await site.until(lambda: not store.stored_batches())
