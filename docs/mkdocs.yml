@@ -174,6 +174,7 @@ nav:
           - develop/protocol/sync-packets.md
           - develop/protocol/node-link.md
           - develop/protocol/relay-link.md
+          - develop/protocol/slow-node-links.md
           - develop/protocol/signed-messages.md
           - develop/protocol/bundles.md
           - develop/protocol/example.md

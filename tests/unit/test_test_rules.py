@@ -14,6 +14,7 @@ TESTS = Path(__file__).resolve().parents[1]
 #: The files that may sleep outside a loop that waits for a condition, and why.
 MAY_SLEEP = {
     "clock.py": "the time is its own",
+    "slow_memory_link.py": "the delay of a line, on the clock of tests",
     "test_etcd_quota.py": "a lease outlives its time to live by the clock of etcd",
     "test_hostile_relays.py": "a relay holds a command back from a real agent",
     "test_writing_behind.py": "copies catch a writing thread at different points",
