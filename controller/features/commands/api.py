@@ -20,6 +20,7 @@ from controller.fleet.command.messages import (
     delivery_key,
     delivery_to,
     listed_commands,
+    state_at,
     subject_of_command,
     targets_of,
     view_of,
@@ -123,7 +124,7 @@ class CommandService(Part):
             pending = [
                 node
                 for node in (part.body().nodes if sees(domain) else ())
-                if delivery_to(self._state, Target(domain, command.id, node)).state
+                if state_at(self._state, delivery_key(Target(domain, command.id, node)))
                 == command_pb2.DELIVERY_STATE_PENDING
             ]
             expire_ms = command.expire_time.ToMilliseconds()

@@ -212,6 +212,12 @@ def delivery_to(facts: Facts, target: Target) -> command_pb2.Delivery:
     )
 
 
+def state_at(facts: Facts, key: Key[command_pb2.Delivery]) -> command_pb2.DeliveryState:
+    """Returns the state of `delivery_to`. It is quicker, because it does not check the answer."""
+    write = facts.winner(key)
+    return write.event().delivery.state if write else command_pb2.DELIVERY_STATE_PENDING
+
+
 def view_of(
     facts: Facts,
     command_id: str,
@@ -233,11 +239,13 @@ def view_of(
     fact, principal = visible.body(), visible.principal
     keys = [Key(domain, subject, COMMAND_CANCEL) for domain, _ in same_command]
     cancels = [write for key in keys if sees(key.domain) and (write := facts.winner(key))]
-    targets = [
-        Target(domain, command_id, node) for domain, w in same_command for node in w.body().nodes
+    deliveries = [
+        delivery_key(Target(domain, command_id, node))
+        for domain, write in same_command
+        for node in write.body().nodes
     ]
-    states = Counter(DeliveryState(delivery_to(facts, each).state) for each in targets)
-    states[DeliveryState.PENDING] += fact.target_count - len(targets)
+    states = Counter(DeliveryState(state_at(facts, key)) for key in deliveries)
+    states[DeliveryState.PENDING] += fact.target_count - len(deliveries)
     finished = sum(states[state] for state in TERMINAL)
     view = command_pb2.Command(
         name=subject,
@@ -256,7 +264,7 @@ def view_of(
         done=finished >= fact.target_count,
         reason=fact.reason,
         override_constraints=fact.override_constraints,
-        etag=_etag(facts, [*keys, *map(delivery_key, targets)]),
+        etag=_etag(facts, [*keys, *deliveries]),
     )
     if cancels:
         first = min(cancels, key=lambda write: write.stamp)
