@@ -39,10 +39,13 @@ MAX_WAITING = 20_000
 DEFAULT_HANDSHAKE_TIMEOUT_S = 5.0
 
 #: A hello waits for at most this share of its agent's timeout, less `HANDSHAKE_RESERVE_S`, and at most `MAX_WAIT_S`.
-#: The rest is for the time before the hello has arrived, and for the answer.
+#: The rest is for the handshake itself.
 WAIT_SHARE = 0.8
 HANDSHAKE_RESERVE_S = 2.5
 MAX_WAIT_S = 300.0
+
+#: More hellos than this in a second are a storm.
+STORM_PER_S = 20
 
 #: Shortest time after which an agent that was sent away comes again.
 MIN_RETRY_S = 1.0
@@ -132,6 +135,7 @@ class Admission:
         self._behind = _RateLimit(behind_per_s) if behind_per_s else None
         self._in_sync = _RateLimit(in_sync_per_s) if in_sync_per_s else None
         self._waiting: dict[Hashable, asyncio.Timeout] = {}
+        self._calm = TokenBucket(STORM_PER_S, STORM_PER_S, time.monotonic())
 
     @property
     def waiting(self) -> int:
@@ -148,11 +152,9 @@ class Admission:
         earlier = self._waiting.pop(key, None)
         if earlier is not None and not earlier.expired():
             earlier.reschedule(asyncio.get_running_loop().time())
-        if len(self._waiting) >= MAX_WAITING:
+        wait_s, is_patient = self._wait_s(hello), hello.HasField("handshake_timeout")
+        if wait_s <= 0 or len(self._waiting) >= MAX_WAITING:
             raise self._busy(hello.node, rate)
-        is_patient = hello.HasField("handshake_timeout")
-        timeout_s = hello.handshake_timeout.seconds if is_patient else DEFAULT_HANDSHAKE_TIMEOUT_S
-        wait_s = min(max(WAIT_SHARE * timeout_s - HANDSHAKE_RESERVE_S, MIN_RETRY_S), MAX_WAIT_S)
         timeout = self._waiting[key] = asyncio.timeout(wait_s)
         try:
             async with timeout:
@@ -165,6 +167,20 @@ class Admission:
         finally:
             if self._waiting.get(key) is timeout:
                 del self._waiting[key]
+
+    def _wait_s(self, hello: nodelink_pb2.AgentHello) -> float:
+        """Returns for how long a hello may still wait.
+
+        In a storm it has waited in gRPC before, which hands over the oldest calls first and does not tell their age. So
+        the agent's clock is used, unless it is clearly wrong. A small error delays the node only until the storm is over.
+        """
+        timeout_s = DEFAULT_HANDSHAKE_TIMEOUT_S
+        if hello.HasField("handshake_timeout"):
+            timeout_s = hello.handshake_timeout.seconds
+        wait_s = min(max(WAIT_SHARE * timeout_s - HANDSHAKE_RESERVE_S, MIN_RETRY_S), MAX_WAIT_S)
+        age_s = time.time() - hello.clock.seconds - hello.clock.nanos / 1e9
+        is_storm = not self._calm.take(time.monotonic())
+        return wait_s - age_s if is_storm and 0 < age_s < timeout_s else wait_s
 
     def _busy(self, node: str, rate: _RateLimit | None) -> ConnectionRejected:
         """Returns a refusal. It spreads the nodes that are not linked over the time in which all can be admitted."""

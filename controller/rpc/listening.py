@@ -22,12 +22,17 @@ MAX_STREAMS_PER_CONNECTION = 10_000
 #: Time in seconds that calls in progress get to finish when the process stops.
 STOP_GRACE_S = 2.0
 
+#: Services whose calls wait to be accepted in a queue of their own, which gRPC keeps for each registered method. So
+#: operators, relays and other controllers do not wait behind ten thousand nodes.
+OWN_QUEUE_SERVICES = frozenset({"souverix.agent.v1.NodeLinkService"})
+
 
 class GenericRegistration:
     """Registers services as generic handlers, which are found by name for each call.
 
     For registered methods, gRPC's asyncio server sets up a separate wait for each method, and does so again
-    for every call. With 70 methods this is a quarter of the cost of an empty call.
+    for every call. With 70 methods this is a quarter of the cost of an empty call. Only the services in
+    `OWN_QUEUE_SERVICES` are registered.
     """
 
     def __init__(self, servers: Sequence[grpc.aio.Server]) -> None:
@@ -43,8 +48,11 @@ class GenericRegistration:
     def add_registered_method_handlers(
         self, service_name: str, handlers: Mapping[str, Any]
     ) -> None:
-        """Records the name only: generated code also adds the same handlers as generic ones."""
+        """Records the name. Generated code also adds the same handlers as generic ones."""
         self.names.append(service_name)
+        if service_name in OWN_QUEUE_SERVICES:
+            for server in self._servers:
+                server.add_registered_method_handlers(service_name, handlers)
 
 
 def new_server(

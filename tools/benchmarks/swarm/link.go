@@ -5,6 +5,9 @@ import (
 	"crypto/ecdh"
 	"crypto/rand"
 	"log"
+	"net"
+	"runtime"
+	"sync"
 	"time"
 
 	"google.golang.org/grpc"
@@ -46,11 +49,43 @@ type link struct {
 	burstBytes   uint64
 }
 
+var turnstile sync.Mutex
+
+// yieldToLiveNodes lets one handshake at a time into the scheduler's queue. Real nodes have a processor each, so the
+// heartbeats of some must not wait here for the handshakes of thousands of others.
+func yieldToLiveNodes() {
+	turnstile.Lock()
+	defer turnstile.Unlock()
+	runtime.Gosched()
+}
+
+// A connection whose first read, which brings the server's part of the TLS handshake, yields to live nodes.
+type yieldingConnection struct {
+	net.Conn
+	first sync.Once
+}
+
+func (c *yieldingConnection) Read(into []byte) (int, error) {
+	length, err := c.Conn.Read(into)
+	c.first.Do(yieldToLiveNodes)
+	return length, err
+}
+
+func dialTCP(ctx context.Context, address string) (net.Conn, error) {
+	connection, err := (&net.Dialer{}).DialContext(ctx, "tcp", address)
+	if err != nil {
+		return nil, err
+	}
+	yieldToLiveNodes()
+	return &yieldingConnection{Conn: connection}, nil
+}
+
 // converse dials, and answers the controller until the stream ends.
 func (l *link) converse(running context.Context, address string) {
 	count("dials", 1)
+	yieldToLiveNodes()
 	connection := must(grpc.NewClient("passthrough:///"+address,
-		grpc.WithTransportCredentials(credentials.NewTLS(clientTLS(l.certificate))), grpc.WithNoProxy(),
+		grpc.WithTransportCredentials(credentials.NewTLS(clientTLS(l.certificate))), grpc.WithNoProxy(), grpc.WithContextDialer(dialTCP),
 		grpc.WithConnectParams(grpc.ConnectParams{MinConnectTimeout: handshakeTimeout(), Backoff: backoff.DefaultConfig}),
 		grpc.WithReadBufferSize(bufferBytes), grpc.WithWriteBufferSize(bufferBytes), grpc.WithDisableRetry(),
 		grpc.WithStaticConnWindowSize(windowBytes), grpc.WithStaticStreamWindowSize(windowBytes)))

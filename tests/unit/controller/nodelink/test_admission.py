@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from datetime import timedelta
 
 import pytest
@@ -14,6 +15,7 @@ from controller.nodelink.admission import (
     MIN_RETRY_S,
     PLACES,
     STEPS_PER_TURN,
+    STORM_PER_S,
     Admission,
     Places,
     Stage,
@@ -55,9 +57,11 @@ def hello(
     *,
     timeout_s: float | None = 120.0,
     is_behind: bool = False,
+    age_s: float = 0.0,
 ) -> asyncio.Task[None]:
     timeout = None if timeout_s is None else timedelta(seconds=timeout_s)
     frame = nodelink_pb2.AgentHello(node=node, handshake_timeout=timeout)
+    frame.clock.FromMilliseconds(int((time.time() - age_s) * 1000))
     return asyncio.create_task(admission.admit(frame, caller, is_behind=is_behind))
 
 
@@ -134,6 +138,18 @@ async def test_an_agent_of_an_earlier_release_is_answered_before_it_gives_up() -
     retries_s = sorted(each.retry_after_s - MIN_RETRY_S for each in busy)
     assert 0 <= retries_s[0] < 10_000 / RETURNS_PER_S / 2 < retries_s[-1] <= 10_000 / RETURNS_PER_S
     assert not patient.done()
+
+
+async def test_only_in_a_storm_a_hello_whose_agent_is_about_to_give_up_gets_no_challenge() -> None:
+    admission = admission_of()
+    await hello(admission, "clock-behind", timeout_s=None, age_s=3.0)
+    storm = [hello(admission, f"n{number}") for number in range(10 * STORM_PER_S)]
+    late = hello(admission, "late", timeout_s=None, age_s=3.0)
+    storm.append(hello(admission, "patient", age_s=3.0))
+    storm.append(hello(admission, "clock-wrong", timeout_s=None, age_s=3600.0))
+    with pytest.raises(ConnectionRejected):
+        await late
+    await asyncio.gather(*storm)
 
 
 async def test_hellos_beyond_the_bound_are_sent_away(monkeypatch: pytest.MonkeyPatch) -> None:
