@@ -124,8 +124,7 @@ class _RateLimit:
 
 
 class Admission:
-    """The nodes that wait to connect to one replica. The rates limit those with and without a backlog; None: no limit.
-    """
+    """The nodes that wait to connect to one replica. The rates limit those with and without a backlog; None: no limit."""
 
     def __init__(
         self, links: Links, behind_per_s: float | None, in_sync_per_s: float | None
@@ -172,7 +171,8 @@ class Admission:
         """Returns for how long a hello may still wait.
 
         In a storm it has waited in gRPC before, which hands over the oldest calls first and does not tell their age. So
-        the agent's clock is used, unless it is clearly wrong. A small error delays the node only until the storm is over.
+        the agent's clock is used, unless it is clearly wrong. A small error delays the node only until the storm is
+        over.
         """
         timeout_s = DEFAULT_HANDSHAKE_TIMEOUT_S
         if hello.HasField("handshake_timeout"):

@@ -273,8 +273,8 @@ class RolloutReconciler(Reconciler[Run | str]):
             observation = observe_visits(attempt, report, limits, now_ms, link)
         else:
             observation = observe(attempt, report, limits, now_ms, live_since_ms)
-        if observation is Observation.SOAKED and not self._was_just_heard(subject):
-            observation = None
+            if observation is Observation.SOAKED and not self._was_just_heard(subject):
+                observation = None
         if attempt.command_id:
             target = Target(domain, attempt.command_id, subject.partition("/")[2])
             observation = observe_command(

@@ -92,4 +92,6 @@ def get_reconnects(session: Session, watch: bool, limit: int, **given: Any) -> N
     reply = fetch(limit)
     present_rows(session, reply, COLUMNS, reply.reconnects, "no node is replaying a backlog")
     if reply.deferred_nodes:
-        session.output.note(f"at least {counted(reply.deferred_nodes, 'more node')} waiting to connect")
+        session.output.note(
+            f"at least {counted(reply.deferred_nodes, 'more node')} waiting to connect"
+        )

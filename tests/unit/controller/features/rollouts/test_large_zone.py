@@ -1,0 +1,36 @@
+"""In a large zone a dead node stays LIVE for a while. A rollout does not take this for success."""
+
+from __future__ import annotations
+
+import time
+from functools import partial
+from pathlib import Path
+
+from controller.fleet.rollout.attempts import State
+from tests.federation_fixture import ROOT
+from tests.unit.controller.features.lifecycle.node_steps import submit
+from tests.unit.controller.features.rollouts.rollout_steps import (
+    V2,
+    add_nodes,
+    attempt,
+    report,
+    start,
+    updating,
+)
+from tests.unit.controller.single_controllers import root_served
+from tools.lab.waiting import until
+
+
+async def test_a_node_has_soaked_only_when_it_is_heard_again(tmp_path: Path) -> None:
+    async with root_served(tmp_path) as controller:
+        await add_nodes(controller, "n1")
+        table = controller.replica.connectivity
+        table.linked("n1", ROOT, 0, time.monotonic() - 30)
+        await start(controller, target=V2)
+        await until(lambda: updating(controller) == ["n1"])
+        await submit(controller, partial(report, node="n1", version="2.0"))
+        await controller.clock.advance(seconds=10)
+        assert attempt(controller, "n1") is State.SOAKING
+        table.heard("n1", None, 0, time.monotonic())
+        await controller.clock.advance(seconds=3)
+        assert attempt(controller, "n1") is State.SUCCEEDED
