@@ -136,7 +136,7 @@ class RelayedCall:
             except RelaySessionFull as full:
                 self._stream.ended()
                 raise asyncio.InvalidStateError(str(full)) from full
-        else:
+        elif self._session.carries(self._index, self._stream):
             self._session.send(self._index, request)
 
     async def done_writing(self) -> None:
@@ -145,7 +145,7 @@ class RelayedCall:
 
     def cancel(self) -> None:
         """Closes the stream."""
-        if self._index is not None:
+        if self._index is not None and self._session.carries(self._index, self._stream):
             self._session.close(self._index)
 
 

@@ -137,7 +137,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
         except RelaySessionFull as full:
             yield _goodbye(str(full))
             return
-        reader = asyncio.create_task(self._forward(session, index, requests))
+        reader = asyncio.create_task(self._forward(session, index, stream, requests))
         is_welcomed, key = False, (hello.hello.node, hello.hello.source)
         try:
             async for frame in stream.frames():
@@ -149,16 +149,24 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
                 yield frame
         finally:
             reader.cancel()
-            session.close(index)
+            if session.carries(index, stream):
+                session.close(index)
 
     async def _forward(
-        self, session: RelaySession, index: int, requests: AsyncIterator[Request]
+        self,
+        session: RelaySession,
+        index: int,
+        stream: AgentStream,
+        requests: AsyncIterator[Request],
     ) -> None:
         async for request in requests:
             if not request.HasField("heartbeat") or request.heartbeat.nonce:
                 await self.upstream.wait_for_room()
+            if not session.carries(index, stream):
+                return
             session.send(index, request)
-        session.close(index)
+        if session.carries(index, stream):
+            session.close(index)
 
     # Store and forward, while the controller is away.
 

@@ -209,6 +209,10 @@ class RelaySession:
         self.send(index, hello)
         return index
 
+    def carries(self, index: int, stream: AgentStream) -> bool:
+        """Whether an index is still that of a stream. Once both sides have closed it, another node may have it."""
+        return self._streams.get(index) is stream
+
     def send(self, index: int, request: nodelink_pb2.ConnectRequest) -> None:
         """Queues a frame of a node. Of a node's heartbeats, only the newest is kept."""
         if self._streams.get(index) is None:
