@@ -156,6 +156,8 @@ class Connection:
             watcher = asyncio.create_task(self._watch())
             try:
                 await asyncio.wait({reader, watcher}, return_when=asyncio.FIRST_COMPLETED)
+                if reader.cancelled():  # So a read ends if the dialler has cancelled the call.
+                    self._apply_all(self.link.redial("the certificate was renewed", self._now_s()))
                 if self.link.state is LinkState.STOPPED:
                     await asyncio.wait({reader}, timeout=self.link.closing_timeout_s)
             finally:

@@ -57,7 +57,7 @@ class DialledCall:
             self._refused()
         elif frame.HasField("goodbye"):
             self._refused(frame.goodbye.master_address)
-        elif frame.HasField("welcome"):
+        elif _is_welcome(frame):
             self.is_welcomed = True
             await self._dialer.close()
         return frame
@@ -82,7 +82,8 @@ class DialledCall:
         """Cancels, and waits until the dialling has ended. The connection is left to its owner."""
         self.cancel()
         await asyncio.gather(self._opening, return_exceptions=True)
-        if self.connection is not None and not self._is_refused:
+        keeps_route, self._plan.keeps_route = self._plan.keeps_route, False
+        if self.connection is not None and not (self._is_refused or keeps_route):
             self._dialer.ended(self.connection.route)
 
     async def _open(
@@ -99,3 +100,9 @@ class DialledCall:
             # A master that has asked for a pause gets it, whatever its standby says.
             usable = "" if self._plan.is_pausing(hint) else hint
             self._plan.has_other_route = self._dialer.refused(self.connection.route, usable)
+
+
+def _is_welcome(frame: Any) -> bool:
+    """With TLS, an agent's welcome is the first sealed frame after the challenge, which alone has certificates."""
+    kind = frame.WhichOneof("kind")
+    return bool(kind == "welcome" or (kind == "sealed" and not frame.sealed.certificates))

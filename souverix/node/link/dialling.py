@@ -54,6 +54,8 @@ class DialPlan:
         self.address = ""
         #: Whether the round goes on after the present stream, because a route has not had its turn.
         self.has_other_route = False
+        #: Whether the present stream has ended as planned, so that the next one takes the same route.
+        self.keeps_route = False
         self._failed_rounds = 0
         self._pause_until_s = 0.0
         self._spread_s = 0.0
@@ -94,9 +96,9 @@ class DialPlan:
                 1 + RETRY_AFTER_JITTER * self._chance()
             )
 
-    def pause_until(self, address: str, time_s: float) -> None:
-        """Dial nothing before a time. Then begin with `address`, and without back-off."""
-        self._position, self._failed_rounds = self._addresses.index(address), 0
+    def pause_until(self, time_s: float) -> None:
+        """Dial nothing before a time. Then begin with the present route, and without back-off."""
+        self.keeps_route, self._failed_rounds = True, 0
         self._pause_until_s = time_s
 
     def _opens_at(self, address: str) -> float:

@@ -364,7 +364,13 @@ class Link:
     def end_visit(self, pause_s: float, now_s: float) -> list[Effect]:
         """End the stream as planned. The same address is dialled again after the pause."""
         effects = self.leave(Trigger.VISIT_OVER, f"back in {pause_s:.0f} s", now_s)
-        self._plan.pause_until(self.address, now_s + pause_s)
+        self._plan.pause_until(now_s + pause_s)
+        return effects
+
+    def redial(self, detail: str, now_s: float) -> list[Effect]:
+        """End the stream for no fault of the controller. The same address is dialled again at once."""
+        if effects := self.leave(Trigger.STREAM_ENDED, detail, now_s):
+            self._plan.pause_until(now_s)
         return effects
 
     def stop(self, now_s: float) -> None:

@@ -148,7 +148,9 @@ class Upstream:
         async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
             await call.write(relay_pb2.RelayLinkServiceConnectRequest(hello=hello))
             sent_s = self._now_s()
-            first = await call.read()
+            first = await first_done(call.read(), stop.wait())
+        if stop.is_set():
+            return "the relay stops", None
         if first is grpc.aio.EOF:
             return "the controller closed the stream", None
         if first.HasField("goodbye"):
