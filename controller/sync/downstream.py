@@ -23,8 +23,16 @@ _BATCHED: Final = frozenset(
 
 _CONTROL: Final = frozenset(each for each in aspects.DECLARED if each.lane is Lane.CONTROL)
 
+#: What decides about trust outside of the control lane: a quarantine, the key of an agent, an artifact that is refused.
+_TRUST: Final = frozenset(
+    {
+        aspects.LIFECYCLE, aspects.AGENT_KEY, aspects.RETURN_INCIDENT, aspects.ATTESTATION_DEMAND,
+        aspects.ATTESTATION_BASELINE, aspects.ARTIFACT, aspects.ARTIFACT_VERDICT,
+    }
+)  # fmt: skip
+
 #: By mode, the events that are sent at once, together with all that waits.
-_URGENT: Final = {"push": _CONTROL, "batch": _CONTROL - _BATCHED}
+_URGENT: Final = {"push": _CONTROL | _TRUST, "batch": (_CONTROL - _BATCHED) | _TRUST}
 
 
 class Downstream:
@@ -35,7 +43,7 @@ class Downstream:
     def __init__(self, config: ControllerConfig) -> None:
         self._default = config.downstream
         self._sections = {c.controller: c.downstream or config.downstream for c in config.children}
-        self._due_s = 0.0
+        self._due_s = self._open_until_s = 0.0
 
     @property
     def may_hold(self) -> bool:
@@ -49,21 +57,24 @@ class Downstream:
     def note(self, applied: Applied) -> None:
         """Ends the wait if a commit holds something urgent for the child."""
         section, session = self._section, self.session
-        if section.frequency_s and any(map(session.scope.is_sent, applied.streams)):
+        of_others = (each for each in applied.streams if each.origin.controller != session.peer)
+        if section.frequency_s and any(map(session.scope.is_sent, of_others)):
             urgent = _URGENT[section.mode]
             if any(key.aspect in urgent and session.shares(key.domain) for key in applied.keys):
                 self.flush()
 
-    def flush(self) -> None:
-        """Ends the wait."""
+    def flush(self, lasting_s: float = 0.0) -> None:
+        """Ends the wait. The next one begins after `lasting_s`."""
         self._due_s = 0.0
+        self._open_until_s = max(self._open_until_s, time.monotonic() + lasting_s)
 
     def is_held(self) -> bool:
         """Tells whether new commits must wait now. If they go, the next wait begins."""
         frequency_s, now_s = self._section.frequency_s, time.monotonic()
         if not frequency_s:
             return False
-        if now_s >= self._due_s or self.session.last_in_sync_ms is None:
+        is_open = now_s < self._open_until_s or self.session.last_in_sync_ms is None
+        if is_open or now_s >= self._due_s:
             self._due_s = now_s + frequency_s
             return False
         return self.session.debt(0).events > 0

@@ -187,10 +187,10 @@ class SessionDriver:
         """Sends a frame that is not part of syncing."""
         self._put(frame)
 
-    def flush(self) -> None:
-        """Sends a child now what waits for the downstream frequency."""
+    def flush(self, lasting_s: float = 0.0) -> None:
+        """Sends a child now what waits for the downstream frequency, and also what comes within `lasting_s`."""
         if self.downstream is not None:
-            self.downstream.flush()
+            self.downstream.flush(lasting_s)
             self._only_reports = False
             self._schedule_wake()
 

@@ -162,7 +162,10 @@ class Forwards:
         parent = parse(forward.traceparent)
         with self._replica.telemetry.span("sync.forward", kind="SERVER", parent=parent):
             reply = await self._reply(driver, forward, caller)
-        driver.flush()  # Who has written expects to read it.
+        # Who has written expects to read it. The events of a write that was passed on come after its reply.
+        further = self._next_hop(forward.to_controller)
+        is_own = forward.to_controller == self._replica.config.controller.id
+        driver.flush(0.0 if is_own or further is None else further.allow_s(FORWARD_TIMEOUT_S))
         driver.send(sync_pb2.Frame(forward_reply=reply))
 
     async def _reply(

@@ -202,6 +202,7 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
             view.controller
             for view in self._peers()
             if view.phase is Phase.SYNCING
+            and view.next_sync_ms is None  # Else it is held back on purpose.
             and view.debt is not None
             and view.debt.behind_ms >= CATCHING_UP_AFTER_MS
         )

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from controller.config.downstream import DownstreamSection
-from federation.events.aspects import DESIRED_STATE
+from federation.events.aspects import ARTIFACT_VERDICT, DESIRED_STATE, LIFECYCLE
 from federation.events.identifiers import Key
-from souverix.v1 import command_pb2, controller_pb2, node_pb2
+from souverix.v1 import artifact_pb2, command_pb2, controller_pb2, graph_pb2, lifecycle_pb2, node_pb2
 from tests.unit.controller.harness import Controller, as_caller
 from tests.unit.controller.linked_federation import PlayedChild, Tree
 from tools.lab.waiting import until
@@ -60,6 +60,53 @@ async def test_what_somebody_waits_for_takes_the_batch_along(tree: Tree, cause: 
             pass
         assert zone.knows("global", "p")
     await until(lambda: zone.knows("global", "p"), "the batch")
+
+
+@pytest.mark.parametrize(
+    ("key", "body"),
+    [
+        (
+            Key("zone", "nodes/n1", LIFECYCLE),
+            lifecycle_pb2.LifecycleState(phase="LIFECYCLE_PHASE_QUARANTINED"),
+        ),
+        (Key("global", "artifacts/a", ARTIFACT_VERDICT), artifact_pb2.ArtifactVerdict()),
+    ],
+    ids=["quarantine", "verdict"],
+)
+async def test_what_decides_about_trust_does_not_wait(tree: Tree, key: Key, body: Any) -> None:
+    top, zone = await started(tree, DownstreamSection("batch", 300.0))
+    await top.write(key, body)
+    await until(lambda: zone.body(*key) is not None, "the change")
+
+
+async def test_what_the_child_writes_does_not_end_the_wait(tree: Tree) -> None:
+    top, zone = await started(tree, DownstreamSection("batch", 300.0))
+    await top.create_policy("global", "p")
+    key = Key("zone", "nodes/n1", LIFECYCLE)
+    await zone.write(key, lifecycle_pb2.LifecycleState(phase="LIFECYCLE_PHASE_ACTIVE"))
+    await until(lambda: top.body(*key), "the child's write")
+    await child_of(top)
+    assert not zone.knows("global", "p")
+
+
+async def test_a_write_that_was_forwarded_twice_comes_back_at_once(tree: Tree) -> None:
+    tree.add("global")
+    area = tree.add("area", "global", master="global-control")
+    zone = tree.add("zone", "area", master="global-control")
+    area.config = dataclasses.replace(area.config, downstream=DownstreamSection("batch", 300.0))
+    await tree.start()
+    await until(lambda: area.links.children[zone.name].session.last_in_sync_ms, "a first sync")
+    await zone.create_policy("zone", "q")
+    await until(lambda: zone.knows("zone", "q"), "the write")
+
+
+async def test_a_link_on_which_changes_wait_as_planned_is_healthy(tree: Tree) -> None:
+    top, _ = await started(tree, DownstreamSection("batch", 300.0))
+    await top.create_policy("global", "p")
+    for _ in range(6):
+        await child_of(top)
+    graph = await top.api.get_graph(graph_pb2.GetGraphRequest(), as_caller())
+    assert "DEGRADED" not in str(graph)
 
 
 async def test_push_sends_policies_at_once_and_lets_other_changes_wait(tree: Tree) -> None:
