@@ -61,11 +61,12 @@ class CommandService(Part):
         command_id = command_id_of(caller.principal, request.request_id or secrets.token_hex(16))
         subject = subject_of_command(command_id)
         sees = self._replica.authorizer.sees(caller)
-        issued = command_facts(self._state, command_id)
-        nodes_by_domain = {
-            domain: tuple(part.body().nodes) for domain, part in issued if sees(domain)
+        issued = {
+            domain: tuple(part.body().nodes)
+            for domain, part in command_facts(self._state, command_id)
+            if sees(domain)
         }
-        nodes_by_domain = nodes_by_domain or await self._resolved(request.targets)
+        nodes_by_domain = issued or await self._resolved(request.targets)
         now_ms = wall_clock_ms()
         forecaster = Forecaster(self._replica, now_ms)
         latest_ms = max(forecaster.latest_ms(*each) for each in nodes_by_domain.items())
@@ -96,17 +97,17 @@ class CommandService(Part):
 
         def show(current_facts: Facts, reply: command_pb2.IssueCommandResponse) -> None:
             reply.command.CopyFrom(_view(current_facts, command_id, facts, sees))
+            if issued:
+                self._add_waits(reply.command, sees)
+            else:
+                expire_ms = reply.command.expire_time.ToMilliseconds()
+                for each in nodes_by_domain.items():
+                    reply.command.waits.extend(forecaster.waits(*each, expire_ms))
 
         domain = next(iter(facts))
         reply: command_pb2.IssueCommandResponse = await write(
             self._replica, request, caller, domain, subject, decide, show, permissions=()
         )
-        if issued:
-            self._add_waits(reply.command, sees)
-        else:
-            expire_ms = reply.command.expire_time.ToMilliseconds()
-            for each in nodes_by_domain.items():
-                reply.command.waits.extend(forecaster.waits(*each, expire_ms))
         if request.validate_only:
             snapshot = await self._snapshot(list(facts))
             reply.forecasts.extend(

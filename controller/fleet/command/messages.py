@@ -178,6 +178,8 @@ NOT_HEARD_OF = "NOT_CONFIRMED_BY_DELIVERING_CONTROLLER"
 #: The numbers of the terminal states in messages.
 FINISHED = frozenset(int(state) for state in TERMINAL)
 
+_KNOWN = frozenset(map(int, DeliveryState))
+
 
 def command_facts(
     facts: Facts, command_id: str, also_in: Iterable[str] = ()
@@ -213,9 +215,10 @@ def delivery_to(facts: Facts, target: Target) -> command_pb2.Delivery:
 
 
 def state_at(facts: Facts, key: Key[command_pb2.Delivery]) -> command_pb2.DeliveryState:
-    """Returns the state of `delivery_to`. It is quicker, because it does not check the answer."""
+    """Returns the state of a delivery, without checking its answer. One that this release does not know is pending."""
     write = facts.winner(key)
-    return write.event().delivery.state if write else command_pb2.DELIVERY_STATE_PENDING
+    state = write.event().delivery.state if write else None
+    return state if state is not None and state in _KNOWN else command_pb2.DELIVERY_STATE_PENDING
 
 
 def view_of(

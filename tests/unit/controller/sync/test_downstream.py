@@ -10,7 +10,14 @@ import pytest
 from controller.config.downstream import DownstreamSection
 from federation.events.aspects import ARTIFACT_VERDICT, DESIRED_STATE, LIFECYCLE
 from federation.events.identifiers import Key
-from souverix.v1 import artifact_pb2, command_pb2, controller_pb2, graph_pb2, lifecycle_pb2, node_pb2
+from souverix.v1 import (
+    artifact_pb2,
+    command_pb2,
+    controller_pb2,
+    graph_pb2,
+    lifecycle_pb2,
+    node_pb2,
+)
 from tests.unit.controller.harness import Controller, as_caller
 from tests.unit.controller.linked_federation import PlayedChild, Tree
 from tools.lab.waiting import until

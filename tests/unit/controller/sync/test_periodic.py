@@ -150,3 +150,8 @@ async def test_a_command_outlasts_the_next_sync_by_default_and_a_shorter_one_is_
 
 def has(place: Controller, command: Any) -> bool:
     return command.name in set(place.state.subjects_of("region", "commands"))
+
+
+async def test_a_dry_run_is_warned_too(tree: Tree) -> None:
+    command = await issue(tree["global"], ttl={"seconds": 300}, validate_only=True)
+    assert [wait.expires_first for wait in command.waits] == [True]

@@ -6,7 +6,7 @@ import pytest
 
 from controller.fleet.command.delivery import Delivery, DeliveryState, Target
 from controller.fleet.command.issuing import facts_of
-from controller.fleet.command.messages import delivery_to_message, view_of
+from controller.fleet.command.messages import delivery_key, delivery_to_message, view_of
 from federation.events.aspects import COMMAND, COMMAND_CANCEL, DELIVERY
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import command_pb2
@@ -91,3 +91,14 @@ def test_a_views_etag_changes_with_every_step(root: MemoryController) -> None:
     root.submit(lambda p: p.write(ROOT, "commands/c1/n0", DELIVERY, sent, principal="c"))
     etags.add(seen(root).etag)
     assert len(etags) == 3
+
+
+@pytest.mark.parametrize("state", [0, 99, -1])
+def test_a_delivery_in_a_state_that_this_release_does_not_know_counts_as_pending(
+    root: MemoryController, state: int
+) -> None:
+    issue(root, **{ROOT: ("n0",)})
+    delivery = command_pb2.Delivery(command_id="c1", node="n0", state=state)  # type: ignore[arg-type]
+    key = delivery_key(Target(ROOT, "c1", "n0"))
+    root.submit(lambda p: p.write(*key, delivery, principal="controller:a"))
+    assert (seen(root).deliveries.pending, seen(root).done) == (1, False)
