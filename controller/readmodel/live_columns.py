@@ -59,7 +59,7 @@ SLICE = 4
 BACKGROUND_SLICE = 2
 
 #: How many nodes get their observed fields in the time in which one is read.
-OBSERVED_PER_READ = 16
+OBSERVED_PER_READ = 8
 
 #: After a pass over this many reports, further ones wait for the next tick. In a burst, most are replaced until then.
 BURST_REPORTS = 200
