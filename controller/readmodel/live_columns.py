@@ -17,7 +17,7 @@ import time
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Callable, Container, Iterable, Iterator
 from itertools import chain, islice
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -32,7 +32,8 @@ from controller.readmodel.columns import COMPARE, READ, NodeColumns
 from controller.readmodel.comparing import compare_rows
 from controller.readmodel.domain_summaries import DomainTree, OldestReports
 from controller.readmodel.drift_cache import Basis
-from controller.readmodel.node_summary import OBSERVED_ASPECTS, Summariser, observed_fields
+from controller.readmodel.node_summary import OBSERVED_ASPECTS, Summariser
+from controller.readmodel.observing import observe_rows
 from controller.readmodel.store.connections import StoreDamaged
 from controller.readmodel.stored_summary import FORM, pack, unpack
 from controller.scheduling.time_slices import TimeSlices
@@ -59,7 +60,7 @@ SLICE = 4
 BACKGROUND_SLICE = 2
 
 #: How many nodes get their observed fields in the time in which one is read.
-OBSERVED_PER_READ = 8
+OBSERVED_PER_READ = 16
 
 #: After a pass over this many reports, further ones wait for the next tick. In a burst, most are replaced until then.
 BURST_REPORTS = 200
@@ -321,33 +322,17 @@ class LiveColumns:
 
     def _observe(self, changes: dict[str, Change]) -> None:
         """Computes the observed fields of some nodes. Those for which that is not enough are left to be read."""
-        columns, facts = self.columns, self._scan(changes)
-        domains, domain_codes = columns.values["domain"].values, columns.column("domain")
-        present, digests, has_limits = map(
-            columns.column, ("present", "report_digest", "has_limits")
-        )
-        rows: dict[Change, list[int]] = {}
-        values: dict[int, dict[str, Any]] = {}
+        facts = self._scan(changes)
+        by_change: dict[Change, list[str]] = {}
         for subject, change in changes.items():
             del self._observed[subject]
-            row, fields = columns.ids.row_of(subject.partition("/")[2]), None
-            if row is not None and present[row] and subject not in self._dirty:
-                with contextlib.suppress(Exception):  # `_read` meets it again, and logs it.
-                    fields = observed_fields(facts, domains[domain_codes[row]], subject)
-            if (
-                row is None
-                or fields is None
-                or fields["report_digest"] != digests[row]
-                or (has_limits[row] and Change.MEASUREMENTS in change)
-            ):
-                self._dirty[subject] = None
-            else:
-                values[row] = fields
-                rows.setdefault(change, []).append(row)
-        if values:
-            columns.put_fields(np.array(list(values)), list(values.values()))
-        for change, its_rows in rows.items():
-            self._tell(np.array(its_rows), change)
+            if subject not in self._dirty:
+                by_change.setdefault(change, []).append(subject)
+        for change, subjects in by_change.items():
+            rows, to_read = observe_rows(self.columns, facts, subjects, change)
+            self._dirty.update(dict.fromkeys(to_read))
+            if len(rows):
+                self._tell(rows, change)
 
     def _compare(self, limit: int) -> bool:
         """Compares nodes again, with at most `limit` new comparisons. Returns whether there is more to do."""

@@ -76,6 +76,7 @@ from federation.events.aspects import (
     NODE_SPEC,
     RETURN_INCIDENT,
 )
+from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Key
 from federation.state.scan import Scan
 from federation.state.state import State
@@ -262,6 +263,15 @@ def observed_fields(facts: Scan, domain: str, subject: str) -> dict[str, Any] | 
     return _observed(facts, domain, subject, winners)
 
 
+def measured_fields(facts: Scan, domain: str, subject: str) -> dict[str, Any] | None:
+    """Returns those observed fields that follow from a node's report alone, or None unless it has exactly one.
+
+    If only the report is new and not older, the other observed fields stay, but those of `NOT_BEFORE_REPORT` rise.
+    """
+    siblings = facts.aspects(domain, subject).get(ACTUAL_STATE, ())
+    return _measured(facts, domain, subject, siblings[0]) if len(siblings) == 1 else None
+
+
 class Summariser:
     """Summarises nodes in their current state. Equal nodes share one comparison."""
 
@@ -300,6 +310,9 @@ class Summariser:
 
 #: The aspects that `observed_fields` reads.
 OBSERVED_ASPECTS: Final[tuple[Aspect, ...]] = (ACTUAL_STATE, LINK_STATE)
+
+#: Observed fields that are the later of `report_ms` and a time that does not depend on the report.
+NOT_BEFORE_REPORT: Final = ("unchanged_until_ms", "update_ms")
 
 _NODE_ASPECTS = frozenset(NODE_ASPECTS)
 _READ_ASPECTS = frozenset({
@@ -346,8 +359,11 @@ def _is_observed(field: Field) -> bool:
 _COPIED: Final = [field for column in COLUMNS for field in column.fields if field.copied]
 _STEADY_READERS: Final = [_reader(field) for field in _COPIED if not _is_observed(field)]
 _OBSERVED_READERS: Final = [_reader(field) for field in _COPIED if _is_observed(field)]
+_MEASURED_READERS: Final = [
+    (n, read) for n, aspect, read in _OBSERVED_READERS if aspect == ACTUAL_STATE
+]
 
-#: The observed fields with their defaults: the copied ones, and those that `_observed` derives.
+#: The observed fields with their defaults: the copied ones, and those that `_measured` and `_observed` derive.
 _OBSERVED: Final = {
     name: NodeSummary._field_defaults[name]
     for name in (
@@ -393,25 +409,30 @@ def _derived(bodies: Bodies) -> dict[str, Any]:
     return fields
 
 
+def _measured(facts: Facts, domain: str, subject: str, write: Write) -> dict[str, Any]:
+    """Returns the fields that follow from a report alone. It may read only measurements: the rest is not checked."""
+    report = write.unchecked_body()
+    remove_invalid_measurements(report)
+    fields = {column: read(report) for column, read in _MEASURED_READERS}
+    fields["report_ms"] = report_ms = effective_ms(facts, Key(domain, subject, ACTUAL_STATE), write)
+    reported_ms = optional_ms(report, "report_time")
+    fields["clock_ahead_s"] = 0 if reported_ms is None else _seconds_ahead(reported_ms, report_ms)
+    clear_measurements(report)
+    fields["report_digest"] = digest_of_report(report)
+    return fields
+
+
 def _observed(facts: Facts, domain: str, subject: str, winners: Winners) -> dict[str, Any]:
-    """Returns the observed fields. Of the report, it may read only measurements: the rest is not checked."""
-    bodies: Any = {}
-    if (write := winners.get(LINK_STATE)) is not None:
-        bodies[LINK_STATE] = write.body()
-    if (report_write := winners.get(ACTUAL_STATE)) is not None:
-        bodies[ACTUAL_STATE] = report_write.unchecked_body()
-        remove_invalid_measurements(bodies[ACTUAL_STATE])
-    fields = _OBSERVED | _copied(_OBSERVED_READERS, bodies)
-    link, report = bodies.get(LINK_STATE), bodies.get(ACTUAL_STATE)
-    if report is not None:
-        key = Key(domain, subject, ACTUAL_STATE)
-        fields["report_ms"] = report_ms = effective_ms(facts, key, winners[ACTUAL_STATE])
-        fields["unchanged_until_ms"] = unchanged_until_ms(link, report_ms)
-        if (reported_ms := optional_ms(report, "report_time")) is not None:
-            fields["clock_ahead_s"] = _seconds_ahead(reported_ms, report_ms)
-        clear_measurements(report)
-        fields["report_digest"] = digest_of_report(report)
+    """Returns the observed fields. One that depends on the report is from `_measured`, or in `NOT_BEFORE_REPORT`."""
+    fields = dict(_OBSERVED)
+    link_write, report_write = winners.get(LINK_STATE), winners.get(ACTUAL_STATE)
+    link = None if link_write is None else link_write.body()
+    if report_write is not None:
+        fields |= _measured(facts, domain, subject, report_write)
+        fields["unchanged_until_ms"] = unchanged_until_ms(link, fields["report_ms"])
     if link is not None:
+        bodies: Any = {LINK_STATE: link}
+        fields |= _copied(_OBSERVED_READERS, bodies)
         since_ms = optional_ms(link, "since")
         if since_ms is None:
             since_ms = effective_ms(facts, Key(domain, subject, LINK_STATE), winners[LINK_STATE])
