@@ -4,10 +4,16 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from google.protobuf.duration_pb2 import Duration
+from google.protobuf.timestamp_pb2 import Timestamp
+
 from souverix.v1 import connectivity_pb2
 
 #: Longest interval that a peer or node can announce, in seconds. Commands do not live longer.
 MAX_INTERVAL_S = 30 * 86_400.0
+
+#: Latest time of a schedule: the year 9000. Times that follow from it are still valid timestamps.
+LATEST_MS = 221_845_392_000_000
 
 #: Seconds in which a far link is set up, with a failed attempt before it.
 CONNECT_S = 120.0
@@ -31,6 +37,13 @@ class Schedule(NamedTuple):
     next_ms: int
     interval_ms: int
 
+    @classmethod
+    def recorded(cls, last: Timestamp, next_: Timestamp, interval: Duration) -> Schedule:
+        """Returns the schedule in a record. Any controller below may have written it, so its values are limited."""
+        last_ms, next_ms = (min(each.ToMilliseconds(), LATEST_MS) for each in (last, next_))
+        interval_ms = max(0, min(interval.ToMilliseconds(), int(MAX_INTERVAL_S * 1000)))
+        return cls(last_ms, next_ms, interval_ms)
+
     def first_after(self, time_ms: int) -> int:
         """Returns the first connection at or after a time, of the last one and those to come."""
         if time_ms <= self.last_ms:
@@ -45,8 +58,7 @@ def schedule_of_node(link: connectivity_pb2.LinkState) -> Schedule | None:
         "return_time"
     ):
         return None
-    times = (link.last_seen_time, link.return_time, link.sync_interval)
-    return Schedule(*(each.ToMilliseconds() for each in times))
+    return Schedule.recorded(link.last_seen_time, link.return_time, link.sync_interval)
 
 
 def is_visit(link: connectivity_pb2.LinkState) -> bool:

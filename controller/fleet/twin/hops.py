@@ -87,8 +87,7 @@ def schedule_in(link: facts_pb2.PeerLink) -> Schedule | None:
     """Returns the schedule of a link that is closed until its next periodic sync; None for any other link."""
     if not link.HasField("next_sync_time"):
         return None
-    times = (link.last_heard_time, link.next_sync_time, link.sync_interval)
-    return Schedule(*(each.ToMilliseconds() for each in times))
+    return Schedule.recorded(link.last_heard_time, link.next_sync_time, link.sync_interval)
 
 
 def recorded_down_since_ms(facts: Facts, hop: Hop, up_before_ms: float = math.inf) -> int | None:

@@ -11,8 +11,9 @@ import pytest
 
 from controller.config.sections import SyncSection
 from controller.replica.node_rules import freshness_of
-from federation.events.aspects import LIFECYCLE, LINK_STATE
+from federation.events.aspects import LIFECYCLE, LINK_STATE, PEER_LINK
 from federation.events.identifiers import Key
+from souverix.internal.v1 import facts_pb2
 from souverix.v1 import attention_pb2, command_pb2, controller_pb2, domain_pb2
 from souverix.v1.connectivity_pb2 import ConnectivityMode, LinkState
 from souverix.v1.lifecycle_pb2 import LifecycleState
@@ -155,3 +156,22 @@ def has(place: Controller, command: Any) -> bool:
 async def test_a_dry_run_is_warned_too(tree: Tree) -> None:
     command = await issue(tree["global"], ttl={"seconds": 300}, validate_only=True)
     assert [wait.expires_first for wait in command.waits] == [True]
+
+
+@pytest.mark.parametrize(
+    ("next_s", "interval_s"), [(1, -(10**11)), (1, 3 * 10**11), (253_402_300_799, 900)]
+)
+async def test_an_absurd_schedule_from_below_breaks_no_command(
+    tree: Tree, next_s: int, interval_s: int
+) -> None:
+    top, area, region = tree.places.values()
+    key = Key("region", f"controllers/{region.name}", PEER_LINK)
+    link = facts_pb2.PeerLink(
+        state=facts_pb2.PEER_LINK_STATE_DOWN,
+        next_sync_time={"seconds": next_s},
+        sync_interval={"seconds": interval_s},
+    )
+    await area.write(key, link, f"controller:{area.name}")
+    await until(lambda: top.body(*key) == link, "the record")
+    (wait,) = (await issue(top)).waits
+    assert 0 < wait.delivery_time.ToMilliseconds() <= wait.result_time.ToMilliseconds()
