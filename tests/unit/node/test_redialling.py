@@ -129,12 +129,13 @@ async def test_a_sealed_welcome_ends_the_attempts_that_were_overtaken(
     async with AsyncExitStack() as stack:
         master = await stack.enter_async_context(Replica(challenge, welcome).serving())
         slow = await stack.enter_async_context(TcpProxy("127.0.0.1", master.port))
-        slow.swallow_replies()
+        slow.stall()
         plan = DialPlan([slow.endpoint, master.address], lambda: 0.5)
         call = await stack.enter_async_context(new_dialler(None)(plan))
         await call.write(nodelink_pb2.ConnectRequest(hello={}))
         assert (await call.read(), slow.connections) == (challenge, 1)
         assert await call.read() == welcome
+        slow.heal()  # gRPC closes a connection only when its settings have arrived.
         await until(lambda: not slow.connections, "the overtaken attempt to be closed")
 
 
