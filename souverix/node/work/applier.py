@@ -219,20 +219,22 @@ class Applier:
         """Like `_with_content`, but outlasts a cut, or the restart of a relay or controller. Raises UpdateFailed."""
         directory = self._components.payloads(name)
         most_bytes, pause_s, stalled_s, progress_s = -1, 0.0, 0.0, 0.0
+        counted_s = time.monotonic()
         while True:
             try:
                 return await self._with_content(name, target)
             except UpdateFailed as error:
+                now_s = time.monotonic()
+                stalled_s, counted_s = stalled_s + (now_s - counted_s) * self._is_linked(), now_s
                 if (held := held_bytes(target.payload, directory)) > most_bytes:
-                    most_bytes, pause_s, stalled_s, progress_s = held, 0.5, 0.0, time.monotonic()
-                is_over = stalled_s > MAX_STALL_S or time.monotonic() - progress_s > MAX_OUTAGE_S
+                    most_bytes, pause_s, stalled_s, progress_s = held, 0.5, 0.0, now_s
+                is_over = stalled_s > MAX_STALL_S or now_s - progress_s > MAX_OUTAGE_S
                 cause = error.__cause__
                 may_come = isinstance(cause, PayloadUnavailable)
                 if is_over or not may_come or isinstance(cause, PayloadPostponed):
                     raise
             pause_s = min(2 * pause_s, MAX_FETCH_PAUSE_S)
             await asyncio.sleep(pause_s)
-            stalled_s += pause_s * self._is_linked()
 
     async def _with_content(self, name: str, target: Target) -> Target:
         """Fetches the content of a version that the component does not have.

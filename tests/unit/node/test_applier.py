@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from souverix.fleetsim.host import SyntheticHost
+from souverix.node.clock import first_set
 from souverix.node.errors import UpdateFailed
 from souverix.node.storage.backlog import Backlog
 from souverix.node.storage.configuration import ConfigurationStore
@@ -52,11 +53,13 @@ class Node:
         self.applier = Applier(reporter, self.components, self._fetch, lambda: self.is_linked)
         self.is_linked = True
         self.error: PayloadError | None = None
+        self.fails_after_s = 0.0
         self.asked: list[str] = []
 
     async def _fetch(self, digest: str, directory: Path) -> None:
         self.asked.append(digest)
         if self.error:
+            await first_set(asyncio.Event(), timeout_s=self.fails_after_s)
             raise self.error
         if digest == SLOW:
             await asyncio.Event().wait()
@@ -123,6 +126,16 @@ async def test_a_command_waits_for_content_that_may_still_come_but_not_for_ever(
     with pytest.raises(UpdateFailed, match=str(error)):
         await node.applier.apply(wanted("2", QUICK), "c1")
     assert time.monotonic() - began_s == pytest.approx(waits_s, rel=0.05, abs=0.5)
+
+
+@pytest.mark.usefixtures("clock")
+async def test_attempts_that_hang_count_as_waiting_for_content(tmp_path: Path) -> None:
+    node = Node(tmp_path)
+    node.error, node.fails_after_s = PayloadUnavailable("no answer within 120 s"), 120.0
+    began_s = time.monotonic()
+    with pytest.raises(UpdateFailed, match="no answer"):
+        await node.applier.apply(wanted("2", QUICK), "c1")
+    assert MAX_STALL_S < time.monotonic() - began_s < MAX_STALL_S + 3 * node.fails_after_s
 
 
 @pytest.mark.parametrize(
