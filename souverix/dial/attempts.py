@@ -150,7 +150,17 @@ async def awaited(value: Any) -> Any:
 
 async def open_socket(route: Route) -> socket.socket:
     """Returns a TCP connection over a route, for bytes that others have encrypted. Raises `OSError`."""
-    return await asyncio.wrap_future(_in_thread(lambda: _connect(route, CONNECT_TIMEOUT_S)))
+    connecting = _in_thread(lambda: _connect(route, CONNECT_TIMEOUT_S))
+    try:
+        return await asyncio.wrap_future(connecting)
+    except asyncio.CancelledError:
+        connecting.add_done_callback(_close_unclaimed)
+        raise
+
+
+def _close_unclaimed(connecting: Future[socket.socket]) -> None:
+    if connecting.exception() is None:
+        connecting.result().close()
 
 
 def _connect(route: Route, timeout_s: float) -> socket.socket:
@@ -198,6 +208,7 @@ def _explained(cause: str) -> str:
 def _in_thread(work: Callable[[], T]) -> Future[T]:
     """Runs work in a thread of its own, which delays neither other work nor the program's end, as a pool would."""
     future: Future[T] = Future()
+    future.set_running_or_notify_cancel()  # A thread cannot be cancelled, so its future must take the result.
 
     def run() -> None:
         try:

@@ -40,6 +40,9 @@ MAX_OPEN = 1024
 MAX_BYTES = 128 * 1024
 """Most bytes in each direction of a connection: several times a handshake and the largest request."""
 
+MAX_HELLO_BYTES = 17 * 1024
+"""Most bytes that are kept for a caller that waits. Until it gets an answer, it has only one record of TLS to send."""
+
 MAX_AGE_S = 3 * CONNECT_TIMEOUT_S
 """Longest life of a connection: its wait for a place, the handshake, and two calls."""
 
@@ -129,7 +132,7 @@ class EnrollmentTunnel:
     ) -> None:
         with contextlib.suppress(OSError):  # Also the time limit.
             async with asyncio.timeout(MAX_AGE_S):
-                hello = bytearray(await reader.read(MAX_BYTES))
+                hello = bytearray(await reader.read(MAX_HELLO_BYTES))
                 if not hello:
                     return
                 async with self._places.request(host) as granted:
@@ -184,7 +187,7 @@ class EnrollmentTunnel:
 
 async def _read_until_closed(reader: asyncio.StreamReader, received: bytearray) -> bool:
     """Returns False once a waiting caller has left, or has sent too much."""
-    while len(received) < MAX_BYTES and (data := await reader.read(MAX_BYTES)):
+    while data := await reader.read(MAX_HELLO_BYTES - len(received)):
         received += data
     return False
 

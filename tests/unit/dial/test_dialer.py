@@ -13,6 +13,7 @@ import grpc
 import pytest
 
 from souverix.dial import routes
+from souverix.dial.attempts import open_socket
 from souverix.dial.dialer import Dialer, Unreachable, run_blocking
 from souverix.trust.certificates import to_der
 from souverix.trust.channels import ClientTls, ListenerTls
@@ -186,3 +187,22 @@ async def test_a_refusal_of_the_proxy_is_explained_without_the_password(
             ) as error:
                 await dial
             assert "secret" not in str(error.value)
+
+
+async def test_a_socket_that_nobody_waits_for_any_more_is_closed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    late, connecting, connected = socket.socket(), threading.Event(), threading.Event()
+
+    def connect(*_: Any) -> socket.socket:
+        connecting.set()
+        connected.wait()
+        return late
+
+    monkeypatch.setattr(socket, "create_connection", connect)
+    opening = asyncio.create_task(open_socket(routes.Route("far:1", "far:1")))
+    await until(connecting.is_set, "the attempt")
+    opening.cancel()
+    await asyncio.gather(opening, return_exceptions=True)
+    connected.set()
+    await until(lambda: late.fileno() == -1, "the socket to be closed")
