@@ -88,7 +88,7 @@ class Flow(Generic[Out, In]):
     ) -> None:
         self.path = path
         self.reassembler = reassembler
-        #: When a fragment or a receipt arrived last.
+        #: When a part of a large frame, or a new receipt, arrived last.
         self.moved_s = float("-inf")
         self._frame_type = frame_type
         self._window: SendWindow | None = None
@@ -177,9 +177,10 @@ class Flow(Generic[Out, In]):
         self._receipt = frame.position or self._receipt
         kind = frame.WhichOneof("kind")
         if kind == "receipt":
-            if self._window is not None and self._window.in_flight_bytes:
+            if self._window is not None and (before_bytes := self._window.in_flight_bytes):
                 self._window.acknowledged(frame.receipt, now_s)
-                self.moved_s = now_s
+                if self._window.in_flight_bytes < before_bytes:
+                    self.moved_s = now_s
             return None
         if kind == "fragment":
             self._add(frame.fragment, now_s, is_last=False)
@@ -193,7 +194,10 @@ class Flow(Generic[Out, In]):
         fragment = Fragment(part.digest, part.total_bytes, part.offset, part.data)
         if is_last != (fragment.offset + len(fragment.data) == fragment.total_bytes):
             raise FragmentError("a frame must come with its last fragment, and with no other")
-        self.moved_s = now_s
+        if (
+            fragment.offset or not is_last
+        ):  # A relay can add an only fragment to any unsigned frame.
+            self.moved_s = now_s
         return self.reassembler.add(fragment) or b""
 
     def _next_fragment(self, fragmenter: Fragmenter, window: SendWindow, now_s: float) -> Out:

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from souverix.agent.v1.nodelink_pb2 import ConnectRequest, ConnectResponse, Report, Resumption
 from souverix.transport.flow import LARGEST_BYTES, SLACK_BYTES, Flow, new_reassembler, resumption_of
-from souverix.transport.fragments import FragmentError
+from souverix.transport.fragments import Fragmenter, FragmentError
 from souverix.transport.path import INITIAL_WINDOW_BYTES, PathEstimate
 
 MAX_BYTES = 200_000
@@ -144,3 +144,17 @@ def test_fragments_that_do_not_fit_are_refused(change: str) -> None:
             del messages[1]
     with pytest.raises(FragmentError):
         [peers.receiver.receive(message, 0.0) for message in messages]
+
+
+def test_frames_that_a_relay_can_make_do_not_count_as_progress() -> None:
+    """They have no signature, and would keep a node's replay slot for ever."""
+    flow = Peers().sender
+    position = flow.send(command(60_000), 0.0).position
+    assert flow.next_frame(0.0) is not None
+    flow.receive(ConnectRequest(receipt=position), 1.0)
+    flow.receive(ConnectRequest(receipt=position), 2.0)
+    assert flow.moved_s == 1.0
+    content = ConnectRequest(heartbeat={"ping_ms": 1}).heartbeat.SerializeToString()
+    whole = Fragmenter(content).take(len(content))._asdict()
+    flow.receive(ConnectRequest(heartbeat={}, last_fragment=whole), 3.0)
+    assert flow.moved_s == 1.0
