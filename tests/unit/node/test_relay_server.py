@@ -3,18 +3,42 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
-from souverix.agent.v1 import nodelink_pb2
-from souverix.node.clock import Clock
+import pytest
+
+from souverix.agent.v1 import nodelink_pb2, relay_pb2
+from souverix.node.clock import Clock, duration
 from souverix.node.link.dialling import DialPlan
 from souverix.node.relay.server import RelayServer
-from tests.unit.node.test_relay_session import closed, hello, new_session, sent
-from tests.unit.node.test_relay_store import open_store
+from souverix.node.relay.session import RelaySession, Response
+from souverix.node.relay.store import VERSIONS, RelayStore
+from souverix.node.storage.statedir import open_database
 from tools.lab.waiting import until
 
 Request = nodelink_pb2.ConnectRequest
+
+#: The controller closes the first index.
+CLOSED = Response(responses={"responses": [{"node": 0, "closed": {}}]})
+
+
+@pytest.fixture
+def session() -> RelaySession:
+    welcome = relay_pb2.RelayWelcome(
+        max_nodes=10, silence_limit=duration(6.0), heartbeat_interval=duration(5.0)
+    )
+    return RelaySession(welcome, 0.0)
+
+
+@pytest.fixture
+def relay(tmp_path: Path, session: RelaySession) -> Iterator[RelayServer]:
+    database = open_database(tmp_path / "relay.db", VERSIONS, "reports")
+    plan = DialPlan(["controller:1"], lambda: 0.5)
+    server = RelayServer("relay-1", plan, RelayStore(database, "relay-1"), Clock(), None)
+    server.upstream.session = session
+    yield server
+    database.close()
 
 
 class Agent:
@@ -22,7 +46,7 @@ class Agent:
 
     def __init__(self, relay: RelayServer, node: str) -> None:
         self.requests: asyncio.Queue[Request | None] = asyncio.Queue()
-        self.requests.put_nowait(hello(node))
+        self.requests.put_nowait(Request(hello={"node": node}))
         self.responses = relay.Connect(self._requests(), None)
         self.first = asyncio.ensure_future(anext(self.responses, None))
 
@@ -37,17 +61,13 @@ class Agent:
 
 
 async def test_an_agent_that_leaves_late_does_not_close_the_next_node_with_its_index(
-    tmp_path: Path,
+    relay: RelayServer, session: RelaySession
 ) -> None:
-    relay = RelayServer(
-        "relay-1", DialPlan(["c:1"], lambda: 0.5), open_store(tmp_path), Clock(), None
-    )
-    session = relay.upstream.session = new_session()
     stopping = Agent(relay, "stopping")
     await until(lambda: len(session) == 1)
     stopping.requests.put_nowait(None)
     await until(lambda: len(session) == 0)
-    session.receive(closed(0), 0.0)
+    session.receive(CLOSED, 0.0)
     newcomer = Agent(relay, "newcomer")
     await until(lambda: len(session) == 1)
     await stopping.leave()
@@ -56,21 +76,17 @@ async def test_an_agent_that_leaves_late_does_not_close_the_next_node_with_its_i
 
 
 async def test_an_agent_that_was_sent_away_does_not_speak_for_the_next_node_with_its_index(
-    tmp_path: Path,
+    relay: RelayServer, session: RelaySession
 ) -> None:
-    relay = RelayServer(
-        "relay-1", DialPlan(["c:1"], lambda: 0.5), open_store(tmp_path), Clock(), None
-    )
-    session = relay.upstream.session = new_session()
     refused = Agent(relay, "refused")
     await until(lambda: len(session) == 1)
-    session.receive(closed(0), 0.0)
+    session.receive(CLOSED, 0.0)
     await refused.first
     newcomer = Agent(relay, "newcomer")
     await until(lambda: len(session) == 1)
-    sent(session)
+    list(session.messages(0.0))
     refused.requests.put_nowait(Request(proof={}))
     await until(refused.requests.empty)
-    assert sent(session) == []
+    assert list(session.messages(0.0)) == []
     await refused.leave()
     await newcomer.leave()
