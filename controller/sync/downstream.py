@@ -50,6 +50,11 @@ class Downstream:
         """Whether changes may wait for any child."""
         return any(section.frequency_s for section in self._sections.values())
 
+    @property
+    def has_frequency(self) -> bool:
+        """Whether changes may wait for the child of this session."""
+        return self._section.frequency_s > 0
+
     def batch_events(self, child: str) -> int:
         """Returns the most events in one run for a child; 0: the default."""
         return self._sections.get(child, self._default).batch_size

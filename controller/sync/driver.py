@@ -137,6 +137,7 @@ class SessionDriver:
         self._wake_scheduled = False
         self._tree_changed = False
         self._only_reports = True
+        self._unpaced_until_s = 0.0
         self._trace = SessionTrace(replica.telemetry)
 
     async def run(self, incoming: AsyncIterator[sync_pb2.Frame]) -> Close:
@@ -173,6 +174,11 @@ class SessionDriver:
         return self.session.peer_role is PeerRole.CHILD
 
     @property
+    def is_idle(self) -> bool:
+        """Whether the peer has everything but what waits for the next tick, or for the downstream frequency."""
+        return self._only_reports and self.session.is_idle
+
+    @property
     def peer_clock_ms(self) -> int | None:
         """The time nearest to ours that the peer's clock can show, in milliseconds since the epoch; None: not known."""
         return self.session.heartbeats.peer_clock_ms(monotonic_ms(), wall_ms())
@@ -193,6 +199,11 @@ class SessionDriver:
             self.downstream.flush(lasting_s)
             self._only_reports = False
             self._schedule_wake()
+
+    def stop_pacing(self, for_s: float) -> None:
+        """Sends the reports that wait, and for some seconds each new one at once."""
+        self._unpaced_until_s = time.monotonic() + for_s
+        self._schedule_wake()
 
     def request_flush(self) -> None:
         """Asks the parent to `flush`, if it may hold changes back. It counts as in sync only once it says so again."""
@@ -393,6 +404,7 @@ class SessionDriver:
         self._wake_scheduled = False
         tree_changed, self._tree_changed = self._tree_changed, False
         only_reports, self._only_reports = self._only_reports, True
+        only_reports = only_reports and time.monotonic() >= self._unpaced_until_s
         if self._no_room and not self._no_room <= self._replica.state.blocked:
             self._fail("blocked streams can continue; reconnecting to compare positions")
             return

@@ -21,7 +21,7 @@ from controller.replica.blobs import BlobStore
 from controller.replica.replica import Replica
 from controller.sync.blobs import BlobExchange
 from controller.sync.child_budgets import ChildBudgets
-from controller.sync.driver import SessionDriver, monotonic_ms, wall_ms
+from controller.sync.driver import TICK_S, SessionDriver, monotonic_ms, wall_ms
 from controller.sync.forwarded_writes import Forwards, LocalExecutor
 from controller.sync.schedules import Schedules
 from federation.events.identifiers import StreamId
@@ -71,6 +71,8 @@ class PeerView:
     waits: Sequence[Wait] = ()
     #: When the next periodic sync is due, if the link is closed and on time; or when held changes are sent.
     next_sync_ms: int | None = None
+    #: True if the peer lacks only reports that wait for the next tick.
+    lacks_only_new_reports: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -327,6 +329,8 @@ class Links:
                 return
             if driver is None and self._in_sync_ms(view.controller) != start_in_sync_ms:
                 return
+            if driver is not None:
+                driver.stop_pacing(2 * PROGRESS_S)  # Else a busy link always has reports that wait.
             await asyncio.sleep(PROGRESS_S)
 
     def _in_sync_ms(self, controller: str) -> int | None:
@@ -370,6 +374,8 @@ class Links:
             view = replace(
                 view, next_sync_ms=_wall_ms_in(driver.downstream.due_in_s(view.debt.behind_ms))
             )
+        holds_changes = driver.downstream is not None and driver.downstream.has_frequency
+        is_new = view.debt is not None and view.debt.behind_ms <= 2 * TICK_S * 1000
         own_ms = wall_ms()
         clock_ms = driver.session.heartbeats.peer_clock_ms(monotonic_ms(), own_ms)
         return replace(
@@ -380,6 +386,7 @@ class Links:
             last_seen_ms=driver.last_seen_ms or history.last_seen_ms,
             skew_ms=clock_ms - own_ms if clock_ms is not None else None,
             next_attempt_ms=None,
+            lacks_only_new_reports=is_new and not holds_changes and driver.is_idle,
             last_in_sync_ms=driver.last_in_sync_wall_ms or history.last_in_sync_ms,
         )
 

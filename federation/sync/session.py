@@ -293,18 +293,22 @@ class Session:
     @property
     def is_in_sync(self) -> bool:
         """Tells whether the peer has acknowledged everything that this side holds for it."""
-        return (
-            self.phase is Phase.SYNCING
-            and self._buffered_frames is None
-            and self._outbox.exhausted
-            and self._acknowledgements.all_acknowledged
-        )
+        return self._is_live and self._outbox.exhausted and self._acknowledgements.all_acknowledged
+
+    @property
+    def is_idle(self) -> bool:
+        """Like `is_in_sync`, but commits may wait for the pacer."""
+        is_busy = self._reading or self._outbox.has_backlog or not self._credit.may_send
+        return self._is_live and not is_busy and self._acknowledgements.all_acknowledged
 
     @property
     def has_given_back(self) -> bool:
         """Tells whether this controller has received all its own events that the peer held when the session began."""
-        is_live = self.phase is Phase.SYNCING and self._buffered_frames is None
-        return is_live and self._divergence.is_given_back
+        return self._is_live and self._divergence.is_given_back
+
+    @property
+    def _is_live(self) -> bool:
+        return self.phase is Phase.SYNCING and self._buffered_frames is None
 
     @property
     def acked(self) -> Mapping[StreamId, int]:

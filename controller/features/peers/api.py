@@ -236,14 +236,14 @@ class ControllerService(Part):
 
 
 def peer_state(view: PeerView) -> controller_pb2.PeerState:
-    """Returns the state of a link. A live link counts as catching up while the peer has not acknowledged all events."""
+    """Returns the state of a link. It is catching up while the peer lacks more than the reports of this tick."""
     if view.phase is Phase.CLOSED and view.next_sync_ms is not None:
         return controller_pb2.PEER_STATE_SCHEDULED
     if view.phase is Phase.CLOSED:
         return controller_pb2.PEER_STATE_DISCONNECTED
     if view.phase is not Phase.SYNCING:
         return controller_pb2.PEER_STATE_HANDSHAKE
-    behind = view.debt is not None and view.debt.events > 0
+    behind = view.debt is not None and view.debt.events > 0 and not view.lacks_only_new_reports
     return controller_pb2.PEER_STATE_CATCHING_UP if behind else controller_pb2.PEER_STATE_LIVE
 
 
