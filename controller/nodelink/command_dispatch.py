@@ -259,7 +259,11 @@ class Dispatcher:
         return not check_levels(levels, now_ms).reasons
 
     def _may_be_sent(self, link: Link) -> bool:
-        """Returns whether a link may carry commands. It may not before the node's backlog is applied."""
+        """Returns whether a link may carry commands. It may not before the node's backlog is applied, nor after
+        its agent was allowed to leave.
+        """
+        if link.granted_leave is not None:
+            return False
         if link.session.state is SessionState.QUARANTINED:
             return is_isolated(self._replica.state, link.domain, link.node)
         return link.session.is_unlocked

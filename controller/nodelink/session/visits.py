@@ -25,13 +25,21 @@ def answer_leave_request(
         raise ProtocolBroken("an agent that stays connected asks to leave")
     link.backlog_reports = min(request.backlog_reports, MAX_BACKLOG)
     link_manager.replica.connectivity.heard(link.node, None, link.backlog_reports, link.heard_s)
+    # The agent has stayed, because earlier frames brought work. Commands were held back since then.
+    has_stayed, link.granted_leave = link.granted_leave is not None, None
+    if has_stayed:
+        link_manager.dispatcher.link_opened(link)
     is_granted = not (
-        link.awaits_desired_state
+        has_stayed
+        or link.awaits_desired_state
         or link.awaits_challenge
         or link_manager.dispatcher.has_work_for(link)
     )
     return_s = link.heard_s + _seconds(request.return_after, link.connect_interval_s)
-    link.granted_leave = (link.heard_s, return_s) if is_granted else None
+    if is_granted:
+        # A command behind the answer would count as sent, and never arrive.
+        link.granted_leave = link.heard_s, return_s
+        link_manager.dispatcher.link_closed(link)
     link.send(nodelink_pb2.ConnectResponse(leave_answer={"granted": is_granted}))
 
 

@@ -18,7 +18,7 @@ INITIAL_PAUSE_S = 0.25
 """Longest pause after the first failed round. It is short, because most outages are fail-overs."""
 
 MAX_PAUSE_S = 10.0
-"""Longest pause of our own back-off: a controller that is back is found within this time."""
+"""Longest pause of our own back-off. An attempt that gets no answer at all adds the pauses of TCP."""
 
 NEXT_ADDRESS_PAUSE_S = 0.1
 """Longest pause before the next address of the same round, so that dead addresses cause no busy loop."""

@@ -44,8 +44,8 @@ MAX_FETCH_PAUSE_S = 15.0
 MAX_STALL_S = 600.0
 """How long a command waits for the next byte of content while the node is linked. Later commands wait behind it."""
 
-MAX_OUTAGE_S = 24 * 3600.0
-"""The same while the node is cut off. Its desired state waits meanwhile."""
+MAX_OUTAGE_S = 3600.0
+"""The same while the node is cut off. It learns of no freeze meanwhile, and its maintenance window may end."""
 
 MAX_NAME_BYTES = 128
 """Longest id of a policy, and longest version, in bytes, by the protocol."""

@@ -1,0 +1,33 @@
+"""The end of a visit of an agent that connects at intervals."""
+
+from __future__ import annotations
+
+from tests.clock import Clock
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.nodelink.command_steps import (
+    AT_MOST_ONCE,
+    PENDING,
+    deliveries,
+    issue,
+    lasting,
+)
+from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
+from tools.lab.waiting import until
+
+
+async def may_leave(agent: ScriptedAgent) -> bool:
+    await agent.say(leave_request={"return_after": lasting(600)})
+    return bool((await agent.hear("leave_answer")).leave_answer.granted)
+
+
+async def test_a_command_is_not_sent_to_an_agent_that_may_have_left_until_it_asks_again(
+    served: Controller, clock: Clock
+) -> None:
+    agent = ScriptedAgent(served)
+    await agent.greet(connect_interval=lasting(600))
+    await until(lambda: may_leave(agent))
+    command = await issue(served, "n1", semantics=AT_MOST_ONCE)
+    await clock.advance(seconds=1)
+    assert [each.state for each in await deliveries(served, command.name)] == [PENDING]
+    assert not await may_leave(agent)
+    assert (await agent.hear("command")).command.command_id == command.id
