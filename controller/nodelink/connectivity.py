@@ -109,7 +109,7 @@ class ConnectivityRecorder:
         if ended is None or not ended.is_transition:
             return
         gone, return_s = Disconnect(ended.reason, ended.evidence), link.return_s()
-        if return_s is not None and ended.reason != "agent_stopped":
+        if link.has_completed_visit():
             gone = Disconnect(VISIT_COMPLETE, "")
         path = (_relay_of(link), link.run) if link.connect_interval_s else None
         self.unlinked(link.node, gone, return_s, path)

@@ -189,6 +189,13 @@ class Link:
         )
         return None if has_stayed else return_s
 
+    def has_completed_visit(self) -> bool:
+        """Tells whether the link has ended because the agent left as it was allowed to, and will be back."""
+        ended = self.end_reason
+        if ended is None or not ended.is_transition or ended.reason == "agent_stopped":
+            return False
+        return self.return_s() is not None
+
     def note_held(self, hello: nodelink_pb2.AgentHello) -> None:
         """Notes what the agent holds already, so that it is not sent again."""
         self.keeps_commands = hello.keeps_commands

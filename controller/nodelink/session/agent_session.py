@@ -14,6 +14,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from datetime import timedelta
 
 from controller.auth.client_identity import current_client
+from controller.fleet.connectivity.spectrum import VISIT_COMPLETE
 from controller.fleet.connectivity.table import MAX_BACKLOG, MAX_RTT_S
 from controller.fleet.facts import Home
 from controller.nodelink.admission import Stage
@@ -139,7 +140,8 @@ class AgentSession:
         link_manager.connectivity.link_closed(link)
         link_manager.attestation.link_closed(link)
         ended = link.end_reason
-        _log.info("link ended", extra={"node": link.node, "cause": ended.reason if ended else ""})
+        cause = VISIT_COMPLETE if link.has_completed_visit() else ended.reason if ended else ""
+        _log.info("link ended", extra={"node": link.node, "cause": cause})
 
     # Handshake.
 

@@ -183,9 +183,11 @@ class Link:
             self._dialled_at_s, self._opened_s, self._hello_sent = now_s, now_s, False
             self._challenge = None
             return [Dial(self.address)]
-        if now_s > self._silent_at_s:
-            return self.leave(Trigger.SILENCE, "the controller did not answer in time", now_s)
-        return []
+        if now_s <= self._silent_at_s:
+            return []
+        if self.state is LinkState.CUSTODY:
+            return self.leave(Trigger.SILENCE, "the relay has no link to its controller", now_s)
+        return self.leave(Trigger.SILENCE, "the controller did not answer in time", now_s)
 
     def receive(self, frame: nodelink_pb2.ConnectResponse, now_s: float) -> list[Effect]:
         """Process a frame that `souverix.node.link.authentication` has opened. Returns its effects, in their order.
@@ -470,4 +472,6 @@ def parse_goodbye(goodbye: nodelink_pb2.LinkGoodbye) -> tuple[str, float | None]
     known = goodbye.reason in nodelink_pb2.LinkEnd.values()
     reason = nodelink_pb2.LinkEnd.Name(goodbye.reason) if known else str(goodbye.reason)
     retry_after_s = span_s(goodbye.retry_after) if goodbye.HasField("retry_after") else None
+    if goodbye.reason == nodelink_pb2.LINK_END_UNSPECIFIED and goodbye.message:
+        return goodbye.message, retry_after_s
     return f"{reason} {goodbye.message}".rstrip(), retry_after_s

@@ -177,7 +177,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
         back = self._controller_back
         if not self._stores_for(hello):
             yield _goodbye(
-                "the relay has lost its controller, and cannot store reports of this node"
+                "the relay has no link to its controller, and cannot store reports of this node"
             )
             return
         self._log.info("store_and_forward_started", of=hello.node, backlog=hello.backlog_reports)

@@ -184,7 +184,11 @@ def test_a_relay_that_offers_custody_gets_one_batch_and_cannot_hold_the_node() -
         return link
 
     link = offered()
-    assert left(link, link.tick(DEFAULT_SILENCE_LIMIT_S + 0.1)) is Trigger.SILENCE
+    effects = link.tick(DEFAULT_SILENCE_LIMIT_S + 0.1)
+    assert left(link, effects) is Trigger.SILENCE
+    assert effects == [
+        LinkClosed(link.address, Trigger.SILENCE, "the relay has no link to its controller", False)
+    ]
     for again in (frame(custody_offer={}), frame(heartbeat_ack={})):
         link = offered()
         assert left(link, link.receive(again, 1.0)) is Trigger.PROTOCOL_BROKEN
@@ -207,6 +211,12 @@ def test_a_frame_of_a_kind_from_the_future_is_passed_over() -> None:
     link = linked()
     link.receive(frame(), 1.0)
     assert link.state is LinkState.LINKED
+
+
+def test_a_goodbye_without_a_reason_is_told_by_its_message() -> None:
+    link = linked()
+    effects = link.receive(frame(goodbye={"message": "the relay stops"}), 0.0)
+    assert effects == [LinkClosed(link.address, Trigger.SENT_AWAY, "the relay stops", True)]
 
 
 def test_a_goodbye_is_heard_under_any_fence_and_its_patience_honoured() -> None:
