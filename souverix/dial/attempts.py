@@ -32,6 +32,9 @@ NO_TLS = "it does not use TLS"
 #: How gRPC and `http.client` report the status with which a proxy refuses.
 _PROXY_STATUS = re.compile(r"(?:proxy returned response code|Tunnel connection failed:) (\d{3})")
 
+#: What gRPC puts before the cause of a failed connection: a status and the address, which the caller names itself.
+_GRPC_PREFIX = re.compile(r"^[A-Z_]+: ipv[46]:\S+: (?:Failed to connect to remote host: )?")
+
 
 class Tls(Protocol):
     """A client's side of TLS."""
@@ -197,10 +200,11 @@ def _fetch_certificate(route: Route, timeout_s: float) -> bytes:
 def _explained(cause: str) -> str:
     status = _PROXY_STATUS.search(cause)
     if status is None:
-        return cause
+        return _GRPC_PREFIX.sub("", cause)
     advice = {
         "403": ": it must allow CONNECT to this host and port",
         "407": ": give USER:PASSWORD@ in https_proxy, or correct them",
+        "502": ": it does not reach this host and port",
     }
     return f"the proxy refuses with status {status[1]}{advice.get(status[1], '')}"
 

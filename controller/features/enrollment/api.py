@@ -63,6 +63,8 @@ class _IssuerMethods(ResourceMethods[M]):
                     f"machines of {domain} are enrolled by the controller that holds its certificate authority "
                     f"([authority] in its configuration), and this one, of {self._own_domain}, does not",
                     domain=domain,
+                    next_step=f"ask the controller of {domain}, which needs [authority]. A controller above forwards "
+                    "the call only while their link is open, and so not between periodic syncs",
                 )
             self._issuer.authority()
             decide(context)

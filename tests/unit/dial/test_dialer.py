@@ -169,6 +169,12 @@ async def test_a_direct_path_that_works_is_kept_and_plain_text_never_goes_to_a_p
         assert proxy.asked == []
 
 
+async def test_a_refused_connection_is_told_in_few_words(hub: Hub) -> None:
+    address = hub.at("127.0.0.9")
+    with pytest.raises(Unreachable, match=f"^{address}: (connect: )?Connection refused"):
+        await Dialer(environment={}).open([address], hub.tls)
+
+
 @pytest.mark.parametrize(
     ("password", "advice"),
     [("secret-2", "407: give USER:PASSWORD@"), ("secret-1", "403: it must allow CONNECT")],
