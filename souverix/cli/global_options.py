@@ -85,8 +85,8 @@ _GLOBAL_OPTIONS = {
     " is used.",
     "--server-name NAME": "DNS name that the server must prove, such as region-a.global.fleet.example. Default: the"
     " host in --server.",
-    "--timeout DURATION": "Longest wait for one answer, such as 30s. Watches, waits and verifications have no such"
-    " limit. Default: 10s.",
+    "--timeout DURATION": "Longest wait until an answer begins, such as 30s. What a slow link needs is added. Watches,"
+    " waits and verifications have no such limit. Default: 10s.",
     "--traceparent CONTEXT": 'The trace to which the calls belong, as a W3C traceparent. "new" starts a trace and'
     " prints its id. Default: none.",
     "--otlp-endpoint URL": "Where to send a span for this run, the first one of its trace, such as"

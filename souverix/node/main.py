@@ -53,7 +53,7 @@ node_options = combined(
     ),
     option(
         "--controller HOST:PORT[,…]",
-        "Replicas of the controller, tried in turn. Loopback only, until TLS. May be repeated.",
+        "Replicas of the controller, or relays, tried in turn. Without --tls loopback only. May be repeated.",
         "controllers",
         multiple=True,
         callback=split_addresses,

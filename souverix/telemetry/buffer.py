@@ -24,7 +24,7 @@ MAX_MEMORY_BYTES = 1024 * 1024
 #: A file takes whole blocks of the disk.
 BLOCK_BYTES = 4096
 
-#: Pauses after a failed export. They double, and a receiver that is back is found within half a minute.
+#: Pauses after a failed export. They double. gRPC pauses too, so a receiver that is back is found within a minute.
 INITIAL_PAUSE_S = 0.5
 MAX_PAUSE_S = 30.0
 

@@ -137,7 +137,7 @@ _issue_options = combined(
     options.target_options,
     option(
         "--at-most-once",
-        "Never send the command twice. Default: send it again until the node answers.",
+        "Never send the command twice. Default: send it over each new link until the node has it.",
         "semantics",
         flag_value="AT_MOST_ONCE",
     ),
