@@ -141,6 +141,8 @@ class CertificateAuthenticator:
 
     def of_certificate(self, leaf: bytes) -> ClientIdentity:
         """Returns the identity in a PEM certificate, without proof of the private key. Raises `ClientRefused`."""
+        if leaf in self._verified:
+            return self._admit(leaf)
         try:
             # Normalised, so that extra text in the PEM does not create further cache entries.
             leaf = to_pem(parse_pem(leaf, limit=1))
