@@ -128,7 +128,7 @@ async def test_a_caller_replaces_its_own_hello_but_not_that_of_another() -> None
 @pytest.mark.usefixtures("held_for_ever")
 async def test_an_agent_of_an_earlier_release_is_answered_before_it_gives_up() -> None:
     admission = admission_of(nodes=10_000)
-    await occupy(admission.places)
+    holders = await occupy(admission.places)
     patient = hello(admission, "patient")
     earlier = [hello(admission, f"n{number}", timeout_s=None) for number in range(100)]
     async with asyncio.timeout(5):
@@ -138,6 +138,8 @@ async def test_an_agent_of_an_earlier_release_is_answered_before_it_gives_up() -
     retries_s = sorted(each.retry_after_s - MIN_RETRY_S for each in busy)
     assert 0 <= retries_s[0] < 10_000 / RETURNS_PER_S / 2 < retries_s[-1] <= 10_000 / RETURNS_PER_S
     assert not patient.done()
+    holders[0].end.set()
+    await patient
 
 
 async def test_only_in_a_storm_a_hello_whose_agent_is_about_to_give_up_gets_no_challenge() -> None:
