@@ -38,6 +38,10 @@ SMALL_FRAME_BYTES = 512
 #: Reports come out a tenth smaller than at zstd's default of 3. Higher levels gain little, and are slower than the log.
 COMPRESSION_LEVEL = 6
 
+#: Most by which a frame may expand, so that a peer cannot cause much work with few bytes. A frame that shrinks more is
+#: padded.
+MAX_EXPANSION = 64
+
 #: Most by which two monotonic clocks run apart: each may be slewed by 500 ppm.
 MAX_DRIFT = 0.001
 
@@ -187,8 +191,7 @@ class Transport:
     def _add_fragment(self, queue: deque[_Waiting], packet: sync_pb2.Packet) -> int:
         waiting = queue[0]
         if waiting.fragmenter is None:
-            compressed = zstandard.compress(waiting.frame.SerializeToString(), COMPRESSION_LEVEL)
-            waiting.fragmenter = Fragmenter(compressed)
+            waiting.fragmenter = Fragmenter(_compress(waiting.frame.SerializeToString()))
             waiting.fragmenter.resume(self._peer_holds)
             self._peer_holds.pop(waiting.fragmenter.digest, None)
         fragment = waiting.fragmenter.take(self.path.fragment_bytes)
@@ -242,10 +245,14 @@ def _priority(frame: sync_pb2.Frame, size_bytes: int, is_backlog: bool) -> Prior
     return Priority.LARGE_WRITE if is_large_write else Priority.MESSAGE
 
 
+def _compress(plain: bytes) -> bytes:
+    compressed = zstandard.compress(plain, COMPRESSION_LEVEL)
+    return compressed.ljust(math.ceil(len(plain) / MAX_EXPANSION), b"\0")
+
+
 def _decompress(compressed: bytes) -> bytes:
     """zstd writes no more than the size in the header, so that size is checked first."""
-    if not 0 <= zstandard.frame_content_size(compressed) <= MAX_FRAME_BYTES:
-        raise PeerError(
-            f"a compressed frame must declare a size of at most {MAX_FRAME_BYTES} bytes"
-        )
-    return zstandard.decompress(compressed)
+    max_bytes = min(MAX_FRAME_BYTES, MAX_EXPANSION * len(compressed))
+    if not 0 <= zstandard.frame_content_size(compressed) <= max_bytes:
+        raise PeerError(f"a compressed frame must declare a size of at most {max_bytes} bytes")
+    return zstandard.ZstdDecompressor().decompress(compressed, allow_extra_data=True)

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from federation.errors import PeerError
 from federation.sync.link.transport import (
+    MAX_EXPANSION,
     MAX_FRAME_BYTES,
     MAX_WAITING_BYTES,
     MAX_WAITING_FRAMES,
@@ -87,18 +88,27 @@ def test_a_frame_is_continued_although_the_earlier_session_still_completes_it() 
 @pytest.mark.parametrize(
     "compressed",
     [
-        zstandard.compress(bytes(MAX_FRAME_BYTES + 1)),
+        zstandard.compress(bytes(MAX_FRAME_BYTES + 1)).ljust(MAX_FRAME_BYTES // 2, b"\0"),
+        zstandard.compress(sync_pb2.Frame(chunk={"data": bytes(100_000)}).SerializeToString()),
         zstandard.ZstdCompressor(write_content_size=False).compress(bytes(10)),
         zstandard.compress(b"\xff"),
         zstandard.compress(bytes(200))[:5] + b"\x01" + zstandard.compress(bytes(200))[6:],
         b"not zstd",
     ],
-    ids=["too large", "no size", "no frame", "more than declared", "not zstd"],
+    ids=["too large", "expands too much", "no size", "no frame", "more than declared", "not zstd"],
 )
 def test_a_bad_compressed_frame_is_refused(compressed: bytes) -> None:
     fragment = sync_pb2.FrameFragment(**Fragmenter(compressed).take(len(compressed))._asdict())
     with pytest.raises(PeerError):
         pair()[1].unpack(sync_pb2.Packet(fragment=fragment), 0)
+
+
+def test_a_frame_that_shrinks_too_much_is_padded_and_arrives() -> None:
+    (sender, receiver), frame = pair(), sync_pb2.Frame(chunk={"data": bytes(100_000)})
+    sender.put(frame)
+    (sent,) = iter(lambda: sender.next_frame(0), None)
+    assert sent.packet.fragment.total_bytes == frame.ByteSize() // MAX_EXPANSION + 1
+    assert receiver.unpack(sent.packet, 0) == [frame]
 
 
 def test_the_goodbye_does_not_wait_for_the_window_or_for_a_backlog() -> None:
