@@ -75,9 +75,13 @@ class PeerLinkRecorder:
             self._load_state(peer_links, hop, now_s)
         driver = self._links.syncing().get(hop.far)
         in_sync = driver.session.last_in_sync_ms is not None if driver is not None else None
-        contact = Contact(
-            self._links.heard_s(hop.far), in_sync, self._links.schedules.next_syncs.get(hop.far)
+        has_backlog = (
+            driver is not None
+            and driver.in_sync_period is None
+            and driver.session.heartbeats.peer_has_backlog
         )
+        next_sync = self._links.schedules.next_syncs.get(hop.far)
+        contact = Contact(self._links.heard_s(hop.far), in_sync, next_sync, has_backlog)
         limits = self._of_domain.get(hop.domain, self._default)
         return peer_links.update(hop.far, contact, limits.autonomous_after_s, now_s)
 

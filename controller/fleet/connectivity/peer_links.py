@@ -109,6 +109,8 @@ class Contact:
     in_sync: bool | None
     #: None if the link has no schedule.
     next_sync: NextSync | None = None
+    #: True while the peer says that events wait there, and has said nothing else in this session.
+    has_backlog: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,6 +140,8 @@ class _Peer:
     linked_from_s: float | None = None
     #: The next sync as last recorded.
     next_sync: NextSync | None = None
+    #: True if the backlog of an absence has not arrived, although the peer came back. It then does not count as heard.
+    is_behind: bool = False
 
 
 class PeerLinks:
@@ -193,7 +197,12 @@ def _evidence(
     link: _Peer, contact: Contact, limit_s: float, now_s: float
 ) -> tuple[PeerEvidence | None, str]:
     """Returns the evidence from the present contact, if any, and the measurement behind it."""
-    if contact.heard_s is not None:
+    if contact.in_sync is not None:
+        is_back = link.state is not PeerLinkState.UP
+        link.is_behind = is_back and contact.has_backlog and not contact.in_sync
+    elif contact.next_sync not in (None, link.next_sync):
+        link.is_behind = False  # A periodic sync was completed since the last call.
+    if contact.heard_s is not None and not link.is_behind:
         link.heard_s = contact.heard_s
     if contact.in_sync is not None:
         link.absent_from_s = None
@@ -202,7 +211,8 @@ def _evidence(
         linked_s = now_s - link.linked_from_s
         # On a busy link the two sides may rarely be in sync at the same moment. So a session that lasts counts, too.
         # A periodic sync that is complete ends at once, and is recorded then.
-        if (contact.in_sync and contact.next_sync is None) or linked_s >= limit_s:
+        has_lasted = linked_s >= limit_s and not link.is_behind
+        if (contact.in_sync and contact.next_sync is None) or has_lasted:
             return PeerEvidence.IN_SYNC, f"a session has stood for {linked_s:.1f} s"
         return None, ""
     link.linked_from_s = None

@@ -170,3 +170,30 @@ def test_a_sync_that_was_due_while_this_end_was_away_gets_its_grace_after_the_st
     links.restore(CHILD, SCHEDULED, -5900.0, 0.0, missed)
     contact = Contact(None, None, missed)
     assert [s for s in range(300) if links.update(CHILD, contact, LIMIT_S, s)] == [120]
+
+
+def draining(links: PeerLinks, now_s: float) -> PeerChange | None:
+    return links.update(CHILD, Contact(now_s, in_sync=False, has_backlog=True), LIMIT_S, now_s)
+
+
+def test_a_link_is_not_up_while_the_backlog_of_its_outage_arrives() -> None:
+    links = watched(DOWN)
+    assert [draining(links, now_s) for now_s in (100.0, 111.0, 900.0)] == [None] * 3
+    change = linked(links, 901.0, in_sync=False)
+    assert change is not None
+    assert change.state is UP
+
+
+def test_a_visit_that_leaves_a_backlog_makes_nothing_known() -> None:
+    links = watched(DOWN)
+    draining(links, 100.0)
+    for now_s in (101.0, 200.0):
+        assert links.update(CHILD, Contact(100.5, None), LIMIT_S, now_s) is None
+
+
+def test_a_periodic_sync_that_had_a_backlog_is_recorded_with_its_end() -> None:
+    links = watched(SCHEDULED)
+    draining(links, 100.0)
+    change = links.update(CHILD, Contact(100.5, None, NextSync.after(900, 100.5)), LIMIT_S, 101.0)
+    assert change is not None
+    assert (change.state, change.heard_s) == (SCHEDULED, 100.5)
