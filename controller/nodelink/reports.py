@@ -15,6 +15,7 @@ import contextlib
 import logging
 import math
 import time
+import zlib
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -31,7 +32,13 @@ from controller.nodelink.report_events import (
     draft_reports,
     newest_values,
 )
-from controller.replica.blobs import DIGEST_PATTERN, BlobStore, StoreFull
+from controller.replica.blobs import (
+    DIGEST_PATTERN,
+    MAX_CHUNK_BYTES,
+    BlobStore,
+    InvalidChunk,
+    StoreFull,
+)
 from controller.replica.journal import Journal
 from controller.replica.owners import Owned
 from controller.replica.retrying_commits import commit, wait_for_log_space
@@ -183,12 +190,13 @@ class ReportIntake:
         if wait_s := self._budgets.upload_wait_s(*at):
             self._postpone(chunk.digest, "the node has used up its budget", wait_s)
             return
+        data = _decompress(chunk) if chunk.is_zlib else chunk.data
         try:
-            await self._blobs.put(chunk.digest, chunk.data, self._link.domain)
+            await self._blobs.put(chunk.digest, data, self._link.domain)
         except StoreFull as error:
             self._postpone(chunk.digest, str(error), ASK_AGAIN_S)
             return
-        self._budgets.charge_upload(*at, len(chunk.data))
+        self._budgets.charge_upload(*at, len(data))
         self._requested.discard(chunk.digest)
         for waiting in self._waiting:
             if waiting.missing:
@@ -253,7 +261,7 @@ class ReportIntake:
         self._request(list(refused))
 
     def _request(self, digests: list[str]) -> None:
-        want = nodelink_pb2.WantValues(digests=digests)
+        want = nodelink_pb2.WantValues(digests=digests, takes_zlib=True)
         self._link.send(nodelink_pb2.ConnectResponse(want_values=want))
 
     def _ready(self) -> list[CheckedReport]:
@@ -297,3 +305,11 @@ def _check_chunks(report: nodelink_pb2.Report) -> None:
     for digest in digests:
         if not DIGEST_PATTERN.fullmatch(digest):
             raise ProtocolBroken(f"report {report.sequence} names {digest[:80]!r} as a digest")
+
+
+def _decompress(chunk: nodelink_pb2.ValueChunk) -> bytes:
+    """Stops after one byte more than the store takes, so that the store refuses a chunk that is too large."""
+    try:
+        return zlib.decompressobj().decompress(chunk.data, MAX_CHUNK_BYTES + 1)
+    except zlib.error as error:
+        raise InvalidChunk(f"chunk {chunk.digest} cannot be decompressed: {error}") from error

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+import zlib
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -342,7 +343,10 @@ class Agent:
                 if data is None:
                     self._log.error("chunk_missing", digest=send.digest)
                     return None
-                return _frame(chunk=nodelink_pb2.ValueChunk(digest=send.digest, data=data))
+                chunk = nodelink_pb2.ValueChunk(digest=send.digest, data=data)
+                if send.may_compress and len(packed := zlib.compress(data)) < len(data):
+                    chunk.data, chunk.is_zlib = packed, True
+                return _frame(chunk=chunk)
             case effects.SendLeaveRequest():
                 request = nodelink_pb2.LeaveRequest(
                     return_after=duration(send.pause_s), backlog_reports=self._backlog.waiting

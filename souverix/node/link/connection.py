@@ -22,9 +22,10 @@ from souverix.node.errors import NotAuthentic, ReplayRefused, SequenceReset, Sta
 from souverix.node.link.certificates import AgentCertificate
 from souverix.node.link.dialled_call import DialledCall
 from souverix.node.link.dialling import DialPlan
-from souverix.node.link.effects import Dial, Effect, Send, SendGoodbye, SendHeartbeat
+from souverix.node.link.effects import Dial, Effect, Send, SendGoodbye, SendHeartbeat, SendResult
 from souverix.node.link.link import MAX_MESSAGE_BYTES, Link
 from souverix.node.link.link_states import ESTABLISHED, LinkState, Trigger
+from souverix.transport.flow import SLACK_BYTES
 
 
 def channel_options(max_message_bytes: int) -> tuple[tuple[str, int], ...]:
@@ -223,12 +224,15 @@ class Connection:
                 if frame is None:
                     self.link.drop(send)
                     continue
+                overtakes = isinstance(send, SendResult) and flow.is_sending
+                if overtakes and frame.ByteSize() > SLACK_BYTES:
+                    return None
                 if not isinstance(send, SendGoodbye):
                     chunk = frame.replay_chunk
                     last = frame.report.sequence or chunk.first_sequence + len(chunk.reports) - 1
                     is_end = bool(chunk.signature)
                     self.link.sent(send, now_s, last, is_end=is_end)
-                is_urgent = isinstance(send, SendHeartbeat | SendGoodbye)
+                is_urgent = overtakes or isinstance(send, SendHeartbeat | SendGoodbye)
                 return frame if is_urgent else flow.send(frame, now_s)
         except StateUnavailable as error:
             self._leave(Trigger.OWN_FAILURE, str(error))

@@ -101,6 +101,7 @@ class SendChunk:
     """Permission: send the chunk with this digest."""
 
     digest: str
+    may_compress: bool = False
 
 
 @dataclass(frozen=True, slots=True)

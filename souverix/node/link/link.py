@@ -144,6 +144,9 @@ class Link:
         self._reports_acknowledged = 0
         self._results: deque[str] = deque()
         self._requested_chunks: deque[str] = deque()
+        self._takes_zlib = False
+        #: Whether the last frame that went through `flow` was a chunk.
+        self._sends_chunk = False
         self._leave_request: SendLeaveRequest | None = None
 
     @property
@@ -268,6 +271,7 @@ class Link:
                     )
                 self._reports_acknowledged = max(self._reports_acknowledged, sequence)
             case "want_values":
+                self._takes_zlib = frame.want_values.takes_zlib
                 self._requested_chunks = deque(
                     dict.fromkeys([*self._requested_chunks, *frame.want_values.digests])
                 )
@@ -394,7 +398,7 @@ class Link:
 
         The order is: heartbeats, the replay, attestation statements, results, reports, and the chunks that reports
         name. In the state RETURNING only heartbeats are sent, and the backlog when it is the node's turn. All but
-        heartbeats wait until `flow` has room.
+        heartbeats wait until `flow` has room, except that a small result may overtake the fragments of a chunk.
         """
         if self.state is LinkState.HANDSHAKE:
             if not self._hello_sent:
@@ -411,6 +415,8 @@ class Link:
             is_due = now_s >= self._confirm_at_s - self._path.silence_limit_s(0.0)
             nonce = self._nonce if is_due else b""
             yield SendHeartbeat(round(now_s * 1000), self.rtt_s, nonce)
+        while self._results and self._sends_chunk and self.flow.is_sending:
+            yield SendResult(self._results[0])
         if not self.flow.has_room:
             return
         if self._has_turn and self.state is LinkState.RETURNING:
@@ -423,7 +429,7 @@ class Link:
         if self.state is LinkState.LINKED and in_flight < REPORT_WINDOW:
             yield SendReport(self._reports_sent)
         while self._requested_chunks:
-            yield SendChunk(self._requested_chunks[0])
+            yield SendChunk(self._requested_chunks[0], self._takes_zlib)
         if self._leave_request is not None:
             yield self._leave_request
 
@@ -442,6 +448,8 @@ class Link:
     def sent(self, send: Send, now_s: float, report: int = 0, *, is_end: bool = False) -> None:
         """Record what was sent: the number of its last report, and whether it ends the replay."""
         self.drop(send)
+        if not self.flow.is_sending:
+            self._sends_chunk = isinstance(send, SendChunk)
         match send:
             case SendHello():
                 self._hello_sent = True

@@ -9,7 +9,16 @@ import pytest
 from souverix.agent.v1 import nodelink_pb2
 from souverix.node.clock import duration
 from souverix.node.link.dialling import DialPlan
-from souverix.node.link.effects import SendHeartbeat, SendHello, SendProof, SendReplayChunk
+from souverix.node.link.effects import (
+    Send,
+    SendChunk,
+    SendHeartbeat,
+    SendHello,
+    SendProof,
+    SendReplayChunk,
+    SendReport,
+    SendResult,
+)
 from souverix.node.link.link import CONFIRMATION_INTERVAL_S, CONFIRMATION_TIMEOUT_S, Link
 from souverix.node.link.link_states import LinkState
 from souverix.node.link.replay import CHUNK_BYTES
@@ -80,3 +89,25 @@ def test_a_batch_for_a_relay_passes_before_the_stream_is_left(
     assert isinstance(batch, SendReplayChunk)
     assert batch.max_bytes / bytes_per_s < link.deadline_s() - took_s
     assert (batch.max_bytes >= CHUNK_BYTES) == (took_s < 1)
+
+
+@pytest.mark.parametrize(
+    ("large", "overtaking"), [(SendChunk("d"), SendResult("c")), (SendReport(0), None)]
+)
+def test_a_result_overtakes_a_chunk_but_no_report(large: Send, overtaking: Send | None) -> None:
+    link = dialled()
+    link.receive(frame(welcome={"resumption": {}}), 0.0)
+    link.receive(frame(want_values={"digests": ["d"]}), 0.0)
+    link.sent(large, 0.0)
+    link.flow.send(nodelink_pb2.ConnectRequest(chunk={"data": bytes(100_000)}), 0.0)
+    link.sent(SendHeartbeat(0, None), 0.0)
+    link.result_ready("c")
+    assert next(link.sendable(0.0), None) == overtaking
+
+
+@pytest.mark.parametrize("takes_zlib", [False, True])
+def test_a_chunk_is_compressed_only_for_a_controller_that_takes_it(takes_zlib: bool) -> None:
+    link = welcomed_after(0.0)
+    link.receive(frame(want_values={"digests": ["d"], "takes_zlib": takes_zlib}), 0.0)
+    chunks = (send for send in link.sendable(0.0) if isinstance(send, SendChunk))
+    assert next(chunks).may_compress == takes_zlib

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import zlib
 from typing import Any
 from unittest.mock import patch
 
@@ -253,6 +254,33 @@ async def test_a_chunk_that_is_not_what_it_says_ends_the_link(served: Controller
     end = await agent.hear("goodbye")
     assert end.goodbye.reason == PROTOCOL_ERROR
     assert "another digest" in end.goodbye.message
+
+
+async def test_a_compressed_chunk_is_stored_plain(served: Controller) -> None:
+    agent, _ = await linked(served)
+    digest = sha256_digest(CHUNKS[0])
+    await agent.report(1, inventory=inventory(CHUNKS[0]))
+    assert (await agent.hear("want_values")).want_values.takes_zlib
+    await agent.say(chunk={"digest": digest, "data": zlib.compress(CHUNKS[0]), "is_zlib": True})
+    await agent.hear("report_ack")
+    assert await served.host.node_links.link_manager.blobs.get(digest) == CHUNKS[0]
+
+
+@pytest.mark.parametrize(
+    ("data", "cause"),
+    [(zlib.compress(bytes(1_000_000)), str(256 * 1024 + 1)), (b"plain", "cannot be decompressed")],
+    ids=["too large", "not zlib"],
+)
+async def test_a_bad_compressed_chunk_ends_the_link(
+    served: Controller, data: bytes, cause: str
+) -> None:
+    agent, _ = await linked(served)
+    await agent.report(1, inventory=inventory(*CHUNKS))
+    await agent.hear("want_values")
+    await agent.say(chunk={"digest": sha256_digest(CHUNKS[0]), "data": data, "is_zlib": True})
+    end = await agent.hear("goodbye")
+    assert end.goodbye.reason == PROTOCOL_ERROR
+    assert cause in end.goodbye.message
 
 
 async def test_a_chunk_nobody_asked_for_is_dropped(served: Controller) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
+import zlib
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -54,7 +55,7 @@ class LargeHost(SyntheticHost):
     """A host whose list of packages takes over half a minute at 32 kbit/s."""
 
     def packages(self) -> Packages:
-        return Packages((), tuple(PythonPackage(noise(200, n), "1") for n in range(150)))
+        return Packages((), tuple(PythonPackage(noise(200, n), "1") for n in range(600)))
 
 
 @dataclass
@@ -179,14 +180,14 @@ async def test_frames_larger_than_what_passes_between_two_cuts_arrive(
         site.start_agent("n1", LargeHost, reports)
         await site.until(lambda: site.inventory("n1"), cut_every_s)
         inventory = site.inventory("n1")
-        assert (
-            await site.served.host.node_links.link_manager.blobs.missing(chunks_of(inventory)) == []
-        )
+        blobs = site.served.host.node_links.link_manager.blobs
+        assert await blobs.missing(chunks_of(inventory)) == []
         assert AUTONOMOUS not in site.modes["n1"]
         await site.configure("n1", 60_000, cut_every_s)
         await site.until(lambda: site.reported_text("n1") == noise(60_000, 60_000), cut_every_s)
         new_bytes = sum(each.ByteSize() for each in reports) + 2 * 60_000
-        new_bytes += sum(blob.size_bytes for blob in inventory.blobs)
+        for digest in chunks_of(inventory):
+            new_bytes += len(zlib.compress(await blobs.get(digest) or b""))
         assert site.line.calls > 1
         assert new_bytes >= 0.7 * site.line.sent_bytes
         true, false = (LIVE, DELAYED) if speed is THIN else (DELAYED, LIVE)
@@ -207,6 +208,17 @@ async def test_no_link_ends_when_the_rate_drops(tmp_path: Path, place: str) -> N
         await asyncio.gather(*(site.configure("n1", 61_000 + n * 2) for n in range(3)))
         await site.served.clock.advance(seconds=120)
         assert [link.end_reason for link in links] == [None] * len(nodes)
+
+
+@pytest.mark.parametrize("place", PLACES)
+async def test_a_result_does_not_wait_for_the_first_inventory(tmp_path: Path, place: str) -> None:
+    async with site_with(tmp_path, place, THIN) as site:
+        await site.served.clock.advance(seconds=10)  # The relay connects.
+        site.start_agent("n1", LargeHost)
+        await site.until(lambda: site.line.sent_bytes > 15_000)
+        await site.configure("n1", 100)
+        assert site.line.sent_bytes < 60_000, "the first chunk was still on its way"
+        await site.until(lambda: site.inventory("n1"))
 
 
 async def test_one_nodes_large_frames_do_not_hold_up_the_others_of_its_relay(
