@@ -26,7 +26,7 @@ from souverix.agent.v1 import (
 from souverix.node.clock import Clock, duration, first_done, first_set
 from souverix.node.errors import StateUnavailable
 from souverix.node.link.certificates import AgentCertificate
-from souverix.node.link.dialling import DialPlan
+from souverix.node.link.dialling import MAX_PAUSE_S, MAX_SPREAD_S, DialPlan
 from souverix.node.link.joining import CALL_TIMEOUT_S, DETAILS
 from souverix.node.link.link import HANDSHAKE_TIMEOUT_S
 from souverix.node.logs import EventLog
@@ -37,6 +37,12 @@ from souverix.trust.agent_proofs import MAX_CUSTODY_REPORTS
 
 UNAVAILABLE_RETRY_S = 1.0
 """When an agent should try again that cannot be served now. The relay's own stream is usually back within seconds."""
+
+OUTAGE_SHARE = 0.2
+"""Share of an outage so far for which agents are sent away, up to the relay's own longest pause between two dials."""
+
+MAX_REDIALS_PER_S = 200
+"""Rate at which agents come back that were sent away during an outage. Each costs a TLS handshake."""
 
 REFUSED_RETRY_S = 30.0
 """When an agent should try again whose certificate belongs to another node. A person must act first."""
@@ -91,6 +97,8 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
         self._queued: set[tuple[str, str]] = set()
         self._overtaken: set[tuple[str, str]] = set()
         self._forwarding: asyncio.Task[None] | None = None
+        #: When the session with the controller last began or ended, and the last turn that an agent got to dial again.
+        self._changed_s = self._last_turn_s = clock.monotonic_s()
 
     async def run(self) -> None:
         """Writes received batches until cancelled."""
@@ -177,7 +185,8 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
         back = self._controller_back
         if not self._stores_for(hello):
             yield _goodbye(
-                "the relay has no link to its controller, and cannot store reports of this node"
+                "the relay has no link to its controller, and cannot store reports of this node",
+                self._next_pause_s(),
             )
             return
         self._log.info("store_and_forward_started", of=hello.node, backlog=hello.backlog_reports)
@@ -185,6 +194,14 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
         await first_done(self._receive_batches(hello, requests), back.wait())
         away = "the relay stores no more reports of this node"
         yield _goodbye("the controller is back" if back.is_set() else away, retry_after_s=0)
+
+    def _next_pause_s(self) -> float:
+        """Returns the pause for one more agent. It grows with the outage, and with the number of agents that wait."""
+        now_s = self._clock.monotonic_s()
+        turn_s = max(self._last_turn_s, now_s) + 1 / MAX_REDIALS_PER_S
+        self._last_turn_s = min(turn_s, now_s + MAX_SPREAD_S)
+        for_outage_s = min(OUTAGE_SHARE * (now_s - self._changed_s), MAX_PAUSE_S)
+        return max(UNAVAILABLE_RETRY_S, for_outage_s, self._last_turn_s - now_s)
 
     def _stores_for(self, hello: nodelink_pb2.AgentHello) -> bool:
         """Whether the agent has reports, and has met no other master since the last welcome that came through here."""
@@ -230,6 +247,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
 
     def _changed(self) -> None:
         """Called when the session with the controller began or ended."""
+        self._changed_s = self._clock.monotonic_s()
         if self._forwarding is not None:
             self._forwarding.cancel()
             self._forwarding = None

@@ -71,6 +71,7 @@ class Upstream:
         self._wake = asyncio.Event()
         self._room = asyncio.Event()
         self._flow = new_flow()
+        self._was_linked = False
         self._pending_acks: dict[tuple[str, str], asyncio.Future[relay_pb2.DepositAck | None]] = {}
 
     async def wait_for_room(self) -> None:
@@ -105,9 +106,12 @@ class Upstream:
             await first_set(stop, timeout_s=max(0.0, next_dial.not_before_s - self._now_s()))
             if stop.is_set():
                 return
-            start_s = self._now_s()
+            start_s, self._was_linked = self._now_s(), False
             cause, retry_after_s = await self._stream(next_dial.addresses, stop)
-            self._log.info("upstream_lost", controller=self.plan.address, cause=cause)
+            if self._was_linked:
+                self._log.info("upstream_lost", controller=self.plan.address, cause=cause)
+            elif not stop.is_set():
+                self._log.info("upstream_dial_failed", controller=self.plan.address, cause=cause)
             now_s = self._now_s()
             steady = now_s - start_s >= STEADY_LINK_S
             self.plan.ended(self.plan.address, now_s, steady=steady, retry_after_s=retry_after_s)
@@ -160,7 +164,7 @@ class Upstream:
         now_s = self._now_s()
         flow.path.note_round_trip(now_s - sent_s, now_s)
         session = RelaySession(first.welcome, now_s, self._wake.set, flow)
-        self.session = session
+        self.session, self._was_linked = session, True
         self._log.info("upstream_linked", controller=route.address)
         self.changed()
         return await first_done(

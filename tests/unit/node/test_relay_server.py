@@ -11,7 +11,7 @@ import pytest
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
 from souverix.node.clock import Clock, duration
 from souverix.node.link.dialling import DialPlan
-from souverix.node.relay.server import RelayServer
+from souverix.node.relay.server import MAX_REDIALS_PER_S, RelayServer
 from souverix.node.relay.session import RelaySession, Response
 from souverix.node.relay.store import VERSIONS, RelayStore
 from souverix.node.storage.statedir import open_database
@@ -32,10 +32,17 @@ def session() -> RelaySession:
 
 
 @pytest.fixture
-def relay(tmp_path: Path, session: RelaySession) -> Iterator[RelayServer]:
+def times_s() -> list[float]:
+    """The relay's clock shows the last of these."""
+    return [0.0]
+
+
+@pytest.fixture
+def relay(tmp_path: Path, session: RelaySession, times_s: list[float]) -> Iterator[RelayServer]:
     database = open_database(tmp_path / "relay.db", VERSIONS, "reports")
     plan = DialPlan(["controller:1"], lambda: 0.5)
-    server = RelayServer("relay-1", plan, RelayStore(database, "relay-1"), Clock(), None)
+    clock = Clock(monotonic_s=lambda: times_s[-1])
+    server = RelayServer("relay-1", plan, RelayStore(database, "relay-1"), clock, None)
     server.upstream.session = session
     yield server
     database.close()
@@ -90,3 +97,24 @@ async def test_an_agent_that_was_sent_away_does_not_speak_for_the_next_node_with
     assert list(session.messages(0.0)) == []
     await refused.leave()
     await newcomer.leave()
+
+
+async def pause_s(relay: RelayServer) -> float:
+    """Returns for how long the next agent is sent away."""
+    agent = Agent(relay, "node")
+    answer = await agent.first
+    await agent.leave()
+    assert answer is not None
+    return float(answer.goodbye.retry_after.ToMilliseconds() / 1000)
+
+
+async def test_agents_pause_longer_in_a_long_outage_and_in_a_large_site(
+    relay: RelayServer, times_s: list[float]
+) -> None:
+    relay.upstream.session = None
+    for outage_s, expected_s in ((0.0, 1), (4.0, 1), (30.0, 6), (3600.0, 10)):
+        times_s.append(outage_s)
+        assert await pause_s(relay) == pytest.approx(expected_s, abs=0.01)
+    relay.upstream.changed()
+    pauses_s = [await pause_s(relay) for _ in range(3 * MAX_REDIALS_PER_S)]
+    assert (pauses_s[0], pauses_s[-1]) == pytest.approx((1, 3), abs=0.02)
