@@ -5,7 +5,8 @@ Conditions are replaced by source: a check of a node, a conflict, or all links. 
 nodes there are, and readers look only at items. Little is stored for each condition, so that a million nodes with
 problems fit into memory.
 
-While a relay is away, the nodes that are away behind it have no items. The relay's item counts them.
+While a relay is away, the nodes that are away behind it have no items. The relay's item counts them, and is at least as
+severe as each of them.
 """
 
 from __future__ import annotations
@@ -321,16 +322,20 @@ class AttentionQueue:
         bucket = self._buckets[bucket_key]
         if len(bucket.members) > self._group_above:
             bucket.group()
-            behind = sum(
-                len(self._causes_behind(Cause(*bucket_key, relay)))
+            behind = [
+                severity
                 for domain, relay in self._behind
                 if domain == bucket_key[1] and relay in bucket.members
-            )
+                for severity in self._severities_behind(Cause(*bucket_key, relay))
+            ]
             yield _group(bucket_key, bucket, behind)
             return
         for member in bucket.members.values():
             if member.condition is not None:
-                yield _single(member.condition, len(self._causes_behind(member.condition.cause)))
+                yield _single(member.condition, self._severities_behind(member.condition.cause))
+
+    def _severities_behind(self, cause: Cause) -> list[int]:
+        return [self._relayed[behind].severity for behind in self._causes_behind(cause)]
 
     def _describe_members(self, bucket_key: tuple[AttentionKind, str], limit: float) -> int:
         """Gives at most `limit` members their texts. Returns how many had none."""
@@ -355,35 +360,36 @@ def _as_first_seen(cause: Cause, since_ms: int, bucket: _Bucket) -> int:
     return since_ms if member is None else min(member.since_ms, since_ms)
 
 
-def _single(condition: Condition, behind: int) -> Item:
-    """`behind` is the number of nodes that are away behind the subject."""
+def _single(condition: Condition, behind: Sequence[int]) -> Item:
+    """`behind` has the severities of the nodes that are away behind the subject."""
     if behind:
         relay = condition.subject.partition("/")[2]
         condition = replace(
             condition,
-            message=f"{condition.message}; {counted(behind, 'node')} behind this relay cannot be reached",
+            message=f"{condition.message}; {counted(len(behind), 'node')} behind this relay cannot be reached",
             next_step=f"souverixctl get nodes --domain {condition.domain} --filter relay={relay}",
-            nodes=condition.nodes + behind,
+            nodes=condition.nodes + len(behind),
+            severity=Severity(max(condition.severity, *behind)),
         )
     content = {each.name: getattr(condition, each.name) for each in fields(Condition)}
     return Item(**content, id=item_id(condition.cause))
 
 
-def _group(bucket_key: tuple[AttentionKind, str], bucket: _Bucket, behind: int) -> Item:
+def _group(bucket_key: tuple[AttentionKind, str], bucket: _Bucket, behind: Sequence[int]) -> Item:
     kind, domain = bucket_key
     cause = Cause(kind, domain, f"domains/{domain}")
     oldest = bucket.oldest(EXAMPLES)
     since_ms = oldest[0][0]
     count = len(bucket.members)
     since = datetime.fromtimestamp(since_ms // 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-    more = f"; {counted(behind, 'more node')} behind them cannot be reached" if behind else ""
+    more = f"; {counted(len(behind), 'more node')} behind them cannot be reached" if behind else ""
     return Item(
         *cause,
-        bucket.severity,
+        Severity(max([bucket.severity, *behind])),
         since_ms,
         f"{kind.group.format(count=count, domain=domain)}, the first since {since}{more}",
         f"souverixctl {kind.group_step.format(domain=domain)}",
-        nodes=count + behind,
+        nodes=count + len(behind),
         id=item_id(cause),
         examples=tuple(subject for _, subject in oldest),
     )

@@ -274,3 +274,14 @@ def test_each_node_that_is_away_counts_once_whatever_came_before(
     fresh = queue_of(current, group_above)
     put(fresh, *current.values())
     assert set(queue.items()) == set(fresh.items())
+
+
+@pytest.mark.parametrize("group_above", [1, 20])
+def test_a_relay_is_as_severe_as_the_nodes_behind_it(group_above: int) -> None:
+    urgent = replace(away(1, 0), severity=Severity.HIGH)
+    current = {each.subject: each for each in (away(0), urgent, away(2, 0), away(3))}
+    queue = queue_of(current, group_above)
+    put(queue, *current.values())
+    assert [item.severity for item in queue.items() if item.nodes > 1] == [Severity.HIGH]
+    put(queue, away(1, 0))
+    assert {item.severity for item in queue.items()} == {Severity.LOW}
