@@ -123,7 +123,8 @@ class Buffer:
             with self._changed:
                 if self._is_closed:
                     return
-                self._note(failure)
+                if failure is not None:
+                    self._note(failure)
                 if not failure and request in self._waiting:
                     self._remove(request)
                 self._changed.notify_all()
@@ -137,8 +138,8 @@ class Buffer:
             self._changed.wait_for(lambda: self._waiting or self._is_closed)
             return None if self._is_closed else self._waiting[0]
 
-    def _export(self, request: _Request) -> str:
-        """Returns why the request must be sent again; empty if it is done with."""
+    def _export(self, request: _Request) -> str | None:
+        """Returns why the request must be sent again; empty if the receiver has answered, None if it is unreadable."""
         content = request.content
         try:
             self._send(
@@ -148,6 +149,7 @@ class Buffer:
             return str(error)
         except (RequestRejected, OSError, zlib.error) as error:
             _log.warning("dropped telemetry", extra={"signal": self._signal, "cause": str(error)})
+            return "" if isinstance(error, RequestRejected) else None
         return ""
 
     def _note(self, failure: str) -> None:

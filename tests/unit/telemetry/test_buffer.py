@@ -72,6 +72,20 @@ def test_a_rejected_or_damaged_request_holds_up_no_other(tmp_path: Path) -> None
     assert receiver.drain(waiting) == [b"good"]
 
 
+def test_a_damaged_file_does_not_end_an_outage(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO", buffer.__name__)
+    waiting = Buffer("spans", Receiver().send, tmp_path, 10 * BLOCK_BYTES)
+    waiting.put(b"first")
+    wait_until(lambda: "receiver unavailable" in caplog.text, "the outage")
+    (path,) = tmp_path.iterdir()
+    path.write_bytes(b"torn")
+    wait_until(lambda: not path.exists(), "the file is dropped")
+    waiting.close(WAIT_S)
+    assert "available again" not in caplog.text
+
+
 def test_what_the_disk_does_not_take_waits_in_bounded_memory(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     receiver = Receiver()
