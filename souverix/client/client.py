@@ -283,7 +283,7 @@ class AsyncClient:
                 if not await self._pause(refused, rounds, failed_s, end_s):
                     break
         if unreachable is not None and not unreachable.timed_out:
-            advice = await self._connections.advice(time.monotonic() - began_s)
+            advice = await self._connections.advice(unreachable, time.monotonic() - began_s)
             refused.next_step = advice or refused.next_step
         if request_id and ambiguous is not None:
             refused = ambiguous

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 import grpc
 
 from souverix.client.contexts import DEFAULT_TIMEOUT_S, Context
-from souverix.dial.attempts import NO_TLS
+from souverix.dial.attempts import DENIED_BY_PROXY, NO_TLS
 from souverix.dial.dialer import Connection, Dialer, Unreachable
 
 # A page of 1000 nodes with their inventories is a few MiB.
@@ -98,11 +98,13 @@ class Connections:
         while self._calls:
             await self._calls.popitem()[0].close()
 
-    async def advice(self, took_s: float) -> str:
+    async def advice(self, failure: Unreachable, took_s: float) -> str:
         """Returns advice after connecting has failed in `took_s`, or "".
 
         To find out what listens there, it makes one TLS handshake without certificate checks, and sends no data.
         """
+        if any(cause.startswith(DENIED_BY_PROXY) for cause in failure.causes.values()):
+            return "correct https_proxy or the proxy's rules; no_proxy names the hosts that need no proxy"
         try:
             async with Dialer(is_blocking=self._is_blocking) as dialer:
                 timeout_s = PROBE_TIMEOUT_S + 2 * took_s

@@ -29,6 +29,9 @@ _NO_TLS = {"WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LO
 #: What is said of a listener that answers, but not with TLS.
 NO_TLS = "it does not use TLS"
 
+#: How a cause begins if a proxy refuses by its own rules, and has not tried the address.
+DENIED_BY_PROXY = ("the proxy refuses with status 403", "the proxy refuses with status 407")
+
 #: How gRPC and `http.client` report the status with which a proxy refuses.
 _PROXY_STATUS = re.compile(r"(?:proxy returned response code|Tunnel connection failed:) (\d{3})")
 
