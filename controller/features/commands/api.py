@@ -69,7 +69,9 @@ class CommandService(Part):
         nodes_by_domain = issued or await self._resolved(request.targets)
         now_ms = wall_clock_ms()
         forecaster = Forecaster(self._replica, now_ms)
-        latest_ms = max(forecaster.latest_ms(*each) for each in nodes_by_domain.items())
+        latest_ms = max(
+            forecaster.latest_ms(*each, request.semantics) for each in nodes_by_domain.items()
+        )
         facts = facts_of(
             request,
             command_id,

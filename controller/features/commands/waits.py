@@ -19,6 +19,11 @@ from federation.events.aspects import LINK_STATE
 from souverix.formatting import format_exact_duration
 from souverix.v1 import command_pb2
 
+#: Longest waits for a schedule that lengthen the default ttl, in milliseconds. One expiry holds for all targets, and a
+#: node chooses its own interval. The first covers daily visits. A command that must not run twice should not run late.
+MAX_DEFAULT_WAIT_MS = 25 * 3_600_000
+MAX_AT_MOST_ONCE_WAIT_MS = 3_600_000
+
 
 class _Arrival(NamedTuple):
     """When a command should reach some nodes, in milliseconds since the epoch. `last` is its last scheduled link."""
@@ -39,14 +44,18 @@ class Forecaster:
         # The last known modes count here, so no domain is given as unreachable.
         self._snapshot = Snapshot(replica.nodes.columns, self._freshness.now_ms, {})
 
-    def latest_ms(self, domain: str, nodes: Sequence[str]) -> int:
+    def latest_ms(self, domain: str, nodes: Sequence[str], semantics: int) -> int:
         """Returns when the last of some nodes gets the command if links are late but not overdue, in milliseconds since
-        the epoch. It is the time of issue if no schedule is in the way.
+        the epoch. It is the time of issue if no schedule is in the way. Nodes that are expected later than a default
+        ttl may wait do not count.
         """
+        is_once = semantics == command_pb2.DELIVERY_SEMANTICS_AT_MOST_ONCE
+        max_wait_ms = MAX_AT_MOST_ONCE_WAIT_MS if is_once else MAX_DEFAULT_WAIT_MS
         return max(
             (
-                each.time_ms + int(grace_s(each.last.interval_ms / 1000) * 1000)
+                each.time_ms + int(grace_s(min(each.last.interval_ms, max_wait_ms) / 1000) * 1000)
                 for each in self._arrivals(domain, nodes)
+                if each.time_ms - self._issue_ms <= max_wait_ms
             ),
             default=self._issue_ms,
         )

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import math
 
-from souverix.cli.output.times import format_time_with_age
+from souverix.cli.output.times import format_time
 from souverix.cli.results import due
 from souverix.cli.session import Session
-from souverix.formatting import counted, format_exact_duration
+from souverix.formatting import counted, format_exact_duration, format_whole_duration
 from souverix.v1 import command_pb2
 
 #: Most causes that are shown. Those that need action come first.
@@ -35,14 +35,15 @@ def note_waits(session: Session, command: command_pb2.Command) -> None:
     waits = sorted(
         command.waits, key=lambda each: (not each.expires_first, each.HasField("delivery_time"))
     )
-    expires = f"expires {format_time_with_age(command.expire_time)}"
+    ttl_ms = command.expire_time.ToMilliseconds() - command.issue_time.ToMilliseconds()
+    expires = f"lives for {format_whole_duration(ttl_ms / 1000)}, until {format_time(command.expire_time)}"
     for wait in waits[:SHOWN_WAITS]:
         if wait.expires_first:
             needed_s = wait.delivery_time.seconds - command.issue_time.seconds + TTL_MARGIN_S
             ttl = format_exact_duration(math.ceil(needed_s / 60) * 60)
             session.output.warn(
                 f"the command will expire unsent for {wait_text(wait)}, but it {expires}. Issue it again for these "
-                f"nodes without --ttl, or with --ttl {ttl}"
+                f"nodes with --ttl {ttl}"
             )
         elif wait.HasField("delivery_time"):
             session.output.note(f"waiting for {wait_text(wait)}; it {expires}")

@@ -143,7 +143,8 @@ _issue_options = combined(
     ),
     option(
         "--ttl DURATION",
-        "When the command expires; at most 30d. Default: 5m, after the next sync or visit if targets wait for one.",
+        "When the command expires; at most 30d. Default: 5m, after the syncs and visits that targets wait for in the"
+        " next 25h (1h with --at-most-once).",
         type=parse_duration,
     ),
     option(

@@ -175,3 +175,24 @@ async def test_an_absurd_schedule_from_below_breaks_no_command(
     await until(lambda: top.body(*key) == link, "the record")
     (wait,) = (await issue(top)).waits
     assert 0 < wait.delivery_time.ToMilliseconds() <= wait.result_time.ToMilliseconds()
+
+
+@pytest.mark.parametrize(
+    ("hours", "semantics", "is_reached"),
+    [(24, "AT_LEAST_ONCE", True), (24, "AT_MOST_ONCE", False), (720, "AT_LEAST_ONCE", False)],
+)
+async def test_a_long_interval_gives_a_warning_instead_of_a_long_default_ttl(
+    tree: Tree, hours: int, semantics: str, is_reached: bool
+) -> None:
+    top, area, region = tree.places.values()
+    key = Key("region", f"controllers/{region.name}", PEER_LINK)
+    link = facts_pb2.PeerLink(
+        state=facts_pb2.PEER_LINK_STATE_DOWN,
+        next_sync_time={"seconds": freshness_of(top.replica).now_ms // 1000 + hours * 3600},
+        sync_interval={"seconds": hours * 3600},
+    )
+    await area.write(key, link, f"controller:{area.name}")
+    await until(lambda: top.body(*key) == link, "the record")
+    command = await issue(top, semantics=f"DELIVERY_SEMANTICS_{semantics}")
+    assert [wait.expires_first for wait in command.waits] == [not is_reached]
+    assert (command.expire_time.seconds - command.issue_time.seconds > 300) == is_reached
