@@ -50,10 +50,11 @@ class Snapshot:
             return self._unreachable_since_ms(rows)
         if name in ("mode", "last_known_mode"):
             return self._mode(rows, last_known=name == "last_known_mode")
-        if name == "mode_since_ms" and self._unreachable_domains:
-            since = self.columns.column(name, rows)
-            known_since: Column = np.where(self._unreachable_since_ms(rows) == NEVER, since, NEVER)
-            return known_since
+        if name in ("mode_since_ms", "relay") and self._unreachable_domains:
+            recorded = self.columns.column(name, rows)
+            empty = recorded.dtype.type(NEVER if name == "mode_since_ms" else 0)
+            known: Column = np.where(self._unreachable_since_ms(rows) == NEVER, recorded, empty)
+            return known
         return self.columns.column(name, rows)
 
     def in_stages(self, stages: Collection[Stage], rows: Rows = ALL_ROWS) -> npt.NDArray[np.bool_]:
