@@ -232,6 +232,9 @@ class Freshness:
             if since_s is not None and self._live_view.now_s - since_s >= report_delay_s:
                 return None
             heard_ms = self._last_heard().get((hop, *rest)[-1].far, 0)
+            if since_s is None and self._live_view.reach.link_up(hop.far):
+                # What arrives now is the backlog of the outage, and says nothing about the present.
+                heard_ms = min(heard_ms, recorded_down_since_ms(self._state, hop) or heard_ms)
             if not rest and (schedule := self.link_schedule(hop)) is not None:
                 heard_ms = max(heard_ms, min(schedule.last_ms, self.known_ms))
             return max(heard_ms, self._known_until_ms(self._live_view, hop.far, report_delay_s))

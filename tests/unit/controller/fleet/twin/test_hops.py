@@ -124,6 +124,16 @@ def test_a_cut_two_hops_away_is_known_and_its_healing_too(three: Three) -> None:
     assert freshness(three.top, seen).unreachable_since_ms("edge-a1") is None
 
 
+def test_a_backlog_that_still_arrives_does_not_make_a_domain_newer(three: Three) -> None:
+    now_ms = three.region.now_ms
+    record(three.region, TO_ZONE, DOWN, heard_ms=now_ms - MINUTE_MS, decided_ms=now_ms)
+    three.region.now_ms += 10 * MINUTE_MS
+    three.zone.declare("cluster-d", "edge-a1")
+    three.region.receive_from(three.zone)
+    assert freshness(three.region, Seen()).as_of_ms("edge-a1") == now_ms - MINUTE_MS
+    assert freshness(three.region, linked()).as_of_ms("edge-a1") == three.region.now_ms
+
+
 def test_of_two_cuts_the_earlier_one_counts(three: Three) -> None:
     now_ms = three.region.now_ms
     record(three.region, TO_ZONE, DOWN, heard_ms=now_ms - MINUTE_MS, decided_ms=now_ms)
