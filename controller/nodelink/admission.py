@@ -124,8 +124,7 @@ class _RateLimit:
 
 
 class Admission:
-    """The nodes that wait to connect to one replica. The rates limit those with and without a backlog; None: no limit.
-    """
+    """The nodes that wait to connect to one replica. The rates limit those with and without a backlog, if set."""
 
     def __init__(
         self, links: Links, behind_per_s: float | None, in_sync_per_s: float | None

@@ -168,7 +168,12 @@ class Dialer:
 
         Returns whether another route is left in this round, so that the caller should connect again without a pause.
         """
-        usable = hint if is_usable_hint(hint, route, self._uses_tls) else ""
+        is_usable = is_usable_hint(hint, route, self._uses_tls)
+        configured = [each for each in self._routes if not each.is_hinted]
+        # Who lists several addresses has chosen the ways to the replicas, such as tunnels. A hint opens no other.
+        if len({each.address for each in configured}) > 1:
+            is_usable &= any(hint in (each.address, each.target) for each in configured)
+        usable = hint if is_usable else ""
         return self._history.refused(route, usable, self._routes)
 
     def ended(self, route: Route) -> None:

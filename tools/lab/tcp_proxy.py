@@ -168,8 +168,7 @@ class TcpProxy:
         self._requests.bytes_per_s = self._replies.bytes_per_s = bytes_per_s
 
     def delay(self, round_trip_s: float) -> None:
-        """Delay each byte by half of `round_trip_s`. A new connection waits a round trip more, as for TCP's handshake.
-        """
+        """Delay each byte by half of `round_trip_s`. A new connection waits a round trip for TCP's handshake."""
         self._requests.delay_s = self._replies.delay_s = round_trip_s / 2
 
     def stall(self) -> None:

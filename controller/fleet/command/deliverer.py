@@ -181,8 +181,7 @@ class Deliverer:
         )
 
     def next_due_ms(self) -> int | None:
-        """Returns when `tick` must be called next, in milliseconds since the epoch; None if nothing waits for a time.
-        """
+        """Returns when `tick` must be called next, in milliseconds since the epoch; None if no timer is set."""
         times_ms = (self._window.next_turn_ms(), self._timers[0][0] if self._timers else None)
         return min((each for each in times_ms if each is not None), default=None)
 

@@ -109,6 +109,16 @@ async def test_a_hint_is_followed_but_must_prove_the_name(
     await stranger.stop(0)
 
 
+async def test_a_hint_opens_no_way_beside_several_configured_ones(hub: Hub) -> None:
+    async with TcpProxy("127.0.0.3", hub.port) as tunnel, Dialer(environment={}) as dialer:
+        tunnel.cut()
+        addresses = (tunnel.endpoint, hub.at("127.0.0.2"))
+        for _ in range(3):
+            standby = await target_of(dialer, hub, *addresses)
+            assert standby.target == hub.at("127.0.0.2")
+            dialer.refused(standby, hub.at("127.0.0.3"))
+
+
 async def test_a_slow_master_is_overtaken_by_its_standby_and_still_gets_one_handshake(
     hub: Hub,
 ) -> None:

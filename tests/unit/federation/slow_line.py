@@ -1,5 +1,4 @@
-"""Two sessions on a model of a slow line: a rate and a delay in each direction, and cuts. The test's time is virtual.
-"""
+"""Two sessions on a model of a slow line: a rate and a delay in each direction, and cuts. Time is virtual."""
 
 from __future__ import annotations
 

@@ -40,8 +40,7 @@ NAMED_NODES = 3
 
 @dataclass(slots=True)
 class _Failures:
-    """The nodes at which a command ended badly, with the final state. Nothing is sorted or counted again for each node.
-    """
+    """The nodes at which a command ended badly, with the final state. No answer causes a pass over all."""
 
     first_ms: int
     last_ms: int

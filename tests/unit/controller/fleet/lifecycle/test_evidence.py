@@ -56,7 +56,7 @@ def test_every_stage_by_every_evidence() -> None:
             towards = T.RECOVER
         assert lean(facts) == towards, case
         if is_stable(facts.recorded, facts.report):
-            assert not (expected or towards or counts_later(facts)), case
+            assert not any((expected, towards, counts_later(facts))), case
 
 
 def test_every_move_is_one_of_the_table() -> None:
