@@ -52,6 +52,11 @@ class LinkProxy:
         return self._proxy.swallowed_bytes
 
     @property
+    def request_bytes(self) -> int:
+        """Number of bytes that were sent to the target so far."""
+        return self._proxy.request_bytes
+
+    @property
     def reply_bytes(self) -> int:
         """Number of bytes that the target has sent so far."""
         return self._proxy.reply_bytes
@@ -61,8 +66,12 @@ class LinkProxy:
         self._call(self._proxy.cut)
 
     def slow(self, bytes_per_s: int) -> None:
-        """Limits the bytes per second in each direction."""
+        """Limits the bytes per second in each direction, for all connections together."""
         self._call(lambda: self._proxy.slow(bytes_per_s))
+
+    def delay(self, round_trip_s: float) -> None:
+        """Gives the link a round trip, in seconds."""
+        self._call(lambda: self._proxy.delay(round_trip_s))
 
     def stall(self) -> None:
         """Delays all bytes."""

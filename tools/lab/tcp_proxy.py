@@ -14,6 +14,7 @@ import asyncio
 import contextlib
 import enum
 import socket
+import time
 from collections.abc import Iterator
 from typing import Self
 
@@ -22,6 +23,12 @@ CHUNK_BYTES = 64 * 1024
 
 #: Number of pieces per second on a slow link.
 SLOW_PIECES_PER_S = 20
+
+#: Time that bytes wait for a full link, in seconds, as in the buffer of a modem. Beyond it, the senders wait.
+QUEUE_S = 1.0
+
+#: Most pieces under way in one direction of a connection: more than a slow link holds in a round trip of ten seconds.
+MAX_PIECES_UNDER_WAY = 256
 
 
 class ProxyNotOpen(Exception):
@@ -38,14 +45,48 @@ class Fault(enum.Enum):
     REQUESTS_LOST = enum.auto()
 
 
+class _Wire:
+    """One direction of the link. All connections share it, first come, first served."""
+
+    def __init__(self, lost_by: Fault) -> None:
+        self.lost_by = lost_by
+        self.bytes_per_s: int | None = None
+        self.delay_s = 0.0
+        self.sent_bytes = 0
+        #: When the last byte will have left, in monotonic seconds.
+        self.idle_at_s = 0.0
+
+    @property
+    def piece_bytes(self) -> int:
+        if self.bytes_per_s is None:
+            return CHUNK_BYTES
+        return max(1, min(CHUNK_BYTES, self.bytes_per_s // SLOW_PIECES_PER_S))
+
+    def send(self, size_bytes: int) -> float:
+        """Returns when these bytes will have arrived."""
+        self.sent_bytes += size_bytes
+        if self.bytes_per_s is None:
+            return time.monotonic() + self.delay_s
+        self.idle_at_s = max(self.idle_at_s, time.monotonic()) + size_bytes / self.bytes_per_s
+        return self.idle_at_s + self.delay_s
+
+
 class _Connection:
     """Two sockets, and the two tasks that forward bytes between them."""
 
     def __init__(self) -> None:
         self.writers: list[asyncio.StreamWriter] = []
         self.lost_bytes = False
+        self._is_reset = asyncio.Event()
+
+    async def wait_until(self, time_s: float) -> None:
+        """Waits for a monotonic time, or for a reset."""
+        if (left_s := time_s - time.monotonic()) > 0:
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._is_reset.wait(), left_s)
 
     def reset(self) -> None:
+        self._is_reset.set()
         for writer in self.writers:
             writer.transport.abort()
 
@@ -57,8 +98,8 @@ class TcpProxy:
         self._target = (target_host, target_port)
         self._server: asyncio.Server | None = None
         self._fault = Fault.NONE
-        self._bytes_per_s: int | None = None
-        self._delay_s = 0.0
+        self._requests = _Wire(Fault.REQUESTS_LOST)
+        self._replies = _Wire(Fault.REPLIES_LOST)
         self._flowing = asyncio.Event()
         self._flowing.set()
         self._connections: set[_Connection] = set()
@@ -67,8 +108,6 @@ class TcpProxy:
         self._serving: set[asyncio.Task[None]] = set()
         #: Total number of bytes lost.
         self.swallowed_bytes = 0
-        #: Total number of bytes that the target sent, and that were not lost.
-        self.reply_bytes = 0
 
     async def __aenter__(self) -> Self:
         self._server = await asyncio.start_server(self._serve, "127.0.0.1", 0)
@@ -102,24 +141,34 @@ class TcpProxy:
         """Number of open connections."""
         return len(self._connections)
 
+    @property
+    def request_bytes(self) -> int:
+        """Number of bytes sent to the target, with those that a reset caught under way, but without swallowed ones."""
+        return self._requests.sent_bytes
+
+    @property
+    def reply_bytes(self) -> int:
+        """The same for the bytes that the target sent."""
+        return self._replies.sent_bytes
+
     def cut(self) -> None:
         """Reset all connections, and every new one."""
         self._set(Fault.CUT)
-        for connection in self._connections:
-            connection.reset()
+        self.reset_connections()
 
     def reset_connections(self) -> None:
         """Reset all connections; new ones work."""
+        self._requests.idle_at_s = self._replies.idle_at_s = 0.0
         for connection in self._connections:
             connection.reset()
 
     def slow(self, bytes_per_s: int) -> None:
-        """Limit each direction of each connection to `bytes_per_s`, starting with the next bytes."""
-        self._bytes_per_s = bytes_per_s
+        """Limit each direction to `bytes_per_s`, for all connections together, starting with the next bytes."""
+        self._requests.bytes_per_s = self._replies.bytes_per_s = bytes_per_s
 
     def delay(self, round_trip_s: float) -> None:
-        """Hold each chunk for half of `round_trip_s`, in each direction."""
-        self._delay_s = round_trip_s / 2
+        """Delay each byte by half of `round_trip_s`. A new connection waits a round trip more, as for TCP's handshake."""
+        self._requests.delay_s = self._replies.delay_s = round_trip_s / 2
 
     def stall(self) -> None:
         """Hold all bytes in both directions, without losing any."""
@@ -140,16 +189,12 @@ class TcpProxy:
 
     def heal(self) -> None:
         """Work again, at full speed. Connections that lost bytes are reset, because their streams are broken."""
-        self._bytes_per_s, self._delay_s = None, 0.0
+        for wire in (self._requests, self._replies):
+            wire.bytes_per_s, wire.delay_s = None, 0.0
         for connection in self._connections:
             if connection.lost_bytes:
                 connection.reset()
         self._set(Fault.NONE)
-
-    def _piece(self) -> int:
-        if self._bytes_per_s is None:
-            return CHUNK_BYTES
-        return max(1, min(CHUNK_BYTES, self._bytes_per_s // SLOW_PIECES_PER_S))
 
     def _listening(self) -> asyncio.Server:
         if self._server is None:
@@ -171,7 +216,8 @@ class TcpProxy:
             task.add_done_callback(self._serving.discard)
         with self._tracked() as connection:
             connection.writers.append(writer)
-            if self._fault is Fault.CUT:
+            await connection.wait_until(time.monotonic() + 2 * self._requests.delay_s)
+            if self._fault is Fault.CUT or writer.is_closing():
                 return
             try:
                 target_reader, target_writer = await asyncio.open_connection(*self._target)
@@ -179,8 +225,8 @@ class TcpProxy:
                 return
             connection.writers.append(target_writer)
             await asyncio.gather(
-                self._carry(connection, reader, target_writer, Fault.REQUESTS_LOST),
-                self._carry(connection, target_reader, writer, Fault.REPLIES_LOST),
+                self._carry(connection, reader, target_writer, self._requests),
+                self._carry(connection, target_reader, writer, self._replies),
             )
 
     @contextlib.contextmanager
@@ -198,26 +244,45 @@ class TcpProxy:
         connection: _Connection,
         reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
-        loss: Fault,
+        wire: _Wire,
     ) -> None:
+        """Forwards one direction. When it ends, the other ends, too: half-open connections are not simulated."""
+        under_way: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(MAX_PIECES_UNDER_WAY)
+        sending = asyncio.create_task(self._send(connection, reader, wire, under_way))
+        try:
+            with contextlib.suppress(OSError):
+                while True:
+                    arrival_s, piece = await under_way.get()
+                    await connection.wait_until(arrival_s)
+                    await self._flowing.wait()
+                    if not piece or writer.is_closing():
+                        break
+                    writer.write(piece)
+                    await writer.drain()
+                    if wire is self._requests and self._bytes_left is not None:
+                        self._bytes_left -= len(piece)
+                        if self._bytes_left <= 0:
+                            self.stall()
+        finally:
+            connection.reset()
+            sending.cancel()
+            await asyncio.gather(sending, return_exceptions=True)
+
+    async def _send(
+        self,
+        connection: _Connection,
+        reader: asyncio.StreamReader,
+        wire: _Wire,
+        under_way: asyncio.Queue[tuple[float, bytes]],
+    ) -> None:
+        """Puts pieces on the wire, with their times of arrival. An empty piece follows the last."""
         with contextlib.suppress(OSError):
-            while chunk := await reader.read(self._piece()):
-                if self._bytes_per_s is not None:
-                    await asyncio.sleep(len(chunk) / self._bytes_per_s)
-                if self._delay_s:
-                    await asyncio.sleep(self._delay_s)
+            while piece := await reader.read(wire.piece_bytes):
                 await self._flowing.wait()
-                if self._fault is loss:
+                if self._fault is wire.lost_by:
                     connection.lost_bytes = True
-                    self.swallowed_bytes += len(chunk)
+                    self.swallowed_bytes += len(piece)
                     continue
-                writer.write(chunk)
-                await writer.drain()
-                if loss is Fault.REPLIES_LOST:
-                    self.reply_bytes += len(chunk)
-                elif self._bytes_left is not None:
-                    self._bytes_left -= len(chunk)
-                    if self._bytes_left <= 0:
-                        self.stall()
-        # When one side ends, the other ends, too: half-open connections are not simulated.
-        connection.reset()
+                await under_way.put((wire.send(len(piece)), piece))
+                await connection.wait_until(wire.idle_at_s - QUEUE_S)
+        await under_way.put((0.0, b""))
