@@ -25,6 +25,7 @@ START ?= 0
 BENCH ?=
 STEPS ?=
 AGAINST ?=
+PAIRS ?=
 TO ?= build/pictures
 ENGINE ?= $(firstword $(shell command -v docker podman))
 BASE ?= debian:bookworm-slim
@@ -100,8 +101,8 @@ test-system: setup $(TOOLS) ## run the tests that need clusters, earlier release
 sim: setup ## run simulated fleets: make sim SEEDS=10000 START=0
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --start $(START)
 
-bench: setup $(TOOLS) ## run all benchmarks, or one: make bench BENCH=catchup; AGAINST=commit compares with an earlier build
-	$(BIN)/python -m tools.benchmarks$(if $(AGAINST),.against $(AGAINST)) $(BENCH)
+bench: setup $(TOOLS) ## run all benchmarks, or one: make bench BENCH=zone; AGAINST=commit PAIRS=1 compares with an earlier build
+	$(BIN)/python -m tools.benchmarks$(if $(AGAINST),.against $(if $(PAIRS),--pairs $(PAIRS)) $(AGAINST)) $(BENCH)
 
 demo: $(RUNNABLE) $(BROWSER_FILES) ## start a federation with a console and lines to try; needs only Python
 	@$(BIN)/python -m tools.demo

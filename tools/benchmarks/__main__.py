@@ -11,6 +11,11 @@ from tools.benchmarks.report import line, say
 
 #: All benchmarks in the order in which they run: name -> module with `run`.
 BENCHMARKS = {
+    "zone": "tools.benchmarks.zone",
+    "reports": "tools.benchmarks.reports",
+    "commands": "tools.benchmarks.commands",
+    "attention": "tools.benchmarks.attention",
+    "get-nodes": "tools.benchmarks.get_nodes",
     "catchup": "tools.benchmarks.catchup",
     "verified-catchup": "tools.benchmarks.verified_catchup",
     "replay": "tools.benchmarks.replay",

@@ -2,8 +2,8 @@
 
 Each build runs its own benchmark code, in a separate checkout and virtual environment. The speed of a machine varies,
 so both builds run alternately. The result is the median of the ratios, with the lowest and the highest. The CPU time of
-the controllers is compared too, because other programs affect it least. Of all other figures that differ, both
-builds' medians are given.
+the controllers is compared too, because other programs affect it least. Of all other figures, both builds'
+medians are given; `null` if a build has none.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ def compare(name: str, earlier: Path, pairs: int) -> dict[str, Any]:
         "unit": now[0].unit,
         "now": [rounded(run.value) for run in now],
         "before": [rounded(run.value) for run in before],
-        "ratio": spread([a.value / b.value for a, b in zip(now, before, strict=True)]),
+        "ratio": spread([a.value / b.value for a, b in zip(now, before, strict=True) if b.value]),
         "controllers_cpu_ratio": spread(
             [
                 a.controllers_cpu_s / b.controllers_cpu_s
@@ -90,23 +90,17 @@ def compare(name: str, earlier: Path, pairs: int) -> dict[str, Any]:
                 if b.controllers_cpu_s
             ]
         ),
-        "figures": _differences(_medians(now), _medians(before)),
+        "figures": {
+            figure: {"now": _median(now, figure), "before": _median(before, figure)}
+            for run in (*now, *before)
+            for figure in run.figures
+        },
     }
 
 
-def _medians(runs: Sequence[Run]) -> dict[str, float]:
-    return {
-        name: rounded(statistics.median(run.figures[name] for run in runs))
-        for name in runs[0].figures
-    }
-
-
-def _differences(now: dict[str, float], before: dict[str, float]) -> dict[str, dict[str, float]]:
-    return {
-        name: {"now": value, "before": before[name]}
-        for name, value in now.items()
-        if before.get(name, value) != value
-    }
+def _median(runs: Sequence[Run], figure: str) -> float | None:
+    values = [run.figures[figure] for run in runs if figure in run.figures]
+    return rounded(statistics.median(values)) if values else None
 
 
 def spread(ratios: Sequence[float]) -> dict[str, float]:

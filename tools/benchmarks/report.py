@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import argparse
 import json
 import math
 import statistics
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -64,6 +65,28 @@ def report(
         "runs": [rounded(run) for run in runs],
         **further,
     }
+
+
+def single_run(benchmark: str, unit: str, figures: Mapping[str, float]) -> dict[str, Any]:
+    """Returns the report of one long run, whose baseline is another build. The first figure is its value."""
+    shown = {
+        name: value if isinstance(value, int) else rounded(value) for name, value in figures.items()
+    }
+    value = next(iter(shown.values()))
+    return {"benchmark": benchmark, "value": value, "unit": unit, "baseline": {}, **shown}
+
+
+def run_from_command_line(
+    run: Callable[[int, Sequence[str]], Mapping[str, Any]], nodes: int, parts: Sequence[str]
+) -> None:
+    """Runs a benchmark with the size and the parts that the command line names, and prints its report."""
+    parser = argparse.ArgumentParser()
+    parser.add_argument("nodes", type=int, nargs="?", default=nodes, help="default: %(default)s")
+    parser.add_argument("part", nargs="*", help=f"of {', '.join(parts)}; default: all")
+    options = parser.parse_args()
+    if unknown := set(options.part) - set(parts):
+        parser.error(f"no such part: {', '.join(sorted(unknown))}")
+    print(line(run(options.nodes, options.part or parts)), flush=True)
 
 
 def line(result: Mapping[str, Any]) -> str:

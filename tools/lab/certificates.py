@@ -56,6 +56,10 @@ class LocalCertificates:
         """Directory of a domain's authority, for `souverixctl pki issue --authority`."""
         return self._directory / f"ca-{domain}"
 
+    def issuer(self, domain: str) -> Authority:
+        """The authority of a domain, for certificates that need no files."""
+        return self._authorities[domain]
+
     @property
     def root_fingerprint(self) -> str:
         """The root's fingerprint, which an installer needs."""

@@ -1,0 +1,95 @@
+"""Benchmark: pings to all nodes of a full zone.
+
+`python -m tools.benchmarks.commands [NODES [PART...]]`. The parts are `one` command, and `five` at once. The time runs
+from before the first call until every command is done. After `LIMIT_S` the run gives up: then `succeeded` is less than
+the number of deliveries.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+from souverix.v1 import command_pb2
+from tools.benchmarks.deployment import cpu_s, deployed
+from tools.benchmarks.linked_zone import ASK_S, LinkedZone
+from tools.benchmarks.report import run_from_command_line, say, single_run
+from tools.benchmarks.swarm.driver import Swarm
+from tools.lab.layout import DomainPlan
+
+NODES = 10_000
+
+#: The parts, with their numbers of commands.
+COMMANDS = {"one": 1, "five": 5}
+PARTS = tuple(COMMANDS)
+
+LIMIT_S = 120.0
+
+#: Seconds before each part, in which the controller finishes its background work.
+REST_S = 5.0
+
+DOMAIN = "global"
+
+#: At the default heartbeat, a zone of this size collapses (benchmark `zone`), and no command could be measured.
+LONG_TIMERS = {"[log]": "lease_ttl_s = 60.0", "[agents]": "heartbeat_interval_s = 30.0"}
+
+
+def run(nodes: int = NODES, parts: Sequence[str] = PARTS) -> dict[str, Any]:
+    """Returns the figures of the parts."""
+    figures: dict[str, float] = {}
+    with (
+        deployed([DomainPlan(DOMAIN, kind="global", level="global")]) as deployment,
+        Swarm(deployment.certificates, DOMAIN, deployment.address(DOMAIN)) as swarm,
+    ):
+        config = deployment.config_path(DOMAIN)
+        for section, setting in LONG_TIMERS.items():
+            config.write_text(config.read_text().replace(section, f"{section}\n{setting}"))
+        deployment.start_all()
+        zone = LinkedZone(deployment, DOMAIN, swarm)
+        zone.fill(nodes)
+        for part in parts:
+            time.sleep(REST_S)
+            say(f"commands: {part}; the controller is process {deployment.controller(DOMAIN).pid}")
+            found = {f"{part}_{k}": value for k, value in ping(zone, COMMANDS[part]).items()}
+            say(f"commands: {found}")
+            figures |= found
+    return single_run("commands", next(iter(figures)), figures)
+
+
+def ping(zone: LinkedZone, commands: int) -> dict[str, float]:
+    """Issues commands to all nodes at once, and returns the figures of a part."""
+    deployment, swarm = zone.deployment, zone.swarm
+    controller, deliveries = deployment.controller(DOMAIN), commands * swarm.size
+    request = command_pb2.IssueCommandRequest(
+        targets={"domain": DOMAIN}, action={"ping": {"payload": "benchmark"}}
+    )
+    before, events = swarm.counters(), deployment.events(DOMAIN).total()
+    began_s, before_cpu_s = time.monotonic(), cpu_s(controller)
+    with ThreadPoolExecutor(commands) as callers:
+        issued = list(callers.map(deployment.call, [DOMAIN] * commands, [request] * commands))
+    # The controller is asked only at the end, because it reads all deliveries for the answer.
+    answered = before.acknowledged_results + deliveries
+    swarm.wait(lambda now: now.acknowledged_results >= answered, LIMIT_S)
+    while True:
+        reads = (command_pb2.GetCommandRequest(name=each.command.name) for each in issued)
+        found = [deployment.call(DOMAIN, read).command for read in reads]
+        took_s = time.monotonic() - began_s
+        if all(command.done for command in found) or took_s > LIMIT_S:
+            break
+        time.sleep(ASK_S)
+    after = swarm.counters()
+    return {
+        "s": took_s,
+        "cpu_s": cpu_s(controller) - before_cpu_s,
+        "succeeded": sum(command.deliveries.succeeded for command in found),
+        "events_a_delivery": (deployment.events(DOMAIN).total() - events) / deliveries,
+        "sends": after.commands - before.commands,
+        "repeated_sends": after.repeated_commands - before.repeated_commands,
+        "lost_links": after.lost_links - before.lost_links,
+    }
+
+
+if __name__ == "__main__":
+    run_from_command_line(run, NODES, PARTS)

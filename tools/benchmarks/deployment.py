@@ -1,0 +1,134 @@
+"""A federation as it is deployed, for the benchmarks of whole zones: the product's default settings, mutual TLS with
+roles, and one core for each controller. The lab's own layout has a shorter lease and heartbeat, for quick tests.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import resource
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from google.protobuf.message import Message
+
+from souverix.v1 import controller_pb2, stream_pb2
+from tools.lab.federation import LocalFederation, open_blocking_channel
+from tools.lab.layout import DomainPlan
+from tools.lab.processes import RunningProcess
+from tools.lab.stubs import Stub
+
+OPERATOR = "operator"
+
+#: Time limit of a call, in seconds. An overloaded controller answers late.
+CALL_TIMEOUT_S = 60.0
+
+#: A process has settled when it uses at most this much more of a core than when it was idle.
+SETTLED_CORES = 0.04
+
+_LAB_SETTINGS = re.compile(r"^(lease_ttl_s|heartbeat_interval_s|enrollment) = .*\n", re.MULTILINE)
+_CORES = sorted(os.sched_getaffinity(0))
+
+#: The core of the controller that is measured, and those of all other programs.
+_OWN_CORE, _OTHER_CORES = _CORES[-1], _CORES[:-1] or _CORES
+
+
+@contextmanager
+def _on_cores(cores: Sequence[int]) -> Iterator[None]:
+    """The threads and processes that the block starts stay on these cores."""
+    before = os.sched_getaffinity(0)
+    os.sched_setaffinity(0, cores)
+    try:
+        yield
+    finally:
+        os.sched_setaffinity(0, before)
+
+
+def cpu_s(process: RunningProcess) -> float:
+    """Returns the CPU time of a process with all its threads, from its clock (clock_getcpuclockid(3))."""
+    return time.clock_gettime(~process.pid << 3 | 2)
+
+
+@dataclass(slots=True)
+class Deployment(LocalFederation):
+    """The controller of the last plan has a core for itself. Each other one is bound to one of the remaining cores."""
+
+    def _config(self, plan: DomainPlan, replica: int) -> str:
+        return _LAB_SETTINGS.sub("", LocalFederation._config(self, plan, replica))
+
+    def start_controller(self, domain: str, replica: int = 1) -> RunningProcess:
+        """Starts one replica on its core."""
+        position = self.plans.index(self.plan(domain))
+        is_last = position == len(self.plans) - 1
+        with _on_cores([_OWN_CORE if is_last else _OTHER_CORES[position % len(_OTHER_CORES)]]):
+            return LocalFederation.start_controller(self, domain, replica)
+
+    def controller(self, domain: str, replica: int = 1) -> RunningProcess:
+        """Returns the process of a replica."""
+        return self.processes[f"{domain}/r{replica}"]
+
+    @contextmanager
+    def stub(self, domain: str, replica: int = 1) -> Iterator[Stub]:
+        """Gives the operator a connection to a replica."""
+        options = [("grpc.use_local_subchannel_pool", 1), ("grpc.max_receive_message_length", -1)]
+        tls = self.client_tls(domain, OPERATOR)
+        with open_blocking_channel(self.address(domain, replica), options, tls) as channel:
+            yield Stub(channel)
+
+    def call(self, domain: str, request: Message, replica: int = 1) -> Any:
+        """Makes the call that takes this request, on a new connection. Raises `grpc.RpcError`."""
+        with self.stub(domain, replica) as stub:
+            method = getattr(stub, request.DESCRIPTOR.name.removesuffix("Request"))
+            return method(request, timeout=CALL_TIMEOUT_S)
+
+    def events(self, domain: str, at: str = "", replica: int = 1) -> Counter[int]:
+        """Returns how many events of a domain its controller, or that of domain `at`, has applied in each lane."""
+        request = controller_pb2.ListStreamsRequest(domain=domain)
+        applied = Counter[int]()
+        for status in self.call(at or domain, request, replica).streams:
+            applied[status.stream.lane] += status.applied
+        return applied
+
+    def state_events(self, domain: str, at: str = "") -> int:
+        """Like `events`, for the lane of reported states."""
+        return self.events(domain, at)[stream_pb2.LANE_STATE]
+
+
+def used_cores(processes: Sequence[RunningProcess], duration_s: float) -> list[float]:
+    """Waits, and returns the share of a core that each process has used meanwhile."""
+    before_s = [cpu_s(process) for process in processes]
+    time.sleep(duration_s)
+    return [(cpu_s(each) - s) / duration_s for each, s in zip(processes, before_s, strict=True)]
+
+
+def settle(
+    processes: Sequence[RunningProcess], idle_cores: Sequence[float], look_s: float, limit_s: float
+) -> bool:
+    """Waits until the background work of processes has paused for `look_s`. Returns whether that was in time."""
+    end_s = time.monotonic() + limit_s
+    while time.monotonic() < end_s:
+        used = used_cores(processes, look_s)
+        if all(now <= idle + SETTLED_CORES for now, idle in zip(used, idle_cores, strict=True)):
+            return True
+    return False
+
+
+@contextmanager
+def deployed(plans: Sequence[DomainPlan]) -> Iterator[Deployment]:
+    """Lays out a deployment in a temporary directory. Nothing runs yet. Programs that the block starts keep off the
+    core of the measured controller, and may have as many connections as the system allows.
+    """
+    _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
+    with (
+        tempfile.TemporaryDirectory(prefix="souverix-bench-") as path,
+        _on_cores(_OTHER_CORES),
+        Deployment(Path(path), plans, secured=True, admins=[f"user:{OPERATOR}"]) as deployment,
+    ):
+        yield deployment

@@ -1,0 +1,101 @@
+"""A zone of a deployment with the nodes of the load generator: fills it, and checks what it has recorded."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from souverix.v1 import aspect_names, node_pb2
+from tools.benchmarks.client import BATCH_ITEMS, check_batches
+from tools.benchmarks.deployment import Deployment
+from tools.benchmarks.report import say
+from tools.benchmarks.swarm.driver import Swarm
+from tools.benchmarks.swarm.nodes import creation, node_id
+
+#: Nodes that connect for the first time at once. It keeps a controller busy, and is no storm.
+FIRST_CONTACTS = 32
+
+#: A wait for nodes ends when they fall behind a steady pace that begins after `GRACE_S` and has all at `LIMIT_S`.
+GRACE_S = 45.0
+LIMIT_S = 300.0
+
+#: Nodes whose history is read to check their reports.
+CHECKED_NODES = 20
+
+#: Seconds between two lines of progress, and between two questions to the controller.
+SAY_S = 15.0
+ASK_S = 0.25
+
+
+@dataclass(slots=True)
+class LinkedZone:
+    """A domain and its nodes. `master` is the number of the replica that is asked."""
+
+    deployment: Deployment
+    domain: str
+    swarm: Swarm
+    master: int = 1
+
+    def grow(self, size: int) -> bool:
+        """Creates nodes until there are `size`, and connects them. Returns whether all are live."""
+        added = self.swarm.grow(size)
+        for at in range(0, len(added), BATCH_ITEMS):
+            items = map(creation, added[at : at + BATCH_ITEMS])
+            request = node_pb2.BatchCreateNodesRequest(items=items)
+            reply = self.deployment.call(self.domain, request, self.master)
+            check_batches([reply.SerializeToString()])
+        began_s = time.monotonic()
+        self.swarm.start(added, FIRST_CONTACTS)
+        is_full = self.wait_until_linked(began_s)
+        say(f"{self.swarm.counters().live} nodes after {time.monotonic() - began_s:.0f} s")
+        return is_full
+
+    def fill(self, size: int) -> None:
+        """Like `grow`, and waits until the controller shows them. Raises `RuntimeError` unless all are live."""
+        if not (self.grow(size) and self.wait_until_shown_live(time.monotonic())):
+            raise RuntimeError(f"only {self.swarm.counters().live} of {size} nodes are live")
+
+    def wait_until_linked(self, began_s: float) -> bool:
+        """Waits until all nodes know that they are live. Returns False if they fall behind the pace."""
+        said_s = began_s
+        while not self.swarm.wait(lambda now: now.live == self.swarm.size, 1.0):
+            now_s, counters = time.monotonic(), self.swarm.counters()
+            if counters.live / self.swarm.size < (now_s - began_s - GRACE_S) / (LIMIT_S - GRACE_S):
+                return False
+            if now_s - said_s > SAY_S:
+                said_s = now_s
+                say(f"  after {now_s - began_s:.0f} s: {counters}")
+        return True
+
+    def wait_until_shown_live(self, began_s: float) -> bool:
+        """Waits until the controller, too, lists all nodes as LIVE. Returns False at `LIMIT_S`."""
+        while not self.swarm.counters().live == self.swarm.size == self.shown_live():
+            if time.monotonic() - began_s > LIMIT_S:
+                return False
+            time.sleep(ASK_S)
+        return True
+
+    def shown_live(self) -> int:
+        """Returns how many nodes the controller lists as LIVE."""
+        request = node_pb2.ListNodesRequest(domain=self.domain, filter="mode = LIVE", page_size=1)
+        return int(self.deployment.call(self.domain, request, self.master).total_size)
+
+    def check_reports(self, nodes: Sequence[int], at: str = "") -> None:
+        """Raises `RuntimeError` unless all reports are acknowledged, and the log has those of some nodes once each.
+
+        The log is that of the zone, or of domain `at`.
+        """
+        counters = self.swarm.counters()
+        if counters.acknowledged_reports != self.swarm.ordered_reports:
+            raise RuntimeError(f"not all reports are acknowledged: {counters}")
+        for number in nodes[:: max(1, len(nodes) // CHECKED_NODES)]:
+            request = node_pb2.ListNodeEventsRequest(
+                name=f"nodes/{node_id(number)}",
+                aspects=[aspect_names.ACTUAL_STATE, aspect_names.INVENTORY],
+                page_size=1000,
+            )
+            events = self.deployment.call(at or self.domain, request, self.master).events
+            found = sorted(event.report_sequence for event in events)
+            if found != list(range(1, self.swarm.reports_of(number) + 1)):
+                raise RuntimeError(f"the log has the reports {found} of {request.name}")

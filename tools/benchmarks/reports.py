@@ -1,0 +1,189 @@
+"""Benchmark: what a changed report costs on its way from a zone over a region to the root.
+
+`python -m tools.benchmarks.reports [NODES [PART...]]`. The parts:
+
+- `steady`: the nodes make 100 reports a second, each with new measurements.
+- `burst`: they make ten each, as fast as the zone acknowledges them.
+- `control`: a policy of the zone changes twice a second while 100 reports a second flow. The time runs from before the
+  call until a watch at the root shows it.
+
+The CPU time of a controller counts until the root has all reports and the background work is done. What the controller
+uses when its nodes are idle is taken off. The bytes are all that the zone sends on its uplink meanwhile, with TLS and
+HTTP/2, without TCP.
+"""
+
+from __future__ import annotations
+
+import random
+import threading
+import time
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from typing import Any
+
+import grpc
+
+from souverix.v1 import policy_pb2
+from tools.benchmarks.deployment import CALL_TIMEOUT_S, cpu_s, deployed, settle, used_cores
+from tools.benchmarks.linked_zone import ASK_S, LinkedZone
+from tools.benchmarks.report import percentile, run_from_command_line, say, single_run
+from tools.benchmarks.swarm.driver import Swarm
+from tools.lab.layout import DomainPlan
+from tools.lab.link_proxy import LinkProxy
+from tools.lab.waiting import wait_until
+
+NODES = 1_000
+PARTS = ("steady", "burst", "control")
+
+STEADY_PER_S = 100
+
+#: Reports of each node in the parts `steady` and `control`, and in the burst.
+STEADY_REPORTS = 2
+BURST_REPORTS = 10
+
+#: Most reports of a burst that wait for their acknowledgement.
+BURST_WINDOW = 500
+
+#: Mean seconds between two control events. They vary, so that they do not keep step with a timer of a controller.
+CONTROL_PAUSE_S = 0.5
+
+#: Least seconds for which idle controllers are measured, and for which their background work must pause.
+IDLE_S = 10.0
+SETTLED_S = 2.5
+
+#: Share of a core below which a controller has finished the work of the set-up, with the heartbeats of its nodes.
+RESTING_CORES = 0.03
+RESTING_CORES_A_NODE = 0.0002
+
+#: Longest wait for reports and for background work, in seconds.
+WAIT_S = 180.0
+
+ROOT, REGION, ZONE = DOMAINS = "global", "region", "zone"
+PLANS = (
+    DomainPlan(ROOT, kind="global", level="global"),
+    DomainPlan(REGION, ROOT, kind="region", level="regional"),
+    DomainPlan(ZONE, REGION),
+)
+
+Figures = dict[str, float]
+
+
+def run(nodes: int = NODES, parts: Sequence[str] = PARTS) -> dict[str, Any]:
+    """Returns the figures of the parts: microseconds of CPU time and bytes for each report, and milliseconds."""
+    figures: Figures = {}
+    with (
+        deployed(PLANS) as deployment,
+        LinkProxy(deployment.address(REGION)) as uplink,
+        Swarm(deployment.certificates, ZONE, deployment.address(ZONE)) as swarm,
+    ):
+        config = deployment.config_path(ZONE)
+        config.write_text(config.read_text().replace(deployment.address(REGION), uplink.endpoint))
+        deployment.start_all()
+        tree = _Tree(LinkedZone(deployment, ZONE, swarm), uplink, nodes)
+        for part in parts:
+            say(f"reports: {part}; the processes are {tree.pids}")
+            found = {f"{part}_{name}": value for name, value in getattr(tree, part)().items()}
+            say(f"reports: {found}")
+            figures |= found
+        tree.zone.check_reports(range(nodes), at=ROOT)
+        figures |= {f"idle_{d}_cores": c for d, c in zip(DOMAINS, tree.idle_cores, strict=True)}
+    return single_run("reports", next(iter(figures)), figures)
+
+
+class _Tree:
+    """The parts. Before them, each node has reported its inventory and its state."""
+
+    def __init__(self, zone: LinkedZone, uplink: LinkProxy, nodes: int) -> None:
+        self.zone = zone
+        self._deployment, self._swarm = zone.deployment, zone.swarm
+        self._uplink = uplink
+        self._nodes = range(nodes)
+        self._controllers = [zone.deployment.controller(domain) for domain in DOMAINS]
+        self.pids = {each.name: each.pid for each in self._controllers}
+        zone.fill(nodes)
+        self._swarm.report_inventories(self._nodes)
+        self._swarm.report_states(self._nodes, nodes, window=BURST_WINDOW)
+        self._wait_until_at_root()
+        resting = [RESTING_CORES, RESTING_CORES, RESTING_CORES + RESTING_CORES_A_NODE * nodes]
+        self._look_s = self._swarm.whole_intervals_s(SETTLED_S)
+        settle(self._controllers, resting, self._look_s, WAIT_S)
+        self.idle_cores = used_cores(self._controllers, self._swarm.whole_intervals_s(IDLE_S))
+
+    def steady(self) -> Figures:
+        return self._measure(STEADY_REPORTS, per_s=STEADY_PER_S)
+
+    def burst(self) -> Figures:
+        return self._measure(BURST_REPORTS, window=BURST_WINDOW)
+
+    def control(self) -> Figures:
+        policy = policy_pb2.Policy(name=f"domains/{ZONE}/policies/probe", spec={"version": "v0"})
+        creation = policy_pb2.CreatePolicyRequest(domain=ZONE, policy_id="probe", spec=policy.spec)
+        self._deployment.call(ZONE, creation)
+        written_s: dict[str, float] = {}
+        seen_s: dict[str, float] = {}
+        with self._deployment.stub(ZONE) as zone, self._deployment.stub(ROOT) as root:
+            steps = root.WatchPolicies(policy_pb2.WatchPoliciesRequest(domain=ZONE))
+            threading.Thread(target=_note_versions, args=(steps, seen_s)).start()
+            wait_until(lambda: "v0" in seen_s, "the policy at the root")
+            self._swarm.report_states(self._nodes, STEADY_REPORTS * len(self._nodes), STEADY_PER_S)
+            while not written_s or self._swarm.counters().reports < self._swarm.ordered_reports:
+                time.sleep(CONTROL_PAUSE_S * random.uniform(0.5, 1.5))
+                policy.spec.version = f"v{len(written_s) + 1}"
+                written_s[policy.spec.version] = time.monotonic()
+                zone.UpdatePolicy(
+                    policy_pb2.UpdatePolicyRequest(policy=policy), timeout=CALL_TIMEOUT_S
+                )
+            wait_until(lambda: policy.spec.version in seen_s, "the last change at the root")
+        self._wait_until_at_root()
+        # A watch may skip a version that was replaced at once. It counts as seen with the next one.
+        delays_ms = [
+            (min(at_s for later, at_s in seen_s.items() if written_s.get(later, 0) >= s) - s) * 1000
+            for s in written_s.values()
+        ]
+        return {"p50_ms": percentile(delays_ms, 50), "p90_ms": percentile(delays_ms, 90)}
+
+    def _measure(self, reports_each: int, per_s: float = 0, window: int = 0) -> Figures:
+        reports = reports_each * len(self._nodes)
+        events, lost = self._deployment.state_events(ZONE, ROOT), self._swarm.counters().lost_links
+        began_s, sent_bytes = time.monotonic(), self._uplink.request_bytes
+        before_s = [cpu_s(each) for each in self._controllers]
+        self._swarm.report_states(self._nodes, reports, per_s, window)
+        self._wait_until_at_root()
+        arrived_s = time.monotonic() - began_s
+        if not settle(self._controllers, self.idle_cores, self._look_s, WAIT_S):
+            raise RuntimeError(f"the background work has not ended within {WAIT_S:g} s")
+        took_s = time.monotonic() - began_s
+        figures = {
+            f"{domain}_us": (cpu_s(each) - s - idle * took_s) / reports * 1e6
+            for domain, each, s, idle in zip(
+                DOMAINS, self._controllers, before_s, self.idle_cores, strict=True
+            )
+        }
+        figures["uplink_bytes"] = (self._uplink.request_bytes - sent_bytes) / reports
+        events = self._deployment.state_events(ZONE, ROOT) - events
+        if events != reports or self._swarm.counters().lost_links != lost:
+            raise RuntimeError(f"{reports} reports made {events} events: {self._swarm.counters()}")
+        return figures | {"per_s": reports / arrived_s}
+
+    def _wait_until_at_root(self) -> None:
+        """Asks the controllers only when the zone has all reports, because each question costs them CPU time."""
+        ordered = self._swarm.ordered_reports
+        if not self._swarm.wait(lambda now: now.acknowledged_reports == ordered, WAIT_S):
+            raise RuntimeError(f"not all reports are acknowledged: {self._swarm.counters()}")
+        written, end_s = self._deployment.events(ZONE), time.monotonic() + WAIT_S
+        while not self._deployment.events(ZONE, ROOT) >= written:
+            if time.monotonic() > end_s:
+                raise RuntimeError(f"the root has not got all reports within {WAIT_S:g} s")
+            time.sleep(ASK_S)
+
+
+def _note_versions(steps: Iterable[Any], seen_s: dict[str, float]) -> None:
+    """Notes when a watch first shows each version of a policy, until its channel is closed."""
+    with suppress(grpc.RpcError):
+        for step in steps:
+            if step.HasField("changed"):
+                seen_s.setdefault(step.changed.spec.version, time.monotonic())
+
+
+if __name__ == "__main__":
+    run_from_command_line(run, NODES, PARTS)

@@ -1,0 +1,163 @@
+"""What the nodes of the load generator are, and what they report: the fields that a real agent fills.
+
+A node runs one component, which it has updated once, as its desired state says. A zone has few desired states. Each
+node has its own keys, ids, serial numbers and times. `node.go` adds the measurements, which change with each report.
+"""
+
+from __future__ import annotations
+
+import base64
+import random
+import secrets
+import time
+from datetime import UTC, datetime
+from functools import cache
+
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+
+from controller.fleet.twin.configuration_drift import configuration_hash
+from souverix.agent.v1 import nodelink_pb2
+from souverix.node.agent import RUN_BYTES
+from souverix.node.clock import US_PER_S, timestamp
+from souverix.node.storage.identity import SOURCE_BYTES
+from souverix.node.version import AGENT_VERSION
+from souverix.trust import certificates, keys
+from souverix.trust.agent_proofs import encryption_key_message
+from souverix.trust.authority import Authority
+from souverix.trust.identity import Kind
+from souverix.v1 import node_pb2, observation_pb2, reconnect_pb2
+
+#: Different desired states in a zone.
+DECLARATIONS = 8
+
+_GIB = 1024**3
+_MONTH_US = 30 * 86_400 * US_PER_S
+
+
+def node_id(number: int) -> str:
+    """Returns the id of a node."""
+    return f"site-{number:05}"
+
+
+def creation(number: int) -> node_pb2.CreateNodeRequest:
+    """Returns the request that makes a node known."""
+    desired = _desired_state(number % DECLARATIONS)
+    return node_pb2.CreateNodeRequest(
+        node_id=node_id(number), spec=_spec(number), desired_state=desired
+    )
+
+
+def description(number: int, authority: Authority) -> dict[str, str]:
+    """Returns a node as the load generator takes it (`node.go`), with a new certificate from `authority`."""
+    node, key = node_id(number), keys.new_tls_key()
+    leaf = authority.issue(key.public_key(), Kind.NODE, node, datetime.now(UTC))
+    chain = (leaf, *authority.intermediates)
+    public_key = X25519PrivateKey.generate().public_key().public_bytes_raw()
+    hello = nodelink_pb2.AgentHello(
+        node=node,
+        agent_version=AGENT_VERSION,
+        source=secrets.token_hex(SOURCE_BYTES),
+        run=secrets.token_hex(RUN_BYTES),
+        spec=_spec(number),
+    )
+    messages = {
+        "Hello": hello,
+        "EncryptionKey": reconnect_pb2.EncryptionKey(
+            public_key=public_key,
+            certificates=map(certificates.to_der, chain),
+            signature=keys.sign_with_tls_key(key, encryption_key_message(node, public_key)),
+        ),
+        "State": _state(number),
+        "Inventory": _inventory(number),
+    }
+    return {
+        "ID": node,
+        "Source": hello.source,
+        "Run": hello.run,
+        "Identity": as_text(keys.to_pem(key) + certificates.to_pem(chain)),
+    } | {name: as_text(message.SerializeToString()) for name, message in messages.items()}
+
+
+def as_text(raw: bytes) -> str:
+    """Returns bytes as Go reads them from JSON."""
+    return base64.b64encode(raw).decode()
+
+
+def _spec(number: int) -> node_pb2.NodeSpec:
+    return node_pb2.NodeSpec(
+        kind=node_pb2.NODE_KIND_EDGE,
+        component_type="gateway",
+        tags=["access", f"rack-{number % 40}"],
+        labels={"owner": f"team-{number % 12}"},
+        hardware={"manufacturer": "Example", "model": "EG-400", "serial": _serial(number)},
+    )
+
+
+def _serial(number: int) -> str:
+    return random.Random(number).randbytes(6).hex().upper()
+
+
+@cache
+def _desired_state(which: int) -> node_pb2.DesiredState:
+    desired = node_pb2.DesiredState(
+        target_version=f"1.4.{7 + which % 2}", config_name=f"config-v2.{which}"
+    )
+    upstreams = [f"10.{which}.0.1:5060", f"10.{which}.0.2:5060"]
+    desired.configuration.update({"upstreams": upstreams, "limit": 400 + 50 * which})
+    return desired
+
+
+def _state(number: int) -> node_pb2.ActualState:
+    desired, chance = _desired_state(number % DECLARATIONS), random.Random(number)
+    config_hash = configuration_hash(desired.configuration)
+    applied_us = time.time_ns() // 1000 - chance.randrange(_MONTH_US)
+    update = node_pb2.ComponentUpdate(
+        version=desired.target_version,
+        config_hash=config_hash,
+        state=node_pb2.UPDATE_STATE_SUCCEEDED,
+        start_time=timestamp(applied_us - chance.randrange(60 * US_PER_S)),
+        update_time=timestamp(applied_us),
+        previous_version="1.4.6",
+    )
+    component = node_pb2.ComponentState(
+        name="gateway",
+        version=desired.target_version,
+        config_hash=config_hash,
+        health=node_pb2.RUNTIME_HEALTH_OK,
+        updates=[update],
+    )
+    return node_pb2.ActualState(
+        reported_version=desired.target_version,
+        configuration=desired.configuration,
+        config_name=desired.config_name,
+        config_hash=config_hash,
+        runtime={"health": node_pb2.RUNTIME_HEALTH_OK},
+        last_applied_time=update.update_time,
+        components=[component],
+        link_quality={"loss_pct": 0},
+    )
+
+
+def _inventory(number: int) -> observation_pb2.Inventory:
+    """It names no blobs: the packages of a fleet are the same, so only its first node uploads them."""
+    root = observation_pb2.Filesystem(
+        mount_point="/",
+        source="/dev/sda1",
+        type="ext4",
+        capacity_bytes=116 * _GIB,
+        available_bytes=random.Random(number).randrange(20 * _GIB, 100 * _GIB),
+    )
+    disk = observation_pb2.Disk(
+        device="sda", model="SSD 120", serial=_serial(-number - 1), capacity_bytes=120 * _GIB
+    )
+    return observation_pb2.Inventory(
+        cpu={"model": "Atom C3558", "vendor": "GenuineIntel", "cores": 4, "logical_processors": 4},
+        memory_bytes=8 * _GIB,
+        disks=[disk],
+        filesystems=[root],
+        os={"id": "debian", "name": "Debian GNU/Linux 12 (bookworm)", "version": "12"},
+        kernel="Linux 6.1.0-28-amd64",
+        architecture="x86_64",
+        hostname=node_id(number),
+        firmware_version="2.14",
+    )

@@ -1,0 +1,109 @@
+package main
+
+// What agents and controllers sign: souverix/trust/agent_proofs.py and controller_proofs.py.
+
+import (
+	"crypto/ecdh"
+	"crypto/ecdsa"
+	"crypto/ed25519"
+	"crypto/hkdf"
+	"crypto/hmac"
+	"crypto/rand"
+	"crypto/sha256"
+	"crypto/x509"
+	"encoding/binary"
+	"fmt"
+	"log"
+	"slices"
+
+	"google.golang.org/protobuf/proto"
+	agent "souverix.tools/swarm/generated/agent"
+	api "souverix.tools/swarm/generated/v1"
+)
+
+// parts puts its length in front of each value. A value is bytes, a text or a number.
+func parts(values ...any) (joined []byte) {
+	for _, value := range values {
+		raw, isBytes := value.([]byte)
+		if !isBytes {
+			raw = fmt.Append(nil, value)
+		}
+		joined = append(binary.BigEndian.AppendUint32(joined, uint32(len(raw))), raw...)
+	}
+	return
+}
+
+func tagged(tag string, rest ...[]byte) []byte {
+	return append([]byte("souverix."+tag+"\x00"), slices.Concat(rest...)...)
+}
+
+func digest(raw []byte) []byte {
+	sum := sha256.Sum256(raw)
+	return sum[:]
+}
+
+func (n *node) publicKey() []byte { return n.key.Public().(ed25519.PublicKey) }
+
+func (n *node) proof(controller string, nonce []byte) *agent.AgentProof {
+	fields := parts(controller, n.ID, n.Source, n.Run)
+	bound := digest(tagged("voucher.v1", fields, parts(n.publicKey()), nonce))
+	binding := &agent.KeyBinding{
+		Certificate: n.certificate.Certificate[0],
+		Signature:   must(ecdsa.SignASN1(rand.Reader, n.certificate.PrivateKey.(*ecdsa.PrivateKey), bound)),
+	}
+	key := parsed(n.EncryptionKey, &api.EncryptionKey{})
+	attached := parts(binding.Certificate, binding.Signature, key.PublicKey, key.Signature)
+	for _, certificate := range key.Certificates {
+		attached = append(attached, parts(certificate)...)
+	}
+	signature := ed25519.Sign(n.key, tagged("proof.v1", fields, nonce, attached))
+	return &agent.AgentProof{Signature: signature, Voucher: binding, EncryptionKey: key}
+}
+
+// replay returns the whole backlog as one signed chunk. The backlogs of the benchmarks fit.
+func (n *node) replay(token []byte) *agent.ReplayChunk {
+	chunk := &agent.ReplayChunk{Number: 1, FirstSequence: n.acknowledged + 1}
+	chunk.ChainHash = digest(tagged("replay.v1", parts(n.ID, n.Source, chunk.FirstSequence)))
+	for _, report := range n.backlog {
+		raw := must(proto.Marshal(report))
+		chunk.Reports, chunk.ChainHash = append(chunk.Reports, raw), digest(slices.Concat(chunk.ChainHash, raw))
+	}
+	last := n.acknowledged + uint64(len(n.backlog))
+	chunk.Signature = ed25519.Sign(n.key, tagged("replay-end.v1", parts(token, last, 0), chunk.ChainHash))
+	return chunk
+}
+
+// signed wraps a frame for the way through a relay.
+func (n *node) signed(frame *agent.ConnectRequest, token []byte, number uint64) *agent.ConnectRequest {
+	raw := must(proto.Marshal(frame))
+	signature := ed25519.Sign(n.key, tagged("said.v2", parts(token, number), raw))
+	wrapped := &agent.SignedFrame{Frame: raw, Signature: signature, Number: number}
+	return &agent.ConnectRequest{Kind: &agent.ConnectRequest_Signed{Signed: wrapped}}
+}
+
+// The seals of the frames of one stream.
+type seals struct {
+	ownKey   *ecdh.PrivateKey
+	frameKey []byte
+	frames   uint64
+}
+
+// open returns what a sealed frame contains. A wrong seal is a fault of the product, and ends the program.
+func (s *seals) open(sealed *agent.SealedFrame) *agent.ConnectResponse {
+	frame, isAuthentic := parsed(sealed.Frame, &agent.ConnectResponse{}), false
+	if s.frameKey == nil {
+		signer := must(x509.ParseCertificate(sealed.Certificates[0])).PublicKey.(*ecdsa.PublicKey)
+		isAuthentic = ecdsa.VerifyASN1(signer, digest(tagged("challenge.v1", sealed.Frame)), sealed.Seal)
+		secret := must(s.ownKey.ECDH(must(ecdh.X25519().NewPublicKey(frame.GetChallenge().GetExchangeKey()))))
+		s.frameKey = must(hkdf.Key(sha256.New, secret, nil, string(tagged("frame-key.v1", digest(sealed.Frame))), sha256.Size))
+	} else {
+		s.frames++
+		mac := hmac.New(sha256.New, s.frameKey)
+		mac.Write(append(binary.BigEndian.AppendUint64(nil, s.frames), sealed.Frame...))
+		isAuthentic = hmac.Equal(mac.Sum(nil), sealed.Seal)
+	}
+	if !isAuthentic {
+		log.Fatalf("a frame has a wrong seal: %v", frame)
+	}
+	return frame
+}

@@ -1,0 +1,86 @@
+package main
+
+// When a node dials, sends a heartbeat and gives up. This file mirrors souverix/node/link/dialling.py and link.py:
+// change it together with them. The numbers are theirs, and are not repeated here.
+
+import (
+	"log"
+	"math"
+	"math/rand/v2"
+	"slices"
+	"time"
+
+	agent "souverix.tools/swarm/generated/agent"
+)
+
+func constant(name string) float64 {
+	value, ok := setup.Constants[name]
+	if !ok {
+		log.Fatalf("the agent has no constant %s any more: timers.go must follow it", name)
+	}
+	return value
+}
+
+func seconds(value float64) time.Duration { return time.Duration(value * float64(time.Second)) }
+
+// handshakeTimeout is how long a node waits for the challenge and the welcome.
+func handshakeTimeout() time.Duration { return seconds(constant("HANDSHAKE_TIMEOUT_S")) }
+
+// timersOf returns the interval of heartbeats, and the silence after which a node leaves its link.
+func timersOf(welcome *agent.Welcome) (heartbeat, silence time.Duration) {
+	ttlS := min(max(welcome.LeaseTtl.AsDuration().Seconds(), constant("MIN_LEASE_TTL_S")), constant("MAX_LEASE_TTL_S"))
+	heartbeatS := min(welcome.HeartbeatInterval.AsDuration().Seconds(), ttlS/constant("HEARTBEATS_PER_LEASE"))
+	return seconds(max(heartbeatS, constant("MIN_HEARTBEAT_S"))), seconds(ttlS)
+}
+
+// dialPlan is the agent's DialPlan.
+type dialPlan struct {
+	position, failedRounds int
+	spreadS                float64
+	pauseUntil             time.Time
+	closedUntil            map[string]time.Time
+}
+
+// next returns the address that may be dialled soonest, and when.
+func (p *dialPlan) next() (address string, notBefore time.Time) {
+	all := *addresses.Load()
+	for step := range all {
+		each := all[(p.position+step)%len(all)]
+		opens := p.pauseUntil
+		if p.closedUntil[each].After(opens) {
+			opens = p.closedUntil[each]
+		}
+		if step == 0 || opens.Before(notBefore) {
+			address, notBefore = each, opens
+		}
+	}
+	return
+}
+
+// ended chooses the pause after a link, or an attempt at one.
+func (p *dialPlan) ended(address string, l *link) {
+	now := time.Now()
+	steady := l.welcome != nil && now.Sub(l.welcomed).Seconds() >= constant("STEADY_LINK_S")
+	if l.welcome != nil {
+		p.spreadS = min(l.welcome.ReturnSpread.AsDuration().Seconds(), constant("MAX_SPREAD_S"))
+	}
+	if steady {
+		p.failedRounds = 0
+	}
+	all := *addresses.Load()
+	p.position = slices.Index(all, address) + 1
+	roundOver := p.position%len(all) == 0
+	pauseS := constant("NEXT_ADDRESS_PAUSE_S")
+	if roundOver {
+		pauseS = min(constant("INITIAL_PAUSE_S")*math.Exp2(float64(p.failedRounds)), constant("MAX_PAUSE_S"))
+		p.failedRounds++
+	}
+	pauseS *= 0.5 + rand.Float64()/2
+	if retryAfter := l.goodbye.GetRetryAfter(); retryAfter != nil {
+		askedS := min(retryAfter.AsDuration().Seconds(), constant("MAX_RETRY_AFTER_S"))
+		p.closedUntil[address] = now.Add(seconds(askedS * (1 + constant("RETRY_AFTER_JITTER")*rand.Float64())))
+	} else if steady || roundOver {
+		pauseS += p.spreadS * rand.Float64()
+	}
+	p.pauseUntil = now.Add(seconds(pauseS))
+}
