@@ -14,6 +14,7 @@ BENCHMARKS = {
     "zone": "tools.benchmarks.zone",
     "reports": "tools.benchmarks.reports",
     "commands": "tools.benchmarks.commands",
+    "relay": "tools.benchmarks.relay",
     "attention": "tools.benchmarks.attention",
     "get-nodes": "tools.benchmarks.get_nodes",
     "catchup": "tools.benchmarks.catchup",
