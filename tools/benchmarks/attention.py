@@ -19,7 +19,7 @@ from tools.benchmarks.resident import resident_mib
 NODES = 100_000
 
 #: Longest wait for the queue, in seconds: after the start, and after the policy.
-START_LIMIT_S = 300.0
+START_LIMIT_S = 600.0
 LIMIT_S = 60.0
 
 #: Seconds between two reads of the queue.

@@ -40,6 +40,7 @@ class LinkedZone:
     def grow(self, size: int) -> bool:
         """Creates nodes until there are `size`, and connects them. Returns whether all are live."""
         added = self.swarm.grow(size)
+        self.deployment.wait_for_master(self.domain)
         for at in range(0, len(added), BATCH_ITEMS):
             items = map(creation, added[at : at + BATCH_ITEMS])
             request = node_pb2.BatchCreateNodesRequest(items=items)
