@@ -102,9 +102,7 @@ class _Zone:
         swarm.report_states(away, REPORTS * len(away))
         swarm.wait(lambda now: now.reports == swarm.ordered_reports, WAIT_S)
         time.sleep(REST_S)
-        began_s, masterships = time.monotonic(), self._masterships()
-        swarm.start(away)
-        figures = self._measure_return(began_s, masterships)
+        figures = self._measure_return(time.monotonic(), self._masterships(), starting=away)
         if figures["live"] == swarm.size:
             self.linked.check_reports(away)
         return {"nodes_per_s": max(0, figures["live"] - staying) / figures["s"], **figures}
@@ -147,8 +145,11 @@ class _Zone:
         self._swarm.wait(lambda now: not now.live, WAIT_S)
         return began_s, self._masterships()
 
-    def _measure_return(self, began_s: float, expected_masterships: int) -> Figures:
+    def _measure_return(
+        self, began_s: float, expected_masterships: int, starting: range = range(0)
+    ) -> Figures:
         before, before_cpu_s = self._swarm.counters(), cpu_s(self.master)
+        self._swarm.start(starting)
         is_linked = self.linked.wait_until_linked(began_s)
         linked_s = time.monotonic() - began_s
         is_shown = is_linked and self.linked.wait_until_shown_live(began_s)
