@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import logging
 import os
 import re
 import shutil
@@ -195,3 +196,13 @@ def start_process(outside: None, tmp_path: Path) -> Iterator[ProcessStarter]:
 def certificate_tree(tmp_path_factory: pytest.TempPathFactory) -> CertificateTree:
     """Authorities of a small federation, which issue certificates."""
     return CertificateTree(tmp_path_factory.mktemp("certificates"))
+
+
+@pytest.fixture(autouse=True)
+def restored_logger() -> Iterator[None]:
+    """Undoes the logging that an agent sets up, for tests that run its `main` within their process."""
+    yield
+    logger = logging.getLogger("souverix")
+    if not logger.propagate:
+        logger.handlers, logger.propagate = [], True
+        logger.setLevel(logging.NOTSET)
