@@ -10,6 +10,7 @@ from collections.abc import Callable
 
 import click
 
+from souverix.join.errors import JoinRefused, JoinUnavailable
 from souverix.trust.errors import TrustError
 from souverix.trust.transient_errors import is_transient
 
@@ -28,14 +29,6 @@ class SettingsInvalid(OperatorActionRequired):
 
 class StateDirUnusable(OperatorActionRequired):
     """The state directory cannot be used: another agent uses it, or it belongs to another node or version."""
-
-
-class JoinRefused(OperatorActionRequired):
-    """The controller refuses, or cannot be trusted. A person must act; the text says how."""
-
-
-class JoinUnavailable(AgentError):
-    """No controller that could decide answers at an address now."""
 
 
 class AddressUnavailable(AgentError):
@@ -92,6 +85,7 @@ def with_exit_code(action: Callable[[], None], program: str = "souverix-node") -
         TrustError,
         AddressUnavailable,
         StateUnavailable,
+        JoinRefused,
         JoinUnavailable,
         EventNotAccepted,
     ) as failures:
@@ -101,7 +95,7 @@ def with_exit_code(action: Callable[[], None], program: str = "souverix-node") -
             cause = cause.exceptions[0]
     if cause is not None:
         click.echo(f"{program}: {cause}", err=True)
-        is_final = isinstance(cause, (OperatorActionRequired, TrustError)) and not is_transient(
-            cause
-        )
+        is_final = isinstance(
+            cause, (OperatorActionRequired, JoinRefused, TrustError)
+        ) and not is_transient(cause)
         sys.exit(2 if is_final else 1)

@@ -19,17 +19,11 @@ from cryptography import x509
 
 from souverix.agent.v1 import renewal_pb2, renewal_pb2_grpc
 from souverix.dial.dialer import Connection, Dialer
+from souverix.join.errors import JoinRefused, JoinUnavailable
+from souverix.join.listener import CALL_TIMEOUT_S, OPTIONS, Issued, check_issued, refusal_text
 from souverix.node.clock import first_set
-from souverix.node.errors import JoinRefused, JoinUnavailable
 from souverix.node.link.certificates import AgentCertificate
-from souverix.node.link.joining import (
-    CALL_TIMEOUT_S,
-    OPTIONS,
-    Issued,
-    check_issued,
-    recover,
-    refusal_text,
-)
+from souverix.node.link.joining import recover
 from souverix.node.logs import EventLog
 from souverix.trust.authority import RENEWABLE_AT, new_request, renewal_time
 from souverix.trust.certificates import to_der

@@ -23,11 +23,11 @@ from souverix.agent.v1 import (
     renewal_pb2,
     renewal_pb2_grpc,
 )
+from souverix.join.listener import CALL_TIMEOUT_S, DETAILS
 from souverix.node.clock import Clock, duration, first_done, first_set
 from souverix.node.errors import StateUnavailable
 from souverix.node.link.certificates import AgentCertificate
 from souverix.node.link.dialling import MAX_PAUSE_S, MAX_SPREAD_S, DialPlan
-from souverix.node.link.joining import CALL_TIMEOUT_S, DETAILS
 from souverix.node.link.link import HANDSHAKE_TIMEOUT_S
 from souverix.node.logs import EventLog
 from souverix.node.relay.session import AgentStream, RelaySession, RelaySessionFull, unsealed

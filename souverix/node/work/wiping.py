@@ -18,8 +18,9 @@ from pathlib import Path
 from typing import Final
 
 from souverix.agent.v1 import join_pb2
+from souverix.join.errors import JoinRefused, JoinUnavailable
 from souverix.node.clock import first_set
-from souverix.node.errors import AgentError, JoinRefused, JoinUnavailable, StateDirUnusable
+from souverix.node.errors import AgentError, StateDirUnusable
 from souverix.node.host.erasing import erase
 from souverix.node.link.certificates import AgentCertificate
 from souverix.node.link.joining import confirm_wipe, wipe_order
@@ -172,7 +173,7 @@ async def _until_done(part: Callable[[], Awaitable[None]], log: EventLog) -> Non
     while True:
         try:
             return await part()
-        except (OSError, AgentError, TrustError) as error:
+        except (OSError, AgentError, JoinRefused, JoinUnavailable, TrustError) as error:
             log.error("wipe_failed", cause=error)
         await asyncio.sleep(RETRY_S)
 

@@ -14,7 +14,7 @@ from controller.app import running
 from controller.config.file import load_config
 from controller.replica.replica import Replica
 from souverix.agent.v1 import join_pb2
-from souverix.node.link.joining import Issued, Pinned
+from souverix.join.listener import Issued, Pinned
 from souverix.trust.authority import new_request
 from souverix.trust.channels import ClientTls
 from souverix.trust.files import write_identity, write_roots

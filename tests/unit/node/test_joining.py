@@ -10,10 +10,11 @@ import grpc.aio
 import pytest
 
 from souverix.agent.v1 import join_pb2, join_pb2_grpc
-from souverix.node.errors import JoinRefused, JoinUnavailable, SettingsInvalid
+from souverix.join.errors import JoinRefused, JoinUnavailable
+from souverix.join.listener import check_issued
+from souverix.node.errors import SettingsInvalid
 from souverix.node.link.joining import (
     KEY_FILE,
-    check_issued,
     enroll_into,
     pinned_roots,
     recover_in,

@@ -18,16 +18,9 @@ from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import ENROLLMENT
 from federation.events.identifiers import Key
 from souverix.agent.v1 import join_pb2
-from souverix.node.errors import JoinRefused
-from souverix.node.link.joining import (
-    Issued,
-    PendingApproval,
-    Pinned,
-    VerifiedController,
-    ask_controller,
-    enroll,
-    recover,
-)
+from souverix.join.errors import JoinRefused
+from souverix.join.listener import Issued, Pinned, VerifiedController, ask_controller
+from souverix.node.link.joining import PendingApproval, enroll, recover
 from souverix.trust.authority import new_request
 from souverix.trust.certificates import check_time, fingerprint, identity_of, to_der, to_pem
 from souverix.trust.channels import ClientTls

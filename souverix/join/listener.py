@@ -1,0 +1,224 @@
+"""Calls the enrollment listener of a controller, for a caller without a valid certificate.
+
+A token must never go to a server that has not proved to be the controller of the token's domain, under a root that the
+installer named.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Any, TypeVar
+
+import grpc
+import grpc.aio
+from cryptography import x509
+from google.protobuf.message import Message
+from google.rpc import error_details_pb2, status_pb2
+
+from souverix.agent.v1 import join_pb2, join_pb2_grpc
+from souverix.dial.dialer import Dialer, Unreachable
+from souverix.dial.routes import Route
+from souverix.join.errors import JoinRefused, JoinUnavailable
+from souverix.trust.certificates import (
+    dns_names_of,
+    fingerprint,
+    parse_der,
+    to_pem,
+    verify_chain,
+)
+from souverix.trust.channels import ClientTls
+from souverix.trust.errors import TrustError
+from souverix.trust.identity import Kind, dns_name_of
+from souverix.trust.keys import TlsKey
+
+RETRY_S = 2.0
+"""Pause, in seconds, between two rounds through the addresses if none answers."""
+
+CALL_TIMEOUT_S = 120.0
+"""Time limit for one call: a commit at the controller, over a slow link."""
+
+OPTIONS = (
+    ("grpc.max_receive_message_length", 256 * 1024),
+    ("grpc.max_send_message_length", 256 * 1024),
+)
+
+DETAILS = "grpc-status-details-bin"
+"""Metadata in which a server gives the reason of a refusal."""
+
+_RETRYABLE_CODES = (
+    grpc.StatusCode.UNAVAILABLE,
+    grpc.StatusCode.DEADLINE_EXCEEDED,
+    grpc.StatusCode.RESOURCE_EXHAUSTED,
+)
+"""Status codes after which a retry, or another address, may help."""
+
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class Pinned:
+    """The roots that the installer trusts: the certificates themselves, or the fingerprint of one."""
+
+    roots: tuple[x509.Certificate, ...] = ()
+    fingerprint: str = ""
+
+    def of(self, offered: Sequence[x509.Certificate]) -> tuple[x509.Certificate, ...]:
+        """The trusted roots among those that the server sent. Raises JoinRefused."""
+        if self.roots:
+            return self.roots
+        found = tuple(root for root in offered if fingerprint(root) == self.fingerprint)
+        if not found:
+            presented = ", ".join(fingerprint(root) for root in offered) or "none"
+            raise JoinRefused(
+                f"no root there has the fingerprint {self.fingerprint} (they are: {presented}); this is another "
+                "federation, or somebody in between. Nothing was sent; ask whoever made the token"
+            )
+        return found
+
+
+@dataclass(frozen=True, slots=True)
+class VerifiedController:
+    """A controller that has proved its identity."""
+
+    tls: ClientTls
+    roots: tuple[x509.Certificate, ...]
+    #: The domains from the root's down to the controller's.
+    path: tuple[str, ...]
+    #: How it is reached.
+    route: Route
+
+
+@dataclass(frozen=True, slots=True)
+class Issued:
+    """A certificate that matches the key, and the roots that it depends on."""
+
+    certificates: tuple[x509.Certificate, ...]
+    roots: tuple[x509.Certificate, ...]
+
+
+async def ask_controller(
+    addresses: Sequence[str],
+    domain: str,
+    pinned: Pinned,
+    question: Callable[[VerifiedController, Any], Awaitable[T]],
+    now: Callable[[], datetime] = lambda: datetime.now(UTC),
+) -> T:
+    """Asks the listeners at the addresses until one answers. `question` gets each that has proved to be the domain's
+    controller, and the stub of its JoinService. Raises JoinRefused, JoinUnavailable.
+    """
+    async with Dialer(OPTIONS) as dialer:
+        failure: JoinRefused | JoinUnavailable | None = None
+        while True:
+            try:
+                route, presented = await dialer.certificate(addresses)
+            except Unreachable as error:
+                raise failure or JoinUnavailable(str(error)) from error
+            verified = None
+            try:
+                verified = await _verify(route, presented, domain, pinned, now())
+                async with _stub(route, verified.tls) as stub:
+                    return await question(verified, stub)
+            except (JoinRefused, JoinUnavailable) as error:
+                # Only the controller's own refusal is final. A stranger at one address must not hide the others.
+                is_final = verified is not None and isinstance(error, JoinRefused)
+                if is_final or not dialer.refused(route):
+                    raise
+                failure = error
+
+
+async def _verify(
+    route: Route, certificate: bytes, domain: str, pinned: Pinned, now: datetime
+) -> VerifiedController:
+    """Checks that a server is a domain's controller. Sends no secrets. Raises JoinRefused, JoinUnavailable."""
+    try:
+        presented = parse_der(certificate)
+        # Accept only this certificate first, because gRPC knows no root yet. Its chain is fetched and verified below.
+        only = ClientTls(to_pem([presented]), next(iter(dns_names_of(presented)), None))
+        async with _stub(route, only) as stub:
+            reply = await answer_of(route, stub.GetTrustAnchors, join_pb2.GetTrustAnchorsRequest())
+        roots = pinned.of([parse_der(root) for root in reply.roots])
+        chain = verify_chain([parse_der(c) for c in reply.certificates], roots, now)
+    except TrustError as error:
+        raise JoinRefused(f"{route} is not trusted: {error}") from error
+    peer = chain.identity
+    if chain.leaf != presented or (peer.kind, peer.domain) != (Kind.CONTROLLER, domain):
+        raise JoinRefused(
+            f"{route} is {peer.principal} of domain {peer.domain}, not the controller of {domain}; nothing was sent"
+        )
+    name = dns_name_of(chain.path, peer.trust_domain)
+    return VerifiedController(ClientTls(to_pem(roots), name), roots, chain.path, route)
+
+
+def check_issued(
+    issued: join_pb2.IssuedCertificate,
+    roots: tuple[x509.Certificate, ...],
+    key: TlsKey,
+    kinds: Sequence[Kind],
+    path: tuple[str, ...],
+    name: str,
+) -> Issued:
+    """Returns the issued certificate if it matches the request, and the path of its domain. Raises JoinRefused."""
+    try:
+        certificates = tuple(parse_der(c) for c in issued.certificates)
+        chain = verify_chain(certificates, roots, datetime.now(UTC))
+    except TrustError as error:
+        raise JoinRefused(f"the issued certificate is invalid: {error}") from error
+    identity = chain.identity
+    if (
+        identity.kind not in kinds
+        or (chain.path, identity.name) != (path, name)
+        or chain.leaf.public_key() != key.public_key()
+    ):
+        raise JoinRefused(f"the issued certificate is for {identity}, not the requested identity")
+    return Issued(certificates, roots)
+
+
+@asynccontextmanager
+async def _stub(route: Route, tls: ClientTls) -> Any:
+    """Raises JoinUnavailable."""
+    try:
+        connection = await Dialer(OPTIONS).reopen(route, tls)
+    except Unreachable as error:
+        raise JoinUnavailable(str(error)) from error
+    async with connection:
+        yield join_pb2_grpc.JoinServiceStub(connection.channel)
+
+
+async def answer_of(route: Route, method: Any, request: Message) -> Any:
+    """The answer to a call. Raises JoinRefused, JoinUnavailable."""
+    try:
+        return await method(request, timeout=CALL_TIMEOUT_S)
+    except grpc.aio.AioRpcError as error:
+        text = f"{route}: {refusal_text(error)}"
+        if error.code() in _RETRYABLE_CODES:
+            raise JoinUnavailable(text) from error
+        raise JoinRefused(text) from error
+
+
+def refusal_text(error: grpc.aio.AioRpcError) -> str:
+    """The message of a refusal, with its reason."""
+    reason = ""
+    for key, value in error.trailing_metadata() or ():
+        if key == DETAILS and isinstance(value, bytes):
+            info = error_details_pb2.ErrorInfo()
+            for detail in status_pb2.Status.FromString(value).details:
+                if detail.Unpack(info):
+                    reason = f" ({info.reason})"
+    return f"{error.details() or error.code().name}{reason}"
+
+
+async def first_answer(deadline_s: float, call: Callable[[], Awaitable[T]]) -> T:
+    """Repeats a call until a controller answers. Raises JoinRefused, JoinUnavailable."""
+    while True:
+        try:
+            return await call()
+        except JoinUnavailable:
+            if time.monotonic() + RETRY_S > deadline_s:
+                raise
+        await asyncio.sleep(RETRY_S)
