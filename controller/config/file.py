@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import fields
 from pathlib import Path
 
+from controller.config.downstream import DomainDownstreamSection
 from controller.config.sections import (
     ConfigError,
     ControllerConfig,
@@ -20,6 +21,7 @@ from souverix.settings.toml_file import read_toml
 #: Sections with settings for single domains, which take their defaults from the section.
 _DOMAIN_SECTIONS: dict[str, type] = {
     "connectivity": DomainConnectivitySection,
+    "downstream": DomainDownstreamSection,
     "lifecycle": DomainLifecycleSection,
 }
 
@@ -52,6 +54,7 @@ def problems(config: ControllerConfig) -> Iterator[str]:
     yield from _repeated("children", "domain", children, {controller.domain: "controller.domain"})
     yield from _repeated("children", "controller", children, {controller.id: "controller.id"})
     yield from _repeated("connectivity.domains", "domain", thresholds.domains)
+    yield from _repeated("downstream.domains", "domain", config.downstream.domains)
     yield from _repeated("history.domains", "domain", config.history.domains)
     yield from _repeated("lifecycle.domains", "domain", config.lifecycle.domains)
     yield from _repeated("webhooks", "name", config.webhooks)

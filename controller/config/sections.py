@@ -11,7 +11,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Annotated
 
-from controller.config.downstream import DownstreamSection
+from controller.config.downstream import DownstreamRules, DownstreamSection
 from controller.config.history import HistorySection
 from controller.config.receivers import (
     SEVERITIES,
@@ -24,7 +24,7 @@ from controller.fleet.attention import rules
 from controller.fleet.connectivity.spectrum import Thresholds
 from controller.fleet.lifecycle.evidence import Automation
 from souverix.payloads.link_limits import LinkLimits
-from souverix.settings.addresses import Address, LoopbackAddress
+from souverix.settings.addresses import Address, Host, LoopbackAddress, advertised
 from souverix.settings.declaration import Rule, above_zero, at_least, one_of
 from souverix.telemetry.settings import TelemetrySettings
 from souverix.trust.authority import MAX_LEAF_LIFETIME
@@ -74,6 +74,12 @@ class ListenSection:
     health_address: Address = ""
     #: Listener for machines without a certificate, or with an expired one. Empty: no such listener.
     enrollment_address: Address = ""
+    #: DNS name or IP address by which others reach this replica. Empty: the host of each listener's address.
+    host: Host = ""
+
+    def advertised(self, address: str) -> str:
+        """Returns the address at which others reach a listener. Empty: there is none, or it is unknown."""
+        return advertised(address, self.host)
 
 
 @dataclass(frozen=True, slots=True)
@@ -243,7 +249,7 @@ class ChildSection:
     autonomy: AutonomySection = field(default_factory=AutonomySection)
     sync: SyncSection = field(default_factory=SyncSection)
     #: Replaces `[downstream]` for this child.
-    downstream: DownstreamSection | None = None
+    downstream: DownstreamRules | None = None
 
 
 @dataclass(frozen=True, slots=True)

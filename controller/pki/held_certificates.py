@@ -8,7 +8,7 @@ from __future__ import annotations
 import heapq
 import os
 import shlex
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
 
 from cryptography import x509
 
@@ -29,14 +29,19 @@ MAX_LINKED = 200
 
 
 class HeldCertificates:
-    """The certificates of one replica; none without TLS. `renewal` is None if its own is renewed by hand."""
+    """The certificates of one replica; none without TLS. `renewal` is None if its own is renewed by hand.
+
+    `children` returns the domain of each child's controller.
+    """
 
     def __init__(
         self,
         config: ControllerConfig,
         authenticator: CertificateAuthenticator | None,
         renewal: OwnRenewal | None,
+        children: Callable[[], Mapping[str, str]],
     ) -> None:
+        self._children = children
         self._config = config
         self._authenticator = authenticator
         self._renewal = renewal
@@ -78,14 +83,16 @@ class HeldCertificates:
     def _authorities_below(
         self, authenticator: CertificateAuthenticator
     ) -> Iterator[HeldCertificate]:
-        for child in self._config.children:
-            if child.certificate_authority:
-                next_step = f"souverixctl pki inspect {shlex.quote(child.certificate_authority)}"
-                published = authenticator.published_authorities(child.domain)
-                for certificate in sorted(published, key=lambda each: each.not_valid_after_utc)[
-                    -1:
-                ]:
-                    yield _authority(certificate, next_step)
+        files = {child.domain: child.certificate_authority for child in self._config.children}
+        for domain in self._children().values():
+            if published := authenticator.published_authorities(domain):
+                file = files.get(domain)
+                yield _authority(
+                    max(published, key=lambda each: each.not_valid_after_utc),
+                    f"souverixctl pki inspect {shlex.quote(file)}"
+                    if file
+                    else f"souverixctl describe domain {domain}",
+                )
 
 
 def _linked(authenticator: CertificateAuthenticator) -> Iterator[HeldCertificate]:

@@ -1,4 +1,4 @@
-"""Decides whether a configured child may have the ids that the configuration gives it.
+"""Finds the children of a controller, and decides whether a child may have its ids.
 
 A taken id does not stop the controller, because a subtree can take one at any time. Only that child is refused.
 """
@@ -7,10 +7,34 @@ from __future__ import annotations
 
 from controller.config.sections import ChildSection, ControllerConfig
 from controller.fleet.twin.domain import is_known
+from federation.events.aspects import CHILD_CONTROLLER
 from federation.events.chain import key_id_of
 from federation.state.names import lost_in
 from federation.state.state import State
 from federation.sync.name_claims import serves_another
+
+
+def children_of(config: ControllerConfig, state: State) -> dict[str, str]:
+    """Returns the children in the log and in the configuration: controller id -> domain."""
+    table = state.authority
+    logged = {
+        controller: domain
+        for parent in table.domains_represented_by(config.controller.id)
+        for domain in table.children_of(parent)
+        if (controller := table.records[domain].controller)
+        and CHILD_CONTROLLER.read(state, domain, f"domains/{domain}") is not None
+        and is_known(state, domain)
+    }
+    return {child.controller: child.domain for child in config.children} | logged
+
+
+def why_taken(state: State, domain: str, controller: str) -> str:
+    """Returns why a new child cannot have these ids, as far as is known here. Empty: it can."""
+    if domain in state.authority.records or lost_in(state, f"domains/{domain}"):
+        return f"the id of domain {domain} is taken, or was once; ids are never used again"
+    if serves_another(state, controller, domain):
+        return f"the id of controller {controller} belongs to the controller of another domain"
+    return ""
 
 
 def refused_children(config: ControllerConfig, state: State) -> dict[str, str]:

@@ -25,6 +25,7 @@ from google.protobuf.message import DecodeError
 from controller.errors.exceptions import DataKept
 from controller.fleet.twin.node_flags import HAS_BLOBS, may_be
 from controller.replica.blobs import BlobStore, BlobStoreError, chunks_in
+from controller.replica.children import children_of
 from controller.replica.owners import Owned
 from controller.replica.replica import Replica
 from controller.sync.child_budgets import ChildBudgets
@@ -317,7 +318,7 @@ class BlobExchange:
         compared = {
             driver.session.peer for driver, requests in self._requests.items() if requests.compared
         }
-        return any(child.controller not in compared for child in self._replica.config.children)
+        return not compared.issuperset(children_of(self._replica.config, self._replica.state))
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.create_task(work)

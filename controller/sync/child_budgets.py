@@ -17,6 +17,7 @@ from controller.replica.replica import Replica
 from controller.sync.driver import monotonic_ms, wall_ms
 from federation.sync.child_limits import ChildBudget, Limited, Measure, limit_of
 from souverix.trust.durable_files import write_durably
+from souverix.v1 import child_limit_pb2
 
 #: File in the data directory.
 FILE_NAME = "child-limits.json"
@@ -63,12 +64,14 @@ class ChildBudgets:
             _log.warning("failed to persist the quota usage of children", extra=fields)
 
     def _budget(self, controller: str, used: Mapping[Measure, float], since_ms: int) -> ChildBudget:
-        config = self._replica.config
-        domains = {child.controller: child.domain for child in config.children}
-        own_domain, child = config.controller.domain, domains.get(controller, "")
-        return ChildBudget(
-            partial(limit_of, self._replica.state, own_domain, child), used, since_ms
-        )
+        return ChildBudget(partial(self._limit, controller), used, since_ms)
+
+    def _limit(self, controller: str) -> child_limit_pb2.ChildLimit:
+        # Looked up each time: budgets are restored before the log is replayed.
+        config, state = self._replica.config, self._replica.state
+        configured = (each.domain for each in config.children if each.controller == controller)
+        child = state.authority.domain_served_by(controller) or next(configured, "")
+        return limit_of(state, config.controller.domain, child)
 
     def _encoded(self) -> bytes:
         now_ms = monotonic_ms()

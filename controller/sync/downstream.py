@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Mapping
 from typing import Final
 
-from controller.config.downstream import DownstreamSection
+from controller.config.downstream import DownstreamRules
 from controller.config.sections import ControllerConfig
 from controller.fleet.connectivity.schedule import grace_s
 from federation.events import aspects
@@ -40,9 +41,15 @@ class Downstream:
 
     session: Session
 
-    def __init__(self, config: ControllerConfig) -> None:
+    def __init__(self, config: ControllerConfig, children: Mapping[str, str]) -> None:
+        """`children` has the domain of each child's controller."""
         self._default = config.downstream
-        self._sections = {c.controller: c.downstream or config.downstream for c in config.children}
+        by_domain = {child.domain: child.downstream for child in config.children}
+        by_domain |= {section.domain: section for section in config.downstream.domains}
+        self._sections = {
+            controller: by_domain.get(domain) or self._default
+            for controller, domain in children.items()
+        }
         self._due_s = self._open_until_s = 0.0
 
     @property
@@ -91,5 +98,5 @@ class Downstream:
         return max(0.0, self._due_s - time.monotonic()) if is_planned else None
 
     @property
-    def _section(self) -> DownstreamSection:
+    def _section(self) -> DownstreamRules:
         return self._sections.get(self.session.peer, self._default)

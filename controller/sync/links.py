@@ -18,6 +18,7 @@ from controller.fleet.connectivity.peer_links import (
     with_latest,
 )
 from controller.replica.blobs import BlobStore
+from controller.replica.children import children_of
 from controller.replica.replica import Replica
 from controller.sync.blobs import BlobExchange
 from controller.sync.child_budgets import ChildBudgets
@@ -298,10 +299,10 @@ class Links:
                     ",".join(config.parent.addresses),
                 )
             )
-        configured = {child.controller: child.domain for child in config.children}
-        for controller in sorted(configured.keys() | self.children.keys()):
+        known = children_of(config, self._replica.state)
+        for controller in sorted(known.keys() | self.children.keys()):
             driver = self.children.get(controller)
-            domain = configured.get(controller) or (driver.session.peer_domain if driver else "")
+            domain = known.get(controller) or (driver.session.peer_domain if driver else "")
             views.append(self._view(controller, domain, PeerRole.CHILD, driver, ""))
         return views
 

@@ -8,11 +8,18 @@ the tree. The key of its controller follows. The description and the existence c
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from federation.events.aspects import AUTHORITY, DOMAIN_SPEC, EXISTENCE, KEY_GRANT
+from federation.events.aspects import (
+    AUTHORITY,
+    CERTIFICATE_AUTHORITY,
+    CHILD_CONTROLLER,
+    DOMAIN_SPEC,
+    EXISTENCE,
+    KEY_GRANT,
+)
 from federation.events.chain import key_id_of
 from federation.events.codec import STRATEGY_ASPECTS, Term
 from federation.events.identifiers import Aspect, Key
@@ -110,3 +117,22 @@ def declare_domain(
     created = facts_pb2.Existence(exists=True, reason=declaration.reason)
     created.time.FromMilliseconds(wall_ms)
     write(domain, subject, EXISTENCE, created)
+
+
+def declare_child(
+    write: WriteEvent,
+    declaration: DomainDeclaration,
+    authorities: Sequence[bytes],
+    parent_term: Term,
+    wall_ms: int,
+) -> None:
+    """Like `declare_domain`, for a domain whose controller may then sync with the one above.
+
+    `authorities` are the domain's certificate authorities in DER; without TLS there are none.
+    """
+    domain, subject = declaration.domain, f"domains/{declaration.domain}"
+    declare_domain(write, declaration, parent_term, wall_ms)
+    write(domain, subject, CHILD_CONTROLLER, facts_pb2.ChildController())
+    if authorities:
+        fact = facts_pb2.CertificateAuthority(domain=domain, certificates=authorities)
+        write(domain, subject, CERTIFICATE_AUTHORITY, fact)

@@ -10,6 +10,8 @@ from urllib.parse import urlsplit
 from souverix.settings.declaration import Rule
 
 _ADDRESS = re.compile(r"(\S+):(\d{1,5})", re.ASCII)
+_DNS_NAME = re.compile(r"(?=.{1,253}\Z)[\w-]+(\.[\w-]+)*\.?", re.ASCII)
+_WILDCARDS = ("0.0.0.0", "[::]")  # noqa: S104 compared, not bound
 
 #: What a program says about an address on which it cannot listen. gRPC does not tell the cause.
 NOT_BOUND = "cannot be bound: the port is in use, or this host does not have the address (yet)"
@@ -19,6 +21,33 @@ def host_of(address: str) -> str:
     """Returns the host in HOST:PORT, or "" if the text is not such an address."""
     parts = _ADDRESS.fullmatch(address)
     return parts[1] if parts and 0 < int(parts[2]) < 65536 else ""
+
+
+def is_ip_address(host: str) -> bool:
+    """Tells whether a text is an IP address, without brackets."""
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        return False
+    return True
+
+
+def is_host(text: str) -> bool:
+    """Tells whether a text is a DNS name or an IP address that others can dial."""
+    is_wildcard = address_of(text, 0).removesuffix(":0") in _WILDCARDS
+    return bool(_DNS_NAME.fullmatch(text) or is_ip_address(text)) and not is_wildcard
+
+
+def address_of(host: str, port: int | str) -> str:
+    """Returns HOST:PORT, with brackets around an IPv6 address."""
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def advertised(address: str, host: str) -> str:
+    """Returns where others reach a listener, if they know its machine as `host`. Empty: unknown, or no listener."""
+    if address and host:
+        return address_of(host, address.rpartition(":")[2])
+    return "" if host_of(address) in _WILDCARDS else address
 
 
 def is_loopback(host: str) -> bool:
@@ -40,6 +69,9 @@ def is_safe_url(text: str) -> bool:
         return False
     return bool(host) and (url.scheme == "https" or (url.scheme == "http" and is_loopback(host)))
 
+
+#: The type of a setting that is a host.
+Host = Annotated[str, Rule("a DNS name or an IP address, without a port", is_host)]
 
 #: The type of a setting that is an address.
 Address = Annotated[str, Rule("HOST:PORT, such as 127.0.0.1:7400", host_of)]

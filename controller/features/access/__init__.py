@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 
 from controller.features.access.api import AccessChecks, RoleBindingMethods
@@ -15,6 +16,7 @@ from controller.fleet.attention.signals import HeldCertificate
 from controller.fleet.revocation.entries import RevokedCaller
 from controller.pki.held_certificates import HeldCertificates
 from controller.pki.own_renewal import OwnRenewal
+from controller.replica.children import children_of
 from controller.rpc.host import Host
 from souverix.v1 import access_pb2, revocation_pb2
 
@@ -32,7 +34,8 @@ def install(host: Host) -> None:
     if host.issuer is not None and config.tls is not None and config.tls.directory:
         renewal = OwnRenewal(host.issuer, authenticator.credentials, Path(config.tls.directory))
         host.run_always(renewal)
-    certificates = HeldCertificates(config, authenticator, renewal).current
+    children = partial(children_of, config, host.replica.state)
+    certificates = HeldCertificates(config, authenticator, renewal, children).current
     host.signals.provide(HeldCertificate, certificates)
     host.add_gauges(CertificateExpiry(certificates).gauges)
     monitor = RevokedCallerMonitor(replica.steady_clock.now_ms)

@@ -17,7 +17,7 @@ from controller.fleet.connectivity.peer_links import (
 from controller.fleet.connectivity.spectrum import Thresholds
 from controller.fleet.facts import timestamp
 from controller.fleet.twin.hops import Hop, link_key
-from controller.replica.children import refused_children
+from controller.replica.children import children_of, refused_children
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.replica.retrying_commits import commit
@@ -58,12 +58,12 @@ class PeerLinkRecorder:
                 await asyncio.wait_for(self._links.schedules.synced.wait(), POLL_INTERVAL_S)
 
     def _hops(self) -> Iterator[Hop]:
-        """Yields all links: to the configured parent, and to children that are configured or have connected."""
+        """Yields all links: to the configured parent, and to children that are known or have connected."""
         config, table = self._replica.config, self._replica.state.authority
         me = config.controller.id
         if config.parent is not None:
             yield Hop(me, config.parent.controller, config.controller.domain)
-        domains = {child.controller: child.domain for child in config.children}
+        domains = children_of(config, self._replica.state)
         refused = refused_children(config, self._replica.state)
         for controller in sorted((domains.keys() | self._links.children.keys()) - refused.keys()):
             domain = domains.get(controller) or table.domain_served_by(controller)

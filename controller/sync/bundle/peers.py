@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from controller.config.sections import ControllerConfig, ParentSection
-from controller.replica.children import refused_children
+from controller.replica.children import children_of, refused_children
 from federation.errors import NotFound, WrongState
 from federation.events.chain import key_id_of
 from federation.events.identifiers import Lane, StreamId
@@ -72,20 +72,15 @@ def link_with(config: ControllerConfig, state: State, controller: str) -> LinkSc
         record = state.authority.records.get(own_domain)
         role, domain = PeerRole.PARENT, record.parent if record is not None else ""
     else:
-        child_domains = [
-            child.domain for child in config.children if child.controller == controller
-        ]
-        if not child_domains:
-            known = sorted(
-                [child.controller for child in config.children]
-                + ([config.parent.controller] if config.parent is not None else [])
-            )
+        children = children_of(config, state)
+        if controller not in children:
+            known = sorted([*children, *([config.parent.controller] if config.parent else [])])
             raise NotFound(
                 f"{controller[:63]!r} is neither the parent nor a child of this controller; bundles are exchanged with "
                 f"{', '.join(known) or 'nobody, for it has neither'}",
                 controller=controller[:63],
             )
-        role, domain = PeerRole.CHILD, child_domains[0]
+        role, domain = PeerRole.CHILD, children[controller]
     return LinkScope(state, own_domain, config.controller.id, role, controller, domain)
 
 
