@@ -83,7 +83,7 @@ async def assemble(
     `log` and `signer` replace the configured ones; the caller closes its `log`. With `known_invalidations`, the replica
     replays the log from the beginning. Backups include `config_file`. Raises `ConfigError` and `LogError`.
     """
-    keys = signer or load_signer(config.trust.signing_key)
+    keys = signer or load_signer(config)
     credentials, oidc = read_credentials(config), read_oidc(config)
     telemetry = start_telemetry(config)
     async with contextlib.AsyncExitStack() as stack:

@@ -113,7 +113,7 @@ def _trust_problems(config: ControllerConfig) -> Iterator[str]:
         )
     if tls is not None:
         files = (tls.certificate, tls.key, tls.roots)
-        if any(files) != all(files) or any(files) == bool(tls.directory):
+        if any(files) != all(files) or (any(files) and tls.directory):
             yield "tls names either directory, or certificate, key and roots"
     elif config.authority is not None:
         yield "[authority] issues certificates, but TLS is not configured: add [tls]"

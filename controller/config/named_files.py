@@ -7,7 +7,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 from controller.config.sections import ControllerConfig
-from souverix.trust.files import AUTHORITY_FILE, AUTHORITY_KEY_FILE, ROOTS_FILE
+from souverix.trust.files import AUTHORITY_FILE, AUTHORITY_KEY_FILE, IDENTITY_FILE, ROOTS_FILE
+
+#: The key store in `data_dir`, and its file with the keys of all replicas (`controller.pki.key_store`).
+KEY_DIRECTORY = "keys"
+SHARED_KEYS_FILE = "shared.json"
 
 
 class NamedFile(NamedTuple):
@@ -18,13 +22,22 @@ class NamedFile(NamedTuple):
     #: Whether it holds a private key or a password.
     is_secret: bool
 
+    @property
+    def is_optional(self) -> bool:
+        """Whether a controller may never have had the file."""
+        return self.setting.startswith("keys.") or self.setting.endswith(".next")
+
 
 def named_files(config: ControllerConfig) -> Iterator[NamedFile]:
-    """Yields all files that a configuration names, whether they exist or not."""
+    """Yields all files that a configuration names, and those of the key store, whether they exist or not."""
     trust, access, authority = config.trust, config.log.access, config.authority
-    named: list[tuple[str, str | Path, bool]] = [
+    keys = config.controller.data_dir / KEY_DIRECTORY
+    named: list[tuple[str, str | Path | None, bool]] = [
+        ("keys.shared", keys / SHARED_KEYS_FILE, True),
+        ("keys.identity", keys / IDENTITY_FILE, True),
+        ("keys.roots", keys / ROOTS_FILE, False),
         ("trust.signing_key", trust.signing_key, True),
-        ("trust.signing_key.next", f"{trust.signing_key}.next", True),
+        ("trust.signing_key.next", trust.signing_key and f"{trust.signing_key}.next", True),
         ("trust.genesis", trust.genesis, False),
         ("trust.certificate_authority", trust.certificate_authority, False),
         ("trust.bundle_key", trust.bundle_key, True),
@@ -34,8 +47,7 @@ def named_files(config: ControllerConfig) -> Iterator[NamedFile]:
         ("log.access.key", access.key, True),
         ("log.access.password_file", access.password_file, True),
     ]
-    if config.tls is not None:
-        files = config.tls.files
+    if config.tls is not None and (files := config.tls.files) is not None:
         # The certificate's file may hold the key, too.
         named += [
             ("tls.certificate", files.certificate, files.certificate == files.key),
@@ -43,7 +55,7 @@ def named_files(config: ControllerConfig) -> Iterator[NamedFile]:
         ]
         if files.key != files.certificate:
             named.append(("tls.key", files.key, True))
-    if authority is not None:
+    if authority is not None and authority.directory:
         directory = Path(authority.directory)
         named += [
             ("authority.key", directory / AUTHORITY_KEY_FILE, True),

@@ -130,10 +130,10 @@ class LogSection:
 class TrustSection:
     """Signing keys, the root of trust and the bundle key."""
 
-    #: PEM file with the controller's Ed25519 signing key. All replicas of a controller share the key.
-    signing_key: Path
     #: Public key of the root, in hexadecimal.
     root_public_key: PublicKey
+    #: PEM file with the controller's first Ed25519 signing key. Later ones are in data_dir/keys. Absent: all are there.
+    signing_key: Path | None = None
     #: The signed genesis record. Only for the root's controller.
     genesis: str = ""
     #: PEM file with the certificates of the own domain's authority, newest first. Only for the root's controller: other
@@ -150,7 +150,8 @@ class TrustSection:
 class TlsSection:
     """Certificates. With them, the controller uses mutual TLS, except for users, enrollment and channelz."""
 
-    #: Directory with identity.pem and roots.pem, as created by `souverixctl pki issue`.
+    #: Directory with identity.pem and roots.pem, as created by `souverixctl pki issue`. What the controller renews is
+    #: in data_dir/keys. If this section names no files, all are there.
     directory: str = ""
     #: PEM file with the certificate chain. Use it with `key` and `roots`, instead of `directory`.
     certificate: str = ""
@@ -160,19 +161,21 @@ class TlsSection:
     roots: str = ""
 
     @property
-    def files(self) -> TrustFiles:
-        """The files of the certificates, the key and the roots."""
+    def files(self) -> TrustFiles | None:
+        """The files of the certificates, the key and the roots; None if none are named."""
         if self.directory:
             return TrustFiles.in_directory(Path(self.directory))
-        return TrustFiles(Path(self.certificate), Path(self.key), Path(self.roots))
+        paths = (self.certificate, self.key, self.roots)
+        return TrustFiles(*map(Path, paths)) if self.certificate else None
 
 
 @dataclass(frozen=True, slots=True)
 class AuthoritySection:
     """The certificate authority of the own domain, if this controller issues certificates for it."""
 
-    #: Directory with ca-key.pem, ca.pem and roots.pem, as created by `souverixctl pki issue-ca`. Replicas share it.
-    directory: Filled
+    #: Directory with ca-key.pem, ca.pem and roots.pem, as created by `souverixctl pki issue-ca`. An authority in
+    #: data_dir/keys counts instead. Empty: it is there.
+    directory: str = ""
     #: File whose first line is the passphrase of the key. Empty: the key is not encrypted.
     passphrase_file: str = ""
     #: Lifetime of the certificates of nodes and relays, in hours. They are renewed after two thirds of it.

@@ -2,16 +2,56 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+from dataclasses import astuple, replace
+from datetime import datetime
 from pathlib import Path
 
 from controller.auth.oidc import OidcAuthenticator
+from controller.config.named_files import KEY_DIRECTORY
 from controller.config.sections import ConfigError, ControllerConfig
+from controller.pki.key_store import KeyStore
 from controller.pki.signing_keys import SigningKeys
+from controller.scheduling.steady_clock import utc_now
 from souverix.trust.errors import CertificateRefused, FilesUnusable, KeyUnreadable
-from souverix.trust.files import ReloadedCredentials
+from souverix.trust.files import Credentials, Reloaded, ReloadedCredentials, TrustFiles
 from souverix.trust.identity import Kind
 from souverix.trust.keys import EncryptionKey, read_encryption_key
+from souverix.trust.lineage import lineage_of
 from souverix.trust.tokens import ReloadedTokenKeys
+
+
+class _OwnCredentials(ReloadedCredentials):
+    """This controller's credentials: those in its key store, or those that its settings name."""
+
+    def __init__(self, stored: TrustFiles, named: TrustFiles) -> None:
+        self._stored = stored
+        self._named = named
+        Reloaded.__init__(self, self._read_newer, *astuple(stored), *astuple(named))
+
+    def _read_newer(self) -> Credentials:
+        """Reads the stored certificate, unless an operator has issued the named one later."""
+        roots = self._stored.roots if self._stored.roots.exists() else self._named.roots
+        stored, named = replace(self._stored, roots=roots), replace(self._named, roots=roots)
+        if not stored.certificate.exists():
+            self.files, found = named, named.read()
+            return found
+        try:
+            by_operator = named.read()
+        except FilesUnusable:
+            self.files, found = stored, stored.read()
+            return found
+        with suppress(FilesUnusable):
+            found = stored.read()
+            if not _began(found) < _began(by_operator) <= utc_now():
+                self.files = stored
+                return found
+        self.files = named
+        return by_operator
+
+
+def _began(credentials: Credentials) -> datetime:
+    return lineage_of(credentials.leaf).life_began
 
 
 def read_credentials(config: ControllerConfig) -> ReloadedCredentials | None:
@@ -22,7 +62,8 @@ def read_credentials(config: ControllerConfig) -> ReloadedCredentials | None:
     if config.tls is None:
         return None
     try:
-        credentials = ReloadedCredentials(config.tls.files)
+        stored = TrustFiles.in_directory(config.controller.data_dir / KEY_DIRECTORY)
+        credentials = _OwnCredentials(stored, config.tls.files or stored)
         identity = credentials.current.identity
     except (FilesUnusable, CertificateRefused) as error:
         raise ConfigError(f"tls: {error}") from error
@@ -51,10 +92,13 @@ def read_oidc(config: ControllerConfig) -> OidcAuthenticator | None:
     return OidcAuthenticator(keys, oidc.rules, config.controller.domain)
 
 
-def load_signer(path: Path) -> SigningKeys:
+def load_signer(config: ControllerConfig) -> SigningKeys:
     """Returns the signing keys of this controller. Raises `ConfigError`."""
+    path = config.trust.signing_key
     try:
-        return SigningKeys.load(path)
+        return SigningKeys(KeyStore(config.controller.data_dir), path)
+    except FilesUnusable as error:
+        raise ConfigError(f"controller.data_dir: {error}") from error
     except OSError as error:
         raise ConfigError(f"trust.signing_key {path} cannot be read: {error.strerror}") from error
     except KeyUnreadable as error:

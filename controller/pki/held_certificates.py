@@ -6,7 +6,6 @@ The attention queue decides whether one expires too soon.
 from __future__ import annotations
 
 import heapq
-import os
 import shlex
 from collections.abc import Callable, Iterator, Mapping
 
@@ -66,19 +65,10 @@ class HeldCertificates:
             leaf.not_valid_before_utc,
             leaf.not_valid_after_utc,
             inspect,
-            self._problem(),
+            "" if self._renewal is None else self._renewal.problem,
         )
         for certificate in credentials.current.authorities:
             yield _authority(certificate, inspect)
-
-    def _problem(self) -> str:
-        """Returns why the own certificate cannot be renewed, even before that is due, or an empty text."""
-        if self._renewal is None:
-            return ""
-        directory = self._renewal.directory
-        if not os.access(directory, os.W_OK):
-            return f"{directory} cannot be written by this process; under systemd its unit names it in ReadWritePaths="
-        return self._renewal.problem
 
     def _authorities_below(
         self, authenticator: CertificateAuthenticator

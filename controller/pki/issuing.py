@@ -11,6 +11,7 @@ from cryptography import x509
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.config.sections import AuthoritySection, ConfigError, ControllerConfig
 from controller.fleet.enrollment.errors import AuthorityNotHeld
+from controller.pki.key_store import AUTHORITY, KeyStore
 from controller.scheduling.steady_clock import utc_now
 from souverix.agent.v1 import join_pb2
 from souverix.trust.authority import Authority, ServerNames
@@ -35,10 +36,14 @@ class Issuer:
         section: AuthoritySection,
         own_domain: str,
         authenticator: CertificateAuthenticator,
+        store: KeyStore,
         now: Callable[[], datetime] = utc_now,
     ) -> None:
         passphrase = Path(section.passphrase_file) if section.passphrase_file else None
-        self._files = ReloadedAuthority(Path(section.directory), passphrase)
+        self._store = store
+        self._files = (
+            ReloadedAuthority(Path(section.directory), passphrase) if section.directory else None
+        )
         self.own_domain = own_domain
         self._authenticator = authenticator
         self._machine_life = timedelta(hours=section.machine_life_h)
@@ -47,21 +52,34 @@ class Issuer:
         self.now = now
 
     def authority(self) -> Authority:
-        """Returns the authority, as it is in the files now. Raises `AuthorityNotHeld` if they cannot be used."""
+        """Returns the authority, as it is now in the key store, or else in the files. Raises `AuthorityNotHeld`."""
         try:
-            authority = self._files.current(self.now())
-        except (FilesUnusable, KeyUnreadable) as error:
+            authority = self._store.authority(self.now()) or self._in_files()
+        except (FilesUnusable, KeyUnreadable, CertificateRefused) as error:
             raise AuthorityNotHeld(
                 f"the authority of {self.own_domain} cannot be used: {error}",
                 domain=self.own_domain,
             ) from error
         if authority.identity.domain != self.own_domain or authority.identity.is_root:
             raise AuthorityNotHeld(
-                f"{self._files.directory} holds {authority.identity}, and this controller "
+                f"{self._directory} holds {authority.identity}, and this controller "
                 f"is of domain {self.own_domain}",
                 domain=self.own_domain,
             )
         return authority
+
+    def _in_files(self) -> Authority:
+        if self._files is None:
+            raise FilesUnusable(
+                f"{self._store.directory} has none, and authority.directory is not set"
+            )
+        return self._files.current(self.now())
+
+    @property
+    def _directory(self) -> Path:
+        if self._files is None or self._store.get(AUTHORITY) is not None:
+            return self._store.directory
+        return self._files.directory
 
     def root_fingerprint(self) -> str:
         """Returns the fingerprint of the root certificate. Raises `AuthorityNotHeld`."""
@@ -135,7 +153,7 @@ class Issuer:
         own_key = self.authority().certificate.public_key()
         if published and own_key not in [each.public_key() for each in published]:
             raise AuthorityNotHeld(
-                f"{self._files.directory} holds an authority of {self.own_domain} that is not stated yet; this "
+                f"{self._directory} holds an authority of {self.own_domain} that is not stated yet; this "
                 "controller goes on by its present certificate until it is",
                 domain=self.own_domain,
             )
@@ -154,7 +172,7 @@ class Issuer:
             check_issued(leaf, self._authenticator.authorities_of(self.own_domain), self.now())
         except CertificateRefused as error:
             raise AuthorityNotHeld(
-                f"{self._files.directory} holds an authority of {self.own_domain} that issued no certificate of this "
+                f"{self._directory} holds an authority of {self.own_domain} that issued no certificate of this "
                 "controller, and is not stated: the controller above states it first (certificate_authority of its "
                 "[[children]]; at the root, trust.certificate_authority)",
                 domain=self.own_domain,
@@ -162,12 +180,12 @@ class Issuer:
 
 
 def load_issuer(
-    config: ControllerConfig, authenticator: CertificateAuthenticator | None
+    config: ControllerConfig, authenticator: CertificateAuthenticator | None, store: KeyStore
 ) -> Issuer | None:
     """Returns the configured issuer; None without TLS or an authority. Raises `ConfigError` if it is unusable."""
     if config.authority is None or authenticator is None:
         return None
-    issuer = Issuer(config.authority, config.controller.domain, authenticator)
+    issuer = Issuer(config.authority, config.controller.domain, authenticator, store)
     try:
         issuer.authority()
     except AuthorityNotHeld as error:

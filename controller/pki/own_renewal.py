@@ -7,14 +7,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from pathlib import Path
 
 from controller.fleet.enrollment.errors import AuthorityNotHeld
 from controller.pki.issuing import Issuer
+from controller.pki.key_store import KeyStore
 from souverix.trust.authority import is_from_future, renewal_time
 from souverix.trust.certificates import fingerprint
 from souverix.trust.errors import TrustError
-from souverix.trust.files import ReloadedCredentials, write_identity
+from souverix.trust.files import ReloadedCredentials
 from souverix.trust.keys import new_tls_key, to_pem
 
 _log = logging.getLogger(__name__)
@@ -24,12 +24,12 @@ CHECK_INTERVAL_S = 10.0
 
 
 class OwnRenewal:
-    """Renews the controller's certificate in its directory. Runs on every replica, because each has its own files."""
+    """Renews the controller's certificate in the key store. Runs on every replica, because each has its own."""
 
-    def __init__(self, issuer: Issuer, credentials: ReloadedCredentials, directory: Path) -> None:
+    def __init__(self, issuer: Issuer, credentials: ReloadedCredentials, store: KeyStore) -> None:
         self._issuer = issuer
         self._credentials = credentials
-        self.directory = directory
+        self._store = store
         #: Why the last attempt failed. Empty: it did not fail.
         self.problem = ""
 
@@ -60,7 +60,7 @@ class OwnRenewal:
         self._issuer.check_published()
         key = new_tls_key()
         certificates = self._issuer.issue_own(key.public_key())
-        write_identity(self.directory, to_pem(key), certificates)
+        self._store.write_identity(to_pem(key), certificates)
         _log.info(
             "renewed the controller's certificate",
             extra={"fingerprint": fingerprint(certificates[0])},

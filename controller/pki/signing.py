@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.kdf.hkdf import HKDF
+
 from federation.events.chain import key_id_of
 from souverix.trust.durable_files import write_durably
 from souverix.trust.errors import KeyUnreadable
@@ -31,9 +34,18 @@ class Ed25519Signer:
         except KeyUnreadable as error:
             raise KeyUnreadable(f"{path}: {error}") from error
 
+    @property
+    def pem(self) -> bytes:
+        """The private key as PKCS #8 PEM, not encrypted."""
+        return to_pem(self._key)
+
+    def derive_key(self, purpose: bytes) -> bytes:
+        """Returns a secret key of 32 bytes for another purpose than signing (HKDF-SHA256, RFC 5869)."""
+        return HKDF(SHA256(), 32, None, purpose).derive(self._key.private_bytes_raw())
+
     def save(self, path: Path) -> None:
         """Writes the key as PKCS #8 PEM, readable by the owner only. Raises `FileExistsError`, `OSError`."""
-        write_durably(path, to_pem(self._key), private=True, replace=False)
+        write_durably(path, self.pem, private=True, replace=False)
 
     def sign(self, message: bytes) -> bytes:
         """Returns the signature of a message, 64 bytes."""

@@ -1,12 +1,13 @@
-"""The signing keys of a replica: the present key, and the next one during a rotation.
+"""The signing keys of a replica: the one in force, and those that may come into force.
 
-The log decides which key is in force; a changed file alone changes nothing. A rotation works like this:
+The log decides which key is in force; a new key alone changes nothing. A rotation works like this:
 
-- The next key is in a file beside the present one, with `.next` added to its name.
-- The master writes a statement that it continues with the next key. It signs with it from the following commit on.
-- The next key's file then replaces the present one. After a crash in between, the log says which key is in force.
+- The master shares the next key with its replicas (`controller.replica.key_sharing`).
+- It writes a statement that it continues with the next key. It signs with it from the following commit on.
+- After a crash in between, the log says which key is in force.
 
-Replicas with their own files need the next key on each of them before it is put in force.
+An operator can offer a key in the file that `trust.signing_key` names, or beside it with `.next` added to its name.
+These files are only read.
 """
 
 from __future__ import annotations
@@ -14,103 +15,83 @@ from __future__ import annotations
 import logging
 from pathlib import Path
 
+from controller.pki.key_store import KeyStore
 from controller.pki.signing import Ed25519Signer
-from federation.errors import WrongState
 from federation.events.identifiers import Origin
 from federation.state.state import State
 from federation.writes.signing_blocked import blocked_reason
-from souverix.trust.durable_files import sync_directory
+from souverix.trust.errors import KeyUnreadable
 
 _log = logging.getLogger(__name__)
 
 
 class SigningKeys:
-    """A `Signer` that changes its key when the log says so."""
+    """A `Signer` that changes its key when the log says so.
 
-    def __init__(self, current: Ed25519Signer, path: Path | None = None) -> None:
-        self._current = current
+    It begins with the newest key in the store, else with `first`, else with that in `path`. Raises `OSError`,
+    `KeyUnreadable`.
+    """
+
+    def __init__(
+        self, store: KeyStore, path: Path | None = None, first: Ed25519Signer | None = None
+    ) -> None:
+        self.store = store
         self._path = path
-        #: Keys in the files that are not in force here, each with its file. The next key is first.
-        self._others: list[tuple[Ed25519Signer, Path]] = []
-
-    @classmethod
-    def load(cls, path: Path) -> SigningKeys:
-        """Reads the present key, and the next one if it exists. Raises `OSError`, `KeyUnreadable`."""
-        keys = cls(Ed25519Signer.load(path), path)
-        keys.reload()
-        return keys
+        #: The keys in the operator's files, the next one first.
+        self._offered: list[Ed25519Signer] = []
+        if store.shared.signing_keys:
+            first = store.shared.signing_keys[-1]
+        elif first is None:
+            if path is None:
+                raise KeyUnreadable(f"is not set, and {store.directory} has no signing key")
+            first = Ed25519Signer.load(path)
+        #: The key in force.
+        self.current = first
+        self.reload()
 
     @property
     def key_id(self) -> str:
         """Id of the key in force."""
-        return self._current.key_id
+        return self.current.key_id
 
     @property
     def public_key(self) -> bytes:
         """The public key in force, raw."""
-        return self._current.public_key
-
-    @property
-    def next(self) -> Ed25519Signer | None:
-        """The next key, or None."""
-        return self._others[0][0] if self._others else None
+        return self.current.public_key
 
     def sign(self, message: bytes) -> bytes:
         """Signs with the key in force."""
-        return self._current.sign(message)
+        return self.current.sign(message)
 
     def reload(self) -> None:
-        """Reads the key files again. Raises `OSError`, `KeyUnreadable`."""
-        if self._path is None:
-            return
-        keys = [
-            (Ed25519Signer.load(path), path)
-            for path in (_next_key_path(self._path), self._path)
-            if path.exists()
-        ]
-        self._others = [(key, path) for key, path in keys if key.key_id != self._current.key_id]
+        """Reads the operator's files again. Raises `OSError`, `KeyUnreadable`."""
+        if self._path is not None:
+            paths = (self._path.with_name(f"{self._path.name}.next"), self._path)
+            self._offered = [Ed25519Signer.load(path) for path in paths if path.exists()]
 
-    def prepare(self) -> Ed25519Signer:
-        """Returns the next key, and creates it if there is none. Raises `OSError`, `KeyUnreadable`, `WrongState`."""
-        self.reload()
-        if self._path is None:
-            raise WrongState("this replica's signing key is in no file; it cannot be rotated")
-        if not self._others:
-            path = _next_key_path(self._path)
-            new_key = Ed25519Signer.generate()
-            path.unlink(missing_ok=True)
-            new_key.save(path)
-            self._others = [(new_key, path)]
-        return self._others[0][0]
+    def offered(self, state: State, controller: str) -> Ed25519Signer | None:
+        """Returns a key in the operator's files that was never in force, or None."""
+        shared, keys = self.store.shared, state.keys
+        if shared.version and not keys.knows(controller, self.key_id):
+            return None  # The log is not complete, and a file may hold a key that was replaced long ago.
+        for key in self._offered:
+            used = keys.knows(controller, key.key_id) or keys.has_ended(controller, key.key_id)
+            if not (used or key.key_id == self.key_id or shared.has_signed_with(key)):
+                return key
+        return None
 
     def follow(self, state: State, origin: Origin, domain: str) -> None:
         """Changes to another available key if the log says that this one is in force, and the present one is not."""
-        if not blocked_reason(state, origin, domain, self._current.key_id):
+        if not blocked_reason(state, origin, domain, self.key_id):
             return
-        for key, path in self._others:
-            known = state.keys.knows(origin.controller, key.key_id)
-            if known and not blocked_reason(state, origin, domain, key.key_id):
-                self._switch_to(key, path)
+        shared = self.store.shared
+        for key in (shared.next_signing_key, *shared.signing_keys[::-1], *self._offered):
+            if (
+                key is not None
+                and state.keys.knows(origin.controller, key.key_id)
+                and not blocked_reason(state, origin, domain, key.key_id)
+            ):
+                fields = {"old_key_id": self.key_id, "key_id": key.key_id}
+                self.current = key
+                _log.info("switched to a new signing key", extra=fields)
                 return
-
-    def _switch_to(self, key: Ed25519Signer, path: Path) -> None:
-        previous, self._current = self._current, key
-        self._others = [(k, p) for k, p in self._others if k is not key and p != self._path]
-        _log.info(
-            "switched to a new signing key",
-            extra={"old_key_id": previous.key_id, "key_id": key.key_id},
-        )
-        if self._path is None or path == self._path:
-            return
-        try:
-            path.replace(self._path)
-            sync_directory(path.parent)
-        except OSError as error:
-            _log.error(
-                "failed to move the new signing key file into place",
-                extra={"error": str(error)},
-            )
-
-
-def _next_key_path(path: Path) -> Path:
-    return path.with_name(f"{path.name}.next")

@@ -12,8 +12,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections import deque
-from itertools import islice
 from typing import Any, NoReturn
 
 from controller.auth.authorizer import Authorizer
@@ -28,6 +26,7 @@ from controller.fleet.revocation.entries import Revocations
 from controller.fleet.set_back import key_of, pause_s
 from controller.fleet.twin.freshness import LiveView
 from controller.fleet.twin.history import Histories
+from controller.pki.key_store import KeyStore
 from controller.pki.root_of_trust import check_roots, read_root_chain
 from controller.pki.signing import Ed25519Signer
 from controller.pki.signing_keys import SigningKeys
@@ -43,17 +42,18 @@ from controller.replica.continuity import (
 )
 from controller.replica.durability import Durability
 from controller.replica.journal import Journal, RebuildRequired
+from controller.replica.key_sharing import KeySharing
 from controller.replica.log_freshness import LogFreshness
 from controller.replica.master_hint import MasterHint
+from controller.replica.recent_commits import RecentCommits
 from controller.replica.retrying_commits import RETRY_S, MasterTask, reappend_all, run_with_retries
 from controller.replica.writes import Forwarder, Writer
 from controller.scheduling.steady_clock import SteadyClock
 from controller.scheduling.tasks import cancel_and_wait, run_uninterrupted
 from controller.telemetry.gc_tuning import GC_TUNER
-from federation.events.identifiers import Identity, Origin
+from federation.events.identifiers import Identity
 from federation.rules.bounds import KnownInvalidations
 from federation.state.state import Applied, State
-from federation.writes.signing_blocked import blocked_reason
 from souverix.internal.v1 import event_pb2
 from souverix.telemetry.port import OFF, Telemetry
 from souverix.trust.files import ReloadedCredentials
@@ -63,14 +63,6 @@ _log = logging.getLogger(__name__)
 
 #: Bytes read from the log at once during replay: a few hundred commits, or four of the largest.
 REPLAY_READ_BYTES = 4 * 1024 * 1024
-
-#: Number of recent commits kept in parsed form, for sync sessions that are in sync. At 1,000 commits a second, this
-#: covers a lag of one second.
-MAX_RECENT_COMMITS = 1024
-
-#: Maximum total size of these commits in bytes: twice a peer's credit. A peer that lags more is sent commits from the
-#: log. With 32 MiB, a catch-up took 45 MiB more memory, and a third more page faults.
-MAX_RECENT_BYTES = 4 * 1024 * 1024
 
 
 class Replica:
@@ -93,7 +85,9 @@ class Replica:
         #: This controller's TLS certificates and trust anchors; None without TLS.
         self.credentials = credentials
         self.telemetry = telemetry
-        self.signer = signer if isinstance(signer, SigningKeys) else SigningKeys(signer)
+        if isinstance(signer, Ed25519Signer):
+            signer = SigningKeys(KeyStore(config.controller.data_dir), first=signer)
+        self.signer = signer
         self.verifier = Ed25519Verifier()
         self.state = State(
             config.controller.id,
@@ -129,6 +123,8 @@ class Replica:
         self._forwarder = forwarder
         self.durability = Durability()
         self.log = log
+        #: The private keys that all replicas have, and this replica's key store.
+        self.keys = KeySharing(log, signer, self.state, config.controller, lambda: self.incarnation)
         self.master_hint = MasterHint(log)
         #: How current this replica's copy of the log is.
         self.freshness = LogFreshness(log, self.state, self.changes, lambda: self.is_master)
@@ -154,8 +150,7 @@ class Replica:
         self._master_tasks: dict[MasterTask, bool] = {}
         #: Set when this controller may sign again.
         self._signing_allowed = asyncio.Event()
-        self._recent: deque[tuple[event_pb2.Commit, int]] = deque()
-        self._recent_bytes = 0
+        self._recent = RecentCommits()
         #: The log's chain hash after the last applied commit.
         self._log_hash = EMPTY_HASH
         self._witness = witness_in(config.controller.data_dir)
@@ -197,9 +192,7 @@ class Replica:
     @property
     def signing_blocked(self) -> str:
         """Why this controller may not sign now; empty when it may."""
-        identity = self.config.controller
-        origin = Origin(identity.id, self.incarnation)
-        return blocked_reason(self.state, origin, identity.domain, self.signer.key_id)
+        return self.keys.signing_blocked
 
     def run_on_master(self, task: MasterTask, *, needs_signing_key: bool = True) -> None:
         """Registers a task that runs while this replica is master, and is cancelled when the mastership ends.
@@ -220,16 +213,8 @@ class Replica:
         always left out.
         """
         without_truncated = self.state.validity.truncations.filter_commit
-        if self._recent and first_offset >= self._recent[0][0].offset:
-            recent, size = [], 0
-            for commit, commit_bytes in islice(
-                self._recent, first_offset - self._recent[0][0].offset, None
-            ):
-                recent.append(without_truncated(commit))
-                size += commit_bytes
-                if size >= max_bytes:
-                    break
-            return recent
+        if (recent := self._recent.since(first_offset, max_bytes)) is not None:
+            return [without_truncated(commit) for commit in recent]
         if first_offset >= self.state.next_offset:
             return []
         commits = await self.log.read(first_offset, max_bytes)
@@ -284,7 +269,7 @@ class Replica:
             raise RebuildRequired(self.state.validity.to_preload())
         check_roots(self.state, self.config)
         self.incarnation = self._choose_incarnation(continuity)
-        self.follow_keys()
+        await self.keys.fetch()
         self._replayed.set()
         _log.info(
             "opened the event log",
@@ -329,12 +314,7 @@ class Replica:
         self._log_hash = log_hash
         GC_TUNER.committed(size)
         self.applied_bytes += size
-        self._recent.append((commit, size))
-        self._recent_bytes += size
-        while len(self._recent) > MAX_RECENT_COMMITS or (
-            self._recent_bytes > MAX_RECENT_BYTES and len(self._recent) > 1
-        ):
-            self._recent_bytes -= self._recent.popleft()[1]
+        self._recent.add(commit, size)
         self.authorizer.note(applied)
         self.revocations.note(applied)
         self.histories.record_commit(applied)
@@ -379,9 +359,7 @@ class Replica:
 
     def follow_keys(self) -> None:
         """Switches to the signing key that is in force according to the log, if this replica has it."""
-        identity = self.config.controller
-        origin = Origin(identity.id, self.incarnation)
-        self.signer.follow(self.state, origin, identity.domain)
+        self.keys.follow()
         if not self.signing_blocked:
             self._signing_allowed.set()
 
@@ -389,6 +367,7 @@ class Replica:
         """Follows the log and campaigns until this replica is elected. Returns the lease."""
         address = self.config.listen.address
         follower = asyncio.create_task(self._follow(), name="follow")
+        keys = asyncio.create_task(self.keys.follow_master(), name="keys")
         campaign = asyncio.create_task(
             self.log.campaign(
                 f"{self.config.controller.replica}@{address}", self.config.log.lease_ttl_s
@@ -405,7 +384,7 @@ class Replica:
             await self._cancel_campaign(campaign)
             raise
         finally:
-            await cancel_and_wait(follower)
+            await cancel_and_wait(follower, keys)
 
     async def _cancel_campaign(self, campaign: asyncio.Task[MastershipLease]) -> None:
         """Ends a campaign that is no longer needed. Releases the mastership if the campaign won it meanwhile."""
@@ -427,15 +406,15 @@ class Replica:
             head = await self.log.head()
             while self.state.next_offset < head.next_offset:
                 await self._replay()
+            # Another replica may have begun a new incarnation since this one opened the log.
+            self.incarnation = max(self.incarnation, self.state.own_incarnation())
+            await self.keys.fetch()
         except LogUnavailable as error:
             _log.warning(
                 "failed to read the event log after the election", extra={"error": str(error)}
             )
             await asyncio.sleep(RETRY_S)
             return
-        # Another replica may have begun a new incarnation since this one opened the log.
-        self.incarnation = max(self.incarnation, self.state.own_incarnation())
-        self.follow_keys()
         identity = Identity(
             self.config.controller.id, self.config.controller.domain, self.incarnation
         )

@@ -95,7 +95,7 @@ class Host:
         #: None without TLS.
         self.authenticator = authenticator = _authenticator_of(replica)
         #: None without a certificate authority.
-        self.issuer = load_issuer(config, authenticator)
+        self.issuer = load_issuer(config, authenticator, replica.keys.store)
         refusals = RefusalAudit(replica)
         self.listeners = Listeners(replica, refusals, authenticator, oidc)
         self.run_always(self.listeners)

@@ -14,7 +14,8 @@ _ADVICE = {
         "a key that is granted for it"
     ),
     KEY_SUPERSEDED: (
-        "the signing key of this replica was succeeded by another one; give it that key (trust.signing_key)"
+        "the signing key of this replica was succeeded by another one; restore keys/ in its data_dir from a later "
+        "backup or another replica, or have its parent grant a new key (souverixctl federation grant-key)"
     ),
     KEY_NOT_VALID: (
         "the signing key of this controller was granted for an earlier incarnation, which was sealed; have its parent "

@@ -102,7 +102,7 @@ async def replica(
     """A replica of the root's controller, once it serves."""
     config = ControllerConfig(
         ControllerSection("global-control", "global", directory / name, replica=name),
-        TrustSection(directory / "key.pem", root.public_key.hex(), str(directory / "genesis.bin")),
+        TrustSection(root.public_key.hex(), directory / "key.pem", str(directory / "genesis.bin")),
         ListenSection(f"127.0.0.1:{free_port()}"),
         # The standby must not take over, however slow the machine is.
         LogSection(endpoints=(endpoint,), lease_ttl_s=60.0),

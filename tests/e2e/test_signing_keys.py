@@ -12,6 +12,7 @@ import grpc
 import pytest
 
 from controller.pki.signing import Ed25519Signer
+from souverix.trust.durable_files import write_durably
 from souverix.v1 import audit_pb2, controller_pb2, signing_key_pb2
 from tools.lab.clients import PRINCIPAL, Clients, reason_of
 from tools.lab.federation import LocalFederation
@@ -104,15 +105,20 @@ def test_a_key_is_exchanged_under_writes_and_none_is_refused_or_lost(levels: Lev
         controller_pb2.ListStreamsRequest(domain=ZONE), timeout=DEADLINE_S
     ).streams
     assert all(s.received == s.applied for s in streams)
-    assert Ed25519Signer.load(levels.zone_key).key_id == ids[-1]
+    assert Ed25519Signer.load(levels.zone_key).key_id == ids[0]
     assert "key.rotated" in actions(levels.zone, ZONE)
 
 
 def test_a_key_that_is_laid_beside_the_present_one_is_put_in_force(levels: Levels) -> None:
     fresh = Ed25519Signer.generate()
     fresh.save(levels.zone_key.with_name(f"{levels.zone_key.name}.next"))
+    request = signing_key_pb2.RotateSigningKeyRequest(validate_only=True)
     wait_until(
-        lambda: Ed25519Signer.load(levels.zone_key).key_id == fresh.key_id, "the key in its place"
+        lambda: (
+            levels.zone.stub.RotateSigningKey(request, timeout=DEADLINE_S).old_key_id
+            == fresh.key_id
+        ),
+        "the key in force",
     )
     levels.zone.create_policy(ZONE, "after-the-file", "v1")
     levels.region.wait_for_policy(ZONE, "after-the-file", "v1")
@@ -144,7 +150,8 @@ def test_a_zone_that_was_taken_over_is_sealed_and_goes_on_with_a_new_key(levels:
         controller=ZONE_CONTROL, public_key=fresh.public_key
     )
     levels.region.stub.GrantSigningKey(grant, timeout=DEADLINE_S, metadata=PRINCIPAL)
-    fresh.save(levels.zone_key.with_name(f"{levels.zone_key.name}.next"))
+    next_file = levels.zone_key.with_name(f"{levels.zone_key.name}.next")
+    write_durably(next_file, fresh.pem, private=True)
 
     def writes_again() -> bool:
         try:

@@ -92,7 +92,7 @@ class _Newcomers(InProcess):
         self._replica = replica
         config = replica.config
         assert config.authority is not None
-        self._issuer = Issuer(config.authority, DOMAIN, authenticator)
+        self._issuer = Issuer(config.authority, DOMAIN, authenticator, replica.keys.store)
         renewals = Renewals(replica, self._issuer, authenticator)
         self._service = JoinService(
             replica, self._issuer, authenticator, renewals, lambda: OpenCounts(replica.state)

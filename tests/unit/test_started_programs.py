@@ -59,7 +59,7 @@ async def test_a_controller_makes_an_existing_data_directory_private(tmp_path: P
     os.chmod(tmp_path, 0o755)  # noqa: S103 as an earlier release made it
     config = ControllerConfig(
         ControllerSection("global-control", "global", tmp_path, "r1"),
-        TrustSection(tmp_path / "key.pem", "00" * 32),
+        TrustSection("00" * 32, tmp_path / "key.pem"),
         log=LogSection(kind="sqlite"),
     )
     async with open_log(config):

@@ -14,6 +14,7 @@ from pathlib import Path
 from controller.config.file import load_config
 from controller.eventlog.port import Head, Log, MastershipLease
 from controller.eventlog.sqlite_log import SqliteLog
+from controller.pki.credentials import load_signer
 from controller.pki.signing import Ed25519Signer
 from federation.errors import CorruptStore
 from federation.events.aspects import EXISTENCE, POLICY
@@ -137,7 +138,7 @@ def give_fleet(federation: LocalFederation, domain: str, nodes: Iterator[NodeFac
         write_fleet_log(
             federation.data_dir(domain) / "log.sqlite",
             Identity(config.controller.id, domain, 1),
-            Ed25519Signer.load(config.trust.signing_key),
+            load_signer(config).current,
             bytes.fromhex(config.trust.root_public_key),
             nodes,
         )

@@ -3,14 +3,10 @@
 from __future__ import annotations
 
 from functools import partial
-from pathlib import Path
 
 from controller.features.access.api import AccessChecks, RoleBindingMethods
 from controller.features.access.certificates import CertificateReloader
-from controller.features.access.monitoring import (
-    CertificateExpiry,
-    RevokedCallerMonitor,
-)
+from controller.features.access.monitoring import CertificateExpiry, RevokedCallerMonitor
 from controller.features.access.revocation_api import RevocationService
 from controller.fleet.attention.signals import HeldCertificate
 from controller.fleet.revocation.entries import RevokedCaller
@@ -31,8 +27,9 @@ def install(host: Host) -> None:
     addresses = [each for each in (config.listen.address, config.listen.people_address) if each]
     host.run_always(CertificateReloader(authenticator, replica.changes, addresses))
     renewal = None
-    if host.issuer is not None and config.tls is not None and config.tls.directory:
-        renewal = OwnRenewal(host.issuer, authenticator.credentials, Path(config.tls.directory))
+    # Separate files for certificate and key are those of another tool, which renews them.
+    if host.issuer is not None and config.tls is not None and not config.tls.certificate:
+        renewal = OwnRenewal(host.issuer, authenticator.credentials, replica.keys.store)
         host.run_always(renewal)
     children = partial(children_of, config, host.replica.state)
     certificates = HeldCertificates(config, authenticator, renewal, children).current

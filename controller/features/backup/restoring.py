@@ -13,7 +13,7 @@ from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from controller.config.named_files import NamedFile, named_files
+from controller.config.named_files import KEY_DIRECTORY, NamedFile, named_files
 from controller.config.sections import ControllerConfig
 from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.eventlog.archive.segment import MAX_FILE_BYTES as MAX_SEGMENT_BYTES
@@ -138,10 +138,11 @@ class _Restore:
         for member in reader.members():
             await self._put(member)
             progress(member.size)
+        omitted = {omission.subject for omission in reader.manifest.omissions}
         self._restored.missing = [
             each
             for each in self._files_by_setting.values()
-            if not each.path.exists() and not each.setting.endswith(".next")
+            if not each.path.exists() and (not each.is_optional or each.setting in omitted)
         ]
         return self._restored
 
@@ -219,7 +220,7 @@ def how_to_remove(config: ControllerConfig) -> str:
     """Says how an operator removes the log of a configuration."""
     if config.log.kind == "etcd" and config.log.endpoints:
         return f"stop all replicas and delete the keys below {config.log.prefix} in etcd"
-    return f"move {config.controller.data_dir} away"
+    return f"move {config.controller.data_dir} away, except for {KEY_DIRECTORY}/ if the backup has no secrets"
 
 
 def summary(backup: Backup) -> str:

@@ -24,7 +24,8 @@ def install(host: Host) -> None:
     replica, links = host.replica, host.links
     host.run_on_master(Bootstrap(replica))
     _install_sync(host)
-    host.run_on_master(KeyRotation(replica), needs_signing_key=False)
+    rotation = KeyRotation(replica)
+    host.run_on_master(rotation, needs_signing_key=False)
     host.run_on_master(FederationReconciler(replica, links.latest_clock_ms))
     host.run_on_master(PeerLinkRecorder(replica, links))
     directory = host.config.controller.data_dir / "bundles"
@@ -34,7 +35,7 @@ def install(host: Host) -> None:
         replica, links, bundles.ledger, host.payloads, lambda: len(host.node_links.links)
     )
     host.serve(controller_pb2, controllers, bundles, UnappliedBatchMethods(replica))
-    host.serve(signing_key_pb2, SigningKeyService(replica))
+    host.serve(signing_key_pb2, SigningKeyService(replica, rotation))
 
 
 def _install_sync(host: Host) -> None:

@@ -1,23 +1,27 @@
-"""Replaces this controller's signing key when the file of the next key exists, and audits the replacement."""
+"""Replaces this controller's signing key, on request or when an operator's file offers one, and audits it."""
 
 from __future__ import annotations
 
 import asyncio
 from functools import partial
 
-from controller.replica.journal import Journal
+from controller.pki.key_store import NEXT_SIGNING_KEY
+from controller.pki.signing import Ed25519Signer
+from controller.replica.key_sharing import POLL_INTERVAL_S
 from controller.replica.reconciler import Outcome, Reconciler
 from controller.replica.replica import Replica
 from controller.replica.writes import write_audit
 from federation.writes.proposal import Proposal
 from souverix.v1 import audit_pb2
 
-#: Seconds between two checks of the next key's file. So a new key is in force within seconds.
-POLL_INTERVAL_S = 2.0
-
 
 class KeyRotation(Reconciler[str]):
     """The key rotation of one replica. Its only key is this controller's id."""
+
+    def __init__(self, replica: Replica) -> None:
+        super().__init__(replica)
+        #: A second rotation must not replace the next key while the first one puts it in force.
+        self._rotating = asyncio.Lock()
 
     def begin(self) -> None:
         """Adds this controller."""
@@ -25,34 +29,40 @@ class KeyRotation(Reconciler[str]):
 
     async def reconcile(self, key: str) -> Outcome:
         """See `Reconciler.reconcile`."""
-        signer = self.replica.signer
-        await asyncio.to_thread(signer.reload)
-        self.replica.follow_keys()
-        if signer.next is None or self.state.keys.knows(key, signer.next.key_id):
-            return POLL_INTERVAL_S
-        return partial(
-            _write_rotation, replica=self.replica, principal=self.principal, source="file"
+        replica = self.replica
+        await replica.keys.settle(replica.journal())
+        await asyncio.to_thread(replica.signer.reload)
+        replica.follow_keys()
+        offered = replica.signer.offered(self.state, key)
+        if offered is not None and not replica.signing_blocked:
+            await self.rotate(offered, self.principal, "file")
+        return POLL_INTERVAL_S
+
+    async def rotate(self, key: Ed25519Signer, principal: str, source: str) -> str:
+        """Gives a key to all replicas, and puts it in force. Returns the id of the key that it replaces.
+
+        Raises core errors, journal errors, `LogError` and `TrustError`.
+        """
+        async with self._rotating:
+            keys, journal = self.replica.keys, self.replica.journal()
+            # The write of a rotation whose caller gave up may be on its way. Its key is needed until it has arrived.
+            await journal.submit(lambda _: None)
+            old_key_id = self.replica.signer.key_id
+            await keys.share(journal, {NEXT_SIGNING_KEY: key.pem})
+            await journal.submit(partial(self._write, key=key, principal=principal, source=source))
+            await keys.settle(journal)
+            return old_key_id
+
+    def _write(self, proposal: Proposal, key: Ed25519Signer, principal: str, source: str) -> None:
+        if proposal.state.keys.knows(self.me, key.key_id):
+            return
+        record = audit_pb2.AuditRecord(
+            principal=principal,
+            action="key.rotated",
+            resource=f"controllers/{self.me}",
+            source=source,
+            outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
+            details={"old_key_id": self.replica.signer.key_id, "key_id": key.key_id},
         )
-
-
-async def rotate(replica: Replica, journal: Journal, principal: str, source: str) -> None:
-    """Puts the next key in force, unless it already is. Raises core errors, journal errors and `LogError`."""
-    await journal.submit(
-        partial(_write_rotation, replica=replica, principal=principal, source=source)
-    )
-
-
-def _write_rotation(proposal: Proposal, replica: Replica, principal: str, source: str) -> None:
-    me, next_key = replica.config.controller.id, replica.signer.next
-    if next_key is None or proposal.state.keys.knows(me, next_key.key_id):
-        return
-    record = audit_pb2.AuditRecord(
-        principal=principal,
-        action="key.rotated",
-        resource=f"controllers/{me}",
-        source=source,
-        outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
-        details={"old_key_id": replica.signer.key_id, "key_id": next_key.key_id},
-    )
-    write_audit(proposal, record, domain=replica.config.controller.domain)
-    proposal.succeed(next_key.public_key, principal=principal)
+        write_audit(proposal, record, domain=self.replica.config.controller.domain)
+        proposal.succeed(key.public_key, principal=principal)

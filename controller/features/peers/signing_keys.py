@@ -11,10 +11,12 @@ from controller.auth.caller import Caller
 from controller.auth.methods import method_of
 from controller.auth.scope import NOT_KNOWN, root_of
 from controller.eventlog.errors import LogError
-from controller.features.peers.key_rotation import rotate
+from controller.features.peers.key_rotation import KeyRotation
 from controller.fleet.facts import Facts
 from controller.fleet.twin.fields import check_id, check_text
 from controller.pki.root_of_trust import succession_key
+from controller.pki.signing import Ed25519Signer
+from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
 from controller.rpc.services import Part
 from controller.rpc.writes import parent_of, write_as_parent
@@ -32,12 +34,16 @@ from federation.writes.stream_revocation import (
     seal_of,
     streams_below,
 )
-from souverix.trust.errors import KeyUnreadable
+from souverix.trust.errors import TrustError
 from souverix.v1 import signing_key_pb2
 
 
 class SigningKeyService(Part):
     """The service of one replica."""
+
+    def __init__(self, replica: Replica, rotation: KeyRotation) -> None:
+        super().__init__(replica)
+        self._rotation = rotation
 
     async def rotate_signing_key(
         self, request: signing_key_pb2.RotateSigningKeyRequest, caller: Caller
@@ -47,7 +53,7 @@ class SigningKeyService(Part):
         Raises `WrongState` if signing is blocked, or if the file of the next key is unusable.
         """
         replica, keys = self._replica, self._replica.signer
-        journal = replica.journal()
+        replica.journal()  # A standby refuses.
         me = replica.config.controller.id
         reply = signing_key_pb2.RotateSigningKeyResponse(controller=me, old_key_id=keys.key_id)
         if replica.signing_blocked:
@@ -57,16 +63,17 @@ class SigningKeyService(Part):
                 why=replica.signing_blocked,
             )
         try:
+            await asyncio.to_thread(keys.reload)
+            offered = keys.offered(self._state, me)
             if request.validate_only:
-                await asyncio.to_thread(keys.reload)
-                if keys.next is not None:
-                    reply.key_id, reply.public_key = keys.next.key_id, keys.next.public_key
+                if offered is not None:
+                    reply.key_id, reply.public_key = offered.key_id, offered.public_key
                 return reply
-            await asyncio.to_thread(keys.prepare)
-        except (OSError, KeyUnreadable) as error:
+            key = offered or Ed25519Signer.generate()
+            reply.old_key_id = await self._rotation.rotate(key, caller.principal, caller.source)
+        except (OSError, TrustError) as error:
             raise WrongState(f"the file of the next signing key cannot be used: {error}") from error
-        await rotate(replica, journal, caller.principal, caller.source)
-        reply.key_id, reply.public_key = keys.key_id, keys.public_key
+        reply.key_id, reply.public_key = key.key_id, key.public_key
         return reply
 
     async def revoke_controller(

@@ -73,7 +73,7 @@ def config_of(
     """Returns the settings of a controller that listens on any free port."""
     return ControllerConfig(
         ControllerSection(name, domain, directory, replica),
-        TrustSection(directory / "key.pem", root_key.hex()),
+        TrustSection(root_key.hex(), directory / "key.pem"),
         ListenSection("127.0.0.1:0"),
         **sections,
     )

@@ -65,7 +65,7 @@ class Tree:
         config = ControllerConfig(
             ControllerSection(controller, domain, directory),
             TrustSection(
-                directory / "key.pem", self.root.public_key.hex(), "" if parent else str(genesis)
+                self.root.public_key.hex(), directory / "key.pem", "" if parent else str(genesis)
             ),
             ListenSection(f"127.0.0.1:{free_port()}"),
             LogSection(kind="sqlite", lease_ttl_s=2.0),

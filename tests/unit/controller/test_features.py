@@ -34,7 +34,7 @@ def config(tmp_path: Path) -> ControllerConfig:
     Ed25519Signer.generate().save(tmp_path / "key.pem")
     return ControllerConfig(
         ControllerSection("global-control", "global", tmp_path / "data"),
-        TrustSection(tmp_path / "key.pem", Ed25519Signer.generate().public_key.hex()),
+        TrustSection(Ed25519Signer.generate().public_key.hex(), tmp_path / "key.pem"),
         listen=ListenSection("127.0.0.1:0"),
         log=LogSection(kind="sqlite"),
     )

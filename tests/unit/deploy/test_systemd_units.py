@@ -98,12 +98,10 @@ def configured(tmp_path: Path) -> ControllerConfig:
 
 def test_a_controllers_unit_lets_it_write_what_it_writes(tmp_path: Path) -> None:
     config = configured(tmp_path)
-    assert config.tls is not None
-    assert config.authority is not None
     data_dir = config.controller.data_dir
     written = [
-        Path(config.tls.directory),
         data_dir,
+        data_dir / "keys",
         Path(config.values_dir or data_dir / "values"),
         Path(config.log.archive_dir or data_dir / "archive"),
     ]
@@ -114,7 +112,10 @@ def test_a_controllers_unit_lets_it_write_what_it_writes(tmp_path: Path) -> None
 def test_a_controllers_unit_protects_its_keys_and_settings(tmp_path: Path) -> None:
     config = configured(tmp_path)
     assert config.authority is not None
-    for read in (config.trust.signing_key.parent, Path(config.authority.directory)):
+    assert config.tls is not None
+    assert config.trust.signing_key is not None
+    named = (config.trust.signing_key.parent, config.authority.directory, config.tls.directory)
+    for read in map(Path, named):
         ran = write_in_sandbox(CONTROLLER, tmp_path / "machine", read)
         assert "Read-only file system" in ran.stderr
 

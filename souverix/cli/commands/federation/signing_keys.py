@@ -33,8 +33,8 @@ BATCHES: Columns = {
 def rotate_key(session: Session, **given: Any) -> None:
     """Replace the signing key of the controller that you ask. There is no interruption.
 
-    The controller creates the new key, unless one is prepared beside the present key. The private key never leaves
-    the controller.
+    The controller creates the new key, unless one is prepared beside the present key. All its replicas get it,
+    and nobody else.
 
     \b
     souverixctl federation rotate-key

@@ -123,7 +123,7 @@ def test_roles_are_enforced_by_tls_unless_it_is_said_otherwise(
 ) -> None:
     config = ControllerConfig(
         ControllerSection("c", "d", Path("data")),
-        TrustSection(Path("key.pem"), "00"),
+        TrustSection("00", Path("key.pem")),
         tls=tls,
         access=AccessSection(mode),
     )
@@ -142,10 +142,9 @@ def test_roles_are_enforced_by_tls_unless_it_is_said_otherwise(
             'directory = "ca"\nmachine_life_h = 9601.0',
             "machine_life_h is 9601.0, but must be above 0 and at most 9600",
         ),
-        ("machine_life_h = 12", "authority.directory is required"),
     ],
 )
-def test_an_authority_needs_files_bounds_and_tls(tmp_path: Path, authority: str, says: str) -> None:
+def test_an_authority_needs_bounds_and_tls(tmp_path: Path, authority: str, says: str) -> None:
     tls = "" if "[tls]" in says else '[tls]\ndirectory = "tls"\n'
     with pytest.raises(ConfigError, match=r"authority|tls") as refused:
         loaded(tmp_path, f"{ZONE}\n{tls}[authority]\n{authority}\n")

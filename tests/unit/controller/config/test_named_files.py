@@ -62,7 +62,7 @@ def test_every_setting_that_names_a_file_is_known(tmp_path: Path) -> None:
     assert {setting for setting, each in named.items() if each.is_secret} == {
         "trust.signing_key", "trust.signing_key.next", "trust.bundle_key", "log.access.key",
         "log.access.password_file", "tls.key", "authority.key", "authority.passphrase_file",
-        "audit_receiver.identity", "webhooks.alerts.secret_file",
+        "audit_receiver.identity", "webhooks.alerts.secret_file", "keys.shared", "keys.identity",
     }  # fmt: skip
 
 

@@ -11,6 +11,7 @@ from controller.auth.client_identity import CertificateAuthenticator
 from controller.config.sections import AuthoritySection
 from controller.fleet.enrollment.errors import AuthorityNotHeld
 from controller.pki.issuing import Issuer
+from controller.pki.key_store import KeyStore
 from federation.events.aspects import CERTIFICATE_AUTHORITY
 from souverix.internal.v1 import facts_pb2
 from souverix.trust.authority import Authority, renewal_time
@@ -45,11 +46,12 @@ class Region:
             tree.leaf(REGION, Kind.CONTROLLER, "region-a-control", into=directory / "tls")
         )
         section = AuthoritySection(str(self.directory), str(passphrase_file), machine_life_h=12)
+        self.store = KeyStore(directory)
         self.root = root_controller()
         controller = controller_below(self.root, "region-a-control", REGION)
         self.state = controller.state
         authenticator = CertificateAuthenticator(self.held, self.state, lambda: self.now)
-        self.issuer = Issuer(section, REGION, authenticator, lambda: self.now)
+        self.issuer = Issuer(section, REGION, authenticator, self.store, lambda: self.now)
         self._controller = controller
 
     def state_authorities(self, *authorities: Authority) -> None:

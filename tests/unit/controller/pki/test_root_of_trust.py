@@ -19,7 +19,7 @@ from tools.lab.waiting import until
 
 
 def trust(root: Ed25519Signer, chain: Path | str) -> TrustSection:
-    return TrustSection(Path("key.pem"), root.public_key.hex(), root_chain=str(chain))
+    return TrustSection(root.public_key.hex(), Path("key.pem"), root_chain=str(chain))
 
 
 def test_a_chain_is_read_for_any_of_its_roots(tmp_path: Path) -> None:

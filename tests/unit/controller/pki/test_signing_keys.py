@@ -1,15 +1,14 @@
-"""Files of signing keys: which one seals follows the log, and a crash in between is healed by it."""
+"""Which signing key seals follows the log, and a crash within a rotation is healed by it."""
 
 from __future__ import annotations
 
-import stat
 from pathlib import Path
 
 import pytest
 
+from controller.pki.key_store import NEXT_SIGNING_KEY, KeyStore
 from controller.pki.signing import Ed25519Signer
 from controller.pki.signing_keys import SigningKeys
-from federation.errors import WrongState
 from souverix.trust.errors import KeyUnreadable
 from tests.federation_fixture import MemoryController, controller_below, root_controller
 
@@ -26,6 +25,16 @@ def path(tmp_path: Path, region: MemoryController) -> Path:
     return made
 
 
+def started(path: Path) -> SigningKeys:
+    return SigningKeys(KeyStore(path.parent), path)
+
+
+def prepare(keys: SigningKeys) -> Ed25519Signer:
+    key = Ed25519Signer.generate()
+    keys.store.replace(keys.store.shared.changed(keys.current, {NEXT_SIGNING_KEY: key.pem}))
+    return key
+
+
 def follow(keys: SigningKeys, region: MemoryController) -> None:
     keys.follow(region.state, region.identity.origin, "region-a")
 
@@ -37,67 +46,86 @@ def succeed(region: MemoryController, key: Ed25519Signer) -> None:
 def test_the_next_key_seals_once_the_log_says_so_and_not_before(
     path: Path, region: MemoryController
 ) -> None:
-    keys = SigningKeys.load(path)
-    following = keys.prepare()
+    keys = started(path)
+    following = prepare(keys)
     follow(keys, region)
     assert keys.key_id == region.signer.key_id
 
     succeed(region, following)
     follow(keys, region)
 
-    assert keys.key_id == following.key_id == Ed25519Signer.load(path).key_id
-    assert keys.next is None
-    assert not path.with_name("key.pem.next").exists()
+    assert keys.key_id == following.key_id
+    assert Ed25519Signer.load(path).key_id == region.signer.key_id
 
 
-def test_the_next_key_is_readable_by_its_owner_only_and_made_once(path: Path) -> None:
-    keys = SigningKeys.load(path)
-    assert keys.prepare().key_id == keys.prepare().key_id
-    mode = path.with_name("key.pem.next").stat().st_mode
-    assert stat.S_IMODE(mode) == 0o600
-
-
-def test_a_crash_before_the_files_were_exchanged_is_healed_at_the_next_start(
+def test_a_crash_within_a_rotation_is_healed_at_the_next_start(
     path: Path, region: MemoryController
 ) -> None:
-    following = SigningKeys.load(path).prepare()
+    following = prepare(started(path))
+    assert started(path).key_id == region.signer.key_id
     succeed(region, following)
 
-    keys = SigningKeys.load(path)
+    keys = started(path)
     follow(keys, region)
 
-    assert keys.key_id == following.key_id == Ed25519Signer.load(path).key_id
+    assert keys.key_id == following.key_id
 
 
-def test_a_replica_that_shares_the_file_follows_the_one_that_exchanged_it(
+def test_a_log_from_before_a_rotation_is_continued_with_the_key_before(
     path: Path, region: MemoryController
 ) -> None:
-    master, standby = SigningKeys.load(path), SigningKeys.load(path)
-    succeed(region, master.prepare())
-    follow(master, region)
+    keys = started(path)
+    following = prepare(keys)
+    keys.store.replace(keys.store.shared.changed(following, {}))
+    path.unlink()
 
-    standby.reload()
-    follow(standby, region)
+    keys = started(path)
+    assert keys.key_id == following.key_id
+    follow(keys, region)
 
-    assert standby.key_id == master.key_id
+    assert keys.key_id == region.signer.key_id
+
+
+def test_a_file_offers_its_key_until_it_was_in_force(path: Path, region: MemoryController) -> None:
+    keys, following = started(path), Ed25519Signer.generate()
+    assert keys.offered(region.state, region.name) is None
+    following.save(path.with_name("key.pem.next"))
+    keys.reload()
+    offered = keys.offered(region.state, region.name)
+    assert offered is not None
+    assert offered.key_id == following.key_id
+
+    succeed(region, following)
+    follow(keys, region)
+
+    assert keys.key_id == following.key_id
+    assert keys.offered(region.state, region.name) is None
+
+
+def test_a_controller_that_lost_its_log_does_not_return_to_the_key_in_its_settings(
+    path: Path,
+) -> None:
+    KeyStore(path.parent).begin(Ed25519Signer.generate(), {})
+    empty = MemoryController("region-a-control", "region-a", Ed25519Signer.generate())
+    assert started(path).offered(empty.state, empty.name) is None
 
 
 def test_a_file_that_holds_no_key_is_no_key(path: Path) -> None:
     path.with_name("key.pem.next").write_text("nonsense")
     with pytest.raises(KeyUnreadable):
-        SigningKeys.load(path).reload()
+        started(path)
 
 
-def test_a_key_without_a_file_cannot_be_followed(region: MemoryController) -> None:
-    with pytest.raises(WrongState):
-        SigningKeys(region.signer).prepare()
+def test_a_controller_needs_a_key_in_its_settings_or_its_store(tmp_path: Path) -> None:
+    with pytest.raises(KeyUnreadable, match="has no signing key"):
+        SigningKeys(KeyStore(tmp_path))
 
 
 def test_the_next_key_is_followed_before_the_controller_knows_its_own_grant(path: Path) -> None:
     lonely = MemoryController("region-a-control", "region-a", Ed25519Signer.generate())
-    keys = SigningKeys.load(path)
-    lonely.signer = Ed25519Signer.load(path)
-    following = keys.prepare()
+    keys = started(path)
+    lonely.signer = keys.current
+    following = prepare(keys)
     succeed(lonely, following)
     follow(keys, lonely)
     assert keys.key_id == following.key_id

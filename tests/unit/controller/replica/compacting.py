@@ -43,7 +43,7 @@ class Compacting:
         data_dir = directory / name
         config = ControllerConfig(
             ControllerSection("zone-control", "zone", data_dir, replica=name),
-            TrustSection(directory / "key.pem", SIGNER.public_key.hex()),
+            TrustSection(SIGNER.public_key.hex(), directory / "key.pem"),
         )
         self.stored_log = SqliteLog(directory / "log.sqlite", "test")
         archive = ArchiveDirectory(data_dir / "archive")

@@ -50,7 +50,7 @@ class Running:
         self.log = ObservedLog(directory / "log.sqlite")
         config = ControllerConfig(
             ControllerSection("edge-a1-control", "edge-a1", directory / name, replica=name),
-            TrustSection(directory / "key.pem", bytes(32).hex()),
+            TrustSection(bytes(32).hex(), directory / "key.pem"),
             parent=ParentSection("region-a-control", ("127.0.0.1:1",)),
         )
         self.replica = Replica(config, self.log, SIGNER, NoLinks())

@@ -34,7 +34,7 @@ async def sources(tmp_path: Path) -> AsyncIterator[BackupSources]:
     signer.save(tmp_path / "key.pem")
     config = ControllerConfig(
         ControllerSection("a-control", "a", tmp_path),
-        TrustSection(tmp_path / "key.pem", signer.public_key.hex()),
+        TrustSection(signer.public_key.hex(), tmp_path / "key.pem"),
         backup=BackupSection(encrypt_to=OWN.public_key().public_bytes_raw().hex()),
     )
     log = SqliteLog(tmp_path / "log.sqlite", uuid.uuid4().hex)

@@ -139,13 +139,6 @@ async def test_a_granted_key_is_known_and_not_granted_twice(tree: Tree) -> None:
         await tree.region.api.grant_signing_key(request, as_caller())
 
 
-async def test_a_key_without_a_file_cannot_be_exchanged(tree: Tree) -> None:
-    with pytest.raises(WrongState):
-        await tree.zone.api.rotate_signing_key(
-            signing_key_pb2.RotateSigningKeyRequest(), as_caller()
-        )
-
-
 # What is held.
 
 

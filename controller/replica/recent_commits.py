@@ -1,0 +1,45 @@
+"""The last commits of a log in parsed form, for sync sessions that are in sync."""
+
+from __future__ import annotations
+
+from collections import deque
+from itertools import islice
+
+from souverix.internal.v1 import event_pb2
+
+#: Number of recent commits kept. At 1,000 commits a second, this covers a lag of one second.
+MAX_RECENT_COMMITS = 1024
+
+#: Maximum total size of these commits in bytes: twice a peer's credit. A peer that lags more is sent commits from the
+#: log. With 32 MiB, a catch-up took 45 MiB more memory, and a third more page faults.
+MAX_RECENT_BYTES = 4 * 1024 * 1024
+
+
+class RecentCommits:
+    """The last commits that a replica has applied."""
+
+    def __init__(self) -> None:
+        self._commits: deque[tuple[event_pb2.Commit, int]] = deque()
+        self._bytes = 0
+
+    def add(self, commit: event_pb2.Commit, size_bytes: int) -> None:
+        """Adds the next commit, and drops the oldest ones beyond the limits."""
+        self._commits.append((commit, size_bytes))
+        self._bytes += size_bytes
+        while len(self._commits) > MAX_RECENT_COMMITS or (
+            self._bytes > MAX_RECENT_BYTES and len(self._commits) > 1
+        ):
+            self._bytes -= self._commits.popleft()[1]
+
+    def since(self, first_offset: int, max_bytes: int) -> list[event_pb2.Commit] | None:
+        """Returns the commits from an offset, until they have `max_bytes`; None if the first one is older."""
+        if not self._commits or first_offset < self._commits[0][0].offset:
+            return None
+        commits, total_bytes = [], 0
+        skipped = first_offset - self._commits[0][0].offset
+        for commit, size_bytes in islice(self._commits, skipped, None):
+            commits.append(commit)
+            total_bytes += size_bytes
+            if total_bytes >= max_bytes:
+                break
+        return commits
