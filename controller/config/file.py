@@ -13,10 +13,11 @@ from controller.config.sections import (
     DomainConnectivitySection,
     DomainLifecycleSection,
 )
-from souverix.formats.backup.encryption import is_recipient
+from souverix.formats.backup.keys import parse_recipient
 from souverix.settings.addresses import host_of, is_loopback
 from souverix.settings.declaration import from_table
 from souverix.settings.toml_file import read_toml
+from souverix.trust.errors import KeyUnreadable
 
 #: Sections with settings for single domains, which take their defaults from the section.
 _DOMAIN_SECTIONS: dict[str, type] = {
@@ -79,8 +80,11 @@ def problems(config: ControllerConfig) -> Iterator[str]:
     scheme, is_address, _ = copies.partition("://")
     if is_address and scheme not in _COPY_SCHEMES:
         yield f"history.copies begins with {scheme}://: name a directory, or use one of {', '.join(_COPY_SCHEMES)}"
-    if config.backup.encrypt_to and not is_recipient(bytes.fromhex(config.backup.encrypt_to)):
-        yield "backup.encrypt_to is no public key: take the one that `souverixctl backup new-key` prints"
+    if config.backup.encrypt_to:
+        try:
+            parse_recipient(config.backup.encrypt_to)
+        except KeyUnreadable as error:
+            yield f"backup.encrypt_to is {error}"
     receiver = config.audit_receiver
     if receiver is not None and not receiver.tls and not is_loopback(host_of(receiver.address)):
         yield "audit_receiver.tls is false, but the address is not on this host: audit entries leave it by TLS only"

@@ -303,12 +303,10 @@ class BackupSection:
     interval_h: Annotated[float, above_zero(24 * 366)] = 24.0
     #: How many backups are kept. Older ones are deleted after a newer one was restored on trial.
     kept: Annotated[int, at_least(1)] = 7
-    #: Public key in hexadecimal, as `souverixctl backup new-key` prints it. Backups are encrypted for it, and only then
-    #: have private keys and passwords. Keep its private key on another host. Empty: they are not encrypted.
-    encrypt_to: Annotated[
-        str,
-        Rule("64 hexadecimal digits: an X25519 key", re.compile("[0-9a-fA-F]{64}").fullmatch),
-    ] = ""
+    #: Public key of age (age1…), as `souverixctl backup new-key` prints it; or the hexadecimal digits that earlier
+    #: releases printed. Backups are encrypted for it, and only then have private keys and passwords. Keep its private
+    #: key on another host. Empty: they are not encrypted.
+    encrypt_to: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -98,7 +98,7 @@ class Writer:
 def test_a_lost_controller_is_restored_on_an_empty_host(
     federation: LocalFederation, tmp_path: Path
 ) -> None:
-    key, backups = tmp_path / "backup-key.pem", tmp_path / "backups"
+    key, backups = tmp_path / "backup-key.txt", tmp_path / "backups"
     backups.mkdir()
     zone_ctl = Ctl(federation.server(ZONE))
     public_key = zone_ctl("backup", "new-key", str(key)).out.strip()
@@ -221,7 +221,7 @@ def test_every_replica_is_restored_from_one_backup(tmp_path: Path) -> None:
 def test_a_file_that_is_not_intact_changes_nothing(
     federation: LocalFederation, tmp_path: Path
 ) -> None:
-    file, key = tmp_path / "backup.tar.encrypted", tmp_path / "key.pem"
+    file, key = tmp_path / "backup.tar.age", tmp_path / "key.pem"
     wrong_key, config = tmp_path / "wrong.pem", tmp_path / "empty-host" / "zone.toml"
     federation.start_controller(ROOT)
     federation.wait_for_master(ROOT)
@@ -261,7 +261,7 @@ def test_scheduled_backups_are_restored_on_trial_and_failures_are_told(
     federation.wait_for_master(ROOT)
 
     def tested() -> list[str]:
-        return sorted(path.name for path in directory.glob("*.tar.encrypted"))
+        return sorted(path.name for path in directory.glob("*.tar.age"))
 
     # There are two for a moment: a new one gets its name before the old one is deleted.
     first = wait_until(tested, "a backup", TRIAL_S)[0]

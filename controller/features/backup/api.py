@@ -21,7 +21,7 @@ from controller.rpc.kept_data import check_reader
 from controller.rpc.services import Part
 from federation.errors import InvalidField
 from federation.state.data_policy import BLOBS, PAYLOADS
-from souverix.formats.backup.encryption import is_recipient
+from souverix.formats.backup.keys import is_recipient
 from souverix.trust.errors import TrustError
 from souverix.v1 import audit_pb2, backup_pb2
 
@@ -94,7 +94,7 @@ class BackupMethods(Part):
             source=caller.source,
             issued_by=caller.issued_by,
             outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
-            message=f"{backup.commits} commits, for key {backup.encryption.recipient_key_id or 'none'}",
+            message=f"{backup.commits} commits, for key {backup.encryption.recipient or 'none'}",
         )
         try:
             await self._replica.journal().submit(

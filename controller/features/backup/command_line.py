@@ -25,12 +25,13 @@ from controller.features.backup.restoring import (
     summary,
 )
 from controller.replica.blobs import BlobStoreError
+from souverix.formats.backup.keys import read_key
 from souverix.formats.backup.layout import BackupRefused
 from souverix.formats.backup.reader import BackupReader
 from souverix.payloads.errors import PayloadError
 from souverix.trust.durable_files import write_durably
 from souverix.trust.errors import TrustError
-from souverix.trust.keys import MAX_KEY_BYTES, EncryptionKey, read_encryption_key
+from souverix.trust.keys import MAX_KEY_BYTES, EncryptionKey
 
 #: What can go wrong with a backup, its key, the configuration, or the disks. Each message says what to do.
 _ERRORS = (
@@ -67,7 +68,7 @@ def restore_command(file: Path, path: Path, key_file: BinaryIO | None) -> None:
 
     \b
     souverix-controller restore global.tar --config /etc/souverix/global.toml
-    souverix-controller restore global.tar.encrypted --key-file backup-key.pem --config /etc/souverix/global.toml
+    souverix-controller restore global.tar.age --key-file backup-key.txt --config /etc/souverix/global.toml
     """
     with _exit_on_error(), file.open("rb") as opened:
         reader = BackupReader(opened, _read_key(key_file))
@@ -137,7 +138,7 @@ def drill_command(file: Path, key_file: BinaryIO | None, directory: Path) -> Non
 
 
 def _read_key(file: BinaryIO | None) -> EncryptionKey | None:
-    return read_encryption_key(file.read(MAX_KEY_BYTES + 1)) if file is not None else None
+    return read_key(file.read(MAX_KEY_BYTES + 1)) if file is not None else None
 
 
 @contextmanager

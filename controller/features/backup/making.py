@@ -11,13 +11,11 @@ import hashlib
 import logging
 import time
 from collections.abc import AsyncGenerator
-from contextlib import aclosing, suppress
+from contextlib import aclosing, closing, suppress
 from dataclasses import dataclass
 from importlib import metadata
 from pathlib import Path
 from typing import BinaryIO
-
-from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PublicKey
 
 from controller.config.named_files import NamedFile, named_files
 from controller.eventlog.archive.archived_log import ArchivedLog, gather
@@ -28,10 +26,13 @@ from controller.eventlog.port import EMPTY_HASH, Head
 from controller.replica.blobs import BlobStore, ChunkMissing
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import utc_now
+from souverix.formats.backup.encryption import encryptor
+from souverix.formats.backup.keys import format_recipient, parse_recipient
 from souverix.formats.backup.layout import BLOBS, FILES, LOG, OWNERS, PAYLOADS
 from souverix.formats.backup.writer import BackupWriter
 from souverix.payloads.files import PIECE_BYTES, PayloadStore, on_disk
 from souverix.trust.bounded_files import read_bounded
+from souverix.trust.keys import EncryptionKey
 from souverix.v1.backup_pb2 import Backup, BackupOmission
 
 _log = logging.getLogger(__name__)
@@ -59,11 +60,13 @@ class BackupMaker:
     ) -> None:
         self._sources = sources
         self._log = sources.replica.log
-        configured_key = sources.replica.config.backup.encrypt_to
-        key = recipient or (bytes.fromhex(configured_key) if configured_key else None)
-        self._recipient = X25519PublicKey.from_public_bytes(key) if key else None
+        configured = sources.replica.config.backup.encrypt_to
+        configured_key = parse_recipient(configured) if configured else None
+        self._recipient = recipient or configured_key
         #: Secrets leave the host only for the owner of the key in the configuration, whoever asks for the backup.
-        self._has_secrets = key is not None and key == bytes.fromhex(configured_key)
+        self._has_secrets = configured_key is not None and self._recipient == configured_key
+        #: A second key that opens this backup alone, for its restore on trial. None if it is not encrypted.
+        self.key = EncryptionKey.generate() if self._recipient else None
         self._with_payloads = with_payloads
         self._head = Head(0, b"", b"")
         self._files: dict[str, bytes] = {}
@@ -86,6 +89,7 @@ class BackupMaker:
         backup.create_time.FromDatetime(utc_now())
         self._head = head = await self._log.head()
         backup.commits, backup.log_hash, backup.log_nonce = head.next_offset, head.hash, head.nonce
+        await replica.keys.fetch()  # A standby may not have the keys of the last commits yet.
         backup.omissions.extend(await asyncio.to_thread(self._read_files))
         self._digests = await asyncio.to_thread(sources.blobs.digests)
         payload_digests = await on_disk(sources.payloads.kept)
@@ -101,11 +105,27 @@ class BackupMaker:
             + await asyncio.to_thread(sources.blobs.size_bytes)
             + sum(self._payloads.values())
         )
-        self._writer = BackupWriter(backup, self._recipient)
+        if self._recipient:
+            backup.encryption.recipient = format_recipient(self._recipient)
+        self._writer = BackupWriter(backup)
         return backup
 
     async def pieces(self) -> AsyncGenerator[bytes, None]:
         """Yields the file. Gives way to other work. Raises `LogError`, `OSError`."""
+        async with aclosing(self._archive()) as pieces:
+            if self._recipient is None or self.key is None:
+                async for piece in pieces:
+                    yield piece
+                return
+            readers = (self._recipient, self.key.public_key().public_bytes_raw())
+            with closing(encryptor(readers)) as stream:
+                async for piece in pieces:
+                    for start in range(0, len(piece), PIECE_BYTES):
+                        yield stream.update(piece[start : start + PIECE_BYTES])
+                        await asyncio.sleep(0)
+                yield stream.update(b"")
+
+    async def _archive(self) -> AsyncGenerator[bytes, None]:
         writer, sources = self.writer, self._sources
         yield writer.begin()
         for setting, data in self._files.items():
@@ -135,7 +155,7 @@ class BackupMaker:
 
     @property
     def writer(self) -> BackupWriter:
-        """The writer, which knows the backup's own key. Raises `RuntimeError` before `begin`."""
+        """The writer of the archive. Raises `RuntimeError` before `begin`."""
         if self._writer is None:
             raise RuntimeError("the backup has not begun")
         return self._writer

@@ -220,7 +220,7 @@ def how_to_remove(config: ControllerConfig) -> str:
     """Says how an operator removes the log of a configuration."""
     if config.log.kind == "etcd" and config.log.endpoints:
         return f"stop all replicas and delete the keys below {config.log.prefix} in etcd"
-    return f"move {config.controller.data_dir} away, except for {KEY_DIRECTORY}/ if the backup has no secrets"
+    return f"move {config.controller.data_dir} away, except for {KEY_DIRECTORY}/ in it"
 
 
 def summary(backup: Backup) -> str:

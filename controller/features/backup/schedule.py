@@ -26,13 +26,17 @@ from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import utc_now
 from controller.telemetry import catalogue
 from controller.telemetry.catalogue import GaugeValue
+from souverix.formats.backup.keys import key_file
 from souverix.formats.backup.layout import ENCRYPTED, PLAIN, TIME_FORMAT, file_name
 from souverix.trust.durable_files import sync_directory
 from souverix.trust.errors import TrustError
-from souverix.trust.keys import EncryptionKey, to_pem
+from souverix.trust.keys import EncryptionKey
 
 #: Longest pause after a failure, in seconds. A large log is not copied again and again meanwhile.
 RETRY_S = 900.0
+
+#: Seconds from a change of keys to the backup that has them. A rotation changes them several times.
+KEYS_SETTLE_S = 60.0
 
 #: Space that backups leave free: the disk may be that of the event log.
 RESERVED_BYTES = 1024**3
@@ -81,7 +85,8 @@ class BackupSchedule:
             newest_s = await asyncio.to_thread(self._newest)
             self.status = BackupSignal(newest_s, interval_s, problem)
             due_s = newest_s + interval_s - time.time() if newest_s is not None else 0.0
-            await asyncio.sleep(max(due_s, pause_s))
+            await asyncio.sleep(pause_s)
+            await self._wait_until_due(due_s - pause_s, newest_s)
             try:
                 await self._make()
                 problem, pause_s = "", 0.0
@@ -91,6 +96,24 @@ class BackupSchedule:
             except Exception as error:  # noqa: BLE001 no backup may end the controller
                 problem, pause_s = repr(error), min(interval_s, RETRY_S)
                 _log.exception("scheduled backup failed", extra={"error": problem})
+
+    async def _wait_until_due(self, due_s: float, newest_s: float | None) -> None:
+        """Waits for `due_s` seconds, or until the controller has keys that the newest backup lacks."""
+        keys = self._replica.keys
+        if due_s <= 0 or not self._settings.encrypt_to:
+            await asyncio.sleep(max(0.0, due_s))
+        else:
+            # They may have changed before the start. Names of backups have whole seconds.
+            if (
+                newest_s is not None
+                and newest_s + 1 < keys.store.shared.version / 1000 <= time.time()
+            ):
+                keys.changed.set()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(due_s):
+                    await keys.changed.wait()
+                    await asyncio.sleep(KEYS_SETTLE_S)
+        keys.changed.clear()
 
     async def _make(self) -> None:
         """Makes a backup, restores it on trial, and deletes old ones."""
@@ -104,7 +127,7 @@ class BackupSchedule:
             path = self._directory / file_name(manifest)
             await self._write(backup, self._scratch / path.name)
             untested = await asyncio.to_thread(self._put_untested, path.name)
-            await self._restore_on_trial(untested, backup.writer.key)
+            await self._restore_on_trial(untested, backup.key)
             size_bytes = await asyncio.to_thread(self._put_tested, untested, path)
         finally:
             await asyncio.to_thread(shutil.rmtree, self._scratch, ignore_errors=True)
@@ -168,7 +191,7 @@ class BackupSchedule:
         arguments = ["restore-drill", str(path), "--in", str(self._scratch)]
         if key is not None:
             arguments += ["--key-file", "-"]
-        secret = to_pem(key) if key is not None else b""
+        secret = key_file(key) if key is not None else b""
         try:
             await run_module("controller.main", *arguments, stdin=secret)
         except ChildFailed as error:

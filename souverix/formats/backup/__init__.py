@@ -10,6 +10,5 @@ checksums of the others:
     blobs/*, payloads/*        named by the SHA-256 of their content
     SHA256SUMS                 of all members above, except blobs and payloads; `sha256sum --check` reads it
 
-An encrypted backup is the same archive, encrypted in pieces, behind its manifest in clear
-(`souverix/formats/backup/encryption.py`).
+An encrypted backup is the same archive, encrypted with age: `age --decrypt` opens it.
 """

@@ -1,167 +1,114 @@
-"""Encrypts backups in pieces by HPKE (RFC 9180), as bundles are: X25519, HKDF-SHA256, AES-256-GCM.
+"""Encrypts and decrypts backups with age (https://age-encryption.org/v1), piece by piece.
 
-    magic | length | manifest in clear | length | piece | length | piece | …
-
-Each backup has a key pair of its own. Its private key is in the manifest, encrypted for the recipient. So a controller
-that knows only the recipient's public key can still read back the backup that it has just made. Every piece is bound to
-the manifest and to its place, and the last one is marked: pieces cannot be changed, moved, or cut off at the end.
+pyrage streams only from one file to another, in one call. So that call runs in a thread, which works while the caller
+waits for it. Memory holds one piece.
 """
 
 from __future__ import annotations
 
-import hashlib
-import struct
-from collections.abc import Iterator
+import sys
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing
+from queue import SimpleQueue
 from typing import BinaryIO
 
-from cryptography.exceptions import InvalidTag
-from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
+import pyrage
 
-from souverix.formats.backup.layout import MAX_MANIFEST_BYTES, PIECE_BYTES, BackupRefused
-from souverix.formats.bundle.encryption import SUITE, recipient_key_id
+from souverix.formats.backup.keys import format_recipient, identity_of
+from souverix.formats.backup.layout import PIECE_BYTES, BackupRefused
 from souverix.trust.keys import EncryptionKey
-from souverix.v1.backup_pb2 import BackupEncryption
 
-MAGIC = b"SVXBACKUP1\n"
+#: How an encrypted file begins.
+MAGIC = b"age-encryption.org/v1\n"
 
-_KEY_INFO = b"souverix.backup.key.v1"
-_PIECE_INFO = b"souverix.backup.piece.v1/"
-_LENGTH = struct.Struct(">I")
-#: This bit of the length marks the last piece.
-_LAST = 1 << 31
-#: Bytes that the encryption adds to a piece: a public key made for it, and the tag of AES-GCM.
-_ADDED_BYTES = 32 + 16
+#: Largest header, in bytes: several hundred recipients. age itself would read one of any size into memory.
+_MAX_HEADER_BYTES = 64 * 1024
 
 
-def is_recipient(public_key: bytes) -> bool:
-    """Tells whether a backup can be encrypted for a key. For some, such as all zeros, X25519 gives no secret."""
-    try:
-        key_for(X25519PublicKey.from_public_bytes(public_key))
-    except ValueError:
-        return False
-    return True
+class AgeStream:
+    """One call of pyrage, which gets this object as its input and its output. `close` ends it."""
 
+    def __init__(self, call: Callable[[AgeStream], None]) -> None:
+        self._pieces: SimpleQueue[bytes] = SimpleQueue()
+        #: Released when the thread has used up its input, or has ended.
+        self._idle = threading.Semaphore(0)
+        self._input = memoryview(b"")
+        self._output: list[bytes] = []
+        self._input_has_ended = self._has_ended = False
+        self._error: BaseException | None = None
+        self._thread = threading.Thread(target=self._run, args=(call,), name="age", daemon=True)
+        self._thread.start()
+        self._idle.acquire()
 
-def key_for(recipient: X25519PublicKey) -> tuple[EncryptionKey, BackupEncryption]:
-    """A new key pair for a backup, and what its manifest says about it."""
-    key = EncryptionKey.generate()
-    return key, BackupEncryption(
-        recipient_key_id=recipient_key_id(recipient.public_bytes_raw()),
-        public_key=key.public_key().public_bytes_raw(),
-        encrypted_private_key=SUITE.encrypt(key.private_bytes_raw(), recipient, _KEY_INFO),
-    )
+    def update(self, piece: bytes) -> bytes:
+        """Adds input; empty input is its end. Returns the output that is complete. Raises what pyrage raises."""
+        if not self._has_ended:
+            self._pieces.put(piece)
+            self._idle.acquire()
+        if self._error is not None:
+            raise self._error
+        output, self._output = self._output, []
+        return b"".join(output)
 
-
-def backup_key(encryption: BackupEncryption, key: EncryptionKey | None) -> EncryptionKey:
-    """The private key of a backup. `key` is the recipient's, or already the backup's own. Raises `BackupRefused`."""
-    required_key = f"the private key with the id {encryption.recipient_key_id}"
-    if key is None:
-        raise BackupRefused(f"the backup is encrypted: give {required_key}")
-    public = key.public_key().public_bytes_raw()
-    if public == encryption.public_key:
-        return key
-    try:
-        return X25519PrivateKey.from_private_bytes(
-            SUITE.decrypt(encryption.encrypted_private_key, key, _KEY_INFO)
-        )
-    except (InvalidTag, ValueError) as error:
-        raise BackupRefused(
-            f"the key {recipient_key_id(public)} does not open the backup: it needs {required_key}"
-        ) from error
-
-
-class Encryptor:
-    """Encrypts a backup with this manifest. Keeps at most one piece."""
-
-    def __init__(self, manifest: bytes, key: X25519PublicKey) -> None:
-        self._key = key
-        self._context = _PieceContext(manifest)
-        self._buffer = bytearray()
-
-    def update(self, plain: bytes) -> bytes:
-        """Adds bytes to the backup. Returns the pieces that are complete."""
-        self._buffer += plain
-        pieces = []
-        while len(self._buffer) > PIECE_BYTES:
-            pieces.append(self._piece(bytes(self._buffer[:PIECE_BYTES]), 0))
-            del self._buffer[:PIECE_BYTES]
-        return b"".join(pieces)
-
-    def finish(self) -> bytes:
-        """Returns the last piece."""
-        return self._piece(bytes(self._buffer), _LAST)
-
-    def _piece(self, plain: bytes, mark: int) -> bytes:
-        stored = SUITE.encrypt(plain, self._key, self._context.next(bool(mark)))
-        return _LENGTH.pack(len(stored) | mark) + stored
-
-
-class Decrypted:
-    """Reads the archive in an encrypted file, which stands behind its manifest."""
-
-    def __init__(self, file: BinaryIO, manifest: bytes, key: EncryptionKey) -> None:
-        self._pieces = self._decrypt(file, _PieceContext(manifest), key)
-        self._rest = b""
+    def close(self) -> None:
+        """Ends the thread, and drops its output."""
+        if not sys.is_finalizing():  # Then no other thread runs any more.
+            self._pieces.put(b"")
+            self._thread.join()
 
     def read(self, size: int) -> bytes:
-        """The next bytes, at most `size`; empty at the end. Raises `BackupRefused`."""
-        while not self._rest:
-            piece = next(self._pieces, None)
-            if piece is None:
-                return b""
-            self._rest = piece
-        found, self._rest = self._rest[:size], self._rest[size:]
-        return found
+        """Returns input to pyrage."""
+        if not self._input and not self._input_has_ended:
+            self._idle.release()
+            self._input = memoryview(self._pieces.get())
+            self._input_has_ended = not self._input
+        data, self._input = self._input[:size], self._input[size:]
+        return bytes(data)
 
-    @staticmethod
-    def _decrypt(file: BinaryIO, context: _PieceContext, key: EncryptionKey) -> Iterator[bytes]:
-        is_last = False
-        while not is_last:
-            length = _read_length(file)
-            is_last, length = bool(length & _LAST), length & ~_LAST
-            if length > PIECE_BYTES + _ADDED_BYTES:
-                raise BackupRefused("the backup is damaged")
-            stored = _read(file, length)
-            try:
-                yield SUITE.decrypt(stored, key, context.next(is_last))
-            except (InvalidTag, ValueError) as error:
-                raise BackupRefused("the backup is damaged, or was changed") from error
-        if file.read(1):
-            raise BackupRefused("the backup is damaged: something follows its end")
+    def write(self, data: bytes) -> int:
+        """Takes output from pyrage."""
+        self._output.append(data)
+        return len(data)
 
+    def flush(self) -> None:
+        """Does nothing; pyrage calls it."""
 
-class _PieceContext:
-    """Names each piece of one backup."""
-
-    def __init__(self, manifest: bytes) -> None:
-        self._backup = hashlib.sha256(manifest).digest()
-        self._at = 0
-
-    def next(self, is_last: bool) -> bytes:
-        self._at += 1
-        return _PIECE_INFO + self._backup + struct.pack(">Q?", self._at, is_last)
+    def _run(self, call: Callable[[AgeStream], None]) -> None:
+        try:
+            call(self)
+        except BaseException as error:  # noqa: BLE001 a panic of Rust is no Exception; `update` raises it
+            self._error = error
+        self._has_ended = True
+        self._idle.release()
 
 
-def header(manifest: bytes) -> bytes:
-    """The beginning of an encrypted file."""
-    return MAGIC + _LENGTH.pack(len(manifest)) + manifest
+def encryptor(public_keys: Iterable[bytes]) -> AgeStream:
+    """Returns a stream that encrypts for each of these raw keys."""
+    recipients = [pyrage.x25519.Recipient.from_str(format_recipient(key)) for key in public_keys]
+    return AgeStream(lambda stream: pyrage.encrypt_io(stream, stream, recipients))
 
 
-def read_header(file: BinaryIO) -> bytes:
-    """The manifest in clear, behind the magic number. Raises `BackupRefused`."""
-    length = _read_length(file)
-    if length > MAX_MANIFEST_BYTES:
-        raise BackupRefused("the backup is damaged: its manifest is too large")
-    return _read(file, length)
+def decrypted(file: BinaryIO, key: EncryptionKey) -> Iterator[bytes]:
+    """Yields what is in an encrypted file, in verified pieces. Raises `BackupRefused`, `OSError`."""
+    piece = file.read(_MAX_HEADER_BYTES)
+    if b"\n--- " not in piece:
+        raise BackupRefused("the backup is truncated or damaged: its header has no end")
+    identity = pyrage.x25519.Identity.from_str(identity_of(key))
+    with closing(AgeStream(lambda s: pyrage.decrypt_io(s, s, [identity]))) as stream:
+        while piece:
+            yield _decrypt(stream, piece, key)
+            piece = file.read(PIECE_BYTES)
+        yield _decrypt(stream, b"", key)
 
 
-def _read_length(file: BinaryIO) -> int:
-    length: int = _LENGTH.unpack(_read(file, _LENGTH.size))[0]
-    return length
-
-
-def _read(file: BinaryIO, size: int) -> bytes:
-    data = file.read(size)
-    if len(data) < size:
-        raise BackupRefused("the backup is truncated: copy it again")
-    return data
+def _decrypt(stream: AgeStream, piece: bytes, key: EncryptionKey) -> bytes:
+    try:
+        return stream.update(piece)
+    except pyrage.DecryptError as error:
+        recipient = format_recipient(key.public_key().public_bytes_raw())
+        raise BackupRefused(
+            f"the key of {recipient} does not open the backup, or its header is damaged: {error}"
+        ) from error
+    except OSError as error:
+        raise BackupRefused(f"the backup is truncated or damaged: {error}") from error

@@ -8,7 +8,7 @@ MANIFEST = "manifest.json"
 SUMS = "SHA256SUMS"
 
 #: How the names of files end.
-PLAIN, ENCRYPTED = ".tar", ".tar.encrypted"
+PLAIN, ENCRYPTED = ".tar", ".tar.age"
 
 #: The time in their names, in UTC.
 TIME_FORMAT = "%Y%m%dT%H%M%SZ"
@@ -39,8 +39,16 @@ class BackupRefused(Exception):
     """The file is no intact backup, or the key does not open it. The user must take another file or key."""
 
 
+class BackupEncrypted(BackupRefused):
+    """The backup is encrypted, and no key was given. That does not mean that it is damaged."""
+
+
 def file_name(backup: Backup) -> str:
     """The name for the file of a backup. Those of one replica sort by time."""
     created = backup.create_time.ToDatetime().strftime(TIME_FORMAT)
-    suffix = ENCRYPTED if backup.HasField("encryption") else PLAIN
+    suffix = PLAIN
+    if backup.HasField("encryption"):
+        suffix = (
+            ENCRYPTED if backup.encryption.recipient else ".tar.encrypted"
+        )  # by an earlier release
     return f"{backup.controller}-{backup.replica}-{created}{suffix}"

@@ -4,19 +4,21 @@ from __future__ import annotations
 
 import hashlib
 import tarfile
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Generator, Iterator, Mapping
+from contextlib import closing, contextmanager
+from functools import partial
 from typing import IO, Any, BinaryIO, NamedTuple
 
 from google.protobuf.json_format import Parse, ParseError
 
-from souverix.formats.backup.encryption import MAGIC, Decrypted, backup_key, read_header
+from souverix.formats.backup.encryption import MAGIC, decrypted
 from souverix.formats.backup.layout import (
     MANIFEST,
     MAX_MANIFEST_BYTES,
     NAMED_BY_CONTENT,
     PIECE_BYTES,
     SUMS,
+    BackupEncrypted,
     BackupRefused,
 )
 from souverix.trust.keys import EncryptionKey
@@ -24,6 +26,9 @@ from souverix.v1.backup_pb2 import Backup
 
 #: Largest list of checksums, in bytes: that of a log of a terabyte.
 _MAX_SUMS_BYTES = 64 * 1024 * 1024
+
+#: How earlier releases began an encrypted backup.
+_FORMER_MAGIC = b"SVXBACKUP1\n"
 
 
 class Member(NamedTuple):
@@ -41,34 +46,38 @@ class Member(NamedTuple):
 
 
 class BackupReader:
-    """A backup in a file. `key` opens it if it is encrypted; the manifest can be read without it.
+    """A backup in a file. `key` opens it if it is encrypted.
 
-    Raises `BackupRefused` if the file is no backup.
+    Raises `BackupRefused` if the file is no backup or the key does not open it, and `BackupEncrypted` without a key.
     """
 
     def __init__(self, file: BinaryIO, key: EncryptionKey | None = None) -> None:
         self._file = file
-        self._key = key
         file.seek(0)
-        self._is_encrypted = file.read(len(MAGIC)) == MAGIC
+        beginning = file.read(len(MAGIC))
+        if beginning.startswith(_FORMER_MAGIC):
+            raise BackupRefused(
+                "the backup is encrypted in the format of an earlier release: make a tar archive of it with "
+                "`souverixctl backup decrypt` of that release"
+            )
+        if beginning == MAGIC and key is None:
+            raise BackupEncrypted("the backup is encrypted: give its private key with --key-file")
+        self._key = key if beginning == MAGIC else None
         #: The manifest, as it is in the file.
-        self.raw_manifest = read_header(file) if self._is_encrypted else self._read_manifest()
+        self.raw_manifest = self._read_manifest()
         try:
             #: What the backup says about itself. It is proven once all members are read.
             self.manifest: Backup = Parse(self.raw_manifest, Backup(), ignore_unknown_fields=True)
         except (ParseError, UnicodeDecodeError) as error:
             raise BackupRefused("the file is not a backup: its manifest cannot be read") from error
 
-    def decrypted(self) -> BinaryIO | Decrypted:
-        """The tar archive, from its beginning. Raises `BackupRefused` if the key does not open it."""
+    def archive(self) -> Generator[bytes, None, None]:
+        """Yields the tar archive in pieces, from its beginning. Raises `BackupRefused`."""
         self._file.seek(0)
-        if not self._is_encrypted:
-            return self._file
-        self._file.seek(len(MAGIC))
-        read_header(self._file)
-        return Decrypted(
-            self._file, self.raw_manifest, backup_key(self.manifest.encryption, self._key)
-        )
+        if self._key is not None:
+            yield from decrypted(self._file, self._key)
+        else:
+            yield from iter(partial(self._file.read, PIECE_BYTES), b"")
 
     def members(self) -> Iterator[Member]:
         """Yields all members except the manifest and the checksums, in the order of the file.
@@ -76,8 +85,14 @@ class BackupReader:
         After the last one, the whole file is proven to be what was written. Raises `BackupRefused`, also for a file
         that ends too early.
         """
+        with closing(self.archive()) as archive:
+            yield from self._verified(_members_in(archive))
+            for _ in archive:  # The encryption has an end of its own.
+                pass
+
+    def _verified(self, members: Iterator[tuple[Member, Any]]) -> Iterator[Member]:
         found: dict[str, str] = {}
-        for member, hasher in self._raw_members():
+        for member, hasher in members:
             if member.name == SUMS:
                 _check_sums(member.content(_MAX_SUMS_BYTES), found)
                 return
@@ -94,23 +109,39 @@ class BackupReader:
         raise BackupRefused("the backup is truncated or damaged: its end is missing")
 
     def _read_manifest(self) -> bytes:
-        first = next(self._raw_members(), None)
-        if first is None or first[0].name != MANIFEST:
-            raise BackupRefused("the file is not a backup")
-        return first[0].content(MAX_MANIFEST_BYTES)
+        with closing(self.archive()) as archive:
+            members = _members_in(archive)
+            first = next(members, None)
+            if first is None or first[0].name != MANIFEST:
+                raise BackupRefused("the file is not a backup")
+            return first[0].content(MAX_MANIFEST_BYTES)
 
-    def _raw_members(self) -> Iterator[tuple[Member, Any]]:
-        """Yields each member with the SHA-256 of what was read of it. Nothing is extracted to a path in the file."""
-        archive_file: Any = self.decrypted()
-        with _as_refusals(), tarfile.open(fileobj=archive_file, mode="r|") as opened:
-            archive: Any = opened
-            while (entry := archive.next()) is not None:
-                archive.members = []  # tarfile would remember every member
-                content = archive.extractfile(entry) if entry.isreg() else None
-                if content is None:
-                    raise BackupRefused(f"the backup is damaged: {entry.name} is not a file")
-                hasher = hashlib.sha256()
-                yield Member(entry.name, entry.size, _pieces(content, hasher)), hasher
+
+class _Joined:
+    """Pieces as a file that tarfile reads."""
+
+    def __init__(self, pieces: Iterator[bytes]) -> None:
+        self._pieces = filter(None, pieces)
+        self._rest = memoryview(b"")
+
+    def read(self, size: int) -> bytes:
+        self._rest = self._rest or memoryview(next(self._pieces, b""))
+        data, self._rest = self._rest[:size], self._rest[size:]
+        return bytes(data)
+
+
+def _members_in(pieces: Iterator[bytes]) -> Iterator[tuple[Member, Any]]:
+    """Yields each member with the SHA-256 of what was read of it. Nothing is extracted to a path in the file."""
+    archive_file: Any = _Joined(pieces)
+    with _as_refusals(), tarfile.open(fileobj=archive_file, mode="r|") as opened:
+        archive: Any = opened
+        while (entry := archive.next()) is not None:
+            archive.members = []  # tarfile would remember every member
+            content = archive.extractfile(entry) if entry.isreg() else None
+            if content is None:
+                raise BackupRefused(f"the backup is damaged: {entry.name} is not a file")
+            hasher = hashlib.sha256()
+            yield Member(entry.name, entry.size, _pieces(content, hasher)), hasher
 
 
 def _pieces(content: IO[bytes], hasher: Any) -> Iterator[bytes]:

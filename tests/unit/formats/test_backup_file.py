@@ -4,16 +4,32 @@ from __future__ import annotations
 
 import hashlib
 import io
+import shutil
 import subprocess
 import tarfile
+import threading
+import tracemalloc
+from contextlib import closing
 from pathlib import Path
 
+import pyrage
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
-from souverix.formats.backup.layout import PIECE_BYTES, BackupRefused, file_name
+from souverix.formats.backup.encryption import MAGIC, decrypted, encryptor
+from souverix.formats.backup.keys import (
+    format_recipient,
+    identity_of,
+    key_file,
+    parse_recipient,
+    read_key,
+)
+from souverix.formats.backup.layout import PIECE_BYTES, BackupEncrypted, BackupRefused, file_name
 from souverix.formats.backup.reader import BackupReader
 from souverix.formats.backup.writer import BackupWriter
-from souverix.trust.keys import EncryptionKey
+from souverix.trust.errors import KeyUnreadable
+from souverix.trust.keys import EncryptionKey, to_pem
 from souverix.v1.backup_pb2 import Backup
 
 BLOB = b"blob" * 100
@@ -23,23 +39,28 @@ MEMBERS = {
     f"blobs/{hashlib.sha256(BLOB).hexdigest()}": BLOB,
     "files/empty": b"",
 }
-KEY = EncryptionKey.generate()
+KEY, SECOND_KEY = EncryptionKey.generate(), EncryptionKey.generate()
 
 
-def written(recipient: EncryptionKey | None = None) -> tuple[bytes, BackupWriter]:
+def written() -> bytes:
     manifest = Backup(controller="region-a-control", replica="r1", commits=7)
     manifest.create_time.FromJsonString("2027-01-02T03:04:05Z")
-    writer = BackupWriter(manifest, recipient.public_key() if recipient else None)
+    writer = BackupWriter(manifest)
     data = writer.begin()
     for name, content in MEMBERS.items():
         data += writer.begin_member(name, len(content))
         for at in range(0, max(1, len(content)), 100_000):
             data += writer.put(content[at : at + 100_000])
-    return data + writer.finish(), writer
+    return data + writer.finish()
 
 
-PLAIN, _ = written()
-ENCRYPTED, WRITER = written(KEY)
+def encrypted(data: bytes, *keys: EncryptionKey) -> bytes:
+    with closing(encryptor(key.public_key().public_bytes_raw() for key in keys)) as stream:
+        return stream.update(data[:1000]) + stream.update(data[1000:]) + stream.update(b"")
+
+
+PLAIN = written()
+ENCRYPTED = encrypted(PLAIN, KEY, SECOND_KEY)
 
 
 def read(data: bytes, key: EncryptionKey | None = None) -> dict[str, bytes]:
@@ -68,19 +89,68 @@ def test_other_programs_can_open_and_check_a_plain_backup(tmp_path: Path) -> Non
     subprocess.run(["sha256sum", "--check", "--quiet", "SHA256SUMS"], cwd=tmp_path, check=True)
 
 
-def test_an_encrypted_backup_says_what_it_holds_and_opens_with_its_keys_only() -> None:
-    manifest = BackupReader(io.BytesIO(ENCRYPTED)).manifest
-    assert manifest.controller == "region-a-control"
-    assert file_name(manifest).endswith(".tar.encrypted")
-    assert b"[controller]" not in ENCRYPTED
+def test_an_encrypted_backup_opens_with_its_keys_only() -> None:
+    assert b"region-a-control" not in ENCRYPTED
     assert read(ENCRYPTED, KEY) == MEMBERS
-    assert read(ENCRYPTED, WRITER.key) == MEMBERS
-    with pytest.raises(
-        BackupRefused, match=f"give the private key.* {manifest.encryption.recipient_key_id}"
-    ):
+    assert read(ENCRYPTED, SECOND_KEY) == MEMBERS
+    with pytest.raises(BackupEncrypted):
         read(ENCRYPTED)
-    with pytest.raises(BackupRefused, match="does not open the backup: it needs"):
+    with pytest.raises(BackupRefused, match="does not open the backup"):
         read(ENCRYPTED, EncryptionKey.generate())
+    assert "age" not in [thread.name for thread in threading.enumerate()]
+
+
+@pytest.mark.usefixtures("outside")
+@pytest.mark.skipif(shutil.which("age") is None, reason="age is not installed")
+def test_the_program_age_opens_our_backups_and_we_open_its_files(tmp_path: Path) -> None:
+    def run(*command: str | Path, data: bytes = b"") -> bytes:
+        return subprocess.run(command, input=data, check=True, capture_output=True).stdout
+
+    (tmp_path / "ours").write_bytes(key_file(KEY))
+    assert run("age", "--decrypt", "--identity", tmp_path / "ours", data=ENCRYPTED) == PLAIN
+
+    run("age-keygen", "--output", tmp_path / "theirs")
+    key = read_key((tmp_path / "theirs").read_bytes())
+    recipient = run("age-keygen", "-y", tmp_path / "theirs").decode().strip()
+    assert parse_recipient(recipient) == key.public_key().public_bytes_raw()
+    assert read(run("age", "--recipient", recipient, data=PLAIN), key) == MEMBERS
+
+
+@given(st.binary(min_size=32, max_size=32))
+def test_keys_are_written_as_age_writes_them_and_the_earlier_forms_mean_the_same(
+    raw: bytes,
+) -> None:
+    key = EncryptionKey.from_private_bytes(raw)
+    public = key.public_key().public_bytes_raw()
+    recipient = str(pyrage.x25519.Identity.from_str(identity_of(key)).to_public())
+    assert format_recipient(public) == recipient
+    assert parse_recipient(recipient) == parse_recipient(public.hex()) == public
+    for data in (key_file(key), to_pem(key)):
+        assert read_key(data).public_key() == key.public_key()
+
+
+def test_what_is_no_key_is_refused() -> None:
+    recipient = format_recipient(KEY.public_key().public_bytes_raw())
+    for text in ("", "age1", recipient[:-1], identity_of(KEY), format_recipient(bytes(32))):
+        with pytest.raises(KeyUnreadable):
+            parse_recipient(text)
+    for data in (b"", b"\xff", recipient.encode(), key_file(KEY) * 2):
+        with pytest.raises(KeyUnreadable):
+            read_key(data)
+
+
+def test_memory_does_not_grow_with_a_backup(tmp_path: Path) -> None:
+    piece, count = bytes(PIECE_BYTES), 24
+    tracemalloc.start()
+    try:
+        with (tmp_path / "large").open("w+b") as file:
+            with closing(encryptor([KEY.public_key().public_bytes_raw()])) as stream:
+                file.writelines(stream.update(each) for each in [piece] * count + [b""])
+            file.seek(0)
+            assert sum(map(len, decrypted(file, KEY))) == count * PIECE_BYTES
+        assert tracemalloc.get_traced_memory()[1] < 8 * PIECE_BYTES
+    finally:
+        tracemalloc.stop()
 
 
 @pytest.mark.parametrize(("data", "key"), [(PLAIN, None), (ENCRYPTED, KEY)])
@@ -99,15 +169,17 @@ def test_a_backup_that_ends_too_early_is_refused_wherever_it_ends(
             read(data[:end], key)
 
 
-def test_an_encrypted_backup_cannot_be_cut_off_between_two_pieces() -> None:
-    begin = ENCRYPTED.index((PIECE_BYTES + 48).to_bytes(4, "big"))
-    end = begin + 4 + PIECE_BYTES + 48
-    with pytest.raises(BackupRefused, match="truncated"):
-        read(ENCRYPTED[:end], KEY)
-    marked = bytearray(ENCRYPTED[:end])
-    marked[begin] |= 0x80
-    with pytest.raises(BackupRefused, match="damaged, or was changed"):
-        read(bytes(marked), KEY)
+def test_an_encrypted_backup_cannot_be_cut_off_between_two_pieces_or_prolonged() -> None:
+    # The header, a nonce, and a chunk with its tag.
+    end = ENCRYPTED.index(b"\n", ENCRYPTED.index(b"\n--- ") + 1) + 1 + 16 + 64 * 1024 + 16
+    for data in (ENCRYPTED[:end], ENCRYPTED + b"more"):
+        with pytest.raises(BackupRefused, match="truncated or damaged"):
+            read(data, KEY)
+
+
+def test_a_backup_in_the_former_format_is_named() -> None:
+    with pytest.raises(BackupRefused, match="format of an earlier release"):
+        read(b"SVXBACKUP1\n" + bytes(100), KEY)
 
 
 @pytest.mark.parametrize(("data", "key"), [(PLAIN, None), (ENCRYPTED, KEY)])
@@ -125,9 +197,9 @@ def test_a_changed_byte_is_noticed(data: bytes, key: EncryptionKey | None) -> No
 
 
 def test_other_files_are_refused() -> None:
-    for data in (b"", b"hello", bytes(10_000), b"SVXBACKUP1\n", b"SVXBACKUP1\n" + b"\xff" * 100):
+    for data in (b"", b"hello", bytes(10_000), MAGIC, MAGIC + b"\xff" * 100_000):
         with pytest.raises(BackupRefused):
-            BackupReader(io.BytesIO(data))
+            BackupReader(io.BytesIO(data), KEY)
     other = io.BytesIO()
     with tarfile.open(fileobj=other, mode="w") as archive:
         archive.addfile(tarfile.TarInfo("other"))
@@ -135,7 +207,6 @@ def test_other_files_are_refused() -> None:
         BackupReader(other)
 
 
-@pytest.mark.parametrize("data", [PLAIN, ENCRYPTED], ids=["plain", "encrypted"])
-def test_a_manifest_that_is_no_text_is_refused(data: bytes) -> None:
+def test_a_manifest_that_is_no_text_is_refused() -> None:
     with pytest.raises(BackupRefused, match="its manifest cannot be read"):
-        BackupReader(io.BytesIO(data.replace(b"region-a", b"\xffegion-a", 1)))
+        BackupReader(io.BytesIO(PLAIN.replace(b"region-a", b"\xffegion-a", 1)))

@@ -13,19 +13,21 @@ from pathlib import Path
 import click
 from rich.filesize import decimal
 
-from souverix.cli.commands.federation.bundle import FILES, new_file, plain_name, read_public_key
-from souverix.cli.commands.federation.bundle_inspection import write_new_key
+from souverix.cli.commands.federation.bundle import FILES, new_file, plain_name
 from souverix.cli.errors import NotIntact
 from souverix.cli.options import FILE
 from souverix.cli.output.times import format_time
 from souverix.cli.session import Session, Verbs
 from souverix.client.errors import BadInput, ClientError
-from souverix.formats.backup.layout import PIECE_BYTES, BackupRefused, file_name
+from souverix.formats.backup import keys
+from souverix.formats.backup.layout import BackupEncrypted, BackupRefused, file_name
 from souverix.formats.backup.reader import BackupReader
 from souverix.formatting import counted
 from souverix.settings.options import option
 from souverix.trust.bounded_files import read_bounded
-from souverix.trust.keys import MAX_KEY_BYTES, read_encryption_key
+from souverix.trust.errors import KeyUnreadable
+from souverix.trust.files import write_file
+from souverix.trust.keys import MAX_KEY_BYTES, EncryptionKey
 from souverix.v1 import backup_pb2
 
 group = Verbs(
@@ -36,16 +38,28 @@ group = Verbs(
     " backup.directory in the controller's configuration.\n\n"
     "\b\n"
     "Once, on another host than the controller:\n"
-    "  souverixctl backup new-key backup-key.pem     # its public key: backup.encrypt_to of the controller\n"
+    "  souverixctl backup new-key backup-key.txt     # its public key: backup.encrypt_to of the controller\n"
     "Then:\n"
     "  souverixctl backup create --out /mnt/backups\n"
-    "  souverixctl backup verify /mnt/backups/* --key-file backup-key.pem",
+    "  souverixctl backup verify /mnt/backups/* --key-file backup-key.txt",
 )
 
 _file = click.argument("path", metavar="FILE", type=FILE)
 _key = option(
     "--key-file FILE", "Private key of the backup, if it is encrypted.", "key_file", type=FILE
 )
+
+
+def _read_recipient(text: str) -> bytes:
+    """Parses a public key. Raises BadInput."""
+    try:
+        return keys.parse_recipient(text)
+    except KeyUnreadable as error:
+        # The text is not shown: it may be a private key.
+        raise BadInput(
+            "--encrypt-to is not a public key",
+            "give one that begins with age1, as `backup new-key` prints it",
+        ) from error
 
 
 @group.command("create")
@@ -58,9 +72,9 @@ _key = option(
 )
 @option(
     "--encrypt-to KEY",
-    "Encrypt it for this public key. Default: backup.encrypt_to of the controller.",
+    "Encrypt it for this public key (age1…). Default: backup.encrypt_to of the controller.",
     "recipient",
-    type=read_public_key,
+    type=_read_recipient,
 )
 @option("--without-payloads", "Leave out the payloads that were uploaded to the controller.")
 def create(session: Session, path: Path, recipient: bytes | None, without_payloads: bool) -> None:
@@ -119,8 +133,9 @@ def _write(
 
 @group.command("inspect", short_help="Show what backups say about themselves. Works offline.")
 @FILES
-def inspect(session: Session, files: Sequence[Path]) -> None:
-    """Show what backups say about themselves, without a key: controller, time, content, and what is not in them.
+@_key
+def inspect(session: Session, files: Sequence[Path], key_file: Path | None) -> None:
+    """Show what backups say about themselves: controller, time, content, and what is not in them.
 
     Nothing is verified.
 
@@ -128,7 +143,7 @@ def inspect(session: Session, files: Sequence[Path]) -> None:
     souverixctl backup inspect /mnt/backups/global-control-r1-20270102T030405Z.tar
     """
     for path in files:
-        with _opened(path, None) as reader:
+        with _opened(path, key_file) as reader:
             _show(session, path, reader.manifest)
 
 
@@ -141,11 +156,10 @@ def verify(session: Session, files: Sequence[Path], key_file: Path | None) -> No
     To test the restore itself, run `souverix-controller restore-drill`.
 
     \b
-    souverixctl backup verify global-control-r1-20270102T030405Z.tar.encrypted --key-file backup-key.pem
+    souverixctl backup verify global-control-r1-20270102T030405Z.tar.age --key-file backup-key.txt
     """
     for path in files:
         with _opened(path, key_file) as reader, session.output.progress() as progress:
-            _require_key(path, reader, key_file)
             task = progress.add_task(path.name, total=path.stat().st_size)
             for member in reader.members():
                 for piece in member.pieces:
@@ -165,15 +179,14 @@ def verify(session: Session, files: Sequence[Path], key_file: Path | None) -> No
 def decrypt(session: Session, path: Path, key_file: Path | None, target: Path) -> None:
     """Write an encrypted backup as a plain tar archive, for example to take a single file from it.
 
+    `age --decrypt` does the same.
+
     \b
-    souverixctl backup decrypt global.tar.encrypted --key-file backup-key.pem --out global.tar
+    souverixctl backup decrypt global.tar.age --key-file backup-key.txt --out global.tar
     tar --extract --to-stdout --file global.tar files/configuration
     """
     with _opened(path, key_file) as reader, new_file(target, private=True) as file:
-        _require_key(path, reader, key_file)
-        archive = reader.decrypted()
-        while piece := archive.read(PIECE_BYTES):
-            file.write(piece)
+        file.writelines(reader.archive())
     session.output.line(f"{target} is written")
 
 
@@ -185,29 +198,44 @@ def new_key(session: Session, path: Path) -> None:
     Do this on another host than the controller's, and keep a copy of the file: nobody can open the backups without it.
 
     \b
-    souverixctl backup new-key /media/safe/backup-key.pem
+    souverixctl backup new-key /media/safe/backup-key.txt
     """
-    write_new_key(session, path)
+    _write_key(session, path, EncryptionKey.generate())
+
+
+@group.command("convert-key", short_help="Write a key of an earlier release in the form of age.")
+@_file
+@option("--out FILE", "File to write.", "target", type=FILE, required=True)
+def convert_key(session: Session, path: Path, target: Path) -> None:
+    """Write the private key in FILE, which an earlier release has made, in the form that the program age reads.
+
+    It stays the same key: it opens the same backups, and backup.encrypt_to need not change.
+
+    \b
+    souverixctl backup convert-key backup-key.pem --out backup-key.txt
+    """
+    _write_key(session, target, keys.read_key(read_bounded(path, MAX_KEY_BYTES)))
+
+
+def _write_key(session: Session, path: Path, key: EncryptionKey) -> None:
+    write_file(path, keys.key_file(key), private=True, replace=False)
+    session.output.line(keys.format_recipient(key.public_key().public_bytes_raw()))
+    session.output.note(f"the private key is in {path}")
 
 
 @contextmanager
 def _opened(path: Path, key_file: Path | None) -> Iterator[BackupReader]:
-    """Opens a backup. Raises NotIntact, KeyUnreadable and OSError."""
-    key = read_encryption_key(read_bounded(key_file, MAX_KEY_BYTES)) if key_file else None
+    """Opens a backup. Raises BadInput, NotIntact, KeyUnreadable and OSError."""
+    key = keys.read_key(read_bounded(key_file, MAX_KEY_BYTES)) if key_file else None
     with path.open("rb") as file:
         try:
             yield BackupReader(file, key)
+        except BackupEncrypted as error:
+            raise BadInput(
+                f"{path} is encrypted", "give the private key with --key-file"
+            ) from error
         except BackupRefused as error:
             raise NotIntact(f"{path}: {error}") from error
-
-
-def _require_key(path: Path, reader: BackupReader, key_file: Path | None) -> None:
-    """Raises BadInput if a backup is encrypted, and no key is given. That does not mean that it is damaged."""
-    if key_file is None and reader.manifest.HasField("encryption"):
-        raise BadInput(
-            f"{path} is encrypted for key {reader.manifest.encryption.recipient_key_id}",
-            "give the private key with --key-file",
-        )
 
 
 def _show(session: Session, path: Path, backup: backup_pb2.Backup) -> None:
@@ -217,7 +245,9 @@ def _show(session: Session, path: Path, backup: backup_pb2.Backup) -> None:
         return
     encrypted = "not encrypted"
     if backup.HasField("encryption"):
-        encrypted = f"encrypted for key {backup.encryption.recipient_key_id}"
+        encrypted = f"encrypted for {backup.encryption.recipient}"
+        if not backup.encryption.recipient:
+            encrypted = "encrypted in a format that only the controller's release reads"
     session.output.line(str(path))
     session.output.line(
         f"  {backup.controller} ({backup.domain}), replica {backup.replica}, release {backup.release}"

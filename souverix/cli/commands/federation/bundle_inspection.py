@@ -184,11 +184,6 @@ def new_key(session: Session, file: Path) -> None:
     \b
     souverixctl bundle new-key /etc/souverix/bundle.pem
     """
-    write_new_key(session, file)
-
-
-def write_new_key(session: Session, file: Path) -> None:
-    """Creates an X25519 key, writes it to a new file, and prints its public key. Raises FilesUnusable."""
     key = EncryptionKey.generate()
     write_file(file, to_pem(key), private=True, replace=False)
     public = key.public_key().public_bytes_raw()
