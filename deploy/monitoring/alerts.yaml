@@ -5,8 +5,22 @@
 groups:
   - name: souverix
     rules:
+      # A replica that is down does not say whose it is. This series remembers it for as long as the target is scraped.
+      - record: souverix:replica:info
+        expr: |
+          group by (job, instance, souverix_controller) (target_info{service_name="souverix-controller"})
+          or on (job, instance) (last_over_time(souverix:replica:info[1d]) and on (job, instance) up)
+
+      - alert: SouverixControllerDown
+        expr: max by (souverix_controller) (souverix:replica:info * on (job, instance) group_left () up) == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "No replica of {{ $labels.souverix_controller }} answers"
+          description: "Look at its hosts. If they are gone for good, remove them from the targets of Prometheus."
+
       - alert: SouverixReplicaDown
-        expr: up == 0 and on (job, instance) last_over_time(target_info{service_name="souverix-controller"}[1d])
+        expr: up == 0 and on (job, instance) souverix:replica:info
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -52,12 +66,21 @@ groups:
       - alert: SouverixPeerDiverges
         expr: |
           max by (souverix_attention_kind) (
-            souverix_attention_items{souverix_attention_kind=~"stream-quarantined|authority-mismatch|log-set-back"}
+            souverix_attention_items{souverix_attention_kind=~"stream-quarantined|authority-mismatch"}
+            or souverix_attention_items{souverix_attention_kind="log-set-back", souverix_attention_severity!="low"}
           ) > 0
         labels: {severity: critical}
         annotations:
           summary: "A controller has another history than its peers ({{ $labels.souverix_attention_kind }})"
           description: "See what it is: souverixctl get attention --kind {{ $labels.souverix_attention_kind }}"
+
+      - alert: SouverixEventsLost
+        expr: max(souverix_attention_items{souverix_attention_kind="events-dropped"}) > 0
+        for: 30m
+        labels: {severity: critical}
+        annotations:
+          summary: "Events were dropped after a restore, and have not come back"
+          description: "See which: souverixctl get attention --kind events-dropped"
 
       - alert: SouverixControllerCutOff
         expr: max(souverix_attention_items{souverix_attention_kind="controller-cut-off"}) > 0

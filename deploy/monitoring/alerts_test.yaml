@@ -23,6 +23,9 @@ tests:
       - series: 'souverix_attention_items{instance="r1", souverix_attention_kind="stream-quarantined", souverix_attention_severity="critical"}'
         values: _x10 1x20
     alert_rule_test:
+      - eval_time: 20m
+        alertname: SouverixControllerDown
+        exp_alerts: []
       # The standby has taken over only after some minutes.
       - eval_time: 10m
         alertname: SouverixNoMaster
@@ -76,3 +79,42 @@ tests:
             exp_annotations:
               summary: region-a-control is 1h 20m 0s behind
               description: "See what waits: souverixctl get peers"
+  # The only replica of the root is down for two days, and then taken out of the targets.
+  - interval: 1m
+    input_series:
+      - series: 'up{job="souverix", instance="hq"}'
+        values: 1x10 0x2900 stale
+      - series: 'target_info{job="souverix", instance="hq", service_name="souverix-controller", souverix_controller="global-control"}'
+        values: 1x10 stale
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: SouverixControllerDown
+        exp_alerts: &root-down
+          - exp_labels: {severity: critical, souverix_controller: global-control}
+            exp_annotations:
+              summary: No replica of global-control answers
+              description: "Look at its hosts. If they are gone for good, remove them from the targets of Prometheus."
+      - eval_time: 48h
+        alertname: SouverixControllerDown
+        exp_alerts: *root-down
+      - eval_time: 49h
+        alertname: SouverixControllerDown
+        exp_alerts: []
+  # A restore that went well raises no alert. Later, a copy of the controller sets its log back again and again.
+  - interval: 1m
+    input_series:
+      - series: 'souverix_attention_items{instance="r1", souverix_attention_kind="log-set-back", souverix_attention_severity="low"}'
+        values: 1x60 0x40
+      - series: 'souverix_attention_items{instance="r1", souverix_attention_kind="log-set-back", souverix_attention_severity="high"}'
+        values: _x60 1x40
+      - series: 'souverix_attention_items{instance="r1", souverix_attention_kind="events-dropped", souverix_attention_severity="high"}'
+        values: 1x2 0x56 1x40
+    promql_expr_test:
+      - expr: count_over_time(ALERTS{alertstate="firing"}[1h])
+        eval_time: 59m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertstate="firing", severity="critical"})
+        eval_time: 95m
+        exp_samples:
+          - {labels: '{alertname="SouverixPeerDiverges"}', value: 1}
+          - {labels: '{alertname="SouverixEventsLost"}', value: 1}

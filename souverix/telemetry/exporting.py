@@ -5,6 +5,7 @@ Only this module and `otlp` import OpenTelemetry. They are imported only if tele
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from importlib import metadata
@@ -64,7 +65,7 @@ def start(
     tracer: trace.Tracer | None = None
     with ExitStack() as cleanup:
         if settings.prometheus_address:
-            readers.append(_serve_prometheus(settings.prometheus_address, cleanup))
+            readers.append(_serve_prometheus(settings, cleanup))
         if settings.endpoint:
             from souverix.telemetry import otlp
 
@@ -80,19 +81,23 @@ def start(
         return _Exported(meters.get_meter(SCOPE), tracer, cleanup.pop_all().close)
 
 
-def _serve_prometheus(address: str, cleanup: ExitStack) -> MetricReader:
+def _serve_prometheus(settings: TelemetrySettings, cleanup: ExitStack) -> MetricReader:
     """Serves metrics for Prometheus in a separate thread. Raises `TelemetryUnavailable`."""
     import prometheus_client
     from opentelemetry.exporter.prometheus import PrometheusMetricReader
 
-    registry = prometheus_client.CollectorRegistry()
-    host, _, port = address.rpartition(":")
+    from souverix.telemetry.scraping import ScrapeServer
+
+    address, registry = settings.prometheus_address, prometheus_client.CollectorRegistry()
     try:
-        server, thread = prometheus_client.start_http_server(int(port), host.strip("[]"), registry)
+        server = ScrapeServer(address, settings.prometheus_allowed_networks)
     except OSError as error:
         raise TelemetryUnavailable(
             f"prometheus_address {address} cannot be bound ({error.strerror}); is it in use?"
         ) from error
+    server.set_app(prometheus_client.make_wsgi_app(registry))
+    thread = threading.Thread(target=server.serve_forever, name="prometheus", daemon=True)
+    thread.start()
     cleanup.callback(thread.join, STOP_TIMEOUT_S)
     cleanup.callback(server.server_close)
     cleanup.callback(server.shutdown)

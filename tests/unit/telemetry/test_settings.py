@@ -40,6 +40,8 @@ def test_a_table_is_read() -> None:
         {"sampling_ratio": True},
         {"prometheus_address": "9464"},
         {"prometheus_address": "0.0.0.0:9464"},
+        {"prometheus_allowed_networks": ["prometheus.example"]},
+        {"prometheus_allowed_networks": ["10.0.0.1/8"]},
         {"interval_s": 0},
         {"resource_attributes": "a=b"},
         {"resource_attributes": ["a"]},
@@ -56,3 +58,8 @@ def test_what_is_wrong_is_named(table: dict[str, object]) -> None:
 def test_beyond_this_host_only_tls_is_spoken() -> None:
     table = {"endpoint": "https://collector.example:4317"}
     assert from_table(TelemetrySettings, table).endpoint == table["endpoint"]
+
+
+def test_metrics_leave_this_host_only_for_the_networks_that_are_named() -> None:
+    table = {"prometheus_address": "0.0.0.0:9464", "prometheus_allowed_networks": ["10.0.0.0/8"]}
+    assert from_table(TelemetrySettings, table).is_on

@@ -109,7 +109,10 @@ LOG_SET_BACK = AttentionKind(
 
 @domain_check(aspects.LOG_SET_BACK)
 def check_log_rollback(context: CheckContext, domain: str) -> CheckResult:
-    """Finds that the log of a domain's controller was set back, as by a restore. Only time ends the item."""
+    """Finds that the log of a domain's controller was set back, as by a restore. Only time ends the item.
+
+    One restore is a notice that pages nobody: lost events and conflicts have items of their own.
+    """
     record = authority_in(context.facts).records.get(domain)
     controller = record.controller if record is not None else ""
     write = context.facts.winner(key_of(domain, controller))
@@ -120,14 +123,15 @@ def check_log_rollback(context: CheckContext, domain: str) -> CheckResult:
     end_ms = since_ms + int(context.limits.outcome_shown_for_s * 1000)
     if context.now_ms >= end_ms:
         return CheckResult()
-    consequence = "and takes back what its peers hold"
+    severity, consequence = Severity.LOW, "and takes back what its peers hold"
     if rollback.repeats > REPEATS_OF_A_REPAIR:
+        severity = Severity.HIGH
         consequence = "again and again: a copy of it seems to run elsewhere; stop one of them"
     condition = Condition(
         LOG_SET_BACK,
         domain,
         f"controllers/{controller}",
-        Severity.HIGH,
+        severity,
         since_ms,
         f"the log of {controller} was set back to an earlier copy; it went on under incarnation "
         f"{rollback.incarnation}, {consequence}",
