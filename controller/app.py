@@ -28,6 +28,7 @@ from controller.features import (
     nodes,
     peers,
     policies,
+    replicas,
     rollouts,
     supply,
 )
@@ -61,6 +62,7 @@ FEATURES: tuple[Feature, ...] = (
     graph.install,
     audit.install,
     backup.install,
+    replicas.install,
     attention.install,
     alerts.install,
     metrics.install,

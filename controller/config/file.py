@@ -71,6 +71,8 @@ def problems(config: ControllerConfig) -> Iterator[str]:
     max_gib = config.history.max_gib
     if max_gib is not None and config.log.budget_mib > max_gib * 1024 / 2:
         yield "log.budget_mib is more than half of history.max_gib: the log would be full before anything is removed"
+    if config.log.member_address and (config.log.kind != "etcd" or config.log.endpoints):
+        yield 'log.member_address is for the own etcd: it needs kind = "etcd", and no endpoints'
     copies = config.history.copies
     if (
         copies

@@ -108,6 +108,9 @@ class LogSection:
     kind: Annotated[str, one_of("etcd", "sqlite")] = "etcd"
     #: Members of an external etcd. Empty, with kind "etcd": the controller starts and supervises its own etcd.
     endpoints: tuple[str, ...] = ()
+    #: Makes the controller's own etcd a member of one cluster of all replicas: where the other members reach it.
+    #: `souverix-controller move-log` and `join` set it, and it must not change. Empty: no such cluster.
+    member_address: Address = ""
     #: What the keys in etcd begin with. All replicas of a controller use the same.
     prefix: str = "/souverix"
     #: Program that the controller starts as its own etcd.

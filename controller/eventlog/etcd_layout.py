@@ -24,6 +24,8 @@ class Layout:
         self.archived = f"{prefix}/archived/".encode()
         #: Prefix of the records that masters leave to their successors.
         self.records = f"{prefix}/records/".encode()
+        #: Prefix of the keys that tell where each replica is reached.
+        self.replicas = f"{prefix}/replicas/".encode()
         #: Prefix of all commits.
         self.commits = f"{prefix}/log/".encode()
 

@@ -45,6 +45,7 @@ from controller.eventlog.etcd.errors import OutcomeUnknown as AnswerLost
 from controller.eventlog.etcd_layout import Layout, as_log_errors
 from controller.eventlog.etcd_mastership import campaign
 from controller.eventlog.etcd_reader import CommitReader
+from controller.eventlog.etcd_replicas import EtcdReplicas
 from controller.eventlog.port import (
     EMPTY_HASH,
     MAX_COMMIT_BYTES,
@@ -91,6 +92,7 @@ class EtcdLog:
         self._own_directory = own_directory
         self._layout = Layout(prefix.rstrip("/"))
         self._reader = CommitReader(self._etcd, self._layout)
+        self.replicas = EtcdReplicas(self._etcd, self._layout)
 
     @property
     def identity(self) -> str:

@@ -108,6 +108,8 @@ class Link:
         #: The heartbeat interval that the agent was told last, and whether it can be told another.
         self.interval_s = timing.interval_s
         self.takes_timing = False
+        #: Whether the agent can be told the addresses of the replicas.
+        self.takes_replicas = False
         #: Time without a frame after which the link counts as dead, on a fast path.
         self.silence_limit_s = timing.node_silence_s
         #: Until then the link is not dead, because the agent may still keep to an earlier, slower timing.

@@ -7,6 +7,8 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from itertools import islice
 
+from souverix.v1.replica_pb2 import ReplicaAddresses
+
 from controller.fleet.connectivity.timing import Timing
 from controller.nodelink.link import Link
 from souverix.agent.v1 import nodelink_pb2
@@ -26,6 +28,8 @@ class Links:
         self._links: dict[str, Link] = {}
         self.max_links = max_links
         self.timing = timing
+        #: Where the replicas are reached, for the welcome. None: not known yet.
+        self.advertised: ReplicaAddresses | None = None
         self._swept_s: float | None = None
 
     def __iter__(self) -> Iterator[Link]:
@@ -96,6 +100,13 @@ class Links:
             outdated, math.ceil(timing.max_heartbeats_per_s * timing.min_interval_s)
         ):
             link.retime(timing, now_s)
+
+    def advertise(self, addresses: ReplicaAddresses) -> None:
+        """Tells the agents, now and when they connect, where the replicas are reached."""
+        self.advertised = addresses
+        for link in self:
+            if link.takes_replicas:
+                link.send(nodelink_pb2.ConnectResponse(replicas=addresses))
 
     def end_all(
         self,

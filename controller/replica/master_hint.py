@@ -7,11 +7,18 @@ import contextlib
 import math
 import time
 
+from controller.config.sections import ControllerConfig
 from controller.eventlog.errors import LogError
 from controller.eventlog.port import Log
 
 #: How long the answer is cached, in seconds. Agents that lost their master all ask at once.
 CACHE_S = 1.0
+
+
+def candidate_of(config: ControllerConfig) -> str:
+    """Returns how a replica appears in elections: "replica@address"."""
+    listen = config.listen
+    return f"{config.controller.replica}@{listen.advertised(listen.address) or listen.address}"
 
 
 class MasterHint:

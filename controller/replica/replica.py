@@ -44,7 +44,7 @@ from controller.replica.durability import Durability
 from controller.replica.journal import Journal, RebuildRequired
 from controller.replica.key_sharing import KeySharing
 from controller.replica.log_freshness import LogFreshness
-from controller.replica.master_hint import MasterHint
+from controller.replica.master_hint import MasterHint, candidate_of
 from controller.replica.recent_commits import RecentCommits
 from controller.replica.retrying_commits import RETRY_S, MasterTask, reappend_all, run_with_retries
 from controller.replica.writes import Forwarder, Writer
@@ -365,13 +365,10 @@ class Replica:
 
     async def _run_as_standby(self) -> MastershipLease:
         """Follows the log and campaigns until this replica is elected. Returns the lease."""
-        address = self.config.listen.address
         follower = asyncio.create_task(self._follow(), name="follow")
         keys = asyncio.create_task(self.keys.follow_master(), name="keys")
         campaign = asyncio.create_task(
-            self.log.campaign(
-                f"{self.config.controller.replica}@{address}", self.config.log.lease_ttl_s
-            ),
+            self.log.campaign(candidate_of(self.config), self.config.log.lease_ttl_s),
             name="campaign",
         )
         try:

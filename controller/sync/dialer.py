@@ -9,6 +9,7 @@ import random
 import time
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
+from functools import partial
 
 import grpc
 
@@ -62,6 +63,7 @@ class Dialer:
         self._replica = replica
         self._links = links
         self._parent = parent
+        self._addresses = links.parent_addresses
         self._backoff = Backoff()
         self._dial_now = asyncio.Event()
         # Earlier releases took the proxy of the environment for this link, and only for this one.
@@ -76,6 +78,7 @@ class Dialer:
     async def run(self, journal: Journal) -> None:
         """Keeps the link while this replica is master, until cancelled."""
         attempt, self._master_since_s = 0, time.monotonic()
+        await self._addresses.load()
         while True:
             strategy = strategy_of(self._replica)
             if strategy.mode == authority_pb2.SYNC_MODE_MANUAL:
@@ -195,7 +198,8 @@ class Dialer:
         began_s = time.monotonic()
         hints: list[str] = []
         try:
-            async with await self._dialer.open(self._parent.addresses, tls) as connection:
+            async with await self._dialer.open(self._addresses.current, tls) as connection:
+                driver.on_replicas = partial(self._addresses.learn, route=connection.route)
                 driver.address, began_s = connection.route.address, time.monotonic()
                 call = sync_pb2_grpc.SyncServiceStub(connection.channel).Connect()
                 sender = asyncio.create_task(_send_frames(call, driver))

@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mappin
 from typing import Any, Protocol
 
 from google.protobuf.message import DecodeError
+from souverix.v1.replica_pb2 import ReplicaAddresses
 
 from controller.errors.exceptions import AccessDenied, DataKept, JournalError
 from controller.eventlog.errors import LogError, LogUnavailable
@@ -109,6 +110,8 @@ class SessionDriver:
     ) -> None:
         self.session = session
         self.address = address
+        #: Set for a session with the parent: takes the addresses of its replicas.
+        self.on_replicas: Callable[[ReplicaAddresses], None] = lambda addresses: None
         #: Fingerprint of the certificate that the child presented; empty without TLS.
         self.certificate = certificate
         self.last_seen_ms = 0
@@ -193,6 +196,11 @@ class SessionDriver:
         """Sends a frame that is not part of syncing."""
         self._put(frame)
 
+    def advertise(self, addresses: ReplicaAddresses | None) -> None:
+        """Tells a child where the replicas are reached, if that is known and the child takes it."""
+        if addresses is not None and self.session.peer_hello.takes_replicas:
+            self._put(sync_pb2.Frame(replicas=addresses))
+
     def flush(self, lasting_s: float = 0.0) -> None:
         """Sends a child now what waits for the downstream frequency, and also what comes within `lasting_s`."""
         if self.downstream is not None:
@@ -246,6 +254,8 @@ class SessionDriver:
                     self._spawn(self._on_compare_frame(effect.frame))
                 elif effect.frame.HasField("flush"):
                     self.flush()
+                elif effect.frame.HasField("replicas"):
+                    self.on_replicas(effect.frame.replicas)
                 else:
                     self._links.on_frame(self, effect.frame)
             elif isinstance(effect, Live):

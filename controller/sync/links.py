@@ -10,6 +10,8 @@ from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping, Sequen
 from dataclasses import dataclass, replace
 from typing import Any
 
+from souverix.v1.replica_pb2 import ReplicaAddresses
+
 from controller.auth.caller import Caller
 from controller.errors.exceptions import AccessDenied
 from controller.fleet.connectivity.peer_links import (
@@ -24,6 +26,7 @@ from controller.sync.blobs import BlobExchange
 from controller.sync.child_budgets import ChildBudgets
 from controller.sync.driver import TICK_S, SessionDriver, monotonic_ms, wall_ms
 from controller.sync.forwarded_writes import Forwards, LocalExecutor
+from controller.sync.parent_addresses import ParentAddresses
 from controller.sync.schedules import Schedules
 from federation.events.identifiers import StreamId
 from federation.sync.child_limits import Use, Wait
@@ -89,6 +92,7 @@ class Links:
 
     # Set by `attach`.
     budgets: ChildBudgets
+    parent_addresses: ParentAddresses
     _replica: Replica
     _local: LocalExecutor
     _blob_exchange: BlobExchange
@@ -105,6 +109,7 @@ class Links:
         #: By peer, the periods in which earlier sessions had delivered everything.
         self._in_sync_periods: dict[str, list[InSyncPeriod]] = {}
         self.schedules = Schedules()
+        self._advertised: ReplicaAddresses | None = None
         self._paths: dict[str, PeerPath] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         #: Asks the dialer to open a session now. The dialer sets this function.
@@ -116,6 +121,7 @@ class Links:
         """
         self._replica = replica
         self.budgets = ChildBudgets(replica)
+        self.parent_addresses = ParentAddresses(replica)
         self._local = local
         self._blob_exchange = BlobExchange(replica, blobs, self.budgets, self.note_refusal)
         self._forwards = Forwards(replica, local, self._next_hop)
@@ -125,6 +131,12 @@ class Links:
     def path_of(self, controller: str) -> PeerPath:
         """Returns what the sessions with a peer have measured, and left incomplete."""
         return self._paths.setdefault(controller, PeerPath())
+
+    def advertise(self, addresses: ReplicaAddresses) -> None:
+        """Tells the children, now and when they connect, where the replicas are reached."""
+        self._advertised = addresses
+        for child in list(self.children.values()):
+            child.advertise(addresses)
 
     def opened(self, driver: SessionDriver, role: PeerRole) -> None:
         """Registers a session. An earlier one with the parent stays in use until this one exchanges events."""
@@ -186,6 +198,7 @@ class Links:
         if earlier is not None and earlier is not driver:
             self._replace(earlier, driver)
         self.children[driver.session.peer] = driver
+        driver.advertise(self._advertised)
         for domain, positions in self._replica.durability.vectors().items():
             driver.durable_above(domain, positions)
 
@@ -296,7 +309,7 @@ class Links:
                     "",
                     PeerRole.PARENT,
                     self.parent,
-                    ",".join(config.parent.addresses),
+                    ",".join(self.parent_addresses.current),
                 )
             )
         known = children_of(config, self._replica.state)

@@ -38,7 +38,7 @@ class PayloadsOfParent:
     async def fetch(self, digest: str, offset: int, limits: LinkLimits = NO_LIMITS) -> Pieces:
         """Yields a payload from an offset on. `limits` are those of the link. Raises `PayloadError`."""
         self._check_may_connect()
-        pieces = download(self._addresses(), self._tls, digest, offset, limits)
+        pieces = download(await self._addresses(), self._tls, digest, offset, limits)
         async with aclosing(pieces):
             async for piece in pieces:
                 yield piece
@@ -73,7 +73,7 @@ class PayloadsOfParent:
 
         try:
             async with asyncio.timeout(REQUEST_TIMEOUT_S) as limit:
-                await asyncio.gather(*map(ask, self._addresses()))
+                await asyncio.gather(*map(ask, await self._addresses()))
         except TimeoutError:
             problems.append(f"a replica of {self._parent.controller} did not answer in time")
         problems += [answer.problem for answer in answers if answer.problem]
@@ -88,11 +88,13 @@ class PayloadsOfParent:
                 "this controller connects to its parent only when told to: upload the payload here"
             )
 
-    def _addresses(self) -> list[str]:
+    async def _addresses(self) -> list[str]:
         """The replica of the open session first: if all children ask the same one, it fetches a payload only once."""
-        session = self._links.parent
+        session, addresses = self._links.parent, self._links.parent_addresses
+        if not self._replica.is_master:
+            await addresses.load()
         session_address = session.address if session is not None else ""
-        return sorted(self._parent.addresses, key=lambda address: address != session_address)
+        return sorted(addresses.current, key=lambda address: address != session_address)
 
     def _tls(self) -> ClientTls | None:
         reloaded = self._replica.credentials

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from federation.state.state import State
 from federation.sync.effects import Close
-from federation.sync.settings import Settings
+from federation.sync.settings import PeerRole, Settings
 from souverix.internal.v1 import sync_pb2
 
 #: Supported protocol versions, best first.
@@ -33,6 +33,7 @@ def hello_of(state: State, settings: Settings, clock: int) -> sync_pb2.Hello:
         sync_interval_ms=settings.sync_interval_ms,
         holds_changes=settings.is_held is not None,
         master_for_ms=settings.master_for_ms,
+        takes_replicas=settings.peer_role is PeerRole.PARENT,
     )
 
 

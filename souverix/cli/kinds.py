@@ -37,6 +37,7 @@ MODULES = {
     "policy/policies": "fleet.policies",
     "reconnect/reconnects": "fleet.reconnects",
     "relationship/relationships": "fleet.relationships",
+    "replica/replicas": "federation.replicas",
     "revocation/revocations": "trust.certificates",
     "role-binding/role-bindings": "trust.access",
     "rollout/rollouts": "fleet.rollouts",

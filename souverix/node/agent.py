@@ -61,7 +61,7 @@ from souverix.trust.agent_proofs import (
     signed_frame_message,
 )
 from souverix.trust.files import Credentials
-from souverix.v1 import node_pb2, reconnect_pb2
+from souverix.v1 import node_pb2, reconnect_pb2, replica_pb2
 
 T = TypeVar("T")
 
@@ -89,19 +89,23 @@ class Agent:
         refused: Callable[[], None] = lambda: None,
         restart: Callable[[], None] | None = None,
         linked: Callable[[str], None] = lambda address: None,
+        plan: DialPlan | None = None,
+        learn: Callable[[replica_pb2.ReplicaAddresses], None] | None = None,
     ) -> None:
         """`credentials` returns the node's certificate and roots. Without them, the agent trusts whoever answers.
 
         `fetch_payload` is needed with TLS; by default, payloads are fetched without. `encryption_key` returns the
         node's public key for secret values; None if it has none. `refused` is called if a controller does not accept
         the node's identity. `restart` stops this agent, and starts it again; None if that is not possible. `linked` is
-        called with the address at which the controller has welcomed the node.
+        called with the address at which the controller has welcomed the node. `plan` replaces the addresses of the
+        settings. `learn` is called with the addresses of the controller's replicas.
         """
         node = settings.node
         self._credentials = credentials
         self._encryption_key = encryption_key
         self._restart_process = restart
         self._on_linked = linked
+        self._learn = learn
         self._settings = settings
         self._clock = clock
         self._log = EventLog(node)
@@ -116,7 +120,7 @@ class Agent:
         self._identity = Identity(database, node)
         self._backlog = Backlog(database, self._identity)
         self._ledger = Ledger(database, node)
-        plan = DialPlan(settings.controllers, chance)
+        plan = plan or DialPlan(settings.controllers, chance)
         self._link = Link(plan, self._identity.fence, settings.heartbeat_s)
         self._connection = Connection(
             self._link,
@@ -282,6 +286,10 @@ class Agent:
         match frame.WhichOneof("kind"):
             case "welcome":
                 self._on_welcome(frame.welcome)
+                if self._learn is not None and frame.welcome.HasField("replicas"):
+                    self._learn(frame.welcome.replicas)
+            case "replicas" if self._learn is not None:
+                self._learn(frame.replicas)
             case "custody_offer":
                 self._replay = Replay.for_relay_store(self._backlog, self._identity)
                 self._log.info("store_and_forward_offered", waiting=self._backlog.waiting)
@@ -408,6 +416,7 @@ class Agent:
             highest_fence=self._identity.fence,
             resumption=self._link.resumption,
             takes_heartbeat_timing=True,
+            takes_replicas=self._learn is not None,
             handshake_timeout=duration(HANDSHAKE_TIMEOUT_S),
         )
         if self._settings.connect_interval_s:

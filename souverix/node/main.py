@@ -28,6 +28,7 @@ from souverix.node.settings import (
     split_addresses,
 )
 from souverix.node.status import lines, problem_in, read_status
+from souverix.node.storage.addresses import AddressBook
 from souverix.node.version import AGENT_VERSION
 from souverix.node.work.event_socket import DEFAULT_SOCKET, SEVERITIES, send_event
 from souverix.settings.options import combined, option
@@ -391,7 +392,7 @@ def recover(config: Path | None, timeout_s: float, **options: Any) -> None:
       souverix-node recover --controller 192.0.2.7:7444 --tls tls
     """
     settings, directory = _certificate_settings(config, options)
-    asyncio.run(recover_in(directory, settings.enrollment, timeout_s))
+    asyncio.run(recover_in(directory, AddressBook(settings).enrollment, timeout_s))
 
 
 def _certificate_settings(config: Path | None, options: dict[str, Any]) -> tuple[Settings, Path]:

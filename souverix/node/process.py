@@ -18,11 +18,13 @@ from souverix.node.errors import SettingsInvalid
 from souverix.node.host.linux_host import LinuxHost
 from souverix.node.link.certificates import AgentCertificate, certificate_of
 from souverix.node.link.connection import new_dialler
+from souverix.node.link.dialling import DialPlan
 from souverix.node.link.renewing import Renewer
 from souverix.node.link.uplink import Uplink
 from souverix.node.link.visits import Renew, keep_pause
 from souverix.node.logs import EventLog
 from souverix.node.settings import Settings
+from souverix.node.storage.addresses import AddressBook
 from souverix.node.storage.node_secrets import NodeSecrets
 from souverix.node.storage.statedir import StateDir, open_when_writable
 from souverix.node.telemetry import start_telemetry
@@ -32,7 +34,7 @@ from souverix.node.work.wiping import is_ordered, watch_for_order, wipe
 from souverix.telemetry.port import Telemetry
 from souverix.trust.errors import TrustError
 from souverix.trust.identity import Kind
-from souverix.v1 import node_pb2, reconnect_pb2
+from souverix.v1 import node_pb2, reconnect_pb2, replica_pb2
 
 CHANCE = SystemRandom().random
 
@@ -66,6 +68,8 @@ async def run_node(settings: Settings, settings_file: Path | None = None) -> Non
         certificate = None
         if settings.tls is not None:
             certificate = certificate_of(settings.tls, node, (Kind.NODE, Kind.RELAY))
+        book = AddressBook(replace(settings, node=node))
+        plan = DialPlan(book.controllers, CHANCE)
         telemetry = start_telemetry(settings.telemetry, node, state.path)
         try:
             agent = host_agent(
@@ -74,6 +78,8 @@ async def run_node(settings: Settings, settings_file: Path | None = None) -> Non
                 certificate,
                 telemetry,
                 stop.restart,
+                plan,
+                lambda advertised: book.learn(advertised, plan.route),
                 refused=refused.set,
             )
             async with asyncio.TaskGroup() as tasks:
@@ -81,18 +87,20 @@ async def run_node(settings: Settings, settings_file: Path | None = None) -> Non
                 if settings.components and not settings.updates_by_service and settings_file:
                     tasks.create_task(supervise_updater(settings_file, state.path, stop))
                 if certificate is not None:
-                    to_server, addresses = certificate.agent_tls, settings.controllers
+                    to_server, addresses = certificate.agent_tls, book.controllers
                     renewer = Renewer(
                         certificate,
                         to_server,
                         addresses,
-                        settings.enrollment,
+                        book.enrollment,
                         CHANCE,
                         refused.set,
                     )
                     renew = renewer.prepare_pause
                     tasks.create_task(renewer.run(stop))
-                    tasks.create_task(watch_for_order(settings, certificate, refused, stop))
+                    tasks.create_task(
+                        watch_for_order(settings, book.enrollment, certificate, refused, stop)
+                    )
                 tasks.create_task(agent.run(stop, renew))
         finally:
             await asyncio.to_thread(telemetry.stop)
@@ -127,14 +135,16 @@ def host_agent(
     certificate: AgentCertificate | None,
     telemetry: Telemetry,
     restart: Callable[[], None],
+    plan: DialPlan,
+    learn: Callable[[replica_pb2.ReplicaAddresses], None],
     describe: Callable[[node_pb2.ActualState], None] = lambda state: None,
     refused: Callable[[], None] = lambda: None,
 ) -> Agent:
-    """The agent of this host. `describe` adds what else runs here to the reported state. `restart` and `refused` are
-    those of Agent.
+    """The agent of this host. `describe` adds what else runs here to the reported state. `restart`, `plan`, `learn`
+    and `refused` are those of Agent.
     """
     tls = certificate.agent_tls if certificate else lambda: None
-    uplink = Uplink(settings, state.path, tls)
+    uplink = Uplink(settings, state.path, tls, plan.addresses)
 
     def describe_all(actual: node_pb2.ActualState) -> None:
         uplink.describe(actual)
@@ -156,6 +166,8 @@ def host_agent(
         refused,
         restart,
         uplink.prefer,
+        plan,
+        learn,
     )
 
 

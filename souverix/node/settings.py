@@ -111,7 +111,7 @@ class Settings:
 
     #: Id of the node. Required for the first run; afterwards, the state directory contains it.
     node: _Id = ""
-    #: Replicas of one controller, tried in turn. Required.
+    #: Replicas of one controller, tried in turn. The agent learns the others over its link. Required.
     controllers: Annotated[tuple[Address, ...], _FEW] = ()
     #: Enrollment listeners of the controller, or `enrollment_listen` of relays. Empty: an expired certificate is not
     #: recovered, and the node does not wipe itself after an emergency.

@@ -83,6 +83,7 @@ class Member:
     watch: Any
     lease: Any
     maintenance: Any
+    cluster: Any
     auth: Any
 
 
@@ -257,6 +258,7 @@ class Connection:
             watch=rpc.WatchStub(channel),
             lease=rpc.LeaseStub(channel),
             maintenance=rpc.MaintenanceStub(channel),
+            cluster=rpc.ClusterStub(channel),
             auth=rpc.AuthStub(channel),
         )
 

@@ -68,6 +68,8 @@ class AnswerMissing(EtcdError):
 _DECLINED_EARLY = (
     "etcdserver: no leader",
     "etcdserver: too many requests",
+    # A change of the members waits until all have been connected for five seconds.
+    "etcdserver: unhealthy cluster",
 )
 # etcd's messages for a wrong or missing token. It checks the token before it applies anything.
 _TOKEN_AT_FAULT = (

@@ -42,6 +42,7 @@ def _install_sync(host: Host) -> None:
     replica, links = host.replica, host.links
     if host.config.parent is not None:
         host.run_on_master(Dialer(replica, links, host.config.parent), needs_signing_key=False)
+        host.run_on_master(links.parent_addresses, needs_signing_key=False)
     sync = SyncService(replica, links)
     host.listeners.add_streams(sync_pb2_grpc.add_SyncServiceServicer_to_server, sync)
     host.run_on_master(sync, needs_signing_key=False)

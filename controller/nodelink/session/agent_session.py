@@ -221,7 +221,7 @@ class AgentSession:
             link_manager.replica.lease_valid,
             link_manager.links.timing,
         )
-        link.takes_timing = hello.takes_heartbeat_timing
+        link.takes_timing, link.takes_replicas = hello.takes_heartbeat_timing, hello.takes_replicas
         link.peer, link.relay, link.certificate_owner = self._peer, self._relay, certificate_owner
         client = current_client()
         if certificate_owner is not None and client is not None:
@@ -260,6 +260,7 @@ class AgentSession:
             signed=self._signed_frames is not None,
             takes_leave_requests=link.connect_interval_s > 0,
             return_spread=timedelta(seconds=timing.spread_s),
+            replicas=link_manager.links.advertised if link.takes_replicas else None,
             resumption=resumption_of(link.flow.reassembler) if link.flow.is_started else None,
         )
         link.send(Response(welcome=welcome))

@@ -90,7 +90,7 @@ class DialledCall:
         self, connecting: Awaitable[Connection], start: Callable[[Any], Any]
     ) -> Connection:
         connection = self.connection = await connecting
-        self._plan.address = connection.route.address
+        self._plan.address, self._plan.route = connection.route.address, connection.route
         self._call = start(connection.channel)
         return connection
 

@@ -14,6 +14,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+from souverix.dial.routes import Route
+
 INITIAL_PAUSE_S = 0.25
 """Longest pause after the first failed round. It is short, because most outages are fail-overs."""
 
@@ -45,13 +47,15 @@ class NextDial:
 
 
 class DialPlan:
-    """The pauses in which one node dials its controller's addresses."""
+    """The pauses in which one node dials its controller's addresses. Their owner may change these in place."""
 
     def __init__(self, addresses: Sequence[str], chance: Chance) -> None:
-        self._addresses = tuple(addresses)
+        self.addresses = addresses
         self._chance = chance
         #: The address that was reached last; while none is, the first that is dialled.
         self.address = ""
+        #: The way of the last connection.
+        self.route: Route | None = None
         #: Whether the round goes on after the present stream, because a route has not had its turn.
         self.has_other_route = False
         #: Whether the present stream has ended as planned, so that the next one takes the same route.
@@ -59,16 +63,16 @@ class DialPlan:
         self._failed_rounds = 0
         self._pause_until_s = 0.0
         self._spread_s = 0.0
-        self._closed_until_s = dict.fromkeys(self._addresses, 0.0)
+        self._closed_until_s: dict[str, float] = {}
 
     def next(self) -> NextDial:
         """The next dial. It leaves out the addresses that have asked for a longer pause than the others."""
-        at_s = min(map(self._opens_at, self._addresses))
-        return NextDial(tuple(a for a in self._addresses if self._opens_at(a) <= at_s), at_s)
+        at_s = min(map(self._opens_at, self.addresses))
+        return NextDial(tuple(a for a in self.addresses if self._opens_at(a) <= at_s), at_s)
 
     def is_pausing(self, address: str) -> bool:
         """Whether this is an address that the present dial leaves out."""
-        return address in self._addresses and address not in self.next().addresses
+        return address in self.addresses and address not in self.next().addresses
 
     def spread_over(self, spread_s: float) -> None:
         """Set the time, in seconds, over which the nodes of this controller spread their attempts."""
@@ -92,6 +96,7 @@ class DialPlan:
                 self._pause_until_s += self._spread_s * self._chance()
         else:
             asked_s = min(max(retry_after_s, 0.0), MAX_RETRY_AFTER_S)
+            self._closed_until_s = {a: s for a, s in self._closed_until_s.items() if s > now_s}
             self._closed_until_s[address] = now_s + asked_s * (
                 1 + RETRY_AFTER_JITTER * self._chance()
             )
@@ -102,4 +107,4 @@ class DialPlan:
         self._pause_until_s = time_s
 
     def _opens_at(self, address: str) -> float:
-        return max(self._pause_until_s, self._closed_until_s[address])
+        return max(self._pause_until_s, self._closed_until_s.get(address, 0.0))

@@ -118,6 +118,7 @@ _ALWAYS = frozenset(
     {
         "heartbeat_ack",
         "heartbeat_timing",
+        "replicas",
         "report_ack",
         "result_ack",
         "want_values",

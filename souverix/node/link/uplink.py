@@ -68,12 +68,17 @@ class Loss:
 
 
 class Uplink:
-    """The link of this process to the controllers in its settings."""
+    """The link of this process to the controllers in its settings, or to `controllers`, which may change."""
 
     def __init__(
-        self, settings: Settings, state_dir: Path, tls: Callable[[], ClientTls | None]
+        self,
+        settings: Settings,
+        state_dir: Path,
+        tls: Callable[[], ClientTls | None],
+        controllers: Sequence[str] = (),
     ) -> None:
-        self._controllers = settings.controllers
+        self._controllers = controllers or settings.controllers
+        self._preferred = ""
         self._tls = tls
         self._loss = Loss()
         self._kbps = 0
@@ -85,7 +90,7 @@ class Uplink:
 
         Whoever answers at another address could otherwise send wrong bytes again and again.
         """
-        self._controllers = tuple(dict.fromkeys((address, *self._controllers)))
+        self._preferred = address
 
     def describe(self, state: node_pb2.ActualState) -> None:
         """Adds the quality of the link to a report."""
@@ -99,7 +104,8 @@ class Uplink:
     async def _fetch(self, digest: str, offset: int, limits: LinkLimits = NO_LIMITS) -> Pieces:
         """Yields a payload, and notes the throughput unless this process limits it itself."""
         begin_s, size_bytes = 0.0, 0
-        pieces = download(self._controllers, self._tls, digest, offset, limits)
+        addresses = sorted(self._controllers, key=lambda address: address != self._preferred)
+        pieces = download(addresses, self._tls, digest, offset, limits)
         async with aclosing(pieces):
             async for piece in pieces:
                 begin_s = begin_s or time.monotonic()  # The first piece has no data.

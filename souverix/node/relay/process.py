@@ -29,6 +29,7 @@ from souverix.node.relay.payloads import RelayPayloads
 from souverix.node.relay.server import RelayRenewal, RelayServer
 from souverix.node.relay.store import VERSIONS, RelayStore
 from souverix.node.settings import Settings
+from souverix.node.storage.addresses import AddressBook
 from souverix.node.storage.statedir import StateDir, open_database, open_when_writable
 from souverix.node.telemetry import (
     CARRIED,
@@ -85,12 +86,17 @@ async def _run_parts(
     telemetry: Telemetry,
     stop: Stop,
 ) -> None:
-    node, controllers, certificate = settings.node, settings.controllers, None
+    node, book, certificate = settings.node, AddressBook(settings), None
+    controllers = book.controllers
+    plan = DialPlan(controllers, CHANCE)
     if settings.tls is not None:
         certificate = certificate_of(settings.tls, node, (Kind.RELAY,))
-    relay = RelayServer(node, DialPlan(controllers, CHANCE), store, Clock(), certificate)
+    relay = RelayServer(node, plan, store, Clock(), certificate)
     uplink = Uplink(
-        settings, state.path, certificate.to_controller if certificate else lambda: None
+        settings,
+        state.path,
+        certificate.to_controller if certificate else lambda: None,
+        controllers,
     )
     payloads = RelayPayloads(state.path / "payloads", uplink.fetch, certificate)
 
@@ -112,18 +118,28 @@ async def _run_parts(
     telemetry.gauge(KEPT_REPORTS, lambda: [(store.kept_reports,)])
     telemetry.gauge(KEPT_BYTES, lambda: [(store.kept_bytes,)])
     own_node = replace(settings, controllers=(settings.listen,), uplink=NO_LIMITS)
-    agent = host_agent(own_node, state, certificate, telemetry, stop.restart, describe)
+    agent = host_agent(
+        own_node,
+        state,
+        certificate,
+        telemetry,
+        stop.restart,
+        DialPlan(own_node.controllers, CHANCE),
+        # The relay learns what the controller tells its own node, by the way that the relay has taken.
+        lambda advertised: book.learn(advertised, plan.route),
+        describe,
+    )
     log = EventLog(node)
     server = _listener(relay, payloads, settings.listen, certificate)
     await server.start()
     log.info("relay_started", version=AGENT_VERSION, kept=store.kept_reports)
     writing = asyncio.create_task(relay.run())
     try:
-        async with _tunnel(settings, certificate), asyncio.TaskGroup() as tasks:
+        async with _tunnel(settings, book, certificate), asyncio.TaskGroup() as tasks:
             tasks.create_task(relay.upstream.run(stop))
             tasks.create_task(agent.run(stop))
             if certificate is not None:
-                to_server, enrollment = certificate.to_controller, settings.enrollment
+                to_server, enrollment = certificate.to_controller, book.enrollment
                 renewer = Renewer(certificate, to_server, controllers, enrollment, CHANCE)
                 tasks.create_task(renewer.run(stop))
     finally:
@@ -135,12 +151,12 @@ async def _run_parts(
 
 
 def _tunnel(
-    settings: Settings, certificate: AgentCertificate | None
+    settings: Settings, book: AddressBook, certificate: AgentCertificate | None
 ) -> AbstractAsyncContextManager[None]:
     """Carries enrollments within its block, if the settings ask for it."""
     if certificate is None or not settings.enrollment_listen:
         return nullcontext()
-    tunnel = EnrollmentTunnel(settings.node, settings.enrollment, certificate.to_controller)
+    tunnel = EnrollmentTunnel(settings.node, book.enrollment, certificate.to_controller)
     return tunnel.listening(settings.enrollment_listen)
 
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Final
@@ -76,15 +76,19 @@ def is_ordered(state_dir: Path) -> bool:
 
 
 async def watch_for_order(
-    settings: Settings, certificate: AgentCertificate, refused: asyncio.Event, stop: asyncio.Event
+    settings: Settings,
+    enrollment: Sequence[str],
+    certificate: AgentCertificate,
+    refused: asyncio.Event,
+    stop: asyncio.Event,
 ) -> None:
     """Asks for an order whenever a controller has refused the node's identity. Sets `stop` once there is one."""
     while not stop.is_set():
         await first_set(stop, refused, timeout_s=None)
         refused.clear()
         try:
-            order = await wipe_order(settings.enrollment, certificate.current())
-            _write(Path(settings.state_dir), _build_order(order, settings, certificate))
+            order = await wipe_order(enrollment, certificate.current())
+            _write(Path(settings.state_dir), _build_order(order, settings, enrollment, certificate))
         except (JoinRefused, JoinUnavailable):
             pass
         except OSError as error:
@@ -95,7 +99,9 @@ async def watch_for_order(
         await first_set(stop, timeout_s=ORDER_POLL_S)
 
 
-def _build_order(order: str, settings: Settings, certificate: AgentCertificate) -> Order:
+def _build_order(
+    order: str, settings: Settings, enrollment: Sequence[str], certificate: AgentCertificate
+) -> Order:
     credentials, files = certificate.current(), certificate.files
     data_wiped = bool(settings.decommissioning.wipe_data)
     confirmation = join_pb2.ConfirmWipeRequest(
@@ -106,7 +112,7 @@ def _build_order(order: str, settings: Settings, certificate: AgentCertificate) 
     )
     return Order(
         domain=credentials.identity.domain,
-        enrollment=settings.enrollment,
+        enrollment=tuple(enrollment),
         roots=to_pem(credentials.roots).decode(),
         certificate=str(files.certificate.absolute()),
         key=str(files.key.absolute()),

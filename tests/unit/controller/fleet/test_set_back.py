@@ -5,9 +5,10 @@ from __future__ import annotations
 from functools import partial
 
 from controller.features.attention.checks.controllers import check_log_rollback
+from controller.features.attention.conditions import Condition
 from controller.features.attention.fact_check import CheckContext
 from controller.fleet import set_back
-from controller.fleet.attention.rules import Limits
+from controller.fleet.attention.rules import Limits, Severity
 from federation.writes.proposal import Proposal
 from tests.federation_fixture import ROOT, MemoryController, root_controller
 
@@ -23,17 +24,18 @@ def go_on(controller: MemoryController, times: int) -> None:
         controller.submit(partial(write, domain=ROOT, subject=key.subject, aspect=key.aspect))
 
 
-def said(controller: MemoryController) -> str:
+def item_of(controller: MemoryController) -> Condition:
     context = CheckContext(controller.state, Limits(), ROOT, controller.now_ms)
     [condition] = check_log_rollback.evaluate(context, ROOT).conditions
-    return condition.message
+    return condition
 
 
 def test_a_backup_that_was_put_back_is_repaired_at_once() -> None:
     root = root_controller()
     go_on(root, 2)
     assert set_back.pause_s(root.state, set_back.key_of(ROOT, root.name)) == 0
-    assert "takes back what its peers hold" in said(root)
+    assert "takes back what its peers hold" in item_of(root).message
+    assert item_of(root).severity is Severity.LOW
 
 
 def test_two_copies_that_set_each_other_back_are_slowed_down_and_told_of() -> None:
@@ -45,7 +47,8 @@ def test_two_copies_that_set_each_other_back_are_slowed_down_and_told_of() -> No
         pauses.append(set_back.pause_s(root.state, key))
     assert pauses == sorted(pauses)
     assert pauses[-1] == set_back.MAX_PAUSE_S
-    assert "a copy of it seems to run elsewhere" in said(root)
+    assert "a copy of it seems to run elsewhere" in item_of(root).message
+    assert item_of(root).severity is Severity.HIGH
 
 
 def test_what_happened_an_hour_ago_counts_no_more() -> None:

@@ -1,0 +1,63 @@
+"""What etcd knows about the replicas that share a log: a record of each, and the members of its own cluster."""
+
+from __future__ import annotations
+
+from controller.eventlog.etcd.client import Etcd, delete_range, prefix_end
+from controller.eventlog.etcd_layout import Layout, as_log_errors
+from souverix.etcdrpc import etcdrpc_pb2 as pb
+
+
+class EtcdReplicas:
+    """The replicas of one log. Every method raises `LogUnavailable` and `LogRefused`, and may be repeated."""
+
+    def __init__(self, etcd: Etcd, layout: Layout) -> None:
+        self._etcd = etcd
+        self._layout = layout
+
+    async def records(self, limit: int) -> list[bytes]:
+        """Returns the first records, by the id of their replica."""
+        prefix = self._layout.replicas
+        with as_log_errors():
+            reply = await self._etcd.range(prefix, prefix_end(prefix), limit=limit)
+        return [each.value for each in reply.kvs]
+
+    async def put(self, replica: str, record: bytes) -> None:
+        """Stores the record of a replica."""
+        with as_log_errors():
+            await self._etcd.put(self._layout.replicas + replica.encode(), record)
+
+    async def delete(self, replica: str) -> None:
+        """Deletes the record of a replica, and how far it has archived the log."""
+        keys = (self._layout.replicas, self._layout.archived)
+        with as_log_errors():
+            await self._etcd.txn([], [delete_range(key + replica.encode(), b"") for key in keys])
+
+    async def members(self) -> dict[str, pb.Member]:
+        """Returns the members of the cluster, by the HOST:PORT at which their peers reach them."""
+        with as_log_errors():
+            reply = await self._etcd.call(
+                lambda member: member.cluster.MemberList, pb.MemberListRequest(), write=False
+            )
+        return {each.peerURLs[0].removeprefix("https://"): each for each in reply.members}
+
+    async def add_learner(self, address: str) -> None:
+        """Adds a member that does not count for the majority, so that a host that never starts stops nobody."""
+        if address not in await self.members():
+            request = pb.MemberAddRequest(peerURLs=[f"https://{address}"], isLearner=True)
+            with as_log_errors():
+                await self._etcd.call(lambda member: member.cluster.MemberAdd, request, write=True)
+
+    async def promote(self, learner: pb.Member) -> None:
+        """Lets a learner vote. etcd refuses that until it has caught up."""
+        request = pb.MemberPromoteRequest(ID=learner.ID)
+        with as_log_errors():
+            await self._etcd.call(lambda member: member.cluster.MemberPromote, request, write=True)
+
+    async def remove_member(self, address: str) -> None:
+        """Removes a member. etcd refuses that if the rest has no running majority."""
+        if (found := (await self.members()).get(address)) is not None:
+            request = pb.MemberRemoveRequest(ID=found.ID)
+            with as_log_errors():
+                await self._etcd.call(
+                    lambda member: member.cluster.MemberRemove, request, write=True
+                )

@@ -1,0 +1,71 @@
+"""The replicas of this controller, and their addresses. Each one registers beside the log that they share."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Sequence
+
+from controller.eventlog.archive.archived_log import ArchivedLog
+from controller.eventlog.errors import LogError
+from controller.eventlog.etcd_log import EtcdLog
+from controller.replica.replica import Replica
+from souverix.dial.learning import MAX_REPLICAS
+from souverix.v1 import replica_pb2
+
+_log = logging.getLogger(__name__)
+
+#: Pause in seconds before a replica tries again to register.
+RETRY_S = 5.0
+
+
+class ReplicaDirectory:
+    """The directory, as one replica sees it. A log in SQLite has only this replica."""
+
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
+        config, log = replica.config, replica.log
+        store = log.store if isinstance(log, ArchivedLog) else log
+        #: None with SQLite.
+        self.etcd = store.replicas if isinstance(store, EtcdLog) else None
+        self._own = replica_pb2.Replica(
+            id=config.controller.replica,
+            address=config.listen.advertised(config.listen.address),
+            enrollment_address=config.listen.advertised(config.listen.enrollment_address),
+            member_address=config.log.member_address,
+        )
+
+    async def read(self) -> dict[str, replica_pb2.Replica]:
+        """Returns the replicas, by id and in its order. Raises `LogError`."""
+        records = await self.etcd.records(MAX_REPLICAS) if self.etcd is not None else []
+        others = [
+            each for each in map(replica_pb2.Replica.FromString, records) if each.id != self._own.id
+        ]
+        replicas = sorted([self._own, *others[: MAX_REPLICAS - 1]], key=lambda each: each.id)
+        return {each.id: each for each in replicas}
+
+    async def addresses(self) -> replica_pb2.ReplicaAddresses:
+        """Returns the addresses of all replicas. Raises `LogError`."""
+        replicas = (await self.read()).values()
+        return replica_pb2.ReplicaAddresses(
+            controllers=_distinct([each.address for each in replicas]),
+            enrollment=_distinct([each.enrollment_address for each in replicas]),
+        )
+
+    async def run(self) -> None:
+        """Registers this replica once its log is read."""
+        await self._replica.replayed()
+        logged_error = ""
+        while self.etcd is not None:
+            try:
+                await self.etcd.put(self._own.id, self._own.SerializeToString())
+                return
+            except LogError as error:
+                if str(error) != logged_error:
+                    logged_error = str(error)
+                    _log.warning("failed to register this replica", extra={"error": logged_error})
+            await asyncio.sleep(RETRY_S)
+
+
+def _distinct(addresses: Sequence[str]) -> list[str]:
+    return list(dict.fromkeys(filter(None, addresses)))

@@ -1,0 +1,49 @@
+"""The replicas of the controller that is asked."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from souverix.cli import listing, verbs
+from souverix.cli.listing import send_list
+from souverix.cli.requests import send
+from souverix.cli.results import Columns, present
+from souverix.cli.session import Session
+from souverix.v1 import replica_pb2
+
+REPLICAS: Columns = {
+    "REPLICA": "id",
+    "MASTER": lambda replica: "yes" if replica.is_master else "no",
+    "ADDRESS": "address",
+    "ENROLLMENT": "enrollment_address",
+    "ETCD": "member_state",
+}
+
+
+@verbs.get.command("replicas")
+@listing.options(replica_pb2.ListReplicasRequest)
+def list_replicas(session: Session, **given: Any) -> None:
+    """List the replicas of the controller that you ask, with the addresses that its agents and children learn.
+
+    A replica is listed until it is deleted, also while it does not run.
+
+    \b
+    souverixctl get replicas
+    """
+    send_list(session, replica_pb2.ListReplicasRequest(), given, REPLICAS, "no replicas")
+
+
+@verbs.delete.command("replica")
+@click.argument("replica", metavar="REPLICA")
+def delete_replica(session: Session, **given: Any) -> None:
+    """Remove a replica that is stopped for good. Agents and children forget its addresses.
+
+    Its disk still has the keys of the controller. Erase it, or replace the keys.
+
+    \b
+    souverixctl delete replica r2
+    """
+    reply = send(session, replica_pb2.DeleteReplicaRequest(), given)
+    present(session, reply, lambda: session.output.line(f"replica {given['replica']} deleted"))
