@@ -33,9 +33,8 @@ class ScrapeServer(ThreadingMixIn, WSGIServer):
         self._networks = [ipaddress.ip_network(each) for each in allowed_networks]
         self._places = threading.Semaphore(MAX_CONNECTIONS)
         host, _, port = address.rpartition(":")
-        found: Any = socket.getaddrinfo(host.strip("[]"), port, type=socket.SOCK_STREAM)[0]
-        self.address_family = found[0]
-        super().__init__(found[4], _Handler)
+        self.address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        super().__init__((host.strip("[]"), int(port)), _Handler)
 
     def verify_request(self, request: Any, client_address: Any) -> bool:
         """Tells whether a caller is allowed, and takes a place for it."""
