@@ -66,6 +66,12 @@ class KeyNotInForce(WrongState):
     reason = "SIGNING_KEY_NOT_IN_FORCE"
 
 
+class AutonomyLacking(WrongState):
+    """The controller is cut off from its parent, and may not decide this alone."""
+
+    reason = "AUTONOMY_LACKING"
+
+
 class NotVerified(WrongState):
     """The artifact to run is not verified. Sign it, trust its signer, or relax the policy."""
 

@@ -143,7 +143,7 @@ def check_decision(stream: StreamId, write: Write, keys: KeyRing, table: Authori
     if body.domain != stream.domain:
         return "WRONG_DOMAIN"
     if write.aspect == AUTHORITY:
-        known = table.records.get(stream.domain)
+        known = table.record_of(stream.domain)
         if known is not None and known.parent != body.parent:
             return "PARENT_CHANGED"
     elif write.aspect in BATCH_DECISION_ASPECTS:

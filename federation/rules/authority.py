@@ -50,10 +50,18 @@ class AuthorityTable:
 
     Assumption: domains are only added and keep their parents. `federation.rules.acceptance` refuses a record that names
     another parent for a known domain.
+
+    A retired domain leaves `records`, and the tree that `children_of` and `subtree_of` walk. So whoever counts, lists
+    or waits for domains does not see it. It keeps its path and its terms, because its events are still checked and
+    ranked.
     """
 
     def __init__(self) -> None:
+        #: The records of the domains that are not retired.
         self.records: dict[str, authority_pb2.AuthorityRecord] = {}
+        #: The records of the domains in `retirements`, and of all below them.
+        self.retired: dict[str, authority_pb2.AuthorityRecord] = {}
+        self.retirements: set[str] = set()
         #: domain -> the highest term of all its records, also of those that lost against a concurrent one.
         self.highest_terms: dict[str, int] = {}
         self._paths: dict[str, tuple[str, ...] | None] = {}
@@ -65,8 +73,32 @@ class AuthorityTable:
 
     def put(self, record: authority_pb2.AuthorityRecord) -> None:
         """Puts a record in force."""
-        self.records[record.domain] = record
+        domain = record.domain
+        self.records[domain] = record
         self.note_term(record)
+        self._clear_caches()
+        if domain in self.retirements or record.parent in self.retired:
+            self._remove_subtree(domain)
+
+    def retire(self, domain: str) -> None:
+        """Retires a domain and all below it, also those whose records arrive later."""
+        self.retirements.add(domain)
+        if domain in self.records:
+            self._remove_subtree(domain)
+
+    def record_of(self, domain: str) -> authority_pb2.AuthorityRecord | None:
+        """Returns the record of a domain, retired or not. None: its id is not known here."""
+        return self.records.get(domain) or self.retired.get(domain)
+
+    def _remove_subtree(self, domain: str) -> None:
+        removed = [domain]
+        for each in removed:
+            if each in self.records:
+                removed.extend(self.children_of(each))
+                self.retired[each] = self.records.pop(each)
+        self._clear_caches()
+
+    def _clear_caches(self) -> None:
         self._paths.clear()
         self._terms.clear()
         self._controllers.clear()
@@ -96,7 +128,7 @@ class AuthorityTable:
         path: list[str] = []
         at = domain
         while at not in path:
-            record = self.records.get(at)
+            record = self.record_of(at)
             if record is None:
                 self._paths[domain] = None
                 return None
@@ -118,7 +150,7 @@ class AuthorityTable:
         for at in self.path_of(domain) or ():
             # A record also holds the terms above it, as its writer knew them. After a log was set back, these can be
             # newer than the terms known here.
-            record = self.records[at]
+            record = self.records.get(at) or self.retired[at]
             term = max((*term, record.term), tuple(record.since))
         self._terms[domain] = term
         return term
@@ -131,7 +163,7 @@ class AuthorityTable:
         known = self._controllers.get(domain)
         if known is not None:
             return known
-        records = (self.records.get(at) for at in reversed(self.path_of(domain) or (domain,)))
+        records = (self.record_of(at) for at in reversed(self.path_of(domain) or (domain,)))
         found = tuple(r.controller for r in records if r is not None and r.controller)
         self._controllers[domain] = found
         return found
@@ -152,7 +184,7 @@ class AuthorityTable:
         mastership, by the master-of-record or, under the strategy last-write-wins, beside it. The write of a rival
         master is neither.
         """
-        record = self.records.get(domain)
+        record = self.record_of(domain)
         if record is None:
             return write.term
         by_master = not write.unconfirmed and write.origin.controller == record.master_of_record
@@ -189,7 +221,8 @@ class AuthorityTable:
     def domain_served_by(self, controller: str) -> str | None:
         """Returns the domain that a controller serves, or None if no record names the controller."""
         if not self._served:
-            self._served = {r.controller: r.domain for r in reversed(self.records.values())}
+            records = [*self.records.values(), *self.retired.values()]
+            self._served = {r.controller: r.domain for r in reversed(records)}
         return self._served.get(controller)
 
     def is_decided_by(self, controller: str, domain: str) -> bool:
@@ -213,8 +246,11 @@ class AuthorityTable:
         """Decides where a write of desired state is executed.
 
         Raises `AuthorityError` if the write can neither be executed here nor forwarded now, `OutOfReach` if it cannot
-        be forwarded and the domain is outside this controller's subtree, and `WrongState` during a planned transfer.
+        be forwarded and the domain is outside this controller's subtree, and `WrongState` during a planned transfer,
+        and in a retired domain.
         """
+        if domain in self.retired:
+            raise WrongState(f"domain {domain} is retired, and takes no writes", domain=domain)
         record = self.records.get(domain)
         if record is None:
             raise AuthorityError(
@@ -243,7 +279,8 @@ class AuthorityTable:
                 master=master,
             )
         own = self.records.get(own_domain)
-        if own is not None and getattr(own.autonomy, permission.value):
+        # Flags that bind are checked against what the write changes.
+        if own is not None and (own.autonomy.binds or getattr(own.autonomy, permission.value)):
             return WriteDecision(Placement.LOCAL_UNCONFIRMED, master)
         raise AuthorityError(
             f"{master} is master-of-record of domain {domain} and cannot be reached; {controller} has no autonomy "

@@ -14,8 +14,9 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 
-from federation.events.codec import Write
-from federation.events.identifiers import Dot, Key
+from federation.events.aspects import CONFLICT
+from federation.events.codec import Write, aspect_named
+from federation.events.identifiers import Dot, Key, Origin
 from federation.events.merge import (
     Precedence,
     Rank,
@@ -105,6 +106,13 @@ class ConflictLedger:
         for conflict_id in self._awaited.pop((key, write.dot), ()):
             if conflict_id in self.due:
                 self.due[conflict_id].siblings[write.dot] = write
+
+    def take_record(self, write: Write) -> None:
+        """Like `add_record`, for the event of a conflict record."""
+        record = write.body_as(CONFLICT)
+        key = Key(record.domain, record.subject, aspect_named(record.aspect))
+        dots = tuple(Dot(Origin(s.controller, s.incarnation), s.sequence) for s in record.siblings)
+        self.add_record(record.conflict_id, key, write, dots)
 
     def add_record(self, conflict_id: str, key: Key, write: Write, dots: Collection[Dot]) -> None:
         """Handles a conflict record that took effect and lists these values."""

@@ -23,12 +23,13 @@ from federation.events.aspects import (
     KEY_GRANT,
     NAME_CLASH,
     PLACEMENT,
+    RETIREMENT,
     ROOT_SUCCESSION,
     RUN_DECISION,
 )
 from federation.events.chain import Verifier, chain_start
-from federation.events.codec import EventDecoder, Write, aspect_named, stream_from_message
-from federation.events.identifiers import B, Dot, Key, Lane, Origin, StreamId, as_key
+from federation.events.codec import EventDecoder, Write, stream_from_message
+from federation.events.identifiers import B, Dot, Key, Lane, StreamId, as_key
 from federation.events.merge import (
     Precedence,
     Siblings,
@@ -377,7 +378,7 @@ class State:
         if stream.lane is Lane.CONTROL:
             self._control(stream, key, write, applied)
         elif aspect == CONFLICT:
-            self._note_conflict_record(write)
+            self.conflicts.take_record(write)
         elif aspect == CONFIRMATION:
             applied.keys += self.confirmations.record_confirmation(stream.domain, write.body())
 
@@ -419,12 +420,6 @@ class State:
         stream = self.streams.get(StreamId(key.domain, dot.origin, lane))
         return stream is not None and dot.sequence <= stream.applied
 
-    def _note_conflict_record(self, write: Write) -> None:
-        record = write.body_as(CONFLICT)
-        key = Key(record.domain, record.subject, aspect_named(record.aspect))
-        dots = tuple(Dot(Origin(s.controller, s.incarnation), s.sequence) for s in record.siblings)
-        self.conflicts.add_record(record.conflict_id, key, write, dots)
-
     def _control(self, stream: StreamId, key: Key, write: Write, applied: Applied) -> None:
         """Applies a control fact that other decisions depend on. Blocked streams are checked again only after the
         current run, because one of them may be the stream of this fact.
@@ -442,6 +437,11 @@ class State:
             return
         if aspect == AUTHORITY:
             self._put_authority(key, applied)
+        elif aspect == RETIREMENT:
+            # A retired controller is cut off, and no more: its own domain still counts for it.
+            own = self.authority.domain_served_by(self.controller) or ""
+            if not self.authority.is_within(own, key.domain):
+                self.authority.retire(key.domain)
         elif aspect == KEY_GRANT:
             self.keys.put(write.body())
         elif aspect == GENESIS:
@@ -475,7 +475,7 @@ class State:
         if winner is None:
             return
         record = winner.body_as(AUTHORITY)
-        before = self.authority.records.get(record.domain)
+        before = self.authority.record_of(record.domain)
         if before is None or before.since != record.since:
             self.term_start_stamps[record.domain] = self.effective_stamp(key, winner)
         self.authority.put(record)

@@ -79,6 +79,8 @@ class _Restorer:
                 copy = authority_pb2.AuthorityRecord()
                 copy.CopyFrom(record)
                 state.authority.put(copy)
+            for domain in part.retirements:
+                state.authority.retire(domain)
             state.term_start_stamps.update(part.mastery_began)
             state.authority.highest_terms.update(part.highest_terms)
             state.keys.roots.genesis_hash = part.genesis_hash

@@ -330,7 +330,7 @@ def _proven(state: State, positions: Sequence[PeerPosition]) -> Searching[list[P
             known = state.keys.knows(writer, seal.key_id)
             if matches and known and state.keys.is_seal_valid(each.stream, seal):
                 proven.append(each)
-            elif writer == state.controller and each.stream.domain in state.authority.records:
+            elif writer == state.controller and state.authority.record_of(each.stream.domain):
                 # In an unknown domain, another controller may have been given this id.
                 raise PeerError(f"event {each.sequence} of {each.stream} was not sealed here")
     return proven

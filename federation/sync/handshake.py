@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from federation.state.retirement import why_retired
 from federation.state.state import State
 from federation.sync.effects import Close
 from federation.sync.settings import PeerRole, Settings
@@ -37,12 +38,20 @@ def hello_of(state: State, settings: Settings, clock: int) -> sync_pb2.Hello:
     )
 
 
-def refusal_of(hello: sync_pb2.Hello, settings: Settings) -> Close | None:
+def dismissal_of(state: State, domain: str) -> Close | None:
+    """Returns how a session with the controller of a domain ends if that is retired, or else None."""
+    why = why_retired(state, domain)
+    return Close(sync_pb2.GOODBYE_REASON_RETIRED, why) if why else None
+
+
+def refusal_of(hello: sync_pb2.Hello, settings: Settings, state: State) -> Close | None:
     """Returns why a peer with this hello may not continue, or None if it may."""
     if not set(hello.versions) & set(VERSIONS):
         return Close(
             sync_pb2.GOODBYE_REASON_VERSION, f"no common protocol version; supported: {VERSIONS}"
         )
+    if (refusal := dismissal_of(state, hello.domain)) is not None:
+        return refusal
     expected = settings.peers.get(hello.controller)
     if expected is None or (expected and expected != hello.domain):
         return Close(

@@ -8,6 +8,8 @@ A domain can keep its observations (`federation.state.data_policy`). Then its te
 a stream without some of its events would have no valid chain.
 
 The streams of a domain that is declined on the link (`federation.state.names`) are sent in neither direction.
+
+Nothing is exchanged with a child whose domain is retired, not even that fact (`federation.state.retirement`).
 """
 
 from __future__ import annotations
@@ -52,6 +54,11 @@ class LinkScope:
         path = self.table.path_of(self.link)
         return path[:-1] if path else self.table.path_of(self.own_domain) or ()
 
+    @property
+    def is_retired(self) -> bool:
+        """Whether the child's domain is retired."""
+        return self.link in self.table.retired
+
     def is_shared(self, domain: str) -> bool:
         """Tells whether a domain's events are sent on this link, in either direction."""
         return self._is_in_line(domain) and not is_declined(self.state, self.link, domain)
@@ -76,7 +83,9 @@ class LinkScope:
 
     def is_sent(self, stream: StreamId) -> bool:
         """Tells whether a stream is sent to the peer."""
-        if is_declined(self.state, self.link, stream.domain) or is_stranded(self.state, stream):
+        if self.is_retired or is_stranded(self.state, stream):
+            return False
+        if is_declined(self.state, self.link, stream.domain):
             return False
         if stream.origin.controller == self.peer:
             return self.is_shared(stream.domain)
@@ -103,7 +112,7 @@ class LinkScope:
         """Tells whether a stream is taken from the peer: from a child only its subtree. `federation.rules.acceptance`
         checks streams from a parent, and of domains that are unknown yet.
         """
-        return self.may_hold(stream.domain) and not self.is_forbidden(stream)
+        return self.may_hold(stream.domain) and not (self.is_forbidden(stream) or self.is_retired)
 
     def is_forbidden(self, stream: StreamId) -> bool:
         """Tells whether a peer that sends a stream violates the protocol, whatever its log holds.

@@ -31,10 +31,10 @@ def receive_on_link(
     verification: RunVerification | None = None,
 ) -> Receipt:
     """Like `Proposal.receive`, for a run from a link or a bundle. Declines it if it is of a domain that has lost a
-    name, and records a new clash.
+    name, and records a new clash. Declines all runs of a retired child.
     """
     stream, state = stream_from_message(run.stream), proposal.state
-    if stream not in state.streams and not _has_valid_ids(stream):
+    if scope.is_retired or (stream not in state.streams and not _has_valid_ids(stream)):
         return Receipt.DECLINED
     if stream.domain == scope.link or stream.domain in scope.above:
         return proposal.receive(scope.peer, run, verification)
@@ -86,7 +86,7 @@ def _clash_of(
         if any(known != parent for known in _parents_of(state, domain)):
             return facts_pb2.NameClash()
         is_below_declined = _is_recorded(proposal, scope, parent) or not scope.may_hold(parent)
-        if is_below_declined and domain not in state.authority.records:
+        if is_below_declined and state.authority.record_of(domain) is None:
             return facts_pb2.NameClash(declined_parent=parent)
     if scope.peer_role is PeerRole.CHILD:
         for claim in claims:
@@ -103,7 +103,7 @@ def _parent_declared_by(write: Write | None) -> str:
 
 def _parents_of(state: State, domain: str) -> Iterator[str]:
     """Yields the parent of a domain: that of its record, or else those of the declarations that wait here."""
-    record = state.authority.records.get(domain)
+    record = state.authority.record_of(domain)
     if record is not None:
         yield record.parent
         return
@@ -122,7 +122,7 @@ def serves_another(state: State, controller: str, domain: str) -> bool:
 
 
 def withdrawals_due(state: State, own_domain: str) -> list[tuple[Key, facts_pb2.NameClash]]:
-    """Returns the facts with which a controller tells its parent that a declined domain is deleted.
+    """Returns the facts with which a controller tells its parent that a declined domain is deleted or retired.
 
     The deletion itself is in a declined stream, so the parent never sees it.
     """
@@ -135,7 +135,9 @@ def withdrawals_due(state: State, own_domain: str) -> list[tuple[Key, facts_pb2.
         if kind != "domains" or write is None:
             continue
         existence = state.winner(Key(domain, lost, EXISTENCE))
-        is_gone = existence is None or not existence.body().exists
+        is_gone = (
+            existence is None or not existence.body().exists or domain in state.authority.retired
+        )
         clash: facts_pb2.NameClash = write.body()
         if clash.given_up != is_gone and not clash.declined_parent:
             clash.given_up = is_gone

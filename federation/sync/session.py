@@ -37,7 +37,7 @@ from federation.sync.effects import (
     Send,
     sends,
 )
-from federation.sync.handshake import REMOVED_EVENTS_VERSION, hello_of, refusal_of
+from federation.sync.handshake import REMOVED_EVENTS_VERSION, dismissal_of, hello_of, refusal_of
 from federation.sync.inbox import MAX_STREAMS, Inbox
 from federation.sync.intake import Intake, lanes_of, waits_in
 from federation.sync.lag import SyncDebt
@@ -187,6 +187,8 @@ class Session:
         self, now_ms: int, *, tree_changed: bool = False, only_reports: bool = False
     ) -> list[Effect]:
         """Handles new commits in the log. If they hold `only_reports`, they may wait for the next tick."""
+        if tree_changed and (refusal := dismissal_of(self._state, self.peer_domain)):
+            return self.close(refusal.reason, refusal.message)
         if self.phase is not Phase.SYNCING:
             return []
         if self._divergence.can_be_settled(tree_changed=tree_changed):
@@ -351,8 +353,7 @@ class Session:
         return Send(sync_pb2.Frame(hello=hello))
 
     def _on_hello(self, hello: sync_pb2.Hello, now_ms: int, clock: int) -> list[Effect]:
-        refusal = refusal_of(hello, self._settings)
-        if refusal is not None:
+        if (refusal := refusal_of(hello, self._settings, self._state)) is not None:
             return self._end(Step.REFUSED, refusal)
         self.peer, self.peer_hello = hello.controller, hello
         self.peer_domain = hello.domain

@@ -1,4 +1,4 @@
-"""The first events of a new domain, and its conflict strategy.
+"""The first events of a new domain, its conflict strategy, and its retirement.
 
 The parent's master writes these events into the new domain's control lane.
 
@@ -9,7 +9,7 @@ the tree. The key of its controller follows. The description and the existence c
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from federation.events.aspects import (
@@ -23,6 +23,7 @@ from federation.events.aspects import (
 from federation.events.chain import key_id_of
 from federation.events.codec import STRATEGY_ASPECTS, Term
 from federation.events.identifiers import Aspect, Key
+from federation.state.retirement import retirement_key
 from federation.state.state import State
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2, domain_pb2
@@ -35,6 +36,13 @@ FIRST_TERM = 1
 
 #: Conflict strategy of a new domain that names none.
 DEFAULT_STRATEGY = domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS
+
+
+def full_autonomy() -> authority_pb2.Autonomy:
+    """Returns the autonomy of a new domain that names none."""
+    return authority_pb2.Autonomy(
+        can_operate_isolated=True, can_modify_policies=True, can_deploy_versions=True, binds=True
+    )
 
 
 def strategy_of(spec: domain_pb2.DomainSpec) -> domain_pb2.ConflictStrategy:
@@ -71,7 +79,8 @@ class DomainDeclaration:
     controller: str = ""
     #: Raw Ed25519 public key of that controller, 32 bytes; empty if no key is granted now.
     public_key: bytes = b""
-    autonomy: authority_pb2.Autonomy | None = None
+    #: None: no flags, with the meaning of earlier releases.
+    autonomy: authority_pb2.Autonomy | None = field(default_factory=full_autonomy)
     sync: authority_pb2.SyncStrategy | None = None
     reason: str = ""
 
@@ -136,3 +145,12 @@ def declare_child(
     if authorities:
         fact = facts_pb2.CertificateAuthority(domain=domain, certificates=authorities)
         write(domain, subject, CERTIFICATE_AUTHORITY, fact)
+
+
+def retire_domain(write: WriteEvent, state: State, retirement: authority_pb2.Retirement) -> None:
+    """Drafts the retirement of a domain, unless it is retired already. Only a controller above it may write this.
+
+    Raises the errors of `write`.
+    """
+    if retirement.domain not in state.authority.retired:
+        write(*retirement_key(retirement.domain), retirement)

@@ -93,7 +93,7 @@ def _is_meant(state: State, write: Write, domain: str) -> bool:
         return True
     if means_other_domain(state, writer, domain):
         return False
-    if domain in state.authority.records:
+    if state.authority.record_of(domain) is not None:
         return reaches(state, writer, domain)
     return any(reaches(state, writer, own) for own in state.keys.domains_of(state.controller))
 

@@ -31,6 +31,8 @@ def release_key(domain: str) -> Key[facts_pb2.AuthorityRelease]:
 
 def record_of(state: State, domain: str) -> authority_pb2.AuthorityRecord:
     """Returns the authority record in force. Raises `NotFound`."""
+    if domain in state.authority.retired:
+        raise NotFound(f"domain {domain} is retired", domain=domain)
     record = state.authority.records.get(domain)
     if record is None:
         raise NotFound(
