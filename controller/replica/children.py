@@ -13,6 +13,9 @@ from federation.state.names import lost_in
 from federation.state.state import State
 from federation.sync.name_claims import serves_another
 
+#: The cure for a domain that somebody has put below another parent in the settings.
+MOVE_ADVICE = "A domain never changes its parent; to move a site, use `souverixctl federation move` above both"
+
 
 def children_of(config: ControllerConfig, state: State) -> dict[str, str]:
     """Returns the children in the log and in the configuration: controller id -> domain."""
@@ -44,7 +47,7 @@ def refused_children(config: ControllerConfig, state: State) -> dict[str, str]:
         return {}
     return {
         child.controller: f"{reason}; set {child.controller} up again with a new id, and change [[children]] of "
-        f"{config.controller.id}"
+        f"{config.controller.id}. {MOVE_ADVICE}"
         for child in config.children
         if (reason := _why_refused(state, own_domain, child))
     }
@@ -56,11 +59,11 @@ def _why_refused(state: State, own_domain: str, child: ChildSection) -> str:
     if record is not None:
         if not table.is_within(record.parent, own_domain):
             return f"the id of domain {domain} belongs to a domain above"
+        if table.controllers_above(record.parent) != table.controllers_above(own_domain):
+            return f"the id of domain {domain} belongs to a domain below another child"
         key_id = key_id_of(bytes.fromhex(child.public_key))
         if domain in state.keys.domains_of_key(child.controller, key_id):
             return ""
-        if table.controllers_above(record.parent) != table.controllers_above(own_domain):
-            return f"the id of domain {domain} belongs to a domain below another child"
         if not is_known(state, domain):
             return f"domain {domain} is deleted, and ids are never used again"
     elif own_domain in lost_in(state, f"domains/{domain}"):

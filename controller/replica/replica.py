@@ -47,6 +47,7 @@ from controller.replica.log_freshness import LogFreshness
 from controller.replica.master_hint import MasterHint, candidate_of
 from controller.replica.recent_commits import RecentCommits
 from controller.replica.retrying_commits import RETRY_S, MasterTask, reappend_all, run_with_retries
+from controller.replica.tree_position import check_parent
 from controller.replica.writes import Forwarder, Writer
 from controller.scheduling.steady_clock import SteadyClock
 from controller.scheduling.tasks import cancel_and_wait, run_uninterrupted
@@ -268,6 +269,7 @@ class Replica:
         if not self.state.validity.is_final:
             raise RebuildRequired(self.state.validity.to_preload())
         check_roots(self.state, self.config)
+        check_parent(self.config, self.state)
         self.incarnation = self._choose_incarnation(continuity)
         await self.keys.fetch()
         self._replayed.set()

@@ -12,6 +12,7 @@ from controller.features.peers.signing_keys import SigningKeyService
 from controller.features.peers.unapplied_batches import UnappliedBatchMethods
 from controller.pki.credentials import load_bundle_key
 from controller.replica.recovery import Recovery
+from controller.replica.tree_position import PositionRecorder
 from controller.rpc.host import Host
 from controller.sync.dialer import Dialer
 from controller.sync.service import SyncService
@@ -24,6 +25,7 @@ def install(host: Host) -> None:
     replica, links = host.replica, host.links
     host.run_on_master(Bootstrap(replica))
     _install_sync(host)
+    host.run_always(PositionRecorder(host.config, replica.state, replica.changes, replica.replayed))
     rotation = KeyRotation(replica)
     host.run_on_master(rotation, needs_signing_key=False)
     host.run_on_master(FederationReconciler(replica, links.latest_clock_ms))

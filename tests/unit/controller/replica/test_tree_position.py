@@ -1,0 +1,79 @@
+"""Edited settings do not give a domain another parent: they are refused with the cure, and no region is cut off."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from controller.config.sections import ConfigError, ParentSection
+from controller.replica.children import refused_children
+from controller.replica.tree_position import FILE_NAME, position_problems
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.linked_federation import Tree, tree_in
+from tools.lab.waiting import until
+
+CURE = "souverixctl federation move"
+
+
+@pytest.fixture
+async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
+    """A running zone below region a, and a second region."""
+    async with tree_in(tmp_path) as tree:
+        for domain, parent in (("global", ""), ("a", "global"), ("b", "global"), ("zone", "a")):
+            tree.add(domain, parent)
+        await tree.start()
+        await tree["zone"].create_policy("zone", "before", durable_at="global")
+        yield tree
+
+
+async def list_the_zone(tree: Tree, parent: Controller) -> str:
+    """Starts a controller again with the zone among its children. Returns what `check` then says."""
+    await parent.stop()
+    children = (*parent.config.children, *tree["a"].config.children)
+    parent.config = replace(parent.config, children=children)
+    await parent.start()
+    await until(lambda: list(position_problems(parent.config)), "a problem")
+    [problem] = position_problems(parent.config)
+    return problem
+
+
+async def test_a_zone_with_another_parent_in_its_settings_does_not_start(tree: Tree) -> None:
+    zone, b = tree["zone"], tree["b"]
+    await until((zone.directory / FILE_NAME).exists, "the noted position")
+    await zone.stop()
+    before = zone.config
+    assert not list(position_problems(before))
+
+    zone.config = replace(before, parent=ParentSection(b.name, (b.address,)))
+    [problem] = position_problems(zone.config)
+    assert "Name a-control and its addresses again" in problem
+    assert CURE in problem
+    with pytest.raises(ConfigError) as refused:
+        await zone.start()
+    assert str(refused.value) == problem
+
+    await zone.stop()
+    zone.config = before
+    await zone.start()
+    reply = await zone.create_policy("zone", "after", durable_at="global")
+    assert "global" in reply.receipt.durable_at
+
+
+async def test_a_region_that_lists_the_zone_of_another_is_told_and_keeps_the_root(
+    tree: Tree,
+) -> None:
+    problem = await list_the_zone(tree, tree["b"])
+    assert "has a domain zone elsewhere" in problem
+    assert CURE in problem
+    reply = await tree["b"].create_policy("b", "after", durable_at="global")
+    assert "global" in reply.receipt.durable_at
+    assert tree["global"].state.authority.records["zone"].parent == "a"
+
+
+async def test_the_root_refuses_a_child_that_is_below_a_region(tree: Tree) -> None:
+    root = tree["global"]
+    assert "has a domain zone below a" in await list_the_zone(tree, root)
+    assert CURE in refused_children(root.config, root.state)["zone-control"]
