@@ -7,9 +7,9 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import AbstractAsyncContextManager
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any, Final
 
 import grpc
@@ -17,6 +17,8 @@ import grpc
 from controller.auth.active_calls import ActiveCalls, ClientRefused
 from controller.auth.client_identity import AUTHORIZATION
 from controller.auth.identities import TokenIdentity
+from controller.auth.provider_keys import FetchedKeys
+from controller.fleet.attention.signals import ProviderKeysSignal
 from controller.scheduling.steady_clock import utc_now
 from souverix.trust.errors import TokenReason, TokenRefused, TrustError
 from souverix.trust.tokens import Person, ReloadedTokenKeys, TokenRules, verify_token
@@ -29,6 +31,12 @@ MAX_CACHED: Final = 4096
 #: Seconds between checks of the key file. Tokens of a removed key are refused within this time.
 RELOAD_INTERVAL_S: Final = 1.0
 
+#: When a caller should repeat its call while the keys are fetched, in milliseconds. A near provider answers sooner.
+FETCH_RETRY_MS: Final = 500
+
+#: For how long a token with an unknown key is reported.
+UNKNOWN_KEY_NOTICE: Final = timedelta(minutes=15)
+
 _SCHEME: Final = "bearer "
 
 
@@ -37,7 +45,7 @@ class OidcAuthenticator:
 
     def __init__(
         self,
-        keys: ReloadedTokenKeys,
+        keys: ReloadedTokenKeys | FetchedKeys,
         rules: TokenRules,
         domain: str,
         now: Callable[[], datetime] = utc_now,
@@ -51,6 +59,18 @@ class OidcAuthenticator:
         self._verified: dict[bytes, Person] = {}
         self._calls: ActiveCalls[TokenIdentity] = ActiveCalls(now)
         self._logged_problem = ""
+        #: When a token last named an unknown key; None if the keys have changed since.
+        self._unknown_key_at: datetime | None = None
+
+    def signals(self) -> Iterator[ProviderKeysSignal]:
+        """Yields the state of the keys for the attention queue."""
+        keys, at = self._keys, self._unknown_key_at
+        is_fetched = isinstance(keys, FetchedKeys)
+        yield ProviderKeysSignal(
+            is_fetched,
+            keys.problem if isinstance(keys, FetchedKeys) else self._logged_problem,
+            refuses=not keys.current or (at is not None and self._now() - at < UNKNOWN_KEY_NOTICE),
+        )
 
     def of_call(self, context: Any) -> TokenIdentity:
         """Returns the identity in the token of a call. Raises `ClientRefused`."""
@@ -69,11 +89,14 @@ class OidcAuthenticator:
         )
 
     async def run(self) -> None:
-        """Reloads the key file when it changes, until cancelled, and ends calls with tokens of removed keys."""
+        """Follows the provider's keys until cancelled, and ends calls with tokens of removed keys."""
         self._log_skipped_keys()
-        while True:
-            await asyncio.sleep(RELOAD_INTERVAL_S)
-            self._reload_keys()
+        async with asyncio.TaskGroup() as tasks:
+            if isinstance(self._keys, FetchedKeys):
+                tasks.create_task(self._keys.run())
+            while True:
+                await asyncio.sleep(RELOAD_INTERVAL_S)
+                self._reload_keys()
 
     def _reload_keys(self) -> None:
         try:
@@ -89,6 +112,7 @@ class OidcAuthenticator:
             self._log_skipped_keys()
             self._verified.clear()
             self._calls.recheck(lambda identity: self.of_token(identity.token))
+            self._unknown_key_at = None
 
     def of_token(self, token: str) -> TokenIdentity:
         """Returns the identity in a token. Raises `ClientRefused`."""
@@ -107,6 +131,15 @@ class OidcAuthenticator:
         try:
             return verify_token(token, self._keys.current, self._rules, self._now())
         except TokenRefused as error:
+            if error.reason is TokenReason.UNKNOWN_KEY:
+                self._unknown_key_at = self._now()
+                if isinstance(self._keys, FetchedKeys) and self._keys.fetch_soon():
+                    raise ClientRefused(
+                        grpc.StatusCode.UNAVAILABLE,
+                        "TOKEN_KEY_PENDING",
+                        "the token's key is not known yet; the controller asks the provider for it",
+                        retry_after_ms=FETCH_RETRY_MS,
+                    ) from error
             raise ClientRefused(
                 grpc.StatusCode.UNAUTHENTICATED, error.reason.value, str(error)
             ) from error

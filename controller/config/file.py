@@ -14,7 +14,7 @@ from controller.config.sections import (
     DomainLifecycleSection,
 )
 from souverix.formats.backup.keys import parse_recipient
-from souverix.settings.addresses import host_of, is_loopback
+from souverix.settings.addresses import host_of, is_loopback, is_private_url
 from souverix.settings.declaration import from_table
 from souverix.settings.toml_file import read_toml
 from souverix.trust.errors import KeyUnreadable
@@ -126,11 +126,13 @@ def _trust_problems(config: ControllerConfig) -> Iterator[str]:
 
 
 def _listener_problems(config: ControllerConfig) -> Iterator[str]:
-    listen = config.listen
+    listen, oidc = config.listen, config.access.oidc
     if listen.enrollment_address and config.authority is None:
         yield "listen.enrollment_address requires [authority], which issues the certificates"
-    if config.access.oidc is not None and not listen.people_address:
+    if oidc is not None and not listen.people_address:
         yield "[access.oidc] needs listen.people_address, which accepts its tokens"
+    if oidc is not None and oidc.jwks is None and not is_private_url(oidc.issuer):
+        yield "access.oidc.issuer is no URL https://…, so its keys cannot be fetched: correct it, or set access.oidc.jwks"
     if listen.people_address and config.tls is None:
         yield "listen.people_address accepts tokens only over TLS: add [tls]"
     if listen.people_address == listen.address:

@@ -323,8 +323,11 @@ class OidcSection:
     issuer: Filled
     #: A value that the claim `aud` must contain.
     audience: Filled
-    #: JSON file with the provider's public keys (JWKS). It is checked for changes every second.
-    jwks: Path
+    #: JSON file with the provider's public keys (JWKS). Then only these count, and the file is checked for changes
+    #: every second. Absent: the controller fetches the keys from the issuer.
+    jwks: Path | None = None
+    #: PEM file with the trusted roots for fetching them. Empty: those of this host.
+    ca: str = ""
     #: Claim with the user's name. Users must not be able to change it.
     name_claim: Filled = "sub"
     #: Claim with the user's groups. Empty: groups are not read.

@@ -8,6 +8,7 @@ from datetime import datetime
 from pathlib import Path
 
 from controller.auth.oidc import OidcAuthenticator
+from controller.auth.provider_keys import FetchedKeys
 from controller.config.named_files import KEY_DIRECTORY
 from controller.config.sections import ConfigError, ControllerConfig
 from controller.pki.key_store import KeyStore
@@ -85,8 +86,14 @@ def read_oidc(config: ControllerConfig) -> OidcAuthenticator | None:
     oidc = config.access.oidc
     if oidc is None:
         return None
+    keys: ReloadedTokenKeys | FetchedKeys
     try:
-        keys = ReloadedTokenKeys(oidc.jwks)
+        if oidc.jwks is not None:
+            keys = ReloadedTokenKeys(oidc.jwks)
+        else:
+            keys = FetchedKeys(oidc.issuer, oidc.ca, config.controller.data_dir)
+    except OSError as error:
+        raise ConfigError(f"access.oidc.ca {oidc.ca} cannot be used: {error}") from error
     except FilesUnusable as error:
         raise ConfigError(f"access.oidc.jwks: {error}") from error
     return OidcAuthenticator(keys, oidc.rules, config.controller.domain)

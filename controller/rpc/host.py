@@ -17,7 +17,7 @@ from controller.auth.client_identity import CertificateAuthenticator
 from controller.auth.oidc import OidcAuthenticator
 from controller.auth.revocation_check import RevocationCheck
 from controller.eventlog.archive.archived_log import ArchivedLog
-from controller.fleet.attention.signals import Signals
+from controller.fleet.attention.signals import ProviderKeysSignal, Signals
 from controller.nodelink.relay.service import RelayLinkService
 from controller.nodelink.service import NodeLinkService
 from controller.pki.issuing import load_issuer
@@ -101,6 +101,7 @@ class Host:
         self.run_always(self.listeners)
         if oidc is not None:
             self.run_always(oidc)
+            self.signals.provide(ProviderKeysSignal, oidc.signals)
         #: Executes the writes that other controllers forward.
         self.local_calls = LocalCalls(refusals, replica.authorizer, self.listeners.services)
 

@@ -98,6 +98,10 @@ class Provider:
             "code_challenge": challenge.decode().rstrip("="),
             "code_challenge_method": "S256",
         }
+        if "offline_access" in self._scopes.split():
+            query["prompt"] = (
+                "consent"  # Without it, providers ignore that scope: OpenID Connect Core 1.0, 11.
+            )
         return f"{page}{'&' if '?' in page else '?'}{urlencode(query)}"
 
     async def redeem(self, code: str, attempt: Attempt) -> Tokens:

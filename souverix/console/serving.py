@@ -42,6 +42,7 @@ class SharedConsole:
         controller, sign_in = settings.controller, settings.sign_in
         file = sign_in.client_secret_file if sign_in is not None else ""
         self._secret = Path(file).read_text("utf-8").strip() if file else ""
+        self._provider_tls = _read_roots(sign_in.ca if sign_in is not None else "")
         self._context = Context(
             server=",".join(controller.addresses),
             ca=str(controller.ca),
@@ -57,10 +58,7 @@ class SharedConsole:
         """Serves until SIGTERM or SIGINT."""
         url, session_s = self.settings.public_url, self.settings.session_s
         renderer = Renderer()
-        # Trusts the roots of this host, like its other programs.
-        async with httpx.AsyncClient(
-            verify=ssl.create_default_context(), timeout=PROVIDER_TIMEOUT_S
-        ) as http:
+        async with httpx.AsyncClient(verify=self._provider_tls, timeout=PROVIDER_TIMEOUT_S) as http:
             provider = self._provider(http)
             sessions = Sessions(provider, self._context, renderer, session_s)
             authenticator = SignInAuthenticator(
@@ -103,6 +101,14 @@ class SharedConsole:
                 self._tls.load_cert_chain(self.settings.tls.certificate, self.settings.tls.key)
             except OSError as error:
                 _log.error("failed to reload the TLS certificate: %s", error)
+
+
+def _read_roots(file: str) -> ssl.SSLContext:
+    """Returns the TLS settings for the provider. Without a file, they trust the roots of this host. Raises `OSError`."""
+    try:
+        return ssl.create_default_context(cafile=file or None)
+    except OSError as error:  # It does not name the file.
+        raise OSError(f"sign_in.ca {file}: {error}") from error
 
 
 def _read_certificate(files: TlsSection) -> ssl.SSLContext:

@@ -5,27 +5,14 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated
-from urllib.parse import urlsplit
 
-from souverix.settings.addresses import Address, host_of, is_loopback
+from souverix.settings.addresses import Address, host_of, is_loopback, is_private_url
 from souverix.settings.declaration import Rule, at_least, from_table, max_entries
 from souverix.settings.toml_file import read_toml
 
 
-def is_private(url: str) -> bool:
-    """Tells whether nobody on the way can read what is sent to the URL."""
-    try:
-        parts = urlsplit(url)
-    except ValueError:
-        return False
-    host = parts.hostname or ""
-    return bool(host) and (
-        parts.scheme == "https" or (parts.scheme == "http" and is_loopback(host))
-    )
-
-
 def _is_origin(url: str) -> bool:
-    return is_private(url) and url.count("/") == 2
+    return is_private_url(url) and url.count("/") == 2
 
 
 _Filled = Annotated[str, Rule("text that is not empty", bool)]
@@ -50,12 +37,15 @@ class SignInSection:
     """The OpenID provider where people sign in."""
 
     #: URL of the provider, as in the controllers' `access.oidc.issuer`.
-    issuer: Annotated[str, Rule("a URL https://…; on this host also http://…", is_private)]
+    issuer: Annotated[str, Rule("a URL https://…; on this host also http://…", is_private_url)]
     #: Id under which the provider knows this console. The controllers' `access.oidc.audience` must be the same.
     client_id: _Filled
     #: File with the secret that the provider issued for this id. Empty: there is none.
     client_secret_file: str = ""
-    #: What is asked for besides `openid`. Some providers let sessions last longer only with "offline_access".
+    #: PEM file with the trusted roots for the provider. Empty: those of this host.
+    ca: str = ""
+    #: What is asked for besides `openid`. Some providers let sessions last longer only with "offline_access";
+    #: with it, people are asked for their consent at each sign-in.
     scopes: Annotated[tuple[_Filled, ...], max_entries(16)] = ("profile",)
 
 

@@ -84,3 +84,15 @@ LoopbackAddress = Annotated[
         lambda address: is_loopback(host_of(address)),
     ),
 ]
+
+
+def is_private_url(url: str) -> bool:
+    """Tells whether nobody on the way can read what is sent to the URL."""
+    try:
+        parts = urlsplit(url)
+    except ValueError:
+        return False
+    host = parts.hostname or ""
+    return bool(host) and (
+        parts.scheme == "https" or (parts.scheme == "http" and is_loopback(host))
+    )

@@ -1,6 +1,6 @@
 """Checks people's tokens: JSON Web Tokens (RFC 7519) that an OpenID provider signed.
 
-The provider's public keys are in a local file (RFC 7517), so no network is needed. The time is an argument. Permissions
+The provider's public keys (RFC 7517) and the time are arguments, so no network is needed. Permissions
 are checked in `controller/auth`.
 
 Each key is valid for one algorithm only, and the token's header must name that one. So a token cannot choose how it is
@@ -109,6 +109,9 @@ class TokenKeys:
 
     __hash__ = None  # type: ignore[assignment]
 
+    def __len__(self) -> int:
+        return len(self._keys)
+
     def of(self, header: Mapping[str, Any]) -> jwt.PyJWK:
         """The key that a token's header names. Raises `TokenRefused`."""
         algorithm, key_id = header.get("alg"), header.get("kid")
@@ -121,8 +124,7 @@ class TokenKeys:
         if not known:
             raise TokenRefused(
                 TokenReason.UNKNOWN_KEY,
-                f"the token is signed by key {_quoted(key_id)}, which is not in the controller's file of keys; was the "
-                "provider's key replaced, and the file not yet?",
+                f"the token is signed by key {_quoted(key_id)}, which is not among the provider's keys known here",
             )
         for name in known:
             if name[1] == algorithm:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import secrets
+import ssl
 import threading
 from base64 import b64decode, urlsafe_b64encode
 from collections.abc import Collection, Mapping
@@ -38,6 +39,8 @@ class OidcProvider:
     not_renewed: Collection[str] = ()
     #: Set to give tokens of another sign-in.
     nonce: str = ""
+    #: Absent: it serves without TLS.
+    tls: ssl.SSLContext | None = None
     #: What codes and refresh tokens are for. Each is accepted once.
     _granted: dict[str, dict[str, str]] = field(default_factory=dict)
 
@@ -81,10 +84,12 @@ class OidcProvider:
                 """Logs nothing."""
 
         self._server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
-        self.issuer = f"http://127.0.0.1:{self._server.server_port}"
+        if self.tls is not None:
+            self._server.socket = self.tls.wrap_socket(self._server.socket, server_side=True)
+        self.issuer = f"{'https' if self.tls else 'http'}://127.0.0.1:{self._server.server_port}"
 
     def __enter__(self) -> Self:
-        threading.Thread(target=self._server.serve_forever, daemon=True).start()
+        threading.Thread(target=self._server.serve_forever, args=(0.02,), daemon=True).start()
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -129,7 +134,9 @@ class OidcProvider:
             groups=self.people[grant["user"]],
         )
         issued = {"access_token": secrets.token_hex(), "token_type": "Bearer", "id_token": token}
-        if grant["user"] not in self.not_renewed:
+        # OpenID Connect Core 1.0, 11.
+        is_ignored = "offline_access" in grant["scope"].split() and grant.get("prompt") != "consent"
+        if grant["user"] not in self.not_renewed and not is_ignored:
             issued["refresh_token"] = self._grant(grant)
         return issued
 

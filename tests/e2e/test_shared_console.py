@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 import ssl
 import sys
@@ -80,13 +79,12 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shared]:
     plans = [DomainPlan(TOP, kind="global", level="global", log="sqlite")]
     federation = LocalFederation(directory, plans, secured=True, admins=["user:operator"])
     with OidcProvider(f"{url}/signed-in", PEOPLE) as provider, federation:
-        keys = provider.keys.write(directory / "jwks.json")
         config = federation.config_path(TOP)
         listen = f'[listen]\npeople_address = "{people_address}"'
         config.write_text(
             config.read_text().replace("[listen]", listen)
             + f'[access.oidc]\nname = "corp"\nissuer = "{provider.issuer}"\n'
-            f'audience = "{CLIENT}"\njwks = {json.dumps(str(keys))}\n'
+            f'audience = "{CLIENT}"\n'
         )
         federation.start_all()
         operator = federation.certificates.leaf(TOP, Kind.USER, "operator")
@@ -110,7 +108,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shared]:
             f'[tls]\ncertificate = "{identity}"\nkey = "{identity}"\n'
             f'[controller]\naddresses = ["{people_address}"]\nca = "{roots}"\n'
             f'[sign_in]\nissuer = "{provider.issuer}"\nclient_id = "{CLIENT}"\n'
-            f'client_secret_file = "{secret}"\n'
+            f'client_secret_file = "{secret}"\nscopes = ["profile", "offline_access"]\n'
         )
         command = [sys.executable, "-m", "souverix.console.main", "run", "--config", str(settings)]
         program = federation.start_program("console", command)

@@ -37,6 +37,17 @@ class BackupSignal(NamedTuple):
     problem: str = ""
 
 
+class ProviderKeysSignal(NamedTuple):
+    """The keys of the OpenID provider at a replica."""
+
+    #: False: they are in a file that an operator replaces.
+    is_fetched: bool
+    #: Why they were not fetched or read the last time. Empty: they were.
+    problem: str
+    #: Whether there are none, or a token has lately named a key that is not among them.
+    refuses: bool
+
+
 @dataclass(frozen=True, slots=True)
 class HeldCertificate:
     """A certificate that a controller depends on, or that a connected machine presents."""

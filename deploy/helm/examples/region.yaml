@@ -19,7 +19,6 @@ controller:
         name: corp
         issuer: https://login.example.net/realms/fleet
         audience: souverix-console
-        jwks: /etc/souverix/config/jwks.json
     children:
       - controller: edge-zone-a1-control
         domain: edge-zone-a1
@@ -28,7 +27,6 @@ controller:
         sync: {mode: continuous, batch_size: 1000}
   # With `--set-file`, Helm reads them from files.
   files:
-    jwks.json: '{"keys": []}'
     edge-zone-a1-ca.pem: ""
   service:
     type: LoadBalancer

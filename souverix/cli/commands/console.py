@@ -16,7 +16,7 @@ import click
 from souverix.cli.session import Session, Verb
 from souverix.client import AsyncClient, Context
 from souverix.client.errors import BadInput
-from souverix.console.settings import is_private
+from souverix.settings.addresses import is_private_url
 from souverix.settings.options import option
 from souverix.trust.certificate_tokens import sign_token
 from souverix.trust.files import TrustFiles
@@ -92,7 +92,7 @@ def login(session: Session, url: str) -> None:
         files = TrustFiles(Path(context.cert), Path(context.key), Path(context.ca))
     else:
         raise BadInput("this needs your certificate", "give it with --tls")
-    if not is_private(url):
+    if not is_private_url(url):
         raise BadInput(f"{url} is not an address https://…", "give the address of the console")
     status = session.connection.call(controller_pb2.GetStatusRequest())
     token = sign_token(files.read(), status.domain, datetime.now(UTC))

@@ -1,4 +1,4 @@
-"""Certificates that expire or were revoked, and a root key that was replaced."""
+"""Certificates that expire or were revoked, missing keys of the OpenID provider, and a root key that was replaced."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from datetime import datetime
 from controller.features.attention.conditions import AttentionKind, Condition
 from controller.features.attention.probe import ProbeContext, probe
 from controller.fleet.attention.rules import Limits, Severity
-from controller.fleet.attention.signals import HeldCertificate
+from controller.fleet.attention.signals import HeldCertificate, ProviderKeysSignal
 from controller.fleet.revocation.entries import RevokedCaller
 from federation.events.chain import key_id_of
 from federation.state.state import State
@@ -87,6 +87,50 @@ def probe_revoked_callers(context: ProbeContext) -> Iterator[Condition]:
             f"souverixctl get revocations --domain {caller.domain}",
             nodes=int(kind == "node"),
         )
+
+
+PROVIDER_KEYS_STALE = AttentionKind(
+    attention_pb2.ATTENTION_KIND_PROVIDER_KEYS_STALE,
+    weight=10,
+    group="{count} controllers may lack keys of the OpenID provider in {domain}",
+    group_step="get attention --kind provider-keys-stale --domain {domain}",
+    dated=False,
+    from_log=False,
+)
+
+
+@probe()
+def probe_provider_keys(context: ProbeContext) -> Iterator[Condition]:
+    """Checks the keys of the OpenID provider."""
+    for keys in context.signals.read(ProviderKeysSignal):
+        yield from check_provider_keys(keys, context.controller, context.domain, context.now_ms)
+
+
+def check_provider_keys(
+    keys: ProviderKeysSignal, controller: str, domain: str, now_ms: int
+) -> Iterator[Condition]:
+    """Yields a condition if the keys may not be the provider's present ones.
+
+    Anybody can send a token with an unknown key. So that alone is only a hint, and none if the provider answers.
+    """
+    if keys.problem:
+        failed = "fetched" if keys.is_fetched else "read"
+        effect = "tokens are refused" if keys.refuses else "the known keys stay in use"
+        message = (
+            f"the keys of the OpenID provider cannot be {failed}, and {effect}: {keys.problem}"
+        )
+        severity = Severity.HIGH if keys.refuses else Severity.LOW
+    elif keys.refuses and not keys.is_fetched:
+        message = (
+            "tokens name a key that is not in access.oidc.jwks; if the provider has a new one, replace the file, or "
+            "remove the setting so that the keys are fetched"
+        )
+        severity = Severity.MEDIUM
+    else:
+        return
+    subject = f"controllers/{controller}"
+    step = f"souverixctl get audit --domain {domain} --reason-code TOKEN_KEY_UNKNOWN"
+    yield Condition(PROVIDER_KEYS_STALE, domain, subject, severity, now_ms, message, step)
 
 
 ROOT_SUPERSEDED = AttentionKind(
