@@ -132,7 +132,7 @@ def _listener_problems(config: ControllerConfig) -> Iterator[str]:
     if oidc is not None and not listen.people_address:
         yield "[access.oidc] needs listen.people_address, which accepts its tokens"
     if oidc is not None and oidc.jwks is None and not is_private_url(oidc.issuer):
-        yield "access.oidc.issuer is no URL https://…, so its keys cannot be fetched: correct it, or set access.oidc.jwks"
+        yield "access.oidc.issuer is no URL https://…, where keys are fetched: correct it, or set access.oidc.jwks"
     if listen.people_address and config.tls is None:
         yield "listen.people_address accepts tokens only over TLS: add [tls]"
     if listen.people_address == listen.address:

@@ -91,6 +91,7 @@ class Issuer:
         kind: Kind,
         name: str,
         renewed_from: x509.Certificate | None = None,
+        user_life: timedelta | None = None,
     ) -> x509.Certificate:
         """Issues a certificate for a machine of the own domain. Raises `AuthorityNotHeld`."""
         try:
@@ -99,7 +100,7 @@ class Issuer:
                 kind,
                 name,
                 self.now(),
-                life=self._machine_life,
+                life=user_life if kind is Kind.USER else self._machine_life,
                 renewed_from=renewed_from,
             )
         except (CertificateRefused, NameInvalid) as error:

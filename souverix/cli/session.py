@@ -19,7 +19,8 @@ from souverix.cli.connection import Connection, client_context, context_fields
 from souverix.cli.global_options import LIST_FORMATS, Format, global_options, settings_of
 from souverix.cli.groups import Group
 from souverix.cli.output.output import Output
-from souverix.client import Refused
+from souverix.cli.renewal import renew_if_due
+from souverix.client import Context, Refused
 from souverix.client.errors import BadInput
 from souverix.settings.declaration import from_table
 from souverix.telemetry.context import begin, parse
@@ -48,8 +49,14 @@ class Session:
     @cached_property
     def connection(self) -> Connection:
         """The connection for all calls. Raises BadInput if the options are missing or invalid."""
-        context = replace(client_context(self._settings), traceparent=self.trace)
+        context = self.context
+        renew_if_due(context, self.output.note)
         return Connection(context, self.output.note)
+
+    @property
+    def context(self) -> Context:
+        """Where to connect, and as whom. Raises BadInput."""
+        return replace(client_context(self._settings), traceparent=self.trace)
 
     @property
     def context_name(self) -> str:

@@ -138,12 +138,15 @@ class Context:
             check = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
             check.load_verify_locations(ca)
             if cert:
-                check.load_cert_chain(cert, key, password="")
-            return grpc.ssl_channel_credentials(
-                Path(ca).read_bytes(),
-                _read_secret(key) if key else None,
-                Path(cert).read_bytes() if cert else None,
-            )
+                try:
+                    check.load_cert_chain(cert, key, password="")
+                except (
+                    ssl.SSLError
+                ):  # It reads twice, and a renewal may have replaced the file in between.
+                    check.load_cert_chain(cert, key, password="")
+            secret = _read_secret(key) if key else None
+            chain = secret if cert == key else Path(cert).read_bytes()
+            return grpc.ssl_channel_credentials(Path(ca).read_bytes(), secret, chain)
         except OSError as error:
             files = ", ".join(dict.fromkeys(file for file in (cert, key, ca) if file))
             raise BadInput(

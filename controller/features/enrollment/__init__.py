@@ -6,6 +6,7 @@ from controller.features.enrollment.api import EnrollmentMethods, JoinTokenMetho
 from controller.features.enrollment.join import JoinService
 from controller.features.enrollment.listener import EnrollmentListener
 from controller.features.enrollment.renewal import Renewals, RenewalService
+from controller.features.enrollment.user_renewal import UserRenewal
 from controller.features.enrollment.waiting import WaitingCounter
 from controller.rpc.host import Host
 from souverix.agent.v1 import renewal_pb2
@@ -27,6 +28,7 @@ def install(host: Host) -> None:
             host.on_serving(listener.open)
             host.on_stop(listener.stop)
     tokens = JoinTokenMethods(replica, issuer, waiting.get)
-    host.serve(enrollment_pb2, tokens, EnrollmentMethods(replica, issuer))
+    user_renewal = UserRenewal(replica, authenticator, renewals)
+    host.serve(enrollment_pb2, tokens, EnrollmentMethods(replica, issuer), user_renewal)
     renewal = RenewalService(host.config.controller.domain, issuer, authenticator, renewals)
     host.serve(renewal_pb2, renewal, machines_only=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from datetime import timedelta
 
 import grpc
 from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePublicKey
@@ -45,6 +46,19 @@ class Renewals:
         self._authenticator = authenticator
         self._issues = Attempts(ISSUES_PER_S, ISSUES_BURST)
 
+    def check_due(self, client: ClientIdentity) -> None:
+        """Raises `EnrollmentRefused` if a certificate is too young to be renewed.
+
+        A certificate lists only its last predecessors. So quick renewals would shake off a revocation.
+        """
+        certificate = parse_pem(client.leaf)[0]
+        due = renewal_time(certificate, RENEWABLE_AT)
+        if self._issuer.now() < due and not self._issuer.has_replaced(certificate):
+            raise EnrollmentRefused(
+                "RENEWAL_TOO_EARLY",
+                f"the certificate of {client.identity.principal} may be renewed from {due:%Y-%m-%dT%H:%M:%SZ} on",
+            )
+
     async def issue(
         self,
         client: ClientIdentity,
@@ -53,9 +67,11 @@ class Renewals:
         signature: bytes,
         action: str,
         source: str,
+        user_life: timedelta | None = None,
     ) -> join_pb2.IssuedCertificate:
         """Returns a certificate for the same identity and the key in the request. Audits it as `action`.
 
+        `user_life` is the lifetime for a user. Without it, only machines get a certificate.
         Raises `EnrollmentRefused`, `ClientRefused`, `AuthorityNotHeld`, and the errors of the journal.
         """
         identity, own_domain = client.identity, self._issuer.own_domain
@@ -68,10 +84,10 @@ class Renewals:
                 f"of {own_domain}; ask that domain's",
                 domain=own_domain,
             )
-        if identity.kind not in (Kind.NODE, Kind.RELAY):
+        if user_life is None and identity.kind not in (Kind.NODE, Kind.RELAY):
             raise EnrollmentRefused(
                 "RENEWAL_NOT_A_MACHINE",
-                f"{identity.principal} is no machine; its certificate is made by `souverixctl pki issue`",
+                f"{identity.principal} is no machine; users renew with `souverixctl auth renew`",
             )
         current = parse_pem(client.leaf)[0]
         if not is_proven(current, nonce, request, signature):
@@ -80,9 +96,10 @@ class Renewals:
                 f"the signature is not by the key of the certificate of {identity.principal}",
             )
         key = key_in(request)
-        self._check_not_superseded(client)
+        if identity.kind is not Kind.USER:
+            self._check_not_superseded(client)
         self._check_rate(identity.principal)
-        leaf = self._issuer.issue(key, identity.kind, identity.name, current)
+        leaf = self._issuer.issue(key, identity.kind, identity.name, current, user_life)
         self._authenticator.of_presented(to_der(leaf))
         record = audit_pb2.AuditRecord(
             principal=identity.principal,
@@ -142,24 +159,10 @@ class RenewalService(Part):
         Raises `EnrollmentRefused` if renewal is not due yet, and `ServiceError` if this controller holds no authority.
         """
         if self._issuer is None or self._authenticator is None or self._renewals is None:
-            # UNIMPLEMENTED is not audited as a refusal. Where certificates are renewed by files, every
-            # machine makes this call, and the caller does nothing wrong.
-            raise ServiceError(
-                grpc.StatusCode.UNIMPLEMENTED,
-                "AUTHORITY_NOT_HELD",
-                f"this controller holds no certificate authority of {self._own_domain}; renew by files "
-                "(souverixctl pki issue --replace), or configure [authority]",
-                {"domain": self._own_domain},
-            )
+            raise no_authority(self._own_domain)
         client = self._authenticator.of_presented(request.certificate)
         _check_requester(client, current_client())
-        certificate = parse_der(request.certificate)
-        due = renewal_time(certificate, RENEWABLE_AT)
-        if self._issuer.now() < due and not self._issuer.has_replaced(certificate):
-            raise EnrollmentRefused(
-                "RENEWAL_TOO_EARLY",
-                f"the certificate of {client.identity.principal} may be renewed from {due:%Y-%m-%dT%H:%M:%SZ} on",
-            )
+        self._renewals.check_due(client)
         issued = await self._renewals.issue(
             client,
             b"",
@@ -169,6 +172,19 @@ class RenewalService(Part):
             caller.source,
         )
         return renewal_pb2.RenewCertificateResponse(issued=issued)
+
+
+def no_authority(domain: str) -> ServiceError:
+    """Returns the error of a controller that cannot renew certificates."""
+    # UNIMPLEMENTED is not audited as a refusal. Where certificates are renewed by files, every
+    # machine makes this call, and the caller does nothing wrong.
+    return ServiceError(
+        grpc.StatusCode.UNIMPLEMENTED,
+        "AUTHORITY_NOT_HELD",
+        f"this controller holds no certificate authority of {domain}; renew by files "
+        "(souverixctl pki issue --replace), or configure [authority]",
+        {"domain": domain},
+    )
 
 
 def key_in(request: bytes) -> EllipticCurvePublicKey:

@@ -12,6 +12,7 @@ from souverix.cli import completion, options, verbs
 from souverix.cli.editing import add_edit, add_label
 from souverix.cli.output.table import Minor, Wide
 from souverix.cli.output.times import format_time
+from souverix.cli.renewal import renew
 from souverix.cli.requests import fill, send
 from souverix.cli.resources import Resource
 from souverix.cli.results import Columns, labels, present, scoped_id, show_table
@@ -150,6 +151,21 @@ def _proof(reply: access_pb2.WhoAmIResponse) -> str:
         proof = f"token issued by {reply.token_issuer}, accepted in domain {reply.issued_by}"
     has_end = reply.HasField("expire_time")
     return f", {proof}" + (f", valid until {format_time(reply.expire_time)}" if has_end else "")
+
+
+@group.command("renew")
+def renew_certificate(session: Session) -> None:
+    """Renew your certificate now, for example before you are away for some days.
+
+    Every command does this by itself once a third of the certificate's lifetime is over. Before that, the controller
+    refuses.
+
+    \b
+    souverixctl auth renew
+    """
+    own = renew(session.context)
+    until = f"{own.leaf.not_valid_after_utc:%Y-%m-%d %H:%M} UTC"
+    session.output.line(f"the certificate of {own.identity.principal} is valid until {until}")
 
 
 @group.command("can-i")

@@ -1,0 +1,158 @@
+"""`souverixctl` renews its user's certificate at a real controller, over TLS."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from controller.features.access.command_line import issue_command
+from controller.scheduling.steady_clock import utc_now
+from souverix.cli.renewal import STAMP_FILE, renew, renew_if_due
+from souverix.client import Client, Context, Refused
+from souverix.trust.authority import new_request
+from souverix.trust.certificates import fingerprint
+from souverix.trust.files import (
+    Credentials,
+    TrustFiles,
+    read_authority,
+    write_identity,
+    write_roots,
+)
+from souverix.trust.identity import Kind
+from souverix.trust.keys import new_tls_key, to_pem
+from souverix.trust.renewal import sign
+from souverix.v1 import access_pb2, enrollment_pb2, options_pb2, revocation_pb2
+from tests.unit.controller.enrolling import DOMAIN, Enrolling, enrolling, laid_out
+
+pytestmark = pytest.mark.usefixtures("outside")
+
+
+@pytest.fixture
+async def zone(tmp_path: Path) -> AsyncIterator[Enrolling]:
+    async with enrolling(laid_out(tmp_path / "federation")) as running:
+        spec = access_pb2.RoleBindingSpec(role=options_pb2.ROLE_VIEWER, members=["user:alice"])
+        await running.stub.CreateRoleBinding(
+            access_pb2.CreateRoleBindingRequest(domain=DOMAIN, binding_id="alice", spec=spec)
+        )
+        yield running
+
+
+class Person:
+    """Somebody whose certificate was issued `age` of its lifetime ago."""
+
+    def __init__(self, zone: Enrolling, age: float, name: str = "alice") -> None:
+        self.directory = zone.federation.directory / f"{name}-{age}"
+        self.directory.mkdir()
+        now, key = utc_now(), new_tls_key()
+        authority = read_authority(zone.federation.certificates.authority(DOMAIN), None, now)
+        # Its lifetime begins a little before it is issued, as that of the authority does.
+        life = (
+            timedelta(minutes=5) / age - timedelta(minutes=5)
+            if age < 1
+            else timedelta(microseconds=1)
+        )
+        leaf = authority.issue(key.public_key(), Kind.USER, name, now, life=life)
+        write_roots(self.directory, authority.certificates[-1:])
+        write_identity(self.directory, to_pem(key), (leaf, *authority.intermediates))
+        self.first = self.credentials
+        self.context = Context(server=zone.federation.address(DOMAIN), tls=str(self.directory))
+        self.notes: list[str] = []
+
+    @property
+    def credentials(self) -> Credentials:
+        return TrustFiles.in_directory(self.directory).read()
+
+    async def runs(self) -> None:
+        await asyncio.to_thread(renew_if_due, self.context, self.notes.append)
+
+    def whoami(self) -> str:
+        with Client(self.context) as client:
+            return client.call(access_pb2.WhoAmIRequest()).principal
+
+
+async def test_runs_at_the_same_time_renew_once_for_a_new_key_and_the_same_lifetime(
+    zone: Enrolling,
+) -> None:
+    alice = Person(zone, 0.5)
+    await asyncio.gather(*(alice.runs() for _ in range(4)))
+
+    old, new = alice.first.leaf, alice.credentials.leaf
+    assert new.public_key() != old.public_key()
+    assert timedelta() <= new.not_valid_after_utc - old.not_valid_after_utc < timedelta(minutes=2)
+    [record] = zone.audited("certificate.renewed")
+    assert (record.principal, record.details["fingerprint"]) == ("user:alice", fingerprint(new))
+    assert await asyncio.to_thread(alice.whoami) == "user:alice"
+    assert not alice.notes
+
+
+async def test_a_young_certificate_is_not_renewed(zone: Enrolling) -> None:
+    alice = Person(zone, 0.01)
+    await alice.runs()
+    assert alice.credentials == alice.first
+    with pytest.raises(Refused) as refused:
+        await asyncio.to_thread(renew, alice.context)
+    assert refused.value.reason == "RENEWAL_TOO_EARLY"
+
+
+async def test_who_has_no_role_is_refused_told_and_not_delayed_again(zone: Enrolling) -> None:
+    bob = Person(zone, 0.7, "bob")
+    await bob.runs()
+    await bob.runs()
+    assert bob.credentials == bob.first
+    [note] = bob.notes
+    assert "was not renewed" in note
+    assert "no role" in note
+
+
+async def test_a_revocation_stops_renewals_and_reaches_the_renewed_certificate(
+    zone: Enrolling,
+) -> None:
+    alice = Person(zone, 0.5)
+    await alice.runs()
+    spec = revocation_pb2.RevocationSpec(fingerprint=fingerprint(alice.first.leaf), reason="stolen")
+    await zone.stub.CreateRevocation(
+        revocation_pb2.CreateRevocationRequest(domain=DOMAIN, spec=spec)
+    )
+    with pytest.raises(Refused) as refused:
+        await asyncio.to_thread(renew, alice.context)
+    assert refused.value.reason == "CERTIFICATE_REVOKED"
+
+
+async def test_a_renewal_needs_the_key_of_the_certificate(zone: Enrolling) -> None:
+    alice, key = Person(zone, 0.5), new_tls_key()
+    request = new_request(key)
+    call = enrollment_pb2.RenewUserCertificateRequest(
+        request=request, signature=sign(key, b"", request)
+    )
+    with Client(alice.context) as client, pytest.raises(Refused) as refused:
+        await asyncio.to_thread(client.call, call)
+    assert refused.value.reason == "RENEWAL_PROOF_WRONG"
+
+
+async def test_a_directory_that_cannot_be_written_is_told_of_in_time(zone: Enrolling) -> None:
+    early, late = Person(zone, 0.4), Person(zone, 0.7)
+    for person in (early, late):
+        (person.directory / STAMP_FILE).mkdir()  # Modes do not stop root.
+        await person.runs()
+    assert not early.notes
+    assert "cannot be written" in late.notes[0]
+    assert not zone.audited("certificate.renewed")
+
+
+async def test_who_was_away_too_long_is_told_the_way_and_the_host_can_help(zone: Enrolling) -> None:
+    alice = Person(zone, 1.0)
+    await alice.runs()
+    assert "create token --user alice" in alice.notes[0]
+
+    config = str(zone.federation.config_path(DOMAIN))
+    ran = CliRunner().invoke(
+        issue_command, ["alice", "--config", config, "--out", str(alice.directory)]
+    )
+
+    assert ran.exit_code == 0, ran.output
+    assert await asyncio.to_thread(alice.whoami) == "user:alice"
