@@ -37,8 +37,9 @@ class SigningKeys:
     ) -> None:
         self.store = store
         self._path = path
-        #: The keys in the operator's files, the next one first.
-        self._offered: list[Ed25519Signer] = []
+        #: The keys in the operator's files.
+        self._named: Ed25519Signer | None = None
+        self._beside: Ed25519Signer | None = None
         if store.shared.signing_keys:
             first = store.shared.signing_keys[-1]
         elif first is None:
@@ -67,14 +68,17 @@ class SigningKeys:
         """Reads the operator's files again. Raises `OSError`, `KeyUnreadable`."""
         if self._path is not None:
             paths = (self._path.with_name(f"{self._path.name}.next"), self._path)
-            self._offered = [Ed25519Signer.load(path) for path in paths if path.exists()]
+            self._beside, self._named = (
+                Ed25519Signer.load(path) if path.exists() else None for path in paths
+            )
 
     def offered(self, state: State, controller: str) -> Ed25519Signer | None:
         """Returns a key in the operator's files that was never in force, or None."""
         shared, keys = self.store.shared, state.keys
         if shared.version and not keys.knows(controller, self.key_id):
             return None  # The log is not complete, and a file may hold a key that was replaced long ago.
-        for key in self._offered:
+        # Beside stored keys, the named one is the first, or is granted after a theft: no stolen key may lead to it.
+        for key in filter(None, (self._beside, None if shared.version else self._named)):
             used = keys.knows(controller, key.key_id) or keys.has_ended(controller, key.key_id)
             if not (used or key.key_id == self.key_id or shared.has_signed_with(key)):
                 return key
@@ -85,7 +89,7 @@ class SigningKeys:
         if not blocked_reason(state, origin, domain, self.key_id):
             return
         shared = self.store.shared
-        for key in (shared.next_signing_key, *shared.signing_keys[::-1], *self._offered):
+        for key in (shared.next_signing_key, *shared.signing_keys[::-1], self._beside, self._named):
             if (
                 key is not None
                 and state.keys.knows(origin.controller, key.key_id)

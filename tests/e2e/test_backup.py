@@ -113,6 +113,7 @@ def test_a_lost_controller_is_restored_on_an_empty_host(
     zone_ctl("create", "payload", str(payload))
     with Clients(federation.address(ROOT)) as root, Clients(federation.address(ZONE)) as zone:
         with Writer(zone) as writer:
+            zone_ctl("federation", "rotate-key")
             before = len(writer.acknowledged)
             zone_ctl("backup", "create", "--out", str(backups))
             wait_until(lambda: len(writer.acknowledged) > before + 20, "writes after the backup")

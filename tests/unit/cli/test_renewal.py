@@ -114,9 +114,10 @@ async def test_a_revocation_stops_renewals_and_reaches_the_renewed_certificate(
 ) -> None:
     alice = Person(zone, 0.5)
     await alice.runs()
-    spec = revocation_pb2.RevocationSpec(fingerprint=fingerprint(alice.first.leaf), reason="stolen")
-    await zone.stub.CreateRevocation(
-        revocation_pb2.CreateRevocationRequest(domain=DOMAIN, spec=spec)
+    await zone.stub.RevokeCertificate(
+        revocation_pb2.RevokeCertificateRequest(
+            fingerprint=fingerprint(alice.first.leaf), reason="stolen"
+        )
     )
     with pytest.raises(Refused) as refused:
         await asyncio.to_thread(renew, alice.context)

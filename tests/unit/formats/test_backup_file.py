@@ -101,7 +101,7 @@ def test_an_encrypted_backup_opens_with_its_keys_only() -> None:
 
 
 @pytest.mark.usefixtures("outside")
-@pytest.mark.skipif(shutil.which("age") is None, reason="age is not installed")
+@pytest.mark.skipif(shutil.which("age") is None, reason="needs the program age")
 def test_the_program_age_opens_our_backups_and_we_open_its_files(tmp_path: Path) -> None:
     def run(*command: str | Path, data: bytes = b"") -> bytes:
         return subprocess.run(command, input=data, check=True, capture_output=True).stdout

@@ -106,8 +106,17 @@ def test_a_controller_that_lost_its_log_does_not_return_to_the_key_in_its_settin
     path: Path,
 ) -> None:
     KeyStore(path.parent).begin(Ed25519Signer.generate(), {})
+    Ed25519Signer.generate().save(path.with_name("key.pem.next"))
     empty = MemoryController("region-a-control", "region-a", Ed25519Signer.generate())
     assert started(path).offered(empty.state, empty.name) is None
+
+
+def test_a_stored_key_does_not_lead_to_one_that_is_to_be_granted(
+    path: Path, region: MemoryController
+) -> None:
+    KeyStore(path.parent).begin(region.signer, {})
+    path.write_bytes(Ed25519Signer.generate().pem)
+    assert started(path).offered(region.state, region.name) is None
 
 
 def test_a_file_that_holds_no_key_is_no_key(path: Path) -> None:

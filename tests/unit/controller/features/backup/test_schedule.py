@@ -16,7 +16,9 @@ from controller.features.backup.making import BackupMaker, BackupSources
 from controller.features.backup.schedule import BackupSchedule
 from controller.replica.blobs import BlobStore
 from controller.scheduling.tasks import cancel_and_wait
+from souverix.formats.backup.keys import new_key
 from souverix.payloads.files import PayloadStore
+from tests.clock import Clock
 from tests.unit.controller.replica.compacting import Compacting, master
 from tools.lab.waiting import until
 
@@ -103,3 +105,23 @@ async def test_no_failure_of_a_backup_ends_the_controller(
         raise ValueError("unforeseen")
 
     assert "unforeseen" in await attempt(master, directory, fail)
+
+
+async def test_new_keys_are_backed_up_long_before_the_next_backup_is_due(
+    master: Compacting, directory: Path, clock: Clock
+) -> None:
+    replica = master.replica
+    settings = BackupSection(str(directory), encrypt_to=new_key()[1])
+    replica.config = replace(replica.config, backup=settings)
+    stores = BlobStore(directory.parent / "values"), PayloadStore(directory.parent / "payloads", 0)
+    scheduled = BackupSchedule(replica, lambda: BackupMaker(BackupSources(replica, *stores, None)))
+    task = asyncio.create_task(scheduled.run())
+    try:
+        await until(lambda: scheduled.status and scheduled.status.newest_s, "the first backup")
+        await clock.advance(seconds=2 * schedule.KEYS_SETTLE_S)
+        assert len(list(directory.glob("*.tar.age"))) == 1
+        await replica.keys.share(replica.journal(), {"entry": b"1"})
+        await clock.advance(seconds=schedule.KEYS_SETTLE_S)
+        await until(lambda: len(list(directory.glob("*.tar.age"))) == 2, "another backup")
+    finally:
+        await cancel_and_wait(task)
