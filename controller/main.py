@@ -235,11 +235,6 @@ for deferred in (
         " name of its DOMAIN.",
     ),
     DeferredCommand(
-        "issue-certificate",
-        "controller.features.access.command_line:issue_command",
-        "Issue a certificate for the user NAME with this controller's authority, on its host.",
-    ),
-    DeferredCommand(
         "restore",
         "controller.features.backup.command_line:restore_command",
         "Restore a backup that `souverixctl backup create` or the schedule made.",

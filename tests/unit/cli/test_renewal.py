@@ -8,9 +8,7 @@ from datetime import timedelta
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner
 
-from controller.features.access.command_line import issue_command
 from controller.scheduling.steady_clock import utc_now
 from souverix.cli.renewal import STAMP_FILE, renew, renew_if_due
 from souverix.client import Client, Context, Refused
@@ -145,15 +143,8 @@ async def test_a_directory_that_cannot_be_written_is_told_of_in_time(zone: Enrol
     assert not zone.audited("certificate.renewed")
 
 
-async def test_who_was_away_too_long_is_told_the_way_and_the_host_can_help(zone: Enrolling) -> None:
+async def test_who_was_away_too_long_is_told_the_way(zone: Enrolling) -> None:
     alice = Person(zone, 1.0)
     await alice.runs()
     assert "create token --user alice" in alice.notes[0]
-
-    config = str(zone.federation.config_path(DOMAIN))
-    ran = CliRunner().invoke(
-        issue_command, ["alice", "--config", config, "--out", str(alice.directory)]
-    )
-
-    assert ran.exit_code == 0, ran.output
-    assert await asyncio.to_thread(alice.whoami) == "user:alice"
+    assert alice.credentials == alice.first

@@ -48,7 +48,7 @@ def earlier(directory: Path, year: int) -> Path:
 
 
 def backups(directory: Path) -> list[Path]:
-    return list(directory.glob("*.tar"))
+    return [*directory.glob("*.tar"), *directory.glob("*.tar.age")]
 
 
 async def attempt(
@@ -119,9 +119,9 @@ async def test_new_keys_are_backed_up_long_before_the_next_backup_is_due(
     try:
         await until(lambda: scheduled.status and scheduled.status.newest_s, "the first backup")
         await clock.advance(seconds=2 * schedule.KEYS_SETTLE_S)
-        assert len(list(directory.glob("*.tar.age"))) == 1
+        assert len(backups(directory)) == 1
         await replica.keys.share(replica.journal(), {"entry": b"1"})
         await clock.advance(seconds=schedule.KEYS_SETTLE_S)
-        await until(lambda: len(list(directory.glob("*.tar.age"))) == 2, "another backup")
+        await until(lambda: len(backups(directory)) == 2, "another backup")
     finally:
         await cancel_and_wait(task)
