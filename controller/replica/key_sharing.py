@@ -54,7 +54,7 @@ class KeySharing:
         self._signer = signer
         self._state = state
         self._domain = identity.domain
-        self._origin = lambda: Origin(identity.id, incarnation())
+        self._origin: Callable[[], Origin] = lambda: Origin(identity.id, incarnation())
         self._lock = asyncio.Lock()
         #: The record as this replica saw it last, and the version in it; 0 if it cannot be read.
         self._record, self._record_version = b"", 0

@@ -114,7 +114,7 @@ def test_a_controllers_unit_protects_its_keys_and_settings(tmp_path: Path) -> No
     assert config.authority is not None
     assert config.tls is not None
     assert config.trust.signing_key is not None
-    named = (config.trust.signing_key.parent, config.authority.directory, config.tls.directory)
+    named = (str(config.trust.signing_key.parent), config.authority.directory, config.tls.directory)
     for read in map(Path, named):
         ran = write_in_sandbox(CONTROLLER, tmp_path / "machine", read)
         assert "Read-only file system" in ran.stderr
