@@ -125,18 +125,6 @@ def run(path: Path, etcd_binary: str | None, abandon_log: str | None, log_level:
 
 @main.command()
 @click.option("--config", "path", type=click.Path(path_type=Path), required=True)
-def check(path: Path) -> None:
-    """Read a configuration file and say what is wrong with it."""
-    try:
-        config = load_config(path)
-    except ConfigError as error:
-        click.echo(f"souverix-controller: {error}", err=True)
-        sys.exit(EXIT_CONFIG)
-    click.echo(f"{path}: controller {config.controller.id} of domain {config.controller.domain}")
-
-
-@main.command()
-@click.option("--config", "path", type=click.Path(path_type=Path), required=True)
 @click.option(
     "--liveness",
     is_flag=True,
@@ -233,6 +221,21 @@ for deferred in (
         "controller.setup:setup_command",
         "Make the keys, certificates and settings of a new controller, in a new directory with the"
         " name of its DOMAIN.",
+    ),
+    DeferredCommand(
+        "check",
+        "controller.diagnosis.commands:check_command",
+        "Load the settings and their files as a start would, and say what is wrong.",
+    ),
+    DeferredCommand(
+        "doctor",
+        "controller.diagnosis.commands:doctor_command",
+        "Test this replica and the path to its parent, and name the first thing that is wrong, with its cure.",
+    ),
+    DeferredCommand(
+        "support-bundle",
+        "controller.diagnosis.commands:bundle_command",
+        "Write settings, status, the result of `doctor`, logs and versions to one file, without secrets.",
     ),
     DeferredCommand(
         "restore",

@@ -9,6 +9,7 @@ from controller.features.supply.sbom import read_sbom
 PACKAGES = ("controller", "souverix.cli", "souverix.fleetsim", "souverix.node")
 LIBRARIES = (
     "cryptography.hazmat.backends.openssl",
+    "_strptime",
     "difflib",
     "encodings.idna",
     "encodings.utf_16_be",

@@ -29,6 +29,11 @@ GRANTING_ASPECTS = frozenset({ROLE_BINDING.aspect, AUTHORITY, GENESIS})
 #: Maximum length of a domain id, in characters. Longer input is truncated to this in messages.
 MAX_ID_LENGTH = 63
 
+#: What a controller's own certificate may call at its replicas, for `doctor`. Who has that key also has the log.
+OWN_METHODS = frozenset(
+    f"/souverix.v1.ControllerService/{name}" for name in ("GetStatus", "ListPeers")
+)
+
 #: Tells whether a caller may read the data of a domain.
 DomainVisibility = Callable[[str], bool]
 
@@ -74,6 +79,9 @@ class Authorizer:
             message = f"the contract names no role for {method.lstrip('/')}: nobody may call it"
             raise _denied(method, caller.principal, message)
         if caller.principal.partition(":")[0] in rule.machines:
+            return
+        own = (f"controller:{self._state.controller}", self._own_domain)
+        if method in OWN_METHODS and (caller.principal, caller.issued_by) == own:
             return
         if rule.machines and rule.role is Role.ANYBODY:
             if caller.issued_by:

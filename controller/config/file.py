@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from dataclasses import fields
+from dataclasses import asdict, fields
 from pathlib import Path
 
 from controller.config.downstream import DomainDownstreamSection
@@ -14,7 +14,7 @@ from controller.config.sections import (
     DomainLifecycleSection,
 )
 from souverix.formats.backup.keys import parse_recipient
-from souverix.settings.addresses import host_of, is_loopback, is_private_url
+from souverix.settings.addresses import host_of, is_loopback, is_private_url, shared_ports
 from souverix.settings.declaration import from_table
 from souverix.settings.toml_file import read_toml
 from souverix.trust.errors import KeyUnreadable
@@ -94,6 +94,19 @@ def problems(config: ControllerConfig) -> Iterator[str]:
     yield from _listener_problems(config)
 
 
+def listeners_of(config: ControllerConfig) -> dict[str, str]:
+    """Returns the addresses on which a replica listens, by their settings."""
+    addresses = {
+        **{
+            f"listen.{name}": each
+            for name, each in asdict(config.listen).items()
+            if "address" in name
+        },
+        "telemetry.prometheus_address": config.telemetry.prometheus_address,
+    }
+    return {setting: address for setting, address in addresses.items() if address}
+
+
 def _repeated(
     section_path: str, name: str, sections: Iterable[object], taken: dict[str, str] | None = None
 ) -> Iterator[str]:
@@ -135,8 +148,7 @@ def _listener_problems(config: ControllerConfig) -> Iterator[str]:
         yield "access.oidc.issuer is no URL https://…, where keys are fetched: correct it, or set access.oidc.jwks"
     if listen.people_address and config.tls is None:
         yield "listen.people_address accepts tokens only over TLS: add [tls]"
-    if listen.people_address == listen.address:
-        yield "listen.people_address is the same as listen.address, which requires certificates"
+    yield from shared_ports(listeners_of(config))
     for name, address in (
         ("listen.address", listen.address),
         ("listen.people_address", listen.people_address),

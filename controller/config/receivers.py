@@ -11,7 +11,9 @@ from federation.events.identifiers import is_valid_id
 from souverix.settings.addresses import Address, is_safe_url
 from souverix.settings.declaration import Rule, at_least, one_of
 
-Id = Annotated[str, Rule("an id: lower-case letters, digits and '-', at most 63", is_valid_id)]
+Id = Annotated[
+    str, Rule("an id: lower-case letters, digits and '-', at most 63", is_valid_id, is_public=True)
+]
 KindName = Annotated[str, one_of(*KIND_NAMES.values())]
 
 #: Severities of attention items by their names in the file.

@@ -34,7 +34,12 @@ from souverix.trust.renewal import MAX_RECOVERY
 from souverix.trust.tokens import TokenRules
 
 PublicKey = Annotated[
-    str, Rule("64 hexadecimal digits: an Ed25519 key", re.compile("[0-9a-fA-F]{64}").fullmatch)
+    str,
+    Rule(
+        "64 hexadecimal digits: an Ed25519 key",
+        re.compile("[0-9a-fA-F]{64}").fullmatch,
+        is_public=True,
+    ),
 ]
 Filled = Annotated[str, Rule("text that is not empty", bool)]
 
@@ -361,7 +366,11 @@ class AccessSection:
     mode: Annotated[str, one_of("enforce", "off")] = ""
     #: Principals that are fleet-admin at this controller. Somebody must grant the first roles.
     admins: tuple[
-        Annotated[str, Rule("a principal such as user:alice or oidc:alice@corp", is_member)], ...
+        Annotated[
+            str,
+            Rule("a principal such as user:alice or oidc:alice@corp", is_member, is_public=True),
+        ],
+        ...,
     ] = ()
     #: Without this section, no provider's tokens are accepted.
     oidc: OidcSection | None = None

@@ -71,6 +71,17 @@ _TRUST_DOMAIN = "embedded.internal"
 _log = logging.getLogger(__name__)
 
 
+def find_etcd(binary: str) -> str:
+    """Return the path of the program. Raises LogRefused if it does not exist."""
+    program = shutil.which(binary)
+    if program is None:
+        raise LogRefused(
+            f"etcd not found as {binary!r}; install etcd, name its path, give the endpoints "
+            "of a running etcd, or use the SQLite log"
+        )
+    return program
+
+
 class EmbeddedEtcd:
     """A supervised local etcd with its data in `directory`."""
 
@@ -107,12 +118,7 @@ class EmbeddedEtcd:
         Call this in the main thread: the kernel treats the end of the starting thread as the end of the parent. Raises
         LogRefused if the program does not exist, LogUnavailable if it does not start.
         """
-        program = shutil.which(self._binary)
-        if program is None:
-            raise LogRefused(
-                f"etcd not found as {self._binary!r}; install etcd, name its path, give the endpoints "
-                "of a running etcd, or use the SQLite log"
-            )
+        program = find_etcd(self._binary)
         if refusal := refusal_at(self._directory.parent):
             raise LogUnavailable(f"embedded etcd cannot run in {self._directory}; {refusal}")
         self._directory.mkdir(parents=True, exist_ok=True, mode=0o700)

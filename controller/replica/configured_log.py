@@ -11,8 +11,9 @@ from pathlib import Path
 from controller.config.sections import ConfigError, ControllerConfig
 from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.eventlog.archive.directory import ArchiveDirectory
-from controller.eventlog.embedded_etcd import EmbeddedEtcd
+from controller.eventlog.embedded_etcd import EmbeddedEtcd, find_etcd
 from controller.eventlog.etcd.access import Access, Password, TlsFiles
+from controller.eventlog.etcd_layout import as_log_errors
 from controller.eventlog.etcd_log import EtcdLog
 from controller.eventlog.port import StoredLog
 from controller.eventlog.sqlite_log import SqliteLog
@@ -45,6 +46,29 @@ async def open_log(config: ControllerConfig) -> AsyncIterator[ArchivedLog]:
         max_gib = config.history.max_gib
         limit_bytes = int(max_gib * 1024**3) if max_gib is not None else None
         yield ArchivedLog(log, ArchiveDirectory(config.archive_directory), limit_bytes)
+
+
+def check_log_settings(config: ControllerConfig) -> None:
+    """Loads what opening the log needs, and opens nothing. Raises `ConfigError`, `LogRefused`."""
+    if config.log.kind == "sqlite":
+        return
+    if not config.log.endpoints:
+        find_etcd(config.log.etcd_binary)
+        return
+    access = _access(config)
+    with as_log_errors():
+        access.addresses()
+        if access.tls is not None:
+            access.tls.read()
+
+
+async def reach_log(config: ControllerConfig) -> None:
+    """Reads from the etcd at `log.endpoints`. Raises `ConfigError`, `LogError`."""
+    log = EtcdLog(_access(config), config.log.prefix)
+    try:
+        await log.exists()
+    finally:
+        await log.close()
 
 
 def _make_private(directory: Path) -> None:

@@ -65,6 +65,11 @@ SECTIONS = {
             "Choose and change contexts: controllers, and your credentials for them.",
         ),
         "console": ("commands.console:console", "Show the fleet in a browser."),
+        "doctor": ("commands.diagnosis:doctor", "Find out why a controller cannot be used."),
+        "support-bundle": (
+            "commands.diagnosis:support_bundle",
+            "Write a file for helpers, without secrets.",
+        ),
         "completion": (
             "commands.shell_completion:completion",
             "Print the completion script of a shell.",

@@ -7,13 +7,15 @@ import threading
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from pathlib import Path
 
 import grpc
 
 from souverix.client.contexts import DEFAULT_TIMEOUT_S, Context
-from souverix.dial.attempts import DENIED_BY_PROXY, NO_TLS
+from souverix.dial.attempts import BY_THIS_CLOCK, DENIED_BY_PROXY, NO_TLS
 from souverix.dial.dialer import Connection, Dialer, Unreachable
+from souverix.dial.validity import OUR_CERTIFICATE
 
 # A page of 1000 nodes with their inventories is a few MiB.
 MAX_REPLY_BYTES = 32 * 1024 * 1024
@@ -33,6 +35,7 @@ _OPTIONS = (
 class _Tls:
     credentials: grpc.ChannelCredentials
     server_name: str | None
+    chain_pem: bytes | None = field(repr=False)
 
     def channel_credentials(self) -> grpc.ChannelCredentials:
         return self.credentials
@@ -46,7 +49,11 @@ class Connections:
 
     def __init__(self, context: Context, is_blocking: bool) -> None:
         credentials = context.credentials()
-        self._tls = None if credentials is None else _Tls(credentials, context.server_name or None)
+        self._tls = None
+        if credentials is not None:
+            chain = context.tls_files()[0]
+            chain_pem = Path(chain).read_bytes() if chain else None
+            self._tls = _Tls(credentials, context.server_name or None, chain_pem)
         self._addresses = context.addresses()
         #: The address that was connected last; before that, the first.
         self.address = self._addresses[0]
@@ -105,6 +112,10 @@ class Connections:
         """
         if any(cause.startswith(DENIED_BY_PROXY) for cause in failure.causes.values()):
             return "correct https_proxy or the proxy's rules; no_proxy names the hosts that need no proxy"
+        if any(cause.startswith(OUR_CERTIFICATE) for cause in failure.causes.values()):
+            return "if this host's clock is right, ask an administrator for a new certificate"
+        if any(cause.endswith(BY_THIS_CLOCK) for cause in failure.causes.values()):
+            return "if this host's clock is right, the controller needs a new certificate"
         try:
             async with Dialer(is_blocking=self._is_blocking) as dialer:
                 timeout_s = PROBE_TIMEOUT_S + 2 * took_s
@@ -116,9 +127,8 @@ class Connections:
             return ""
         if self._tls:
             return (
-                f"{route} uses TLS, but one side may not accept the other's certificate: `souverixctl pki inspect DIR`"
-                " shows whether your certificate is valid and which roots you trust; if the controller has another"
-                " name than the address, give `server_name`"
+                f"{route} uses TLS, but one side may not accept the other's certificate: `souverixctl doctor`"
+                " finds out which; if the controller has another name than the address, give `server_name`"
             )
         return (
             f"{route} uses TLS: prove your identity with `tls`, or with `token_file` and `ca` at the controller's"

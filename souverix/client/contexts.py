@@ -109,8 +109,8 @@ class Context:
                 )
         return list(dict.fromkeys(addresses))
 
-    def credentials(self) -> grpc.ChannelCredentials | None:
-        """Reads the TLS files. Returns None without TLS. Raises BadInput."""
+    def tls_files(self) -> tuple[str, str, str]:
+        """Returns the paths of certificate chain, key and roots; empty for those that there are not. Raises BadInput."""
         cert, key, ca = self.cert, self.key, self.ca
         if self.tls:
             if cert or key or ca:
@@ -120,6 +120,11 @@ class Context:
                 )
             cert = key = os.path.join(self.tls, "identity.pem")
             ca = os.path.join(self.tls, "roots.pem")
+        return cert, key, ca
+
+    def credentials(self) -> grpc.ChannelCredentials | None:
+        """Reads the TLS files. Returns None without TLS. Raises BadInput."""
+        cert, key, ca = self.tls_files()
         if (self.token or self.token_file) and (cert or not ca):
             raise BadInput(
                 "a token needs TLS, and cannot be combined with a certificate",

@@ -12,6 +12,7 @@ import click
 
 from souverix.client import BadInput
 from souverix.console.settings import load_settings
+from souverix.diagnosis.service import Service, why_not_here
 from souverix.settings.options import option
 from souverix.trust.errors import TrustError
 from souverix.trust.transient_errors import is_transient
@@ -54,8 +55,20 @@ def run(path: Path) -> None:
 @main.command()
 @_config_option
 def check(path: Path) -> None:
-    """Read the settings and their files, and say what is wrong."""
-    _with_console(path, lambda shared: click.echo(f"{path}: {shared.settings.public_url}"))
+    """Load the settings and their files as a start would, and say what is wrong.
+
+    Run by root, it has the rights of the service's user.
+    """
+
+    def report(shared: Any) -> None:
+        listen, url = shared.settings.listen, shared.settings.public_url
+        if problem := why_not_here(listen):
+            click.echo(f"souverix-console: listen {listen} cannot be bound: {problem}", err=True)
+            sys.exit(EXIT_CONFIG)
+        click.echo(f"{path}: {url}, loaded as user {user}")
+
+    with Service.find("souverix-console.service", path, None).as_user() as user:
+        _with_console(path, report)
 
 
 def _with_console(

@@ -10,6 +10,7 @@ import ssl
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
+from datetime import UTC, datetime
 from typing import Any, Protocol, TypeVar
 
 import grpc
@@ -18,6 +19,7 @@ import grpc.aio
 from souverix.dial.limits import CHANNEL_OPTIONS, CONNECT_TIMEOUT_S
 from souverix.dial.proxies import ip_of, join, split
 from souverix.dial.routes import Route
+from souverix.dial.validity import why_not_valid
 
 T = TypeVar("T")
 
@@ -32,6 +34,15 @@ NO_TLS = "it does not use TLS"
 #: How a cause begins if a proxy refuses by its own rules, and has not tried the address.
 DENIED_BY_PROXY = ("the proxy refuses with status 403", "the proxy refuses with status 407")
 
+#: How a cause ends if the listener's certificate is not valid now.
+BY_THIS_CLOCK = "by this host's clock"
+
+#: How gRPC reports this.
+_NOT_VALID = re.compile(r"certificate (has expired|is not yet valid)")
+
+#: How gRPC reports that a listener has closed the connection, as one does that refuses our certificate.
+CLOSED = re.compile(r"Socket closed|reset by peer|Broken pipe|End of TCP stream|_ALERT_")
+
 #: How gRPC and `http.client` report the status with which a proxy refuses.
 _PROXY_STATUS = re.compile(r"(?:proxy returned response code|Tunnel connection failed:) (\d{3})")
 
@@ -45,6 +56,10 @@ class Tls(Protocol):
     @property
     def server_name(self) -> str | None:
         """The DNS name that the server must prove. None: the host of the configured address."""
+
+    @property
+    def chain_pem(self) -> bytes | None:
+        """The client's own certificates. None: it shows none."""
 
     def channel_credentials(self) -> grpc.ChannelCredentials:
         """Credentials for a new channel."""
@@ -101,6 +116,7 @@ class ChannelAttempt:
                 f"dns:///{route.target}", tls.channel_credentials(), list(chosen.items())
             )
         self._is_blocking = is_blocking
+        self._tls = tls
 
     def outcome(self, connect: bool = True) -> bool | None:
         """Implements `Attempt.outcome`. Without `connect`, a channel that has lost its connection makes no new one."""
@@ -118,7 +134,10 @@ class ChannelAttempt:
         try:
             await awaited(self.channel.unary_unary("/grpc.health.v1.Health/Check")(b"", timeout=1))
         except grpc.RpcError as error:
-            return _explained(str(error.details()).rpartition("last error: ")[2])
+            cause = _explained(str(error.details()).rpartition("last error: ")[2])
+            if self._tls is not None and CLOSED.search(cause):
+                return why_not_valid(self._tls.chain_pem or b"", datetime.now(UTC)) or cause
+            return cause
         return "the connection failed"
 
     async def close(self) -> None:
@@ -138,15 +157,19 @@ class CertificateAttempt:
 
     async def failure(self) -> str:
         """Implements `Attempt.failure`."""
-        error = self.certificate.exception()
-        if isinstance(error, ssl.SSLError) and error.reason in _NO_TLS:
-            return NO_TLS
-        if isinstance(error, ssl.SSLEOFError | ConnectionResetError):
-            return "it closed the connection; a relay does so while it reaches no controller"
-        return _explained(getattr(error, "strerror", None) or str(error))
+        return cause_of(self.certificate.exception())
 
     async def close(self) -> None:
         """Implements `Attempt.close`. The thread ends by its time limit."""
+
+
+def cause_of(error: BaseException | None) -> str:
+    """Returns, for people, why `connect` or a TLS handshake has failed."""
+    if isinstance(error, ssl.SSLError) and error.reason in _NO_TLS:
+        return NO_TLS
+    if isinstance(error, ssl.SSLEOFError | ConnectionResetError):
+        return "it closed the connection; a relay does so while it reaches no controller"
+    return _explained(getattr(error, "strerror", None) or str(error))
 
 
 async def awaited(value: Any) -> Any:
@@ -156,7 +179,7 @@ async def awaited(value: Any) -> Any:
 
 async def open_socket(route: Route) -> socket.socket:
     """Returns a TCP connection over a route, for bytes that others have encrypted. Raises `OSError`."""
-    connecting = _in_thread(lambda: _connect(route, CONNECT_TIMEOUT_S))
+    connecting = _in_thread(lambda: connect(route, CONNECT_TIMEOUT_S))
     try:
         return await asyncio.wrap_future(connecting)
     except asyncio.CancelledError:
@@ -169,8 +192,8 @@ def _close_unclaimed(connecting: Future[socket.socket]) -> None:
         connecting.result().close()
 
 
-def _connect(route: Route, timeout_s: float) -> socket.socket:
-    """Raises `OSError`."""
+def connect(route: Route, timeout_s: float) -> socket.socket:
+    """Returns a blocking TCP connection over a route. Raises `OSError`."""
     if route.proxy is None:
         return socket.create_connection(split(route.target), timeout_s)
     import http.client
@@ -193,7 +216,7 @@ def _fetch_certificate(route: Route, timeout_s: float) -> bytes:
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     context.set_alpn_protocols(["h2"])
-    with _connect(route, timeout_s) as plain, context.wrap_socket(plain) as secured:
+    with connect(route, timeout_s) as plain, context.wrap_socket(plain) as secured:
         found = secured.getpeercert(binary_form=True)
     if found is None:
         raise OSError("it shows no certificate")
@@ -201,6 +224,8 @@ def _fetch_certificate(route: Route, timeout_s: float) -> bytes:
 
 
 def _explained(cause: str) -> str:
+    if not_valid := _NOT_VALID.search(cause):
+        return f"its {not_valid[0]} {BY_THIS_CLOCK}"
     status = _PROXY_STATUS.search(cause)
     if status is None:
         return _GRPC_PREFIX.sub("", cause)

@@ -137,13 +137,17 @@ class Dialer:
         route, attempt = await self._race(addresses, tls is not None, start, tls, timeout_s)
         return Connection(attempt, route, self._history.handshake_s)
 
-    async def reopen(self, route: Route, tls: Tls | None) -> Connection:
+    async def reopen(
+        self, route: Route, tls: Tls | None, timeout_s: float = CONNECT_TIMEOUT_S
+    ) -> Connection:
         """Returns another connection to the listener of an earlier one. Raises `Unreachable`."""
         attempt = ChannelAttempt(route, tls, self._options, self._is_blocking)
         since_s = time.monotonic()
         try:
-            # gRPC ends the attempt in time.
             while (outcome := attempt.outcome()) is None:
+                if time.monotonic() > since_s + timeout_s:
+                    causes = {str(route): f"no answer within {timeout_s:g} s"}
+                    raise Unreachable(causes, timed_out=True)
                 await self._pause(since_s)
             if not outcome:
                 raise Unreachable({str(route): await attempt.failure()}, timed_out=False)

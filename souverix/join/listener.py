@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any, TypeVar
 
+import click
 import grpc
 import grpc.aio
 from cryptography import x509
@@ -21,8 +23,9 @@ from google.protobuf.message import Message
 from google.rpc import error_details_pb2, status_pb2
 
 from souverix.agent.v1 import join_pb2, join_pb2_grpc
+from souverix.dial.attempts import CLOSED
 from souverix.dial.dialer import Dialer, Unreachable
-from souverix.dial.routes import Route
+from souverix.dial.routes import MAX_TARGETS, Route
 from souverix.join.errors import JoinRefused, JoinUnavailable
 from souverix.trust.certificates import (
     dns_names_of,
@@ -38,6 +41,11 @@ from souverix.trust.keys import TlsKey
 
 RETRY_S = 2.0
 """Pause, in seconds, between two rounds through the addresses if none answers."""
+
+SILENCE_NOTE_S = 5.0
+"""After so many seconds without an answer, the person who waits is told."""
+
+_WRONG_PORT = "it is no listener for enrollment: give the controller's listen.enrollment_address"
 
 CALL_TIMEOUT_S = 120.0
 """Time limit for one call: a commit at the controller, over a slow link."""
@@ -185,7 +193,9 @@ async def _stub(route: Route, tls: ClientTls) -> Any:
     try:
         connection = await Dialer(OPTIONS).reopen(route, tls)
     except Unreachable as error:
-        raise JoinUnavailable(str(error)) from error
+        # It has just shown its certificate, so it closes the connection because we show none.
+        advice = f"; if it stays so, it requires a certificate, and {_WRONG_PORT}"
+        raise JoinUnavailable(f"{error}{advice if CLOSED.search(str(error)) else ''}") from error
     async with connection:
         yield join_pb2_grpc.JoinServiceStub(connection.channel)
 
@@ -198,6 +208,8 @@ async def answer_of(route: Route, method: Any, request: Message) -> Any:
         text = f"{route}: {refusal_text(error)}"
         if error.code() in _RETRYABLE_CODES:
             raise JoinUnavailable(text) from error
+        if isinstance(request, join_pb2.GetTrustAnchorsRequest):
+            text += f"; {_WRONG_PORT}"
         raise JoinRefused(text) from error
 
 
@@ -214,11 +226,26 @@ def refusal_text(error: grpc.aio.AioRpcError) -> str:
 
 
 async def first_answer(deadline_s: float, call: Callable[[], Awaitable[T]]) -> T:
-    """Repeats a call until a controller answers. Raises JoinRefused, JoinUnavailable."""
+    """Repeats a call until a controller answers. Raises JoinRefused, JoinUnavailable.
+
+    Meanwhile, it says on standard error why none has answered, whenever the cause is a new one.
+    """
+    said: deque[str] = deque(maxlen=MAX_TARGETS)
+
+    def say(cause: str) -> None:
+        if cause not in said:
+            said.append(cause)
+            click.echo(f"{cause}; still trying", err=True)
+
+    silence = f"no answer within {SILENCE_NOTE_S:g} s: the link is slow, a firewall drops it, or the address is wrong"
     while True:
+        note = asyncio.get_running_loop().call_later(SILENCE_NOTE_S, say, silence)
         try:
             return await call()
-        except JoinUnavailable:
+        except JoinUnavailable as error:
             if time.monotonic() + RETRY_S > deadline_s:
                 raise
+            say(str(error))
+        finally:
+            note.cancel()
         await asyncio.sleep(RETRY_S)

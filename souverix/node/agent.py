@@ -26,6 +26,7 @@ from souverix.node.link.dialling import DialPlan
 from souverix.node.link.fences import fence_text
 from souverix.node.link.link import HANDSHAKE_TIMEOUT_S, Link
 from souverix.node.link.link_states import LinkState, Trigger
+from souverix.node.link.link_status import LinkStatus, LinkWatch
 from souverix.node.link.replay import Replay
 from souverix.node.link.visits import Renew, Visits, keep_pause
 from souverix.node.logs import EventLog
@@ -122,6 +123,7 @@ class Agent:
         self._ledger = Ledger(database, node)
         plan = plan or DialPlan(settings.controllers, chance)
         self._link = Link(plan, self._identity.fence, settings.heartbeat_s)
+        self._link_watch = LinkWatch(self._link, clock.monotonic_s())
         self._connection = Connection(
             self._link,
             self._apply,
@@ -179,6 +181,10 @@ class Agent:
         self._commands = Commands(self._ledger, workers, self._result_ready, telemetry)
         telemetry.gauge(BACKLOG, lambda: [(self._backlog.waiting,)])
         telemetry.gauge(LINKED, lambda: [(int(self._is_linked()),)])
+
+    def link_status(self) -> LinkStatus:
+        """How the link stands now."""
+        return self._link_watch.status(self._clock.monotonic_s())
 
     def _is_linked(self) -> bool:
         return self._link.state is LinkState.LINKED
@@ -252,6 +258,8 @@ class Agent:
         )
 
     def _apply(self, effect: effects.Effect) -> None:
+        if isinstance(effect, effects.LinkClosed):
+            self._link_watch.closed(effect, self._clock.monotonic_s())
         match effect:
             case effects.FrameAccepted():
                 self._handle_frame(effect.frame, effect.delay_s)

@@ -15,22 +15,26 @@ import click
 
 from souverix.node.errors import SettingsInvalid, StateDirUnusable, StateUnavailable, with_exit_code
 from souverix.node.link.joining import enroll_into, pinned_roots, recover_in
+from souverix.node.link.link_status import LinkStatus
 from souverix.node.logs import set_up_logs
 from souverix.node.process import run_node
 from souverix.node.relay.process import run_relay
 from souverix.node.settings import (
+    AGENT_REQUIRES,
     DEFAULT_HEARTBEAT_S,
     DEFAULT_MAX_REPORT_AGE_S,
     DEFAULT_REPORT_INTERVAL_S,
     KINDS,
+    RELAY_REQUIRES,
     Settings,
     load_settings,
     split_addresses,
 )
-from souverix.node.status import lines, problem_in, read_status
+from souverix.node.status import lines, link_status, problem_in, read_status
 from souverix.node.storage.addresses import AddressBook
 from souverix.node.version import AGENT_VERSION
 from souverix.node.work.event_socket import DEFAULT_SOCKET, SEVERITIES, send_event
+from souverix.settings.commands import DeferredCommand, DeferringGroup
 from souverix.settings.options import combined, option
 from souverix.trust.files import IDENTITY_FILE, TrustFiles
 
@@ -167,7 +171,7 @@ _certificate_options = combined(
 )
 
 
-class Program(click.Group):
+class Program(DeferringGroup):
     """The program. If a command fails, it prints the cause in one line."""
 
     def invoke(self, ctx: click.Context) -> None:
@@ -193,6 +197,8 @@ def main() -> None:
       souverix-node run --node edge-7 --controller 127.0.0.1:7443 --state-dir /var/lib/souverix-node
     See what the agent knows, also while it runs:
       souverix-node status
+    Find out why it does not reach its controller:
+      souverix-node doctor
     Tell the agent about an event:
       souverix-node observe backup_failed "no space left" --program backup --severity error
     Carry many nodes to their controller over one stream:
@@ -212,7 +218,7 @@ def run(config: Path | None, log_level: str, **options: Any) -> None:
     Starts whether or not a controller answers. Of several addresses the one that answers as master is kept.
     """
     set_up_logs(log_level)
-    asyncio.run(run_node(load_settings(config, options, "controllers", "state_dir"), config))
+    asyncio.run(run_node(load_settings(config, options, *AGENT_REQUIRES), config))
 
 
 @main.command()
@@ -240,8 +246,7 @@ def relay(config: Path | None, log_level: str, **options: Any) -> None:
       souverix-node run --node edge-7 --controller 127.0.0.1:7600 --state-dir /var/lib/souverix-node
     """
     set_up_logs(log_level)
-    required = ("node", "listen", "controllers", "state_dir")
-    asyncio.run(run_relay(load_settings(config, options, *required, kind="relay")))
+    asyncio.run(run_relay(load_settings(config, options, *RELAY_REQUIRES, kind="relay")))
 
 
 @main.command()
@@ -255,8 +260,8 @@ def relay(config: Path | None, log_level: str, **options: Any) -> None:
 @option("--json", "For programs: one JSON list.", "as_json")
 @option(
     "--check",
-    "Only say whether the agent of this installation runs, and has reached its controller at least once. If not, the "
-    "exit code is 1.",
+    "Only say whether the agent of this installation runs, and is linked now or between two visits. If not, the exit "
+    "code is 1. For an updater (SOUVERIX_COMPONENT is set), it is enough that it was linked once.",
     "only_check",
 )
 @option(
@@ -267,13 +272,13 @@ def relay(config: Path | None, log_level: str, **options: Any) -> None:
     default=0.0,
 )
 def status(state_dir: Path, as_json: bool, only_check: bool, wait_s: float) -> None:
-    """Print what a state directory knows: node, fence, backlog, ledger, configuration."""
+    """Print what a state directory knows: node, link, fence, backlog, ledger, configuration."""
     if only_check:
         until_s = time.monotonic() + wait_s
-        while (problem := _problem_in(state_dir)) and time.monotonic() < until_s:
+        while not (found := _check(state_dir)).is_in_order and time.monotonic() < until_s:
             time.sleep(CHECK_PAUSE_S)
-        click.echo(problem or "in order")
-        sys.exit(bool(problem))
+        click.echo(found.message)
+        sys.exit(not found.is_in_order)
     nodes = read_status(state_dir)
     if as_json:
         click.echo(json.dumps(nodes, indent=2))
@@ -282,12 +287,19 @@ def status(state_dir: Path, as_json: bool, only_check: bool, wait_s: float) -> N
             click.echo("\n".join(lines(node)))
 
 
-def _problem_in(state_dir: Path) -> str:
-    """Returns why the agent is not in order, also if it has not begun yet."""
+def _check(state_dir: Path) -> LinkStatus:
+    """Returns whether the agent is in order, also if it has not begun yet."""
     try:
-        return problem_in(state_dir)
+        problem = problem_in(state_dir)
     except (StateDirUnusable, StateUnavailable) as error:
-        return str(error)
+        return LinkStatus(False, str(error))
+    if "SOUVERIX_COMPONENT" in os.environ:
+        # An outage must neither degrade the component nor prevent the way back (decision 65).
+        return LinkStatus(not problem, problem or "the agent runs, and has reached its controller")
+    link = link_status(state_dir)
+    if not link.is_in_order:
+        return link
+    return LinkStatus(not problem, problem or f"in order: {link.message}")
 
 
 @main.command()
@@ -423,6 +435,26 @@ def _token(text: str | None, file: Path | None) -> tuple[str, str]:
             return lines.readline(MAX_TOKEN_BYTES).strip(), lines.readline(MAX_TOKEN_BYTES).strip()
     except (OSError, UnicodeDecodeError) as error:
         raise SettingsInvalid(f"{file} cannot be read: {error}") from error
+
+
+for deferred in (
+    DeferredCommand(
+        "check",
+        "souverix.node.diagnosis.commands:check_command",
+        "Load the settings and their files as a start would, and say what is wrong.",
+    ),
+    DeferredCommand(
+        "doctor",
+        "souverix.node.diagnosis.commands:doctor_command",
+        "Go along the path to the controller, and name the first thing that is wrong, with its cure.",
+    ),
+    DeferredCommand(
+        "support-bundle",
+        "souverix.node.diagnosis.commands:bundle_command",
+        "Write settings, status, the result of `doctor`, logs and versions to one file, without secrets.",
+    ),
+):
+    main.add_command(deferred)
 
 
 if __name__ == "__main__":

@@ -6,7 +6,7 @@ import asyncio
 import os
 import signal
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -20,6 +20,7 @@ from souverix.node.link.certificates import AgentCertificate, certificate_of
 from souverix.node.link.connection import new_dialler
 from souverix.node.link.dialling import DialPlan
 from souverix.node.link.renewing import Renewer
+from souverix.node.link.status_socket import telling_status
 from souverix.node.link.uplink import Uplink
 from souverix.node.link.visits import Renew, keep_pause
 from souverix.node.logs import EventLog
@@ -37,6 +38,9 @@ from souverix.trust.identity import Kind
 from souverix.v1 import node_pb2, reconnect_pb2, replica_pb2
 
 CHANCE = SystemRandom().random
+
+#: The kinds of certificates with which an agent runs.
+AGENT_KINDS = (Kind.NODE, Kind.RELAY)
 
 
 class Stop(asyncio.Event):
@@ -59,15 +63,11 @@ async def run_node(settings: Settings, settings_file: Path | None = None) -> Non
     refused = asyncio.Event()
 
     async def run(state: StateDir, stop: Stop) -> None:
-        node, known = settings.node, state.nodes()
-        if not node:
-            if len(known) != 1:
-                raise SettingsInvalid("which node is this? Add --node ID, or node in the file")
-            [node] = known
+        node = node_of(settings, state.nodes())
         state.claim(node)
         certificate = None
         if settings.tls is not None:
-            certificate = certificate_of(settings.tls, node, (Kind.NODE, Kind.RELAY))
+            certificate = certificate_of(settings.tls, node, AGENT_KINDS)
         book = AddressBook(replace(settings, node=node))
         plan = DialPlan(book.controllers, CHANCE)
         telemetry = start_telemetry(settings.telemetry, node, state.path)
@@ -82,7 +82,7 @@ async def run_node(settings: Settings, settings_file: Path | None = None) -> Non
                 lambda advertised: book.learn(advertised, plan.route),
                 refused=refused.set,
             )
-            async with asyncio.TaskGroup() as tasks:
+            async with telling_status(state.path, agent.link_status), asyncio.TaskGroup() as tasks:
                 renew: Renew = keep_pause
                 if settings.components and not settings.updates_by_service and settings_file:
                     tasks.create_task(supervise_updater(settings_file, state.path, stop))
@@ -110,6 +110,13 @@ async def run_node(settings: Settings, settings_file: Path | None = None) -> Non
         await run_on(path, run)
     if is_ordered(path):
         await wipe(settings, stop_on_signals())
+
+
+def node_of(settings: Settings, known: Sequence[str]) -> str:
+    """The node that the settings name, or else the one that the state directory knows. Raises SettingsInvalid."""
+    if not settings.node and len(known) != 1:
+        raise SettingsInvalid("which node is this? Add --node ID, or node in the file")
+    return settings.node or known[0]
 
 
 async def run_on(path: Path, run: Callable[[StateDir, Stop], Awaitable[None]]) -> None:

@@ -15,7 +15,7 @@ from typing import Annotated, Any
 from souverix.node.errors import SettingsInvalid
 from souverix.node.updates.declaration import Components
 from souverix.payloads.link_limits import LinkLimits
-from souverix.settings.addresses import Address, host_of, is_loopback
+from souverix.settings.addresses import Address, host_of, is_loopback, shared_ports
 from souverix.settings.declaration import Rule, above_zero, from_table, max_entries, one_of
 from souverix.settings.toml_file import read_toml
 from souverix.telemetry.settings import TelemetrySettings
@@ -38,6 +38,10 @@ DEFAULT_REPORT_INTERVAL_S = 300.0
 #: Four reports a day cost little in the logs. If one is lost in a way that nobody notices, it matters for this time.
 DEFAULT_MAX_REPORT_AGE_S = 6 * 3600.0
 
+#: The settings without which an agent, and a relay, do not start.
+AGENT_REQUIRES = ("controllers", "state_dir")
+RELAY_REQUIRES = ("node", "listen", *AGENT_REQUIRES)
+
 _FEW = max_entries(64)
 
 _Id = Annotated[
@@ -45,12 +49,17 @@ _Id = Annotated[
     Rule(
         "1 to 63 lower-case letters, digits or '-', with no '-' at either end",
         re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?").fullmatch,
+        is_public=True,
     ),
 ]
 
 _Word = Annotated[
     str,
-    Rule("at most 128 printable characters", lambda word: len(word) <= 128 and word.isprintable()),
+    Rule(
+        "at most 128 printable characters",
+        lambda word: len(word) <= 128 and word.isprintable(),
+        is_public=True,
+    ),
 ]
 
 #: A node reports at least once a day.
@@ -226,6 +235,8 @@ def load_settings(
         raise SettingsInvalid(
             "enrollment_listen needs TLS, and the controller's enrollment listeners: add --tls and --enrollment"
         )
+    for problem in shared_ports(listeners_of(settings)):
+        raise SettingsInvalid(problem)
     for address in (*settings.controllers, *filter(None, [settings.listen])):
         if settings.tls is None and not is_loopback(host_of(address)):
             raise SettingsInvalid(
@@ -233,6 +244,16 @@ def load_settings(
                 "127.0.0.0/8, [::1] and localhost only; give it a certificate with --tls DIR"
             )
     return settings
+
+
+def listeners_of(settings: Settings) -> dict[str, str]:
+    """Returns the addresses on which the program listens, by their settings."""
+    addresses = {
+        "listen": settings.listen,
+        "enrollment_listen": settings.enrollment_listen,
+        "telemetry.prometheus_address": settings.telemetry.prometheus_address,
+    }
+    return {setting: address for setting, address in addresses.items() if address}
 
 
 def split_addresses(_context: object, _option: object, values: Sequence[str]) -> tuple[str, ...]:

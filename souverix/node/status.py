@@ -8,6 +8,8 @@ from pathlib import Path
 from souverix.agent.v1 import nodelink_pb2
 from souverix.node.clock import timestamp
 from souverix.node.link.fences import fence_text
+from souverix.node.link.link_status import LinkStatus
+from souverix.node.link.status_socket import ask_agent
 from souverix.node.storage.ledger import EntryState
 from souverix.node.storage.node_secrets import NodeSecrets
 from souverix.node.storage.statedir import Database, Row, open_to_read
@@ -17,6 +19,8 @@ from souverix.v1 import command_pb2
 
 NEWEST_COMMANDS = 5
 """Commands shown for each node, newest first."""
+
+_NOT_RUNNING = "no agent runs with this state directory"
 
 Status = dict[str, object]
 
@@ -28,6 +32,7 @@ def read_status(state_dir: Path) -> list[Status]:
     """
     usage = read_usage(state_dir)
     shared = {
+        "link": link_status(state_dir).message,
         "uplink": usage._asdict() if usage.day else None,
         "secrets_key": NodeSecrets(state_dir).key_id(),
     }
@@ -40,23 +45,33 @@ def read_status(state_dir: Path) -> list[Status]:
 
 
 def problem_in(state_dir: Path) -> str:
-    """Why the agent of this installation is not in order; empty if it runs, and has reached its controller.
+    """Why the agent of this installation has not come up; empty if it runs, and has reached its controller once.
 
-    An outage later on is no problem of the agent. Raises StateDirUnusable, StateUnavailable.
+    `link_status` tells about an outage later on. Raises StateDirUnusable, StateUnavailable.
     """
     database = open_to_read(state_dir)
     try:
         linked = {row["linked_program"] for row in database.rows("SELECT linked_program FROM node")}
     finally:
         database.close()
-    if not _is_locked(state_dir / "lock"):
-        return "no agent runs with this state directory"
+    if not is_running(state_dir):
+        return _NOT_RUNNING
     return "" if PROGRAM in linked else f"{PROGRAM} has not reached a controller yet"
 
 
-def _is_locked(file: Path) -> bool:
+def link_status(state_dir: Path) -> LinkStatus:
+    """How the link stands now, as the running agent tells."""
+    if not is_running(state_dir):
+        return LinkStatus(False, _NOT_RUNNING)
+    unknown = "the link is unknown: the agent does not answer; it starts, hangs, or is of an earlier release"
+    return ask_agent(state_dir) or LinkStatus(False, unknown)
+
+
+def is_running(state_dir: Path) -> bool:
     """Whether a process holds the lock. Trying to get it could keep an agent from starting."""
-    inode = str(file.stat().st_ino)
+    if not (state_dir / "lock").exists():
+        return False
+    inode = str((state_dir / "lock").stat().st_ino)
     locks = (line.split() for line in Path("/proc/locks").read_text().splitlines())
     return any("FLOCK" in fields and fields[-3].split(":")[-1] == inode for fields in locks)
 

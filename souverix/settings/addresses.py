@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import ipaddress
 import re
+from collections.abc import Iterator, Mapping
+from itertools import combinations
 from typing import Annotated
 from urllib.parse import urlsplit
 
@@ -58,6 +60,15 @@ def is_loopback(host: str) -> bool:
         return ipaddress.ip_address(host.removeprefix("[").removesuffix("]")).is_loopback
     except ValueError:
         return False
+
+
+def shared_ports(listeners: Mapping[str, str]) -> Iterator[str]:
+    """Yields a message for each two listeners that need the same port. `listeners` has addresses by their settings."""
+    for (first, one), (second, other) in combinations(listeners.items(), 2):
+        hosts = {host_of(each).replace("localhost", "127.0.0.1") for each in (one, other)}
+        is_same_port = "" not in hosts and one.rpartition(":")[2] == other.rpartition(":")[2]
+        if is_same_port and (len(hosts) == 1 or hosts & {"0.0.0.0", "[::]"}):  # noqa: S104 only compared
+            yield f"{second} {other} has the same port as {first} {one}: give each listener its own"
 
 
 def is_safe_url(text: str) -> bool:

@@ -25,6 +25,8 @@ class Rule(NamedTuple):
     expected: str
     #: Returns something true for a valid value. It is called with values of the setting's type only.
     accepts: Callable[[Any], object]
+    #: True: text that it accepts is no secret, and is shown in support bundles.
+    is_public: bool = False
 
 
 def at_least(minimum: float, maximum: float = math.inf) -> Rule:
@@ -40,7 +42,7 @@ def above_zero(maximum: float) -> Rule:
 
 def one_of(*choices: str) -> Rule:
     """Returns the rule for one of several words."""
-    return Rule(f"one of {', '.join(choices)}", choices.__contains__)
+    return Rule(f"one of {', '.join(choices)}", choices.__contains__, is_public=True)
 
 
 def max_entries(maximum: int) -> Rule:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from importlib import import_module
 from pathlib import Path
 
 from souverix.telemetry.port import OFF, Telemetry, TelemetryUnavailable
@@ -21,10 +23,27 @@ def start(
     """
     if not settings.is_on:
         return OFF
-    try:
-        from souverix.telemetry import exporting  # its dependencies are optional
+    with _optional_imports(settings):
+        from souverix.telemetry import exporting
 
         return exporting.start(settings, service_name, resource, directory)
+
+
+def import_exporters(settings: TelemetrySettings) -> None:
+    """Imports the optional packages that the settings need. Raises `TelemetryUnavailable`."""
+    with _optional_imports(settings):
+        if settings.is_on:
+            import_module("souverix.telemetry.exporting")
+        if settings.endpoint:
+            import_module("souverix.telemetry.otlp")
+        if settings.prometheus_address:
+            import_module("opentelemetry.exporter.prometheus")
+
+
+@contextmanager
+def _optional_imports(settings: TelemetrySettings) -> Iterator[None]:
+    try:
+        yield
     except ImportError as error:
         exporters = {"otlp": settings.endpoint, "prometheus": settings.prometheus_address}
         extras = ",".join(extra for extra, address in exporters.items() if address)

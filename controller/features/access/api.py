@@ -7,14 +7,16 @@ from typing import Any, cast
 from controller.auth.bindings import ROLE_BINDING, Principal
 from controller.auth.caller import Caller
 from controller.auth.client_identity import current_identity
-from controller.auth.identities import TokenIdentity
+from controller.auth.identities import ClientIdentity, TokenIdentity
 from controller.auth.methods import METHODS
 from controller.auth.roles import BINDABLE, Role
 from controller.errors.exceptions import AccessDenied
+from controller.features.access.link_check import check_link
 from controller.fleet.twin.fields import check_id, check_text
 from controller.replica.replica import Replica
 from controller.rpc.resources import ResourceMethods
 from controller.rpc.services import Part
+from controller.scheduling.steady_clock import utc_now
 from federation.errors import InvalidField
 from souverix.trust.principals import SIGNS, is_member
 from souverix.v1 import access_pb2, options_pb2
@@ -93,7 +95,15 @@ class AccessChecks(Part):
         """Tells who the caller is."""
         proof = current_identity()
         grants = self._authorizer.grants().of(self._authorizer.principal_of(caller))
+        standby = link = None
+        if not self._replica.is_master:
+            standby = access_pb2.Standby(master_address=await self._replica.master_hint.address())
+        elif isinstance(proof, ClientIdentity):
+            link = check_link(self._replica, proof.identity)
         return access_pb2.WhoAmIResponse(
+            clock=utc_now(),
+            link=link,
+            standby=standby,
             principal=caller.principal,
             issued_by=caller.issued_by,
             groups=caller.groups,

@@ -51,8 +51,7 @@ async def _write_missing(replica: Replica, journal: Journal, authorities: TrustA
     config = replica.config
     principal = f"controller:{config.controller.id}"
     if config.trust.genesis and config.controller.domain not in replica.state.authority.records:
-        genesis = await asyncio.to_thread(_read_genesis, Path(config.trust.genesis))
-        _check_genesis(genesis, replica)
+        genesis = await asyncio.to_thread(load_genesis, replica)
         await journal.submit(partial(_write_genesis, genesis=genesis, principal=principal))
         _log.info("bootstrapped the federation", extra={"domain": config.controller.domain})
     await _wait_for_own_authority(replica)
@@ -78,6 +77,13 @@ def _audit_not_enforced(proposal: Proposal, own: str, principal: str) -> None:
         message='access.mode is "off": no role is asked for',
     )
     write_audit(proposal, record, domain=own)
+
+
+def load_genesis(replica: Replica) -> facts_pb2.Genesis:
+    """Returns the configured genesis. Raises `ConfigError` if it cannot begin this controller's log."""
+    genesis = _read_genesis(Path(replica.config.trust.genesis))
+    _check_genesis(genesis, replica)
+    return genesis
 
 
 def _read_genesis(path: Path) -> facts_pb2.Genesis:

@@ -23,6 +23,7 @@ MAX_PROGRAM_FILES = 512
 
 PROGRAM_PACKAGES = (
     "agent",
+    "diagnosis",
     "dial",
     "node",
     "payloads",

@@ -21,6 +21,7 @@ from souverix.node.link.certificates import AgentCertificate, certificate_of
 from souverix.node.link.dialling import DialPlan
 from souverix.node.link.link import MAX_MESSAGE_BYTES
 from souverix.node.link.renewing import Renewer
+from souverix.node.link.status_socket import telling_status
 from souverix.node.link.uplink import Uplink
 from souverix.node.logs import EventLog
 from souverix.node.process import CHANCE, Stop, host_agent, run_on
@@ -28,6 +29,7 @@ from souverix.node.relay.enrollment import EnrollmentTunnel
 from souverix.node.relay.payloads import RelayPayloads
 from souverix.node.relay.server import RelayRenewal, RelayServer
 from souverix.node.relay.store import VERSIONS, RelayStore
+from souverix.node.relay.who_am_i import who_am_i_handler
 from souverix.node.settings import Settings
 from souverix.node.storage.addresses import AddressBook
 from souverix.node.storage.statedir import StateDir, open_database, open_when_writable
@@ -135,7 +137,11 @@ async def _run_parts(
     log.info("relay_started", version=AGENT_VERSION, kept=store.kept_reports)
     writing = asyncio.create_task(relay.run())
     try:
-        async with _tunnel(settings, book, certificate), asyncio.TaskGroup() as tasks:
+        async with (
+            _tunnel(settings, book, certificate),
+            telling_status(state.path, agent.link_status),
+            asyncio.TaskGroup() as tasks,
+        ):
             tasks.create_task(relay.upstream.run(stop))
             tasks.create_task(agent.run(stop))
             if certificate is not None:
@@ -179,6 +185,7 @@ def _listener(
     )
     nodelink_pb2_grpc.add_NodeLinkServiceServicer_to_server(relay, server)
     payload_pb2_grpc.add_PayloadServiceServicer_to_server(payloads, server)
+    server.add_generic_rpc_handlers([who_am_i_handler(relay.upstream, certificate)])
     # gRPC reports a failure by an exception or by port 0, depending on its version.
     try:
         if certificate is None:

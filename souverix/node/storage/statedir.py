@@ -269,17 +269,21 @@ class StateDir:
 
     def claim(self, node: str) -> None:
         """Raises StateDirUnusable if the directory belongs to another node."""
-        known = self.nodes()
-        if known and known != [node]:
-            raise StateDirUnusable(
-                f"{self.path} belongs to {', '.join(known[:3])}{'…' if len(known) > 3 else ''}, not to {node}: "
-                "a node's backlog and ledger are its own; name another --state-dir"
-            )
+        check_owner(self.path, self.nodes(), node)
 
     def close(self) -> None:
         """Close the database and release the lock."""
         self.database.close()
         os.close(self._lock_fd)
+
+
+def check_owner(path: Path, known: list[str], node: str) -> None:
+    """Raises StateDirUnusable if a state directory with the `known` nodes belongs to another one than `node`."""
+    if known and known != [node]:
+        raise StateDirUnusable(
+            f"{path} belongs to {', '.join(known[:3])}{'…' if len(known) > 3 else ''}, not to {node}: "
+            "a node's backlog and ledger are its own; name another --state-dir"
+        )
 
 
 async def open_when_writable(open_function: Callable[[], T], stop: asyncio.Event) -> T | None:
@@ -334,17 +338,22 @@ def open_database(file: Path, versions: Sequence[str], content: str) -> Database
     return Database(connection)
 
 
-def open_to_read(path: Path) -> Database:
+def open_to_read(path: Path, *, any_version: bool = False) -> Database:
     """Opens the database of a state directory for reading, even while an agent runs. Raises StateDirUnusable."""
     file = path / "agent.db"
     if not file.exists():
         raise StateDirUnusable(f"{path} is not a state directory: it holds no agent.db")
-    connection = sqlite3.connect(f"{file.absolute().as_uri()}?mode=ro", uri=True)
+    # Without a journal, the file is complete by itself, and any other mode would create one.
+    mode = "mode=ro" if file.with_name(f"{file.name}-wal").exists() else "immutable=1"
     with ExitStack() as on_error:
-        on_error.callback(connection.close)
-        connection.execute("PRAGMA query_only = ON")
-        version = connection.execute("PRAGMA user_version").fetchone()[0]
-        if version < len(_VERSIONS):
+        try:
+            connection = sqlite3.connect(f"{file.absolute().as_uri()}?{mode}", uri=True)
+            on_error.callback(connection.close)
+            connection.execute("PRAGMA query_only = ON")
+            version = connection.execute("PRAGMA user_version").fetchone()[0]
+        except sqlite3.Error as error:
+            raise StateDirUnusable(f"{file} cannot be read: {error}") from error
+        if version < len(_VERSIONS) and not any_version:
             raise StateDirUnusable(
                 f"{file} is of an earlier version: start the agent of this version, or use the program that wrote it"
             )

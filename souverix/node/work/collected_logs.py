@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import io
-import os
-import subprocess
 import tarfile
 from collections.abc import Sequence
 from pathlib import Path
 
+from souverix.diagnosis.logs import end_of_log
 from souverix.node.errors import CommandRefused, DiskUnwritable
 from souverix.node.host.packages import Blob, split_into_chunks
 from souverix.trust.durable_files import write_durably
@@ -19,13 +18,6 @@ MEDIA_TYPE = "application/gzip"
 FILE = "logs.tar.gz"
 """The archive in the agent's state directory. It is kept until the next collection, because a controller that lost the
 blob asks for it again."""
-
-MAX_LOG_BYTES = 1024 * 1024
-"""The end of a log that is collected."""
-
-_READ_JOURNAL = """
-timeout 60 journalctl --unit "$1" --lines 20000 --no-pager --output short-iso 2>&1 | tail -c "$2"
-"""
 
 
 class CollectedLogs:
@@ -45,7 +37,7 @@ class CollectedLogs:
         archive = io.BytesIO()
         with tarfile.open(fileobj=archive, mode="w:gz") as tar:
             for source in self._sources:
-                content = _end_of_file(source) if "/" in source else _end_of_journal(source)
+                content = end_of_log(source)
                 entry = tarfile.TarInfo(source.lstrip("/"))
                 entry.size = len(content)
                 tar.addfile(entry, io.BytesIO(content))
@@ -61,17 +53,3 @@ class CollectedLogs:
             return split_into_chunks(self._file.read_bytes(), VALUE_NAME, MEDIA_TYPE)
         except OSError:
             return None
-
-
-def _end_of_file(path: str) -> bytes:
-    try:
-        with Path(path).open("rb") as file:
-            file.seek(max(0, file.seek(0, os.SEEK_END) - MAX_LOG_BYTES))
-            return file.read(MAX_LOG_BYTES)
-    except OSError as error:
-        return f"{path} cannot be read: {error.strerror}\n".encode()
-
-
-def _end_of_journal(unit: str) -> bytes:
-    command = ("sh", "-c", _READ_JOURNAL, "sh", unit, str(MAX_LOG_BYTES))
-    return subprocess.run(command, stdout=subprocess.PIPE, check=False).stdout

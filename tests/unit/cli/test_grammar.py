@@ -29,7 +29,7 @@ def options_of(command: click.Command) -> dict[str, click.Option]:
 
 
 def test_there_are_few_commands() -> None:
-    assert len(program.commands) <= 22
+    assert len(program.commands) <= 24
 
 
 async def test_the_help_begins_with_all_commands_and_their_whole_summaries() -> None:

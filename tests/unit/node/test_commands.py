@@ -14,6 +14,7 @@ from unittest.mock import patch
 import pytest
 
 from souverix.agent.v1 import nodelink_pb2
+from souverix.diagnosis.logs import MAX_LOG_BYTES
 from souverix.fleetsim.host import SyntheticHost
 from souverix.node.errors import CommandRefused, DiskUnwritable, StateUnavailable
 from souverix.node.settings import DecommissioningSettings
@@ -24,7 +25,7 @@ from souverix.node.storage.ledger import MAX_OPEN, Ledger
 from souverix.node.work import commands as commands_module
 from souverix.node.work.actions import MAX_PING_BYTES, Workers
 from souverix.node.work.applier import Applier
-from souverix.node.work.collected_logs import MAX_LOG_BYTES, CollectedLogs
+from souverix.node.work.collected_logs import CollectedLogs
 from souverix.node.work.commands import Commands
 from souverix.node.work.components import Components
 from souverix.node.work.decommissioning import DecommissionHooks

@@ -90,15 +90,23 @@ async def test_the_check_passes_once_the_installed_program_has_reached_a_control
     async with serving(ScriptedController()) as controller:
         arguments = ("--controller", controller.address, "--state-dir", str(tmp_path))
         async with program("souverix.node.main", "run", "--node", "edge-7", *arguments) as process:
-            assert await asyncio.to_thread(check, "--wait", "60") == (0, "in order")
+            linked = (0, f"in order: linked to {controller.address}")
+            assert await asyncio.to_thread(check, "--wait", "60") == linked
             with monkeypatch.context() as patch:
                 patch.setattr(status, "PROGRAM", "2.0 in /opt/new")
-                assert check() == (1, "2.0 in /opt/new has not reached a controller yet")
+                assert await asyncio.to_thread(check) == (
+                    1,
+                    "2.0 in /opt/new has not reached a controller yet",
+                )
             await stopped(process)
     assert check() == (1, "no agent runs with this state directory")
-    # During an outage, a program that reached a controller before is in order.
     async with program("souverix.node.main", "run", *arguments):
-        await until(lambda: check() == (0, "in order"))
+        await until(lambda: "Connection refused" in check()[1])
+        assert check()[0] == 1
+        assert check()[1].startswith("not linked for ")
+        # For an updater, a program that has reached a controller before passes during an outage.
+        monkeypatch.setenv("SOUVERIX_COMPONENT", "agent")
+        assert check() == (0, "the agent runs, and has reached its controller")
 
 
 def test_wrong_settings_end_with_a_cause_and_code_2(tmp_path: Path) -> None:

@@ -194,7 +194,7 @@ def test_people_can_be_without_a_provider(tmp_path: Path) -> None:
     [
         ('people_address = "127.0.0.1:7443"', "", "needs listen.people_address"),
         ('[tls]\ndirectory = "tls"\n', "", "only over TLS: add [tls]"),
-        ("127.0.0.1:7443", "127.0.0.1:7500", "the same as listen.address"),
+        ("127.0.0.1:7443", "127.0.0.1:7500", "the same port as listen.address"),
         ("127.0.0.1:7443", "people", "listen.people_address is 'people', but must be HOST:PORT"),
         ('"corp"', '"Corp@evil"', "access.oidc.name is 'Corp@evil', but must be an id"),
         ('"souverix"', '""', "access.oidc.audience is '', but must be"),

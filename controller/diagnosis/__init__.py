@@ -1,0 +1,1 @@
+"""`check`, `doctor` and `support-bundle` of a controller."""

@@ -1,0 +1,144 @@
+"""Loads what a replica loads when it starts, by assembling one that is never started.
+
+It changes nothing, and works while the replica runs: the assembled one has a scratch directory and an empty log.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import tempfile
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from controller import app
+from controller.config.file import listeners_of
+from controller.config.named_files import named_files
+from controller.config.sections import ConfigError, ControllerConfig, LogSection
+from controller.features.peers.bootstrap import load_genesis
+from controller.pki.authority_files import authority_files, position_of, read_authorities
+from controller.pki.root_of_trust import check_roots
+from controller.readmodel.store.connections import StoreError
+from controller.readmodel.store.inspection import read_stored_state
+from controller.replica.children import refused_children
+from controller.replica.configured_log import check_log_settings
+from controller.replica.continuity import witness_in
+from controller.replica.replica import Replica
+from controller.sync.strategy import Strategy, strategy_of
+from souverix.diagnosis.findings import Finding, Outcome, Step
+from souverix.diagnosis.service import why_not_here, why_unwritable
+from souverix.telemetry.port import TelemetryUnavailable
+from souverix.telemetry.settings import TelemetrySettings
+from souverix.telemetry.started import import_exporters
+from souverix.trust.files import Credentials
+
+
+@dataclass(frozen=True, slots=True)
+class Loaded:
+    """What the replica would run with."""
+
+    #: None without TLS.
+    credentials: Credentials | None
+    strategy: Strategy
+    #: What would not stop the start, and what could not be tested.
+    findings: list[Finding]
+
+
+async def load(config: ControllerConfig) -> Loaded:
+    """Raises `ConfigError` and `LogError`, as the start would."""
+    _check_host(config)
+    check_log_settings(config)
+    with tempfile.TemporaryDirectory(prefix="souverix-check-") as scratch:
+        try:
+            async with app.assemble(_in_scratch(config, Path(scratch))) as host:
+                replica = host.replica
+                findings = [*_compare_with_log(config, replica), *_later_failures(config)]
+                credentials = replica.credentials.current if replica.credentials else None
+                return Loaded(credentials, strategy_of(replica), findings)
+        except ConfigError as error:
+            raise ConfigError(
+                str(error).replace(scratch, str(config.controller.data_dir))
+            ) from error
+
+
+def _check_host(config: ControllerConfig) -> None:
+    """Checks what the assembled replica leaves alone. Raises `ConfigError`."""
+    directories = {
+        "controller.data_dir": config.controller.data_dir,
+        "log.archive_dir": config.archive_directory,
+        "values_dir": config.blob_directory,
+    }
+    if config.history.copies and "://" not in config.history.copies:
+        directories["history.copies"] = Path(config.history.copies)
+    for setting, directory in directories.items():
+        if problem := why_unwritable(directory):
+            raise ConfigError(f"{setting}: {problem}")
+    for setting, address in listeners_of(config).items():
+        if problem := why_not_here(address):
+            raise ConfigError(f"{setting} {address} cannot be bound: {problem}")
+    try:
+        import_exporters(config.telemetry)
+    except TelemetryUnavailable as error:
+        raise ConfigError(str(error)) from error
+
+
+def _in_scratch(config: ControllerConfig, scratch: Path) -> ControllerConfig:
+    """Returns the configuration with all that a replica writes to in `scratch`. Raises `ConfigError`."""
+    data_dir, copies = config.controller.data_dir, config.history.copies
+    for file in named_files(config):
+        if file.path.is_relative_to(data_dir):
+            copy = scratch / file.path.relative_to(data_dir)
+            copy.parent.mkdir(parents=True, exist_ok=True)
+            try:
+                with contextlib.suppress(FileNotFoundError):
+                    shutil.copy(file.path, copy)
+            except OSError as error:
+                raise ConfigError(f"{file.path} cannot be read: {error.strerror}") from error
+    return replace(
+        config,
+        controller=replace(config.controller, data_dir=scratch),
+        log=LogSection(kind="sqlite"),
+        history=replace(config.history, copies=copies if "://" in copies else ""),
+        telemetry=TelemetrySettings(),
+        values_dir="",
+    )
+
+
+def _compare_with_log(config: ControllerConfig, replica: Replica) -> Iterator[Finding]:
+    """Does what the start does once it knows the log, by the replica's stored copy of it. Raises `ConfigError`."""
+    data_dir, own_domain, state = (
+        config.controller.data_dir,
+        config.controller.domain,
+        replica.state,
+    )
+    if witness_in(data_dir).load() is None:
+        if config.trust.genesis and not config.log.endpoints:
+            load_genesis(replica)
+    else:
+        try:
+            read_stored_state(data_dir / "store.sqlite", state)
+        except StoreError as error:
+            yield Finding(Step.SETTINGS, Outcome.UNTESTED, f"not compared with the log: {error}")
+    check_roots(state, config)
+    for file in authority_files(config):
+        credentials = replica.credentials
+        read_authorities(
+            file, credentials and position_of(file.domain, own_domain, credentials, state)
+        )
+    for refusal in refused_children(config, state).values():
+        message, _, cure = refusal.partition("; ")
+        yield Finding(Step.SETTINGS, Outcome.WARNING, message, cure)
+
+
+def _later_failures(config: ControllerConfig) -> Iterator[Finding]:
+    for file in named_files(config):
+        if not file.is_optional and not os.path.exists(file.path):
+            message = f"{file.setting}: {file.path} is missing; this start does not need it"
+            yield Finding(
+                Step.SETTINGS, Outcome.WARNING, message, "put it back, or correct the path"
+            )
+    if config.backup.directory and (problem := why_unwritable(Path(config.backup.directory))):
+        message = f"backup.directory: {problem}"
+        yield Finding(Step.SETTINGS, Outcome.WARNING, message, "give the directory to that user")

@@ -1,0 +1,178 @@
+"""Finds out why a replica does not serve, or does not reach its parent."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import grpc
+
+from controller.config.file import load_config
+from controller.config.sections import ConfigError, ControllerConfig, ParentSection
+from controller.diagnosis.check import Loaded, load
+from controller.eventlog.errors import LogError
+from controller.replica.configured_log import reach_log
+from souverix.diagnosis.findings import Finding, Outcome, Step, first_failure
+from souverix.diagnosis.service import Service
+from souverix.diagnosis.steps import Answer, Destination, RouteTest
+from souverix.diagnosis.walk import as_warnings, link_role, walk
+from souverix.dial.dialer import Dialer, run_blocking
+from souverix.dial.routes import Route
+from souverix.formatting import enum_field_name
+from souverix.trust.channels import ClientTls
+from souverix.v1 import authority_pb2, controller_pb2, controller_pb2_grpc
+
+_RENEWAL = (
+    "start the controller if it has its domain's authority, so that it renews its certificate; otherwise issue one: "
+    "souverixctl pki issue controller"
+)
+
+#: With these modes, there may be no way to the parent now.
+_OCCASIONAL = (authority_pb2.SYNC_MODE_MANUAL, authority_pb2.SYNC_MODE_OPPORTUNISTIC)
+
+
+@dataclass(slots=True)
+class Examination:
+    """The findings, and what the running replica has said about itself."""
+
+    findings: list[Finding]
+    #: None: it has not answered.
+    status: controller_pb2.GetStatusResponse | None = None
+    #: None: only the master knows them.
+    peers: controller_pb2.ListPeersResponse | None = None
+
+
+def service_of(path: Path) -> Service:
+    """Returns how the replica with a configuration file runs on this host."""
+    data_dir = None
+    with contextlib.suppress(ConfigError):
+        data_dir = load_config(path).controller.data_dir
+    return Service.find(f"souverix-controller@{path.stem}.service", path, data_dir)
+
+
+def load_as_service(path: Path, service: Service) -> tuple[ControllerConfig, Loaded]:
+    """Loads everything with the rights of the service. The first finding says so.
+
+    Raises `ConfigError`, `LogError`, `OSError`.
+    """
+    # Only a unit is known to read this very file. Another may be a draft that only its author can read.
+    config = None if service.unit else load_config(path)
+    with service.as_user() as user:
+        config = config or load_config(path)
+        loaded = asyncio.run(load(config))
+    own = config.controller
+    message = f"controller {own.id} of domain {own.domain}, loaded as user {user}"
+    loaded.findings.insert(0, Finding(Step.SETTINGS, Outcome.OK, message))
+    return config, loaded
+
+
+def examine(path: Path, service: Service, timeout_s: float) -> Examination:
+    """Tests the settings, the log, the replica's own listener, and the path to the parent."""
+    try:
+        config, loaded = load_as_service(path, service)
+    except (ConfigError, LogError, OSError) as error:
+        cure = "correct the setting or the file; the service's user must be able to read it"
+        return Examination([Finding(Step.SETTINGS, Outcome.FAILED, str(error), cure)])
+    found = Examination([*loaded.findings, *_test_log(config, timeout_s)])
+    credentials = loaded.credentials
+    own_tls = credentials and ClientTls.of(credentials, credentials.controller_name())
+    found.findings += _test_own_listener(config, own_tls, service, timeout_s)
+    _ask_replica(found, config.listen.address, own_tls, timeout_s)
+    if config.parent is not None:
+        found.findings += _test_parent(config.parent, loaded, found, service, timeout_s)
+    return found
+
+
+def _test_log(config: ControllerConfig, timeout_s: float) -> Iterator[Finding]:
+    """A log on this host is tested by the replica's answer."""
+    if config.log.kind == "etcd" and config.log.endpoints:
+        try:
+            asyncio.run(asyncio.wait_for(reach_log(config), timeout_s))
+        except (LogError, TimeoutError) as error:
+            message = str(error) or f"etcd gives no answer within {timeout_s:g} s"
+            cure = "start a majority of etcd's members, or correct log.endpoints and [log.access]"
+            yield Finding(Step.SERVICE, Outcome.FAILED, message, cure, "event log")
+        else:
+            yield Finding(Step.SERVICE, Outcome.OK, "etcd answers", subject="event log")
+
+
+def _test_own_listener(
+    config: ControllerConfig, tls: ClientTls | None, service: Service, timeout_s: float
+) -> list[Finding]:
+    address, unit = config.listen.address, service.unit
+    destination = Destination(
+        name="this replica",
+        setting="listen.address",
+        addresses=(address,),
+        tls=tls,
+        renewal=_RENEWAL,
+        check_role=_own_role,
+    )
+    findings = RouteTest(destination, Route(address, address), timeout_s).run().findings
+    if (last := findings[-1]).step is Step.ROUTE and last.outcome is Outcome.FAILED:
+        start = f"systemctl enable --now {unit}; journalctl --unit {unit}" if unit else "start it"
+        message = f"it does not run, or still replays its log ({last.message})"
+        findings = [Finding(Step.SERVICE, Outcome.FAILED, message, start)]
+    return [replace(each, subject=f"{destination.name} {address}") for each in findings]
+
+
+def _own_role(answer: Answer) -> Finding:
+    if not answer.HasField("clock"):
+        return Finding(Step.ROLE, Outcome.UNTESTED, "an earlier release runs; restart it")
+    if not answer.HasField("standby"):
+        return Finding(Step.ROLE, Outcome.OK, "it is the master")
+    if master := answer.standby.master_address:
+        return Finding(Step.ROLE, Outcome.OK, f"it is a standby; the master is {master}")
+    cure = "repeat in some seconds; if it stays so, the replica does not reach its log: read its log lines"
+    return Finding(Step.ROLE, Outcome.FAILED, "it is not the master, and knows none", cure)
+
+
+def _ask_replica(found: Examination, address: str, tls: ClientTls | None, timeout_s: float) -> None:
+    opening = Dialer(is_blocking=True, environment={}).open([address], tls, timeout_s)
+    with contextlib.suppress(grpc.RpcError), run_blocking(opening).channel as channel:
+        stub: Any = controller_pb2_grpc.ControllerServiceStub(channel)
+        found.status = stub.GetStatus(controller_pb2.GetStatusRequest(), timeout=timeout_s)
+        found.peers = stub.ListPeers(controller_pb2.ListPeersRequest(), timeout=timeout_s)
+
+
+def _test_parent(
+    parent: ParentSection, loaded: Loaded, found: Examination, service: Service, timeout_s: float
+) -> list[Finding]:
+    credentials, peers = loaded.credentials, found.peers.peers if found.peers else ()
+    link = next((each for each in peers if each.role == controller_pb2.PEER_ROLE_PARENT), None)
+    # The master may be linked to a replica whose address it has learned.
+    addresses = dict.fromkeys(filter(None, (*parent.addresses, link and link.address)))
+    cure = f"let this controller join at {parent.controller}, or correct [parent]"
+    destination = Destination(
+        name="parent",
+        setting="parent.addresses",
+        addresses=tuple(addresses),
+        tls=credentials and ClientTls.of(credentials, credentials.controller_name(levels_up=1)),
+        renewal=_RENEWAL,
+        check_role=partial(link_role, cure=cure),
+    )
+    findings = [*walk(destination, service.environment, timeout_s), _link_finding(link)]
+    failure = first_failure(findings)
+    if loaded.strategy.mode in _OCCASIONAL and failure is not None:
+        if failure.step in (Step.NAME, Step.ROUTE, Step.PROXY) or failure is findings[-1]:
+            message = "by its sync mode, this domain need not have a link now"
+            findings[-1] = Finding(Step.SERVICE, Outcome.UNTESTED, message, subject="link")
+            return as_warnings(findings)
+    return findings
+
+
+def _link_finding(link: controller_pb2.Peer | None) -> Finding:
+    if link is None:
+        message = "only a running master has a link to the parent"
+        return Finding(Step.SERVICE, Outcome.UNTESTED, message, subject="link")
+    if link.state == controller_pb2.PEER_STATE_DISCONNECTED:
+        message = f"not linked to {link.controller}: {link.last_error or 'no answer yet'}"
+        cure = "it tries again by itself; restart it if its settings have changed since its start"
+        return Finding(Step.SERVICE, Outcome.FAILED, message, cure, "link")
+    message = f"the link to {link.controller} is {enum_field_name(link, 'state')}"
+    return Finding(Step.SERVICE, Outcome.OK, message, subject="link")

@@ -1,0 +1,130 @@
+"""The place of a program's service, which `check` and `doctor` take: its user, its proxy, its directories and ports.
+
+An administrator's shell can read every file, and has its own variables. What works there may fail in the service.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import pwd
+import shlex
+import socket
+import subprocess
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from souverix.dial.proxies import split
+
+#: Where the units of the packages read their settings, and their proxy.
+SETTINGS_DIRECTORY = Path("/etc/souverix")
+PROXY_FILE = SETTINGS_DIRECTORY / "proxy.env"
+
+#: Time limit for systemd's answer, in seconds.
+SYSTEMCTL_TIMEOUT_S = 10.0
+
+
+@dataclass(frozen=True, slots=True)
+class Service:
+    """How a program runs on this host."""
+
+    #: Name of its systemd unit. Empty: it has none.
+    unit: str
+    #: None: not known.
+    user_id: int | None
+    environment: Mapping[str, str] = field(repr=False)
+
+    @classmethod
+    def find(cls, unit: str, settings_file: Path, data_dir: Path | None) -> Service:
+        """Returns the unit, if it runs these settings. Otherwise, the service is taken to run as the owner of its
+        data, with this program's variables.
+        """
+        is_packaged = settings_file.absolute().parent == SETTINGS_DIRECTORY
+        properties = _properties_of(unit) if is_packaged else {}
+        if properties.get("LoadState") != "loaded":
+            is_there = data_dir is not None and os.path.exists(data_dir)
+            return cls("", data_dir.stat().st_uid if data_dir and is_there else None, os.environ)
+        lines = shlex.split(properties.get("Environment", ""))
+        with contextlib.suppress(OSError):
+            lines += PROXY_FILE.read_text(errors="replace").splitlines()
+        pairs = (line.partition("=") for line in lines)
+        environment = {name.strip(): value.strip().strip("\"'") for name, _, value in pairs}
+        return cls(unit, _id_of(properties.get("User") or "0"), environment)
+
+    @contextlib.contextmanager
+    def as_user(self) -> Iterator[str]:
+        """Runs the block with the rights of the service's user, if we are root. Yields the user that it runs as."""
+        if os.geteuid() != 0 or not self.user_id:
+            yield _name_of(os.geteuid())
+            return
+        group_id, groups = os.getegid(), os.getgroups()
+        try:
+            user = pwd.getpwuid(self.user_id)
+            its_groups = os.getgrouplist(user.pw_name, user.pw_gid)
+        except KeyError:
+            its_groups = [self.user_id]
+        os.setgroups(its_groups)
+        os.setegid(its_groups[0])
+        os.seteuid(self.user_id)
+        try:
+            yield _name_of(self.user_id)
+        finally:
+            os.seteuid(0)
+            os.setegid(group_id)
+            os.setgroups(groups)
+
+
+def why_unwritable(directory: Path) -> str:
+    """Returns why this user can neither write into a directory nor make it. Empty: it can. Changes nothing."""
+    absolute = directory.absolute()
+    nearest = next(each for each in (absolute, *absolute.parents) if os.path.exists(each))
+    if not nearest.is_dir():
+        return f"{nearest} is not a directory"
+    if not os.access(nearest, os.W_OK | os.X_OK, effective_ids=True):
+        return f"{nearest} cannot be written by user {_name_of(os.geteuid())}"
+    return ""
+
+
+def why_not_here(address: str) -> str:
+    """Returns why this host cannot listen on the host of HOST:PORT. Empty: it can.
+
+    The port is left alone, because the service may have it, or be about to take it.
+    """
+    host, _ = split(address)
+    if host in ("::", "0.0.0.0"):  # noqa: S104 gRPC takes either for all addresses that the host has
+        return ""
+    try:
+        for family, kind, _, _, found in socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM):
+            with contextlib.suppress(OSError), socket.socket(family, kind) as probe:
+                probe.bind(found)
+                return ""
+    except (OSError, UnicodeError):
+        return f"{host} is not resolved"
+    return f"this host does not have the address {host}"
+
+
+def _properties_of(unit: str) -> dict[str, str]:
+    """Empty without systemd."""
+    command = ("systemctl", "show", "--property=LoadState,User,Environment", "--", unit)
+    try:
+        shown = subprocess.run(
+            command, capture_output=True, text=True, timeout=SYSTEMCTL_TIMEOUT_S, check=False
+        )
+    except (OSError, subprocess.TimeoutExpired):
+        return {}
+    return dict(line.partition("=")[::2] for line in shown.stdout.splitlines())
+
+
+def _id_of(user: str) -> int | None:
+    try:
+        return int(user) if user.isdecimal() else pwd.getpwnam(user).pw_uid
+    except KeyError:
+        return None
+
+
+def _name_of(user_id: int) -> str:
+    try:
+        return pwd.getpwuid(user_id).pw_name
+    except KeyError:
+        return str(user_id)

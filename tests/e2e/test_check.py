@@ -1,0 +1,133 @@
+"""`check` refuses what a start refuses, with the rights of the service, and changes nothing."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from controller.main import EXIT_CONFIG
+from souverix.trust.identity import Kind
+from tests import forked_programs
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
+
+ROOT, ZONE = "global", "zone-1"
+TREE = [
+    DomainPlan(ROOT, kind="global", level="global", log="sqlite"),
+    DomainPlan(ZONE, ROOT, log="sqlite"),
+]
+NOBODY = 65534
+
+
+@pytest.fixture
+def federation() -> Iterator[LocalFederation]:
+    """It is in a directory that other users can reach, unlike `tmp_path`."""
+    with (
+        tempfile.TemporaryDirectory() as directory,
+        LocalFederation(Path(directory), TREE, secured=True, enrolling=[ROOT]) as laid_out,
+    ):
+        yield laid_out
+
+
+def run(module: str, *words: object) -> subprocess.CompletedProcess[str]:
+    ran = forked_programs.run([sys.executable, "-m", module, *map(str, words)])
+    assert "Traceback" not in ran.stderr, ran.stderr
+    return ran
+
+
+def controller(
+    federation: LocalFederation, old: object = "", new: object = "", command: str = "check"
+) -> subprocess.CompletedProcess[str]:
+    """Runs a command with a text of the root's settings replaced."""
+    text, draft = federation.config_path(ROOT).read_text(), federation.directory / "draft.toml"
+    assert str(old) in text
+    draft.write_text(text.replace(str(old), str(new), 1))
+    return run("controller.main", command, "--config", draft)
+
+
+def files_in(directory: Path) -> dict[Path, bytes | None]:
+    found = (each for each in directory.rglob("*") if each.name != "draft.toml")
+    return {each: each.read_bytes() if each.is_file() else None for each in found}
+
+
+def test_the_controllers_check_refuses_what_its_start_refuses(federation: LocalFederation) -> None:
+    certificates, missing = federation.certificates, federation.directory / "missing"
+    own, other = (certificates.leaf(d, Kind.CONTROLLER, f"{d}-control") for d in (ROOT, ZONE))
+    hook = f'[[webhooks]]\nname = "a"\nurl = "https://a.example"\nsecret_file = "{missing}"\n[log]'
+    for old, new, cause in (
+        (federation.signing_key(ROOT), missing, "trust.signing_key"),
+        (federation.signing_key(ROOT), federation.signing_key(ZONE), "made for another key"),
+        (own, other, "this is controller global-control"),
+        (certificates.authority(ROOT), certificates.authority(ZONE), "authority: "),
+        (federation.directory / "genesis.bin", missing, "trust.genesis"),
+        (certificates.authority_file(ZONE), missing, "certificate_authority"),
+        (federation.enrollment_address(ROOT), federation.address(ROOT), "has the same port"),
+        (federation.address(ROOT), "203.0.113.7:7443", "cannot be bound"),
+        ('kind = "sqlite"', 'etcd_binary = "no-etcd"', "etcd not found"),
+        (federation.data_dir(ROOT), "/dev/null/data", "controller.data_dir"),
+        ("[log]", hook, "webhook/a"),
+    ):
+        checked = controller(federation, old, new)
+        assert (checked.returncode, cause in checked.stderr) == (EXIT_CONFIG, True), checked
+        started = controller(federation, old, new, "run")
+        assert (started.returncode != 0, cause in started.stderr) == (True, True), started
+        shutil.rmtree(federation.data_dir(ROOT), ignore_errors=True)
+
+
+def test_it_changes_nothing_and_compares_with_the_log(federation: LocalFederation) -> None:
+    before = files_in(federation.directory)
+    assert controller(federation).returncode == 0
+    assert files_in(federation.directory) == before
+
+    process = federation.start_controller(ROOT)
+    federation.wait_for_master(ROOT)
+    assert controller(federation).returncode == 0
+    process.stop()
+    before = files_in(federation.directory)
+    unchanged = controller(federation)
+    assert (unchanged.returncode, unchanged.stderr) == (0, "")
+    edited = controller(federation, 'mode = "continuous"', 'mode = "manual"')
+    assert (edited.returncode, "warning: " in edited.stderr) == (0, True), edited
+    assert files_in(federation.directory) == before
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can take another user's rights")
+def test_root_checks_with_the_rights_of_the_service(federation: LocalFederation) -> None:
+    federation.data_dir(ROOT).mkdir()
+    for each in (federation.directory, *federation.directory.rglob("*")):
+        os.chown(each, NOBODY, NOBODY)
+    assert "loaded as user nobody" in controller(federation).stdout
+    os.chown(federation.signing_key(ROOT), 0, 0)
+    refused = controller(federation)
+    assert (refused.returncode, "Permission denied" in refused.stderr) == (EXIT_CONFIG, True)
+
+
+def test_the_nodes_check_refuses_what_its_start_refuses(federation: LocalFederation) -> None:
+    leaf, file = federation.certificates.leaf, federation.directory / "node.toml"
+    node, relay = leaf(ZONE, Kind.NODE, "edge-1"), leaf(ZONE, Kind.RELAY, "edge-1")
+
+    def checked(tls: Path, more: str = "") -> subprocess.CompletedProcess[str]:
+        state = f'state_dir = "{federation.directory}/state"'
+        file.write_text(f'node = "edge-1"\ncontrollers = ["a:1"]\ntls = "{tls}"\n{state}\n{more}')
+        return run("souverix.node.main", "check", "--config", file)
+
+    twice = 'listen = "0.0.0.0:7443"\nenrollment_listen = "127.0.0.1:7443"\nenrollment = ["a:2"]'
+    for tls, more, cause in (
+        (federation.directory / "missing", "", "identity.pem cannot be read"),
+        (leaf(ZONE, Kind.NODE, "edge-2"), "", "node/edge-2, and this is"),
+        (node, 'listen = "127.0.0.1:7443"', "and this is relay edge-1"),
+        (relay, twice, "has the same port"),
+        (relay, 'listen = "203.0.113.7:7443"', "does not have the address"),
+    ):
+        refused = checked(tls, more)
+        assert (refused.returncode, cause in refused.stderr) == (2, True), refused
+    passed = checked(node, '[components.app]\nupdater = "none"')
+    assert (passed.returncode, "components.app.updater" in passed.stderr) == (0, True), passed
+    assert not (federation.directory / "state").exists()
