@@ -115,6 +115,7 @@ nav:
           - how-to/upgrade-early-builds.md
           - how-to/update-souverix-by-the-fleet.md
           - how-to/troubleshoot.md
+          - how-to/make-a-support-bundle.md
   - Concepts:
       - concepts/federation.md
       - concepts/conflicts.md

@@ -158,11 +158,13 @@ def _test_parent(
     )
     findings = [*walk(destination, service.environment, timeout_s), _link_finding(link)]
     failure = first_failure(findings)
-    if loaded.strategy.mode in _OCCASIONAL and failure is not None:
-        if failure.step in (Step.NAME, Step.ROUTE, Step.PROXY) or failure is findings[-1]:
-            message = "by its sync mode, this domain need not have a link now"
-            findings[-1] = Finding(Step.SERVICE, Outcome.UNTESTED, message, subject="link")
-            return as_warnings(findings)
+    is_away = failure is not None and (failure.is_of_network or failure is findings[-1])
+    if is_away and loaded.strategy.mode in _OCCASIONAL:
+        message = "by its sync mode, this domain need not have a link now"
+        return [
+            *as_warnings(findings[:-1]),
+            Finding(Step.SERVICE, Outcome.UNTESTED, message, subject="link"),
+        ]
     return findings
 
 

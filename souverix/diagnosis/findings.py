@@ -43,6 +43,11 @@ class Finding:
     #: What was tested, such as an address.
     subject: str = "this host"
 
+    @property
+    def is_of_network(self) -> bool:
+        """Whether the step comes before the listener is reached."""
+        return self.step in (Step.NAME, Step.ROUTE, Step.PROXY)
+
 
 class Fault(Exception):
     """A step has failed. `finding` tells why, and the cure."""

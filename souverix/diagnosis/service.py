@@ -15,6 +15,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from souverix.dial.attempts import resolve
 from souverix.dial.proxies import split
 
 #: Where the units of the packages read their settings, and their proxy.
@@ -95,12 +96,14 @@ def why_not_here(address: str) -> str:
     if host in ("::", "0.0.0.0"):  # noqa: S104 gRPC takes either for all addresses that the host has
         return ""
     try:
-        for family, kind, _, _, found in socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM):
-            with contextlib.suppress(OSError), socket.socket(family, kind) as probe:
-                probe.bind(found)
-                return ""
+        targets = resolve(address).result()
     except (OSError, UnicodeError):
         return f"{host} is not resolved"
+    for ip, _ in map(split, targets):
+        family = socket.AF_INET6 if ":" in ip else socket.AF_INET
+        with contextlib.suppress(OSError), socket.socket(family) as probe:
+            probe.bind((ip, 0))
+            return ""
     return f"this host does not have the address {host}"
 
 

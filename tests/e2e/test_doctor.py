@@ -167,7 +167,7 @@ def test_each_thing_that_is_broken_is_named_with_a_cure(site: Site, tmp_path: Pa
     named(site.person("bob"), "role", "user:bob has no role", "create role-binding")
     certificates.issue(ZONE, Kind.USER, "carol", at=LONG_AGO)
     named(site.person("carol"), "identity", "our certificate expired at", "new certificate")
-    revoked = site.ctl("pki", "revoke", "--principal-of", "user:bob", "--reason", "left")
+    revoked = site.ctl("pki", "revoke", "user:bob", "--reason", "left")
     assert revoked.returncode == 0, revoked.stderr
     named(site.person("bob"), "identity", "revoked", "new certificate")
 

@@ -108,7 +108,7 @@ def _check_role(answer: Answer) -> Finding:
     if not answer.enforced:
         return Finding(Step.ROLE, Outcome.OK, "this controller does not enforce roles")
     if not answer.grants:
-        cure = f"ask an administrator for: souverixctl create role-binding DOMAIN --role ROLE --member {answer.principal}"
+        cure = f"ask for one: souverixctl create role-binding DOMAIN --role ROLE --member {answer.principal}"
         return Finding(Step.ROLE, Outcome.FAILED, f"{answer.principal} has no role here", cure)
     roles = (f"{plain(enum_field_name(each, 'role'))} of {each.domain}" for each in answer.grants)
     return Finding(Step.ROLE, Outcome.OK, ", ".join(roles))

@@ -13,6 +13,7 @@ from souverix.diagnosis.walk import as_warnings, link_role, walk
 from souverix.node.diagnosis.check import Installation, Loaded, load, warnings_about
 from souverix.node.errors import OperatorActionRequired, StateUnavailable
 from souverix.node.status import is_running, link_status
+from souverix.node.storage.addresses import AddressBook
 from souverix.trust.channels import ClientTls
 from souverix.trust.errors import FilesUnusable
 
@@ -39,10 +40,10 @@ def examine(installation: Installation, timeout_s: float) -> list[Finding]:
     test = partial(walk, environment=installation.service.environment, timeout_s=timeout_s)
     with ThreadPoolExecutor() as pool:
         to_controller, *to_enrollment = pool.map(test, _destinations(installation, loaded))
-    if settings.connect_interval_s and (failure := first_failure(to_controller)):
-        if failure.step in (Step.NAME, Step.ROUTE, Step.PROXY):
-            cure = f"if the uplink is off between visits, switch it on and repeat; otherwise {failure.cure}"
-            to_controller[to_controller.index(failure)] = replace(failure, cure=cure)
+    failure = first_failure(to_controller)
+    if settings.connect_interval_s and failure is not None and failure.is_of_network:
+        cure = f"if the uplink is off between visits, switch it on and repeat; otherwise {failure.cure}"
+        to_controller[to_controller.index(failure)] = replace(failure, cure=cure)
     findings += to_controller
     findings += as_warnings(finding for each in to_enrollment for finding in each)
     return [*findings, _running_program(installation)]
@@ -50,23 +51,23 @@ def examine(installation: Installation, timeout_s: float) -> list[Finding]:
 
 def _destinations(installation: Installation, loaded: Loaded) -> Iterator[Destination]:
     """Yields the listeners for the link, and then those for enrollment."""
-    settings, certificate, tls = loaded.settings, loaded.certificate, None
+    book, certificate, tls = AddressBook(loaded.settings), loaded.certificate, None
     if certificate is not None:
         tls = certificate.to_controller() if installation.is_relay else certificate.agent_tls()
     yield Destination(
         name="controller",
         setting="controllers",
-        addresses=tuple(settings.controllers),
+        addresses=tuple(book.controllers),
         tls=tls,
         renewal=_RENEWAL,
         check_role=partial(_check_role, loaded),
     )
-    if certificate is not None and settings.enrollment:
+    if certificate is not None and book.enrollment:
         own = certificate.to_controller()
         yield Destination(
             name="enrollment listener",
             setting="enrollment",
-            addresses=tuple(settings.enrollment),
+            addresses=tuple(book.enrollment),
             tls=ClientTls(own.roots_pem, own.server_name),
             renewal=_RENEWAL,
         )
