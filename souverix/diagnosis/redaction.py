@@ -31,10 +31,9 @@ MAX_SECRET_FILE_BYTES = 64 * 1024
 _ADDRESS = r"(?:[\w.-]+|\[[0-9A-Fa-f:.]+\])(?::\d{1,5})?"
 
 #: Scheme, login, host and the rest. The login ends at the last "@", because a password may not be percent-encoded.
-_URL = re.compile(rf"\b([a-z][a-z0-9+]{{0,15}}://)(\S+@)?({_ADDRESS})?([^\s\"']*)")
-
-#: Schemes whose URLs name a file or an identity, and are no credentials.
-_PUBLIC_SCHEMES = ("file://", "spiffe://")
+_URL = re.compile(
+    rf'\b(?!spiffe:)([a-z][a-z0-9+]{{0,15}}://)([^\s"]{{1,1024}}@)?({_ADDRESS})?([^\s"]*)'
+)
 
 _SECRET_VARIABLE = re.compile("KEY|TOKEN|SECRET|PASS|CREDENTIAL|AUTH|HEADERS", re.IGNORECASE)
 
@@ -116,7 +115,8 @@ class Redaction:
         """Adds the content of files with keys, passwords or tokens. Those that cannot be read are left out."""
         for path in paths:
             with contextlib.suppress(OSError), path.open("rb") as file:
-                self.add(file.read(MAX_SECRET_FILE_BYTES).decode(errors="replace"))
+                text = file.read(MAX_SECRET_FILE_BYTES).decode(errors="replace")
+                self.add(text.replace("\\n", "\n"))  # Keys may be in JSON.
 
     def add_environment(self, environment: Mapping[str, str]) -> None:
         """Adds the password of the proxy, and the variables that are named like secrets."""
@@ -148,7 +148,7 @@ def _is_place(value: str) -> bool:
 def _origin(url: re.Match[str]) -> str:
     """Returns a URL without login, path and query, each of which can be a credential."""
     scheme, login, host, rest = url.groups("")
-    if scheme in _PUBLIC_SCHEMES or not (login or rest.strip("/.,;:)")):
+    if not (login or rest.strip("/.,;:)'")):
         return url[0]
     # An "@" after a "/" may be in the path or the query. Then the host is not known for certain.
     return f"{scheme}{'' if '/' in login else host}/{WITHHELD}"

@@ -7,6 +7,7 @@ import socket
 import threading
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import Any
 
 import grpc
@@ -222,3 +223,21 @@ async def test_a_socket_that_nobody_waits_for_any_more_is_closed(
     await asyncio.gather(opening, return_exceptions=True)
     connected.set()
     await until(lambda: late.fileno() == -1, "the socket to be closed")
+
+
+async def test_an_expired_certificate_is_named_whoever_has_it(
+    hub: Hub, certificate_tree: CertificateTree
+) -> None:
+    then = certificate_tree.made_at - timedelta(minutes=4)
+    expired = certificate_tree.leaf(ZONE, Kind.CONTROLLER, "c", at=then, life=timedelta(minutes=1))
+    with pytest.raises(Unreachable, match="our certificate expired at"):
+        await Dialer().open(
+            [hub.at("127.0.0.2")], ClientTls.of(expired.read(), hub.tls.server_name)
+        )
+    server = grpc.aio.server()
+    credentials = ListenerTls(ReloadedCredentials(expired)).credentials()
+    port = server.add_secure_port("127.0.0.1:0", credentials)
+    await server.start()
+    with pytest.raises(Unreachable, match="its certificate has expired by this host's clock"):
+        await Dialer().open([f"127.0.0.1:{port}"], hub.tls)
+    await server.stop(0)
