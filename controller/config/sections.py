@@ -33,14 +33,11 @@ from souverix.trust.principals import is_member
 from souverix.trust.renewal import MAX_RECOVERY
 from souverix.trust.tokens import TokenRules
 
+_is_hex_key = re.compile("[0-9a-fA-F]{64}").fullmatch
 PublicKey = Annotated[
-    str,
-    Rule(
-        "64 hexadecimal digits: an Ed25519 key",
-        re.compile("[0-9a-fA-F]{64}").fullmatch,
-        is_public=True,
-    ),
+    str, Rule("64 hexadecimal digits: an Ed25519 key", _is_hex_key, is_public=True)
 ]
+_PRINCIPAL = Rule("a principal such as user:alice or oidc:alice@corp", is_member, is_public=True)
 Filled = Annotated[str, Rule("text that is not empty", bool)]
 
 
@@ -365,13 +362,7 @@ class AccessSection:
     #: without.
     mode: Annotated[str, one_of("enforce", "off")] = ""
     #: Principals that are fleet-admin at this controller. Somebody must grant the first roles.
-    admins: tuple[
-        Annotated[
-            str,
-            Rule("a principal such as user:alice or oidc:alice@corp", is_member, is_public=True),
-        ],
-        ...,
-    ] = ()
+    admins: tuple[Annotated[str, _PRINCIPAL], ...] = ()
     #: Without this section, no provider's tokens are accepted.
     oidc: OidcSection | None = None
 

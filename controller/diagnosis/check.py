@@ -32,6 +32,7 @@ from souverix.diagnosis.service import why_not_here, why_unwritable
 from souverix.telemetry.port import TelemetryUnavailable
 from souverix.telemetry.settings import TelemetrySettings
 from souverix.telemetry.started import import_exporters
+from souverix.trust.channels import ClientTls
 from souverix.trust.files import Credentials
 
 
@@ -44,6 +45,11 @@ class Loaded:
     strategy: Strategy
     #: What would not stop the start, and what could not be tested.
     findings: list[Finding]
+
+    def tls(self, levels_up: int = 0) -> ClientTls | None:
+        """Returns the TLS settings to dial this controller, or one above it."""
+        own = self.credentials
+        return ClientTls.of(own, own.controller_name(levels_up)) if own else None
 
 
 async def load(config: ControllerConfig) -> Loaded:
@@ -124,9 +130,8 @@ def _compare_with_log(config: ControllerConfig, replica: Replica) -> Iterator[Fi
     check_roots(state, config)
     for file in authority_files(config):
         credentials = replica.credentials
-        read_authorities(
-            file, credentials and position_of(file.domain, own_domain, credentials, state)
-        )
+        position = position_of(file.domain, own_domain, credentials, state) if credentials else None
+        read_authorities(file, position)
     for refusal in refused_children(config, state).values():
         message, _, cure = refusal.partition("; ")
         yield Finding(Step.SETTINGS, Outcome.WARNING, message, cure)

@@ -79,10 +79,8 @@ def examine(path: Path, service: Service, timeout_s: float) -> Examination:
         cure = "correct the setting or the file; the service's user must be able to read it"
         return Examination([Finding(Step.SETTINGS, Outcome.FAILED, str(error), cure)])
     found = Examination([*loaded.findings, *_test_log(config, timeout_s)])
-    credentials = loaded.credentials
-    own_tls = credentials and ClientTls.of(credentials, credentials.controller_name())
-    found.findings += _test_own_listener(config, own_tls, service, timeout_s)
-    _ask_replica(found, config.listen.address, own_tls, timeout_s)
+    found.findings += _test_own_listener(config, loaded.tls(), service, timeout_s)
+    _ask_replica(found, config.listen.address, loaded.tls(), timeout_s)
     if config.parent is not None:
         found.findings += _test_parent(config.parent, loaded, found, service, timeout_s)
     return found
@@ -143,16 +141,16 @@ def _ask_replica(found: Examination, address: str, tls: ClientTls | None, timeou
 def _test_parent(
     parent: ParentSection, loaded: Loaded, found: Examination, service: Service, timeout_s: float
 ) -> list[Finding]:
-    credentials, peers = loaded.credentials, found.peers.peers if found.peers else ()
+    peers = found.peers.peers if found.peers else ()
     link = next((each for each in peers if each.role == controller_pb2.PEER_ROLE_PARENT), None)
     # The master may be linked to a replica whose address it has learned.
-    addresses = dict.fromkeys(filter(None, (*parent.addresses, link and link.address)))
+    addresses = dict.fromkeys(filter(None, (*parent.addresses, link.address if link else "")))
     cure = f"let this controller join at {parent.controller}, or correct [parent]"
     destination = Destination(
         name="parent",
         setting="parent.addresses",
         addresses=tuple(addresses),
-        tls=credentials and ClientTls.of(credentials, credentials.controller_name(levels_up=1)),
+        tls=loaded.tls(levels_up=1),
         renewal=_RENEWAL,
         check_role=partial(link_role, cure=cure),
     )

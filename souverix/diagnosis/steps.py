@@ -224,7 +224,8 @@ class RouteTest:
             )
             return Fault(Step.ROLE, "this is the listener for enrollment", cure)
         if error.code() is grpc.StatusCode.UNAUTHENTICATED:
-            return Fault(Step.IDENTITY, f"refused: {error.details()}", destination.renewal)
+            cure = f"unless the message says otherwise, {destination.renewal}"
+            return Fault(Step.IDENTITY, f"refused: {error.details()}", cure)
         if not isinstance(error, Unreachable) or error.timed_out:
             message = f"it gives no answer: {error.details()}"
             return Fault(Step.SERVICE, message, "run doctor on that host, and read its log")

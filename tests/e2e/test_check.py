@@ -127,7 +127,7 @@ def test_the_nodes_check_refuses_what_its_start_refuses(federation: LocalFederat
         (relay, 'listen = "203.0.113.7:7443"', "does not have the address"),
     ):
         refused = checked(tls, more)
-        assert (refused.returncode, cause in refused.stderr) == (2, True), refused
+        assert (refused.returncode != 0, cause in refused.stderr) == (True, True), refused
     passed = checked(node, '[components.app]\nupdater = "none"')
     assert (passed.returncode, "components.app.updater" in passed.stderr) == (0, True), passed
     assert not (federation.directory / "state").exists()

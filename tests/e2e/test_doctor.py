@@ -69,9 +69,12 @@ class Site:
     def node(self, address: str = "", *more: str, proxy: str = "", **other: Any) -> Any:
         return report_of(run(NODE, *self.node_words(address, **other), *more, https_proxy=proxy))
 
-    def controller(self, old: str = "", new: str = "", domain: str = ZONE) -> Any:
+    def controller(self, *edits: tuple[object, object], domain: str = ZONE) -> Any:
         draft = self.federation.directory / "draft.toml"
-        draft.write_text(self.federation.config_path(domain).read_text().replace(old, new))
+        text = self.federation.config_path(domain).read_text()
+        for old, new in edits:
+            text = text.replace(str(old), str(new))
+        draft.write_text(text)
         return report_of(run(CONTROLLER, "doctor", "--json", "--config", draft))
 
     def ctl(self, *words: str, user: str = "operator") -> subprocess.CompletedProcess[str]:
@@ -159,9 +162,11 @@ def test_each_thing_that_is_broken_is_named_with_a_cure(site: Site, tmp_path: Pa
 
     # A controller.
     own, other = (certificates.leaf(d, Kind.CONTROLLER, f"{d}-control") for d in (ZONE, ROOT))
-    named(site.controller(str(own), str(other)), "settings", "controller/global-control", "")
-    named(site.controller(site.address, closed), "service", "it does not run", "start it")
-    named(site.controller(federation.address(ROOT), "hq.invalid:1"), "name", "hq.invalid", "parent")
+    named(site.controller((own, other)), "settings", "controller/global-control", "")
+    named(site.controller((site.address, closed)), "service", "it does not run", "start it")
+    unknown = certificates.leaf(ZONE, Kind.CONTROLLER, "unknown")
+    renamed = site.controller((own, unknown), (f'id = "{ZONE}-control"', 'id = "unknown"'))
+    named(renamed, "role", "is not a child of global-control", "join")
 
     # A person.
     named(site.person("bob"), "role", "user:bob has no role", "create role-binding")

@@ -27,7 +27,11 @@ ROOT = "global"
 def federation(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalFederation]:
     plans = [DomainPlan(ROOT, kind="global", level="global", log="sqlite")]
     with LocalFederation(
-        tmp_path_factory.mktemp("support"), plans, secured=True, admins=["user:a"], enrolling=[ROOT]
+        tmp_path_factory.mktemp("support"),
+        plans,
+        secured=True,
+        admins=["user:operator"],
+        enrolling=[ROOT],
     ) as running:
         running.start_all()
         yield running
@@ -162,7 +166,7 @@ def test_the_bundle_of_a_node(federation: LocalFederation, tmp_path: Path) -> No
 
 
 def test_the_bundle_of_a_person(federation: LocalFederation, tmp_path: Path) -> None:
-    garden, tls = Garden(tmp_path), federation.certificates.leaf(ROOT, Kind.USER, "a")
+    garden, tls = Garden(tmp_path), federation.certificates.leaf(ROOT, Kind.USER, "operator")
     garden.plant_key(tls / "identity.pem")
     server = ("--server", federation.address(ROOT))
     files = garden.bundle("souverix.cli.main", *server, "--tls", tls)

@@ -62,7 +62,7 @@ def _installation(config: Path | None, options: dict[str, Any]) -> Installation:
 def check_command(config: Path | None, **options: Any) -> None:
     """Load the settings and their files as a start would, and say what is wrong.
 
-    It changes nothing. Run by root, it has the rights of the service's user. Exit code 2: a start would fail.
+    It changes nothing. Run by root, it has the rights of the service's user. It fails with the exit code of a start.
     """
     installation = _installation(config, options)
     with installation.service.as_user() as user:
