@@ -26,6 +26,7 @@ from controller.replica.children import refused_children
 from controller.replica.configured_log import check_log_settings
 from controller.replica.continuity import witness_in
 from controller.replica.replica import Replica
+from controller.replica.tree_position import position_problems
 from controller.sync.strategy import Strategy, strategy_of
 from souverix.diagnosis.findings import Finding, Outcome, Step
 from souverix.diagnosis.service import why_not_here, why_unwritable
@@ -56,6 +57,8 @@ async def load(config: ControllerConfig) -> Loaded:
     """Raises `ConfigError` and `LogError`, as the start would."""
     _check_host(config)
     check_log_settings(config)
+    for problem in position_problems(config):
+        raise ConfigError(problem)
     with tempfile.TemporaryDirectory(prefix="souverix-check-") as scratch:
         try:
             async with app.assemble(_in_scratch(config, Path(scratch))) as host:

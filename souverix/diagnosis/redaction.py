@@ -35,6 +35,9 @@ _URL = re.compile(
     rf'\b(?!spiffe:)([a-z][a-z0-9+]{{0,15}}://)([^\s"]{{1,1024}}@)?({_ADDRESS})?([^\s"]*)'
 )
 
+#: A part of a URL's path or query that is long enough to be a key.
+_URL_KEY = re.compile(r"[^/?&=]{12,}")
+
 _SECRET_VARIABLE = re.compile("KEY|TOKEN|SECRET|PASS|CREDENTIAL|AUTH|HEADERS", re.IGNORECASE)
 
 _SECRET_FORMS = re.compile(
@@ -107,9 +110,9 @@ class Redaction:
         for line in map(str.strip, secret.splitlines()):
             if url := _URL.match(line):
                 password = (url[2] or "").removesuffix("@").rpartition(":")[2]
-                self._secrets |= {password, unquote(password), url[4]}
+                self._secrets |= {password, unquote(password), url[4], *_URL_KEY.findall(url[4])}
             elif not line.startswith("-----"):
-                self._secrets |= {line, line.partition("=")[2]}
+                self._secrets |= {line, line.partition("=")[2], line.removeprefix("whsec_")}
 
     def add_files(self, paths: Iterable[Path]) -> None:
         """Adds the content of files with keys, passwords or tokens. Those that cannot be read are left out."""

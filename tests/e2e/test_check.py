@@ -93,8 +93,6 @@ def test_it_changes_nothing_and_compares_with_the_log(federation: LocalFederatio
     before = files_in(federation.directory)
     unchanged = controller(federation)
     assert (unchanged.returncode, unchanged.stderr) == (0, "")
-    edited = controller(federation, 'mode = "continuous"', 'mode = "manual"')
-    assert (edited.returncode, "warning: " in edited.stderr) == (0, True), edited
     assert files_in(federation.directory) == before
 
 

@@ -30,7 +30,7 @@ def doctor(session: Session) -> None:
     """Find out why a controller cannot be used.
 
     It goes along the path to each address: name, route, proxy, TLS, clock, identity and role. It names the first thing
-    that is wrong, with its cure, and then ends with exit code 1. --timeout limits each step.
+    that is wrong, with its cure, and then fails. --timeout limits each step.
 
     \b
     souverixctl doctor
@@ -41,8 +41,9 @@ def doctor(session: Session) -> None:
         click.echo(as_text(findings))
     else:
         session.output.document(as_document(findings))
-    if first_failure(findings) is not None:
-        raise click.exceptions.Exit(ExitCode.FAILED)
+    if (failure := first_failure(findings)) is not None:
+        is_usage = failure.step is Step.SETTINGS
+        raise click.exceptions.Exit(ExitCode.USAGE if is_usage else ExitCode.FAILED)
 
 
 @click.command("support-bundle", cls=Verb)

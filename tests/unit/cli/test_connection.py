@@ -384,7 +384,7 @@ async def test_who_forgets_the_certificate_is_told_so(
     assert forgotten.exit_code == ExitCode.UNAVAILABLE
     assert "uses TLS: prove your identity with --tls" in forgotten.err
     assert "it is unknown whether" not in forgotten.err
-    assert "pki inspect" in disbelieved.err
+    assert "souverixctl doctor" in disbelieved.err
     assert "it is unknown whether" not in disbelieved.err
 
 

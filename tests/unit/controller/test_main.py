@@ -49,7 +49,7 @@ def made(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_a_new_federation_is_made_as_the_help_says(made: Path) -> None:
+def test_a_new_federation_is_made_as_the_help_says(made: Path, outside: None) -> None:
     checked = invoke("check", "--config", made / "global.toml")
     assert checked.exit_code == 0
     assert "controller global-control of domain global" in checked.output
