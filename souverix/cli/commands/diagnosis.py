@@ -13,7 +13,7 @@ from souverix.cli.options import plain
 from souverix.cli.output.output import as_document as message_as_document
 from souverix.cli.session import Session, Verb
 from souverix.client import Context
-from souverix.client.errors import BadInput, ClientError
+from souverix.client.errors import ClientError
 from souverix.diagnosis.findings import Finding, Outcome, Step, as_document, as_text, first_failure
 from souverix.diagnosis.options import out_option
 from souverix.diagnosis.redaction import Redaction
@@ -36,14 +36,13 @@ def doctor(session: Session) -> None:
     souverixctl doctor
     souverixctl doctor --context region-a -o json
     """
-    findings = _examine(session)
+    findings = _examine(session.context)
     if session.output.is_table:
         click.echo(as_text(findings))
     else:
         session.output.document(as_document(findings))
-    if (failure := first_failure(findings)) is not None:
-        is_usage = failure.step is Step.SETTINGS
-        raise click.exceptions.Exit(ExitCode.USAGE if is_usage else ExitCode.FAILED)
+    if first_failure(findings) is not None:
+        raise click.exceptions.Exit(ExitCode.FAILED)
 
 
 @click.command("support-bundle", cls=Verb)
@@ -57,14 +56,13 @@ def support_bundle(session: Session, out: Path | None) -> None:
     \b
     souverixctl support-bundle --out support.tar.gz
     """
-    redaction, findings = Redaction(), _examine(session)
+    context, redaction = session.context, Redaction()
+    findings = _examine(context)
     redaction.add_environment(os.environ)
-    settings: dict[str, object] = {}
+    redaction.add_files(map(Path, filter(None, (context.token_file, context.tls_files()[1]))))
+    settings = redaction.settings(Context, asdict(context))
     status: dict[str, object] = {}
     try:
-        context = session.context
-        settings = redaction.settings(Context, asdict(context))
-        redaction.add_files(map(Path, filter(None, (context.token_file, context.tls_files()[1]))))
         if first_failure(findings) is None:
             call = session.connection.call
             status["replica"] = message_as_document(call(controller_pb2.GetStatusRequest()))
@@ -75,15 +73,10 @@ def support_bundle(session: Session, out: Path | None) -> None:
     session.output.line(str(written))
 
 
-def _examine(session: Session) -> list[Finding]:
-    try:
-        context = session.context
-        destination = _destination(context)
-    except BadInput as error:
-        cure = error.next_step or "correct the option"
-        return [Finding(Step.SETTINGS, Outcome.FAILED, error.message, cure)]
+def _examine(context: Context) -> list[Finding]:
+    """Raises `BadInput` for an unusable context, which every command names with its cure."""
     settings = Finding(Step.SETTINGS, Outcome.OK, f"server {context.server}")
-    return [settings, *walk(destination, os.environ, context.timeout_s)]
+    return [settings, *walk(_destination(context), os.environ, context.timeout_s)]
 
 
 def _destination(context: Context) -> Destination:
