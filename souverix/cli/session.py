@@ -47,15 +47,11 @@ class Session:
         )
 
     @cached_property
-    def context(self) -> Context:
-        """Where calls go, and as whom. Raises BadInput if the options are missing or invalid."""
-        return self.context
-        renew_if_due(context, self.output.note)
-
-    @cached_property
     def connection(self) -> Connection:
         """The connection for all calls. Raises BadInput if the options are missing or invalid."""
-        return Connection(self.context, self.output.note)
+        context = self.context
+        renew_if_due(context, self.output.note)
+        return Connection(context, self.output.note)
 
     @property
     def context(self) -> Context:
