@@ -382,7 +382,10 @@ def enroll(
     pinned = pinned_roots(
         directory, root_fingerprint or ("" if roots else token_fingerprint), roots
     )
-    asyncio.run(enroll_into(directory, settings.enrollment, secret, settings.node, pinned, wait_s))
+    is_relay = bool(settings.listen)
+    asyncio.run(
+        enroll_into(directory, settings.enrollment, secret, settings.node, pinned, wait_s, is_relay)
+    )
 
 
 @main.command()

@@ -94,7 +94,9 @@ class JoinService(Part):
             presented = tokens.read(request.token)
             node = check_id(request.node, "node")
             key = key_in(request.request)
-            newcomer = Newcomer(node, presented, public_key_hash(key), caller.source)
+            newcomer = Newcomer(
+                node, presented, public_key_hash(key), caller.source, request.is_relay
+            )
             journal = self._replica.journal()
             committed = await journal.submit(partial(self._admit, newcomer=newcomer, key=key))
             outcome = committed.value

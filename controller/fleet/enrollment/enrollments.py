@@ -46,6 +46,8 @@ class Newcomer(NamedTuple):
     #: SHA-256 of its public key.
     key_hash: bytes
     source: str
+    #: Whether it can use only the certificate of a relay.
+    is_relay: bool = False
 
     @property
     def subject(self) -> str:
@@ -84,6 +86,13 @@ def admit(
         raise EnrollmentRefused(
             "ENROLLMENT_NODE_MISMATCH",
             f"the token is for node {token.spec.node}, and this calls itself {newcomer.node}",
+            subject=f"nodes/{newcomer.node}",
+        )
+    if newcomer.is_relay and token.spec.kind != enrollment_pb2.ENROLLMENT_KIND_RELAY:
+        raise EnrollmentRefused(
+            "ENROLLMENT_NOT_FOR_A_RELAY",
+            f"the token is for a node, and {newcomer.node} is a relay; have one made with `souverixctl create token "
+            f"--relay --node {newcomer.node}`",
             subject=f"nodes/{newcomer.node}",
         )
     earlier: Record | None = ENROLLMENT.read(facts, own_domain, newcomer.subject)

@@ -72,12 +72,19 @@ async def _ask_own_controller(
 
 
 async def enroll(
-    addresses: Sequence[str], pinned: Pinned, token: str, node: str, key: TlsKey
+    addresses: Sequence[str],
+    pinned: Pinned,
+    token: str,
+    node: str,
+    key: TlsKey,
+    is_relay: bool = False,
 ) -> Issued | PendingApproval:
     """Requests a certificate with a token; may be repeated. Raises JoinRefused, JoinUnavailable."""
 
     async def ask(verified: VerifiedController, stub: Any) -> Issued | PendingApproval:
-        request = join_pb2.EnrollRequest(token=token, node=node, request=new_request(key))
+        request = join_pb2.EnrollRequest(
+            token=token, node=node, request=new_request(key), is_relay=is_relay
+        )
         answer = await answer_of(verified.route, stub.Enroll, request)
         if answer.HasField("pending"):
             retry_after_s = answer.pending.retry_after.ToTimedelta().total_seconds()
@@ -167,6 +174,7 @@ async def enroll_into(
     node: str,
     pinned: Pinned,
     timeout_s: float,
+    is_relay: bool = False,
 ) -> None:
     """Enrolls the machine. Afterwards the directory has `identity.pem` and `roots.pem`.
 
@@ -182,7 +190,7 @@ async def enroll_into(
     has_announced = False
 
     def call() -> Awaitable[Issued | PendingApproval]:
-        return enroll(addresses, pinned, token, node, key)
+        return enroll(addresses, pinned, token, node, key, is_relay)
 
     while isinstance(outcome := await first_answer(deadline_s, call), PendingApproval):
         if not has_announced:

@@ -1,0 +1,44 @@
+"""A relay that is enrolled as its sample settings say gets the certificate of a relay, or uses up no token."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from souverix.join.listener import Issued
+from souverix.node.link.joining import enroll
+from souverix.node.main import main
+from souverix.trust.files import TrustFiles
+from souverix.trust.identity import Kind
+from souverix.trust.keys import new_tls_key
+from tests.unit.controller.enrolling import RELAY, enrolling, laid_out
+
+pytestmark = pytest.mark.usefixtures("outside")
+
+SAMPLE = Path(__file__).parents[5] / "deploy/debian/conf/relay.toml"
+
+
+async def test_a_relay_refuses_the_token_of_a_node_and_leaves_it_unused(tmp_path: Path) -> None:
+    async with enrolling(laid_out(tmp_path / "federation")) as zone:
+        settings = re.sub(r"(?m)^# (\w+ = )", r"\1", SAMPLE.read_text())
+        settings = settings.replace("192.0.2.7:7444", zone.address)
+        (tmp_path / "relay.toml").write_text(
+            settings.replace("/var/lib/souverix-relay", str(tmp_path))
+        )
+        command = ["enroll", "--config", str(tmp_path / "relay.toml")]
+        command += ["--root-fingerprint", zone.pinned.fingerprint, "--token"]
+        of_node, of_relay = await zone.token(), await zone.token(RELAY)
+
+        refused = await asyncio.to_thread(CliRunner().invoke, main, [*command, of_node])
+        assert refused.exit_code
+        assert "create token --relay" in refused.output
+        issued = await enroll([zone.address], zone.pinned, of_node, "edge-7", new_tls_key())
+        assert isinstance(issued, Issued)
+
+        ran = await asyncio.to_thread(CliRunner().invoke, main, [*command, of_relay])
+        assert ran.exit_code == 0, ran.output
+        assert TrustFiles.in_directory(tmp_path / "tls").read().identity.kind is Kind.RELAY
