@@ -14,7 +14,7 @@ import pytest
 from controller.pki.signing import Ed25519Signer
 from souverix.trust.durable_files import write_durably
 from souverix.v1 import audit_pb2, controller_pb2, signing_key_pb2
-from tools.lab.clients import PRINCIPAL, Clients, reason_of
+from tools.lab.clients import PRINCIPAL, STEADY_LEASE_TTL_S, Clients, reason_of
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.waiting import DEADLINE_S, wait_until
@@ -165,3 +165,22 @@ def test_a_zone_that_was_taken_over_is_sealed_and_goes_on_with_a_new_key(levels:
     status = levels.zone.stub.GetStatus(controller_pb2.GetStatusRequest(), timeout=DEADLINE_S)
     assert status.incarnation == 2
     assert {"RevokeController", "GrantSigningKey"} <= actions(levels.region, "region-a")
+
+
+def test_after_a_rotation_each_replica_can_take_over_also_one_that_was_down(tmp_path: Path) -> None:
+    plans = [DomainPlan("global", kind="global", level="global", log="etcd", replicas=3)]
+    with LocalFederation(tmp_path, plans, lease_ttl_s=STEADY_LEASE_TTL_S) as federation:
+        federation.start_etcd("global")
+        for replica in (1, 2):
+            federation.start_controller("global", replica)
+        key_id = Ed25519Signer.load(federation.signing_key("global")).key_id
+        for is_last in (False, False, True):
+            if is_last:
+                federation.start_controller("global", 3)
+            master = federation.wait_for_master("global")
+            with Clients(federation.address("global", master)) as clients:
+                reply = rotate(clients)
+                clients.create_policy("global", f"by-r{master}", "v1")
+            assert reply.old_key_id == key_id
+            key_id = reply.key_id
+            federation.processes[f"global/r{master}"].stop()
