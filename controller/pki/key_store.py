@@ -5,7 +5,7 @@
     shared.json    what all replicas have alike: signing keys, and the authority of the domain
 
 The files that the settings name only begin these: they count until the controller has stored something in their place.
-`controller.replica.key_sharing` brings `shared.json` to all replicas.
+`controller.pki.key_sharing` brings `shared.json` to all replicas.
 """
 
 from __future__ import annotations

@@ -20,12 +20,14 @@ from controller.errors.exceptions import JournalClosed
 from controller.eventlog.archive.archived_log import ArchivedLog, LogStorage
 from controller.eventlog.errors import LogError, LogUnavailable
 from controller.eventlog.port import EMPTY_HASH, Head, Log, MastershipLease, hash_after
+from controller.eventlog.recent_commits import RecentCommits
 from controller.eventlog.witness import Continuity
 from controller.fleet.connectivity.table import ConnectivityTable
 from controller.fleet.revocation.entries import Revocations
 from controller.fleet.set_back import key_of, pause_s
 from controller.fleet.twin.freshness import LiveView
 from controller.fleet.twin.history import Histories
+from controller.pki.key_sharing import KeySharing
 from controller.pki.key_store import KeyStore
 from controller.pki.root_of_trust import check_roots, read_root_chain
 from controller.pki.signing import Ed25519Signer
@@ -42,10 +44,8 @@ from controller.replica.continuity import (
 )
 from controller.replica.durability import Durability
 from controller.replica.journal import Journal, RebuildRequired
-from controller.replica.key_sharing import KeySharing
 from controller.replica.log_freshness import LogFreshness
 from controller.replica.master_hint import MasterHint, candidate_of
-from controller.replica.recent_commits import RecentCommits
 from controller.replica.retrying_commits import RETRY_S, MasterTask, reappend_all, run_with_retries
 from controller.replica.tree_position import check_parent
 from controller.replica.writes import Forwarder, Writer

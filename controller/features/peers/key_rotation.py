@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
+from controller.pki.key_sharing import POLL_INTERVAL_S
 from controller.pki.key_store import NEXT_SIGNING_KEY
 from controller.pki.signing import Ed25519Signer
-from controller.replica.key_sharing import POLL_INTERVAL_S
 from controller.replica.reconciler import Outcome, Reconciler
 from controller.replica.replica import Replica
 from controller.replica.writes import write_audit

@@ -153,7 +153,7 @@ async def test_entries_written_meanwhile_neither_repeat_nor_hide_others(
 async def test_entries_no_longer_in_memory_are_read_from_the_log(
     top: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("controller.replica.recent_commits.MAX_RECENT_COMMITS", 1)
+    monkeypatch.setattr("controller.eventlog.recent_commits.MAX_RECENT_COMMITS", 1)
     for number in range(6):
         await audit(top, number)
     while len(top.state.audits) > 2:

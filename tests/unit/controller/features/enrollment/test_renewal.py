@@ -169,6 +169,14 @@ async def test_a_certificate_that_begins_later_is_recovered_by_the_machine_itsel
     read(directory).verified(utc_now())
 
 
+async def renewed_by(zone: Enrolling) -> Credentials:
+    """Waits until the controller uses a certificate in its key store, and returns it."""
+    used, stored = zone.replica.credentials, zone.replica.keys.store.tls_files
+    assert used is not None
+    await until(lambda: used.files.certificate == stored.certificate, "the renewal of its own")
+    return used.current
+
+
 async def test_a_controller_whose_certificate_begins_later_renews_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -177,8 +185,8 @@ async def test_a_controller_whose_certificate_begins_later_renews_it(
         certificates, ahead = zone.federation.certificates, utc_now() + 6 * DAY
         own = certificates.issue(DOMAIN, Kind.CONTROLLER, "global-control", at=ahead, life=7 * DAY)
         made_ahead = read(own).leaf
-        await until(lambda: read(own).leaf != made_ahead, "the renewal of its own")
-        read(own).verified(utc_now())
+        (await renewed_by(zone)).verified(utc_now())
+        assert read(own).leaf == made_ahead
 
 
 async def test_nobody_renews_for_another_but_a_relay_that_passes_it_on(zone: Enrolling) -> None:
@@ -269,13 +277,14 @@ async def test_a_controller_renews_its_own_and_follows_a_replaced_authority(
             life=DAY + timedelta(minutes=5),
         )
         old = fingerprint(read(own).leaf)
-        await until(lambda: fingerprint(read(own).leaf) != old, "the renewal of its own")
+        new = (await renewed_by(zone)).leaf
 
         def is_shown() -> bool:
-            return fingerprint(served_certificate(address)) == fingerprint(read(own).leaf)
+            return fingerprint(served_certificate(address)) == fingerprint(new)
 
         await asyncio.to_thread(wait_until, is_shown, "the renewed one shown")
-        assert read(own).leaf.not_valid_after_utc > utc_now() + DAY
+        assert new.not_valid_after_utc > utc_now() + DAY
+        assert fingerprint(read(own).leaf) == old
 
 
 @pytest.mark.parametrize(

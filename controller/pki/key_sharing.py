@@ -12,6 +12,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from typing import Protocol
 
 from controller.config.sections import ControllerSection
 from controller.eventlog.errors import LogError
@@ -19,7 +20,6 @@ from controller.eventlog.port import Log, Mastership
 from controller.pki.key_envelope import seal, unseal
 from controller.pki.key_store import AUTHORITY, SharedKeys, authority_pem
 from controller.pki.signing_keys import SigningKeys
-from controller.replica.journal import Journal
 from controller.scheduling.tasks import run_uninterrupted
 from federation.events.identifiers import Origin
 from federation.state.state import State
@@ -34,6 +34,14 @@ RECORD = "keys"
 
 #: Seconds between two looks at the record and at the operator's files. So a new key is everywhere within seconds.
 POLL_INTERVAL_S = 2.0
+
+
+class MasterJournal(Protocol):
+    """The journal of a master."""
+
+    @property
+    def fencing_token(self) -> int:
+        """The token of its mastership."""
 
 
 class KeySharing:
@@ -93,7 +101,7 @@ class KeySharing:
             with suppress(LogError):  # Following the log reports these.
                 await self.fetch()
 
-    async def share(self, journal: Journal, changes: Mapping[str, bytes | None]) -> None:
+    async def share(self, journal: MasterJournal, changes: Mapping[str, bytes | None]) -> None:
         """Changes entries for all replicas, all or none; None removes one. Call it before the log needs them.
 
         Raises `KeyNotInForce`, `TrustError`, `LogError`. After an error, the next master may have them nevertheless.
@@ -109,7 +117,7 @@ class KeySharing:
             await self._put(journal, shared)
             await self._keep(shared)
 
-    async def export(self, journal: Journal, authority: Authority | None) -> bytes:
+    async def export(self, journal: MasterJournal, authority: Authority | None) -> bytes:
         """Returns the keys for `KeyStore.install` on a new replica, not encrypted. Raises what `share` raises.
 
         `authority` is the one in use. The new replica gets it even if it is only in the files of the settings so far.
@@ -120,7 +128,7 @@ class KeySharing:
             await self.share(journal, {})
         return self.store.shared.encode()
 
-    async def settle(self, journal: Journal) -> None:
+    async def settle(self, journal: MasterJournal) -> None:
         """Notes the signing key in force, and puts the record back if it is lost. Raises what `share` raises."""
         if self._logged_problem:
             await self.fetch()
@@ -142,7 +150,7 @@ class KeySharing:
                 await self._keep(found)
             self._record = record
 
-    async def _put(self, journal: Journal, shared: SharedKeys) -> None:
+    async def _put(self, journal: MasterJournal, shared: SharedKeys) -> None:
         record = seal(shared)
         self._record, self._record_version = b"", 0  # The outcome may be unknown.
         await self._log.put_record(Mastership(journal.fencing_token), RECORD, record)

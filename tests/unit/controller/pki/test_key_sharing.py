@@ -12,9 +12,9 @@ import pytest
 
 from controller.eventlog.port import Mastership
 from controller.features import access, peers, policies
+from controller.pki.key_sharing import POLL_INTERVAL_S, RECORD
 from controller.pki.key_store import KeyStore
 from controller.pki.signing import Ed25519Signer
-from controller.replica.key_sharing import POLL_INTERVAL_S, RECORD
 from souverix.v1 import signing_key_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.harness import Controller, as_caller
