@@ -89,7 +89,9 @@ nav:
           - how-to/limit-child-domains.md
           - how-to/keep-data-in-a-domain.md
           - how-to/resolve-conflicts.md
+          - how-to/change-autonomy.md
           - how-to/transfer-authority.md
+          - how-to/retire-a-zone.md
       - Security:
           - how-to/create-authorities.md
           - how-to/grant-roles.md

@@ -16,7 +16,7 @@ from controller.auth.roles import Role
 from controller.auth.scope import NOT_KNOWN, ScopeRule, domains_of, root_of, stated_domains
 from controller.errors.exceptions import AccessDenied
 from controller.fleet.facts import forwarded_from
-from federation.events.aspects import AUTHORITY, EXISTENCE, GENESIS
+from federation.events.aspects import AUTHORITY, EXISTENCE, GENESIS, RETIREMENT
 from federation.state.state import Applied, State
 
 #: How many domains the message of a denial names.
@@ -24,7 +24,7 @@ MAX_DOMAINS_NAMED = 5
 
 
 #: Aspects whose facts decide who may do what, and where.
-GRANTING_ASPECTS = frozenset({ROLE_BINDING.aspect, AUTHORITY, GENESIS})
+GRANTING_ASPECTS = frozenset({ROLE_BINDING.aspect, AUTHORITY, GENESIS, RETIREMENT})
 
 #: Maximum length of a domain id, in characters. Longer input is truncated to this in messages.
 MAX_ID_LENGTH = 63
@@ -212,7 +212,7 @@ class Authorizer:
         )
 
     def _covers(self, principal: Principal, role: Role, domain: str) -> bool:
-        is_known = domain in self._state.authority.records
+        is_known = self._state.authority.record_of(domain) is not None
         return self.grants().covers(principal, role, domain if is_known else self._own_domain)
 
     def principal_of(self, caller: Caller) -> Principal:

@@ -25,8 +25,9 @@ from controller.auth.active_calls import ActiveCalls, ClientRefused
 from controller.auth.identities import ClientIdentity, TokenIdentity, VerifiedIdentity
 from controller.fleet.revocation.targets import Issued
 from controller.scheduling.steady_clock import utc_now
-from federation.events.aspects import CERTIFICATE_AUTHORITY, REVOCATION
+from federation.events.aspects import CERTIFICATE_AUTHORITY, RETIREMENT, REVOCATION
 from federation.events.identifiers import Key
+from federation.state.retirement import why_retired
 from federation.state.state import Applied, State
 from souverix.trust.certificates import (
     check_issued,
@@ -182,8 +183,13 @@ class CertificateAuthenticator:
         return client
 
     def _check(self, client: ClientIdentity) -> None:
+        self._check_not_retired(client.domain)
         for check in self.checks:
             check(client)
+
+    def _check_not_retired(self, domain: str) -> None:
+        if why := why_retired(self._state, domain):
+            raise ClientRefused(grpc.StatusCode.UNAUTHENTICATED, Reason.DOMAIN_RETIRED.value, why)
 
     def of_presented(self, der: bytes, recovery: timedelta = timedelta(0)) -> ClientIdentity:
         """Returns the client identity of a certificate that was sent in a request, not through TLS.
@@ -207,6 +213,15 @@ class CertificateAuthenticator:
         try:
             client = self._client_of(parse_pem(leaf)[0], leaf, self._now())
         except CertificateRefused as error:
+            # A new site with the id of a retired one has another authority.
+            if error.reason is Reason.UNKNOWN_ISSUER:
+                domain = identity_of(parse_pem(leaf)[0]).domain
+                if domain in self._state.authority.retired:
+                    raise ClientRefused(
+                        grpc.StatusCode.UNAUTHENTICATED,
+                        Reason.DOMAIN_RETIRED.value,
+                        f"domain {domain} is retired, and ids are never used again",
+                    ) from error
             raise _refused(error) from error
         if len(self._verified) >= MAX_CACHED:
             self._verified.clear()
@@ -290,10 +305,12 @@ class CertificateAuthenticator:
         self._notify_rechecked()
 
     def note(self, applied: Applied) -> None:
-        """Rechecks active calls after a change of authorities or revocations. The latter skips signature checks."""
+        """Rechecks active calls after a change of authorities, and without their signatures after a revocation or a
+        retirement.
+        """
         if applied.of(CERTIFICATE_AUTHORITY):
             self.recheck()
-        elif applied.of(REVOCATION):
+        elif applied.of(REVOCATION, RETIREMENT):
             self._calls.recheck(self._check)
             self._notify_rechecked()
 

@@ -158,13 +158,13 @@ def _node_name(node: str) -> str:
 
 
 def _parent_in(request: Any, state: State, own_domain: str) -> str:
-    """Returns the parent of the domain in a request: the request creates, deletes or transfers that domain."""
+    """Returns the parent of the domain in a request: the request creates, ends or governs that domain."""
     fields = request.DESCRIPTOR.fields_by_name
     if "spec" in fields and "name" not in fields:
         parent: str = request.spec.parent or own_domain
         return parent
     domain = request.name.removeprefix("domains/") if "name" in fields else request.domain
-    record = state.authority.records.get(domain)
+    record = state.authority.record_of(domain)
     return (record.parent or domain) if record is not None else NOT_KNOWN
 
 

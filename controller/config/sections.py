@@ -20,6 +20,7 @@ from controller.config.receivers import (
     KindName,
     WebhookSection,
 )
+from controller.config.upstream import AutonomySection, SyncSection
 from controller.fleet.attention import rules
 from controller.fleet.connectivity.spectrum import Thresholds
 from controller.fleet.lifecycle.evidence import Automation
@@ -204,31 +205,6 @@ class ParentSection:
 
 
 @dataclass(frozen=True, slots=True)
-class AutonomySection:
-    """What a child's controller may do while it is cut off from the master-of-record."""
-
-    #: To create, change, move and delete nodes, and to create and change domains.
-    can_operate_isolated: bool = True
-    #: To write policies and desired configuration.
-    can_modify_policies: bool = False
-    #: To set target versions.
-    can_deploy_versions: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class SyncSection:
-    """How a controller syncs with its parent."""
-
-    #: When the controller connects to its parent.
-    mode: Annotated[str, one_of("continuous", "periodic", "opportunistic", "manual")] = "continuous"
-    #: "periodic": time between two sessions. "opportunistic": how often a link is expected at least. "continuous": the
-    #: longest time without a heartbeat. 0: the mode's default.
-    frequency_s: float = 0.0
-    #: Most events that are sent together. 0: the default.
-    batch_size: int = 0
-
-
-@dataclass(frozen=True, slots=True)
 class ChildSection:
     """A controller below this one. This controller declares its domain and grants its key."""
 
@@ -251,11 +227,11 @@ class ChildSection:
     certificate_authority: str = ""
     #: Id of the controller that is master-of-record for the domain. Empty: the child's controller.
     master_of_record: str = ""
-    #: Which of two concurrent writes in the domain wins: the later one, or that of the master-of-record. It is read
-    #: when the domain is declared; later, change it with `souverixctl set domain --conflict-strategy`.
-    conflict_strategy: Annotated[str, one_of("last-write-wins", "master-wins")] = "last-write-wins"
+    #: Which of two concurrent writes in the domain wins: the later one, or that of the master-of-record. Absent: the
+    #: later one. Once the domain is declared, change it with `souverixctl set domain --conflict-strategy`.
+    conflict_strategy: Annotated[str, one_of("last-write-wins", "master-wins")] | None = None
     autonomy: AutonomySection = field(default_factory=AutonomySection)
-    sync: SyncSection = field(default_factory=SyncSection)
+    sync: SyncSection | None = None
     #: Replaces `[downstream]` for this child.
     downstream: DownstreamRules | None = None
 

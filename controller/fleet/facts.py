@@ -135,9 +135,14 @@ def resource_name(domain: str, subject: str) -> str:
 
 
 def exists(facts: Facts, domain: str, subject: str) -> bool:
-    """Tells whether the subject exists in the domain."""
+    """Tells whether the subject exists in the domain. Nothing exists in a retired one."""
     winner = facts.winner(as_key((domain, subject, EXISTENCE)))
-    return winner is not None and _existence_in(winner.raw)
+    return winner is not None and _existence_in(winner.raw) and not is_retired(facts, domain)
+
+
+def is_retired(facts: Facts, domain: str) -> bool:
+    """Tells whether a domain is retired: for facts of a past time, whether it was then."""
+    return domain in state_of(facts).authority.retired and domain not in authority_in(facts).records
 
 
 @functools.lru_cache(maxsize=EXISTENCE_CACHE_SIZE)

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
 from typing import Any, NoReturn
 
 from controller.auth.identities import ClientIdentity
 from controller.fleet.command.targets import delivering_controller
 from controller.fleet.connectivity.table import MAX_BACKLOG
-from controller.fleet.facts import Facts, Home, exists, home_of, state_of
+from controller.fleet.facts import Facts, Home, exists, home_of, is_retired, state_of
 from controller.fleet.twin.fields import check_node_spec
 from controller.nodelink.agent_keys import draft_pin
 from controller.replica.journal import Journal
@@ -135,9 +135,10 @@ def find_home(facts: Facts, controller: str, node: str) -> Home | None:
             REJECTED_RETRY_S,
         )
     if not exists(facts, home.domain, subject):
+        end = f"retired with domain {home.domain}" if is_retired(facts, home.domain) else "deleted"
         raise ConnectionRejected(
             nodelink_pb2.LINK_END_UNKNOWN_NODE,
-            f"{node} was deleted, and ids are never used again; give the node a new id",
+            f"{node} was {end}, and ids are never used again; give the node a new id",
             REJECTED_RETRY_S,
         )
     return home
@@ -150,6 +151,8 @@ class Enrollment:
     is_open: bool
     rate: TokenBucket
     state: State
+    #: Tells whether the controller is cut off, and may not create nodes meanwhile.
+    is_bound: Callable[[], bool] = lambda: False
 
     def check(self, journal: Journal, hello: nodelink_pb2.AgentHello, now_s: float) -> Home:
         """Returns the home for an unknown node. Raises `ConnectionRejected` if the node cannot enroll now."""
@@ -167,6 +170,13 @@ class Enrollment:
                 f"{journal.identity.controller} does not know its authority yet, which its first contact with the "
                 "parent brings; nodes enroll after that",
                 FIRST_CONTACT_RETRY_S,
+            )
+        if self.is_bound():
+            raise ConnectionRejected(
+                nodelink_pb2.LINK_END_UNKNOWN_NODE,
+                f"{journal.identity.controller} cannot reach its parent, and has no autonomy (can_operate_isolated) to "
+                "create nodes alone; nodes enroll when the link is back",
+                REJECTED_RETRY_S,
             )
         if not self.rate.take(now_s):
             raise ConnectionRejected(

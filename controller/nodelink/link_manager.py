@@ -36,8 +36,10 @@ from controller.nodelink.staging import SuspendedReplays
 from controller.nodelink.suspended_fragments import SuspendedFragments
 from controller.replica.blobs import BlobStore
 from controller.replica.journal import Journal
+from controller.replica.node_rules import OPERATE
 from controller.replica.replica import Replica
 from controller.scheduling.token_bucket import TokenBucket
+from controller.sync.autonomy import is_bound
 from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.identity import Identity, Kind
 from souverix.trust.keys import Ed25519Verifier
@@ -74,6 +76,7 @@ class LinkManager:
             agents.enrollment == "open",
             TokenBucket(ENROLLMENTS_PER_S, ENROLLMENTS_BURST, time.monotonic()),
             replica.state,
+            lambda: is_bound(replica, OPERATE),
         )
         self.admission = Admission(self.links, agents.reconnect_limit_per_s, agents.arrivals_per_s)
         #: Slots for the replays of large backlogs, given in the order of requests.

@@ -117,6 +117,12 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
                     delivering_controller(table, link.domain) != self.link_manager.controller
                 ),
             )
+            self.links.end_all(
+                nodelink_pb2.LINK_END_UNKNOWN_NODE,
+                "deleted",
+                "the node's domain is retired",
+                lambda link: link.domain in table.retired,
+            )
         for key in applied.of(PLACEMENT, EXISTENCE, LIFECYCLE):
             link = self.links.get(key.subject.removeprefix("nodes/"))
             if link is None or not key.subject.startswith("nodes/"):

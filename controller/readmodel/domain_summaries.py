@@ -27,10 +27,13 @@ from souverix.v1 import domain_pb2, drift_pb2
 
 
 class DomainTree:
-    """The subtrees without deleted domains, cached until the tree changes."""
+    """The subtrees without deleted domains, cached until the tree changes. Of the retired domains, they have only
+    those in `retired`: an answer about the past needs the ones that still counted then.
+    """
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: State, retired: Sequence[str] = ()) -> None:
         self._state = state
+        self._retired = retired
         self._subtrees: dict[str, list[str]] = {}
 
     def forget(self) -> None:
@@ -42,6 +45,7 @@ class DomainTree:
         domains = self._subtrees.get(domain)
         if domains is None:
             domains = self._subtrees[domain] = live_subtree(self._state, domain)
+            domains += (d for d in self._retired if self._state.authority.is_within(d, domain))
         return domains
 
 

@@ -43,6 +43,7 @@ from federation.events.aspects import (
     AUTHORITY,
     EXISTENCE,
     LINK_STATE,
+    RETIREMENT,
     SUPPLY_POLICY,
 )
 from federation.events.codec import aspect_named
@@ -186,6 +187,7 @@ class LiveColumns:
         self._unread = iter(unread)
         self._unread_count = len(unread)
         self._mark_changed_inputs()
+        self._mark_retired()
         self.columns.mark_ended(self._now_ms())
         self._probe(unread)
         _log.info(
@@ -235,6 +237,11 @@ class LiveColumns:
                 staleness[number] = COMPARE if current.differs_in_policies(stored) else READ
         for each in (COMPARE, READ):
             columns.mark_stale(staleness[pair_of] == each, each)
+
+    def _mark_retired(self) -> None:
+        """Marks the rows of retired domains. Their nodes exist no more."""
+        self.columns.mark_stale(self.columns.in_domains(set(self._state.authority.retired)), READ)
+        self._wake.set()
 
     def _probe(self, unread: Container[str]) -> None:
         """Checks some rows against the facts, because another release may have computed them by other rules.
@@ -454,6 +461,8 @@ class LiveColumns:
             elif key.aspect in (ADMISSION, AUTHORITY, SUPPLY_POLICY):
                 self._summariser.domain_inputs.forget()
                 self._dirty_domains[key.domain] = READ
+            elif key.aspect == RETIREMENT:
+                self._mark_retired()
             elif subject.startswith("artifacts/"):
                 if self._is_any_supply_policy_enforced():
                     self._dirty_domains[key.domain] = READ

@@ -5,6 +5,7 @@ A taken id does not stop the controller, because a subtree can take one at any t
 
 from __future__ import annotations
 
+from controller.config.differences import is_left_over
 from controller.config.sections import ChildSection, ControllerConfig
 from controller.fleet.twin.domain import is_known
 from federation.events.aspects import CHILD_CONTROLLER
@@ -18,7 +19,7 @@ MOVE_ADVICE = "A domain never changes its parent; to move a site, use `souverixc
 
 
 def children_of(config: ControllerConfig, state: State) -> dict[str, str]:
-    """Returns the children in the log and in the configuration: controller id -> domain."""
+    """Returns the children in the log and in the configuration, without retired ones: controller id -> domain."""
     table = state.authority
     logged = {
         controller: domain
@@ -28,11 +29,14 @@ def children_of(config: ControllerConfig, state: State) -> dict[str, str]:
         and CHILD_CONTROLLER.read(state, domain, f"domains/{domain}") is not None
         and is_known(state, domain)
     }
-    return {child.controller: child.domain for child in config.children} | logged
+    configured = {c.controller: c.domain for c in config.children if c.domain not in table.retired}
+    return configured | logged
 
 
 def why_taken(state: State, domain: str, controller: str) -> str:
     """Returns why a new child cannot have these ids, as far as is known here. Empty: it can."""
+    if domain in state.authority.retired:
+        return f"domain {domain} is retired, and ids are never used again"
     if domain in state.authority.records or lost_in(state, f"domains/{domain}"):
         return f"the id of domain {domain} is taken, or was once; ids are never used again"
     if serves_another(state, controller, domain):
@@ -49,13 +53,15 @@ def refused_children(config: ControllerConfig, state: State) -> dict[str, str]:
         child.controller: f"{reason}; set {child.controller} up again with a new id, and change [[children]] of "
         f"{config.controller.id}. {MOVE_ADVICE}"
         for child in config.children
-        if (reason := _why_refused(state, own_domain, child))
+        if not is_left_over(state, child) and (reason := _why_refused(state, own_domain, child))
     }
 
 
 def _why_refused(state: State, own_domain: str, child: ChildSection) -> str:
     table, domain = state.authority, child.domain
     record = table.records.get(domain)
+    if domain in table.retired:
+        return why_taken(state, domain, child.controller)
     if record is not None:
         if not table.is_within(record.parent, own_domain):
             return f"the id of domain {domain} belongs to a domain above"

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from google.protobuf.field_mask_pb2 import FieldMask
 
 from controller.auth.caller import Caller
-from controller.fleet.facts import Facts, forwarded_from, home_of, timestamp
+from controller.fleet.facts import Facts, forwarded_from, home_of, is_retired, timestamp
 from controller.fleet.twin.field_masks import apply_update_mask, changes_field
 from controller.fleet.twin.fields import check_size
 from controller.fleet.twin.freshness import Freshness
@@ -21,6 +21,7 @@ from controller.replica.writes import WriteContext
 from federation.errors import (
     AlreadyExists,
     AuthorityError,
+    AutonomyLacking,
     EtagMismatch,
     NotFound,
     WrongState,
@@ -29,8 +30,9 @@ from federation.events.aspects import DESIRED_STATE, EXISTENCE, LIFECYCLE, NODE_
 from federation.events.identifiers import Key
 from federation.rules.authority import Permission
 from federation.state.state import State
+from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
-from souverix.v1 import lifecycle_pb2, node_pb2
+from souverix.v1 import authority_pb2, lifecycle_pb2, node_pb2
 
 #: Epoch of a node's first placement.
 FIRST_EPOCH = 1
@@ -69,11 +71,11 @@ def required_node(facts: Facts, subject: str, within: str = "") -> NodeAt:
             metadata["domain"] = home.domain
             existence = facts.winner(Key(home.domain, subject, EXISTENCE))
             is_deleted = existence is not None and not existence.body().exists
-            where = (
-                "is deleted"
-                if is_deleted
-                else f"lives in domain {home.domain}, of which nothing is known here"
-            )
+            where = f"lives in domain {home.domain}, of which nothing is known here"
+            if is_deleted:
+                where = "is deleted"
+            elif is_retired(facts, home.domain):
+                where = f"was retired with its domain {home.domain}"
         raise NotFound(f"{subject} {where}", **metadata)
     return node
 
@@ -126,20 +128,42 @@ def permissions_to_change(change: node_pb2.DesiredState, mask: FieldMask) -> Per
     return VERSIONS if list(mask.paths) == ["target_version"] else POLICIES
 
 
-def check_autonomy(context: WriteContext, permissions: Sequence[Permission]) -> None:
-    """Raises `AuthorityError` if an unconfirmed write lacks a permission. Routing has checked the first one."""
-    if not context.unconfirmed:
+def autonomy_of(proposal: Proposal) -> authority_pb2.Autonomy:
+    """Returns the autonomy of the controller that drafts a proposal; no flags while its record is not known."""
+    record = proposal.state.authority.records.get(proposal.identity.domain)
+    return record.autonomy if record is not None else authority_pb2.Autonomy()
+
+
+def check_autonomy(
+    context: WriteContext, permissions: Sequence[Permission], domain: str = ""
+) -> None:
+    """Checks that a controller that is cut off has some permissions, for a write in `domain`; empty: in its own.
+
+    Raises `AuthorityError` for a write in place of the master-of-record, and `AutonomyLacking` for any other.
+    """
+    if not (context.unconfirmed or context.is_bound):
         return
-    identity = context.proposal.identity
-    record = context.proposal.state.authority.records.get(identity.domain)
-    for permission in permissions:
-        if record is None or not getattr(record.autonomy, permission.value):
-            raise AuthorityError(
-                f"the master-of-record cannot be reached, and {identity.controller} has no autonomy "
-                f"({permission.value}) to write in its place",
-                domain=identity.domain,
-                permission=permission.value,
-            )
+    autonomy, identity = autonomy_of(context.proposal), context.proposal.identity
+    flag = next((each.value for each in permissions if not getattr(autonomy, each.value)), "")
+    if not flag:
+        return
+    domain = domain or identity.domain
+    if context.unconfirmed:
+        record = context.proposal.state.authority.records.get(domain)
+        master = record.master_of_record if record is not None else ""
+        raise AuthorityError(
+            f"{master} is master-of-record of domain {domain} and cannot be reached; {identity.controller} has no "
+            f"autonomy ({flag}) to write in its place",
+            domain=domain,
+            master=master,
+            permission=flag,
+        )
+    raise AutonomyLacking(
+        f"{identity.controller} cannot reach its parent, and has no autonomy ({flag}) to decide this alone",
+        domain=identity.domain,
+        permission=flag,
+        next_step="repeat it when `souverixctl get peers` shows the parent as linked",
+    )
 
 
 def declare_desired(

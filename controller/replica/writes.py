@@ -81,6 +81,8 @@ class WriteContext(NamedTuple):
     #: Checks the drafts so far against the rules of their kinds. A batch calls it after each item, so that items are
     #: refused one by one. None: the write does not come from a client.
     check_rules: Callable[[WriteContext], None] | None = None
+    #: True if the controller is cut off from its parent, and may decide only what its autonomy allows.
+    is_bound: bool = False
 
     def write(self, domain: str, subject: str, aspect: Aspect[B], body: B) -> Write[B]:
         """Drafts one event of this request."""

@@ -34,6 +34,7 @@ from federation.events.identifiers import B, Key, StreamId
 from federation.events.merge import Siblings, concurrent_writes, winner_of
 from federation.rules.authority import AuthorityTable
 from federation.state.conflicts import ConflictLedger
+from federation.state.retirement import retirement_key
 from federation.state.scan import Scan
 from federation.state.state import State
 from souverix.internal.v1 import event_pb2
@@ -375,8 +376,10 @@ async def _authority_at(
 ) -> AuthorityTable:
     """Returns the authority records of some domains at a past time. The record of the root never changes."""
     table = AuthorityTable()
-    for domain in domains:
+    for domain in _with_ancestors(state, domains):
         present = state.authority.records.get(domain)
+        if await _siblings_at(reader, retirement_key(domain), time_ms):
+            table.retire(domain)
         key = Key(domain, f"domains/{domain}", AUTHORITY)
         siblings = await _siblings_at(reader, key, time_ms)
         if siblings:

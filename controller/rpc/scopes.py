@@ -8,32 +8,43 @@ from typing import Any
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_domain_filter, check_id
 from controller.replica.replica import Replica
+from federation.state.retirement import retired_after
+from federation.state.state import State
 
 
 class Scope:
-    """The domains that one request covers. Raises `InvalidWrite` or `NotFound` for an invalid domain."""
+    """The domains that one request covers. One for a past time also covers those that were retired since.
+
+    Raises `InvalidWrite` or `NotFound` for an invalid domain.
+    """
 
     def __init__(self, replica: Replica, request: Any) -> None:
         self._authority = replica.state.authority
         self._tree = replica.nodes.tree
         self._domain: str = request.domain
         self._include_subtree: bool = request.include_subtree
-        if self._domain:
+        self._retired_since = retired_since(replica.state, request)
+        if self._domain and self._domain not in self._retired_since:
             check_domain(replica.state, check_id(self._domain, "domain"))
 
     def domains(self) -> list[str]:
         """Returns the covered domains."""
-        if not self._domain:
-            return list(self._authority.records)
-        if self._include_subtree:
-            return self._tree.subtree(self._domain)
-        return [self._domain]
+        if self._domain and not self._include_subtree:
+            return [self._domain]
+        present = self._tree.subtree(self._domain) if self._domain else self._authority.records
+        return [*present, *filter(self.holds, self._retired_since)]
 
     def holds(self, domain: str) -> bool:
         """Tells whether the request covers this domain."""
         if not self._domain or domain == self._domain:
             return True
         return self._include_subtree and self._authority.is_within(domain, self._domain)
+
+
+def retired_since(state: State, request: Any) -> list[str]:
+    """Returns the domains that were retired after the `as_of_time` of a request; none if it asks for the present."""
+    is_past = "as_of_time" in request.DESCRIPTOR.fields_by_name and request.HasField("as_of_time")
+    return retired_after(state, request.as_of_time.ToMilliseconds()) if is_past else []
 
 
 def domain_filter(replica: Replica, request: Any) -> Callable[[str], bool]:

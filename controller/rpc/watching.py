@@ -19,7 +19,9 @@ from google.protobuf.message import Message
 from controller.errors.exceptions import ServiceError, SlowWatcher
 from controller.readmodel.changes import Changes, Subscription
 from controller.rpc.paging import encode_token, query_digest, read_token
+from federation.events.aspects import RETIREMENT
 from federation.events.identifiers import Key, Lane, StreamId
+from federation.state.retirement import retirement_key
 from federation.state.state import Applied, State
 
 R = TypeVar("R")
@@ -113,6 +115,10 @@ class Watch(Generic[R]):
                     if resource is not None:
                         self._sent.add(item)
                         yield Step("", item, resource)
+            elif any(
+                self._is_newer(retirement_key(d), since) for d in self._state.authority.retired
+            ):
+                raise _ended_by_retirement()
             else:
                 self._resumed = True
                 for item in self._changed_since(since):
@@ -139,6 +145,8 @@ class Watch(Generic[R]):
                 yield Step(token)
                 raise
             if applied is not None:
+                if applied.of(RETIREMENT):
+                    raise _ended_by_retirement()
                 for item in dict.fromkeys(self._view.touched(applied)):
                     step = self._step(item, token)
                     if step is not None:
@@ -190,6 +198,15 @@ class Watch(Generic[R]):
         return False
 
 
+def _ended_by_retirement() -> ServiceError:
+    """A retirement removes items without a write of them, so no watch can list these changes."""
+    return ServiceError(
+        grpc.StatusCode.OUT_OF_RANGE,
+        "RESUME_TOKEN_EXPIRED",
+        "a domain was retired, with all that it held; start again without a resume_token",
+    )
+
+
 class ResumeTokens:
     """Resume tokens of one watch. A token is an offset in the log, bound to the log (by its nonce) and to the query."""
 
@@ -236,10 +253,13 @@ def resume_position(token: str, query: str, kind: type[T], known: Container[T] |
 
 
 def settled_offset(state: State, lanes: Collection[Lane] = tuple(Lane)) -> int:
-    """Returns the offset before which everything in these lanes is in effect. Ignores quarantined streams."""
+    """Returns the offset before which everything in these lanes is in effect. Ignores quarantined streams, and those
+    of retired domains.
+    """
     settled = state.next_offset
     for stream, stream_state in state.streams.items():
-        if stream.lane in lanes and stream_state.waiting and not stream_state.quarantine_reason:
+        is_awaited = stream_state.waiting and not stream_state.quarantine_reason
+        if is_awaited and stream.lane in lanes and stream.domain not in state.authority.retired:
             first = stream_state.index.offset_of(stream_state.applied + 1)
             if first is not None and first < settled:
                 settled = first

@@ -10,11 +10,12 @@ from typing import Any
 from controller.auth.caller import Caller
 from controller.auth.methods import method_of, response_to
 from controller.fleet.facts import Facts
-from controller.replica.node_rules import OPERATE, Permissions, check_autonomy
+from controller.replica.node_rules import OPERATE, Permissions, autonomy_of, check_autonomy
 from controller.replica.replica import Replica
 from controller.replica.writes import Forwarded, WriteCall, WriteContext
 from controller.rpc.facts.rules import RuleCheck
 from controller.rpc.request_fields import check_enums
+from controller.sync.autonomy import is_bound
 from federation.errors import AuthorityError, WrongState
 from federation.state.state import State
 
@@ -38,7 +39,8 @@ async def write(
     `show` fills the response from the facts
     after the write. With `validate_only`, nothing is written: `show` gets the facts as they would be, and the response
     has no receipt. `permissions` are what an autonomous controller needs to write in place of the master-of-record;
-    without permissions, no authority is needed. `resource` is named in the audit log.
+    without permissions, no authority is needed. Flags that bind are checked by the rules alone. `resource` is named in
+    the audit log.
 
     Raises core errors, journal errors, `ServiceError`, `ForwardedStatus`.
     """
@@ -47,7 +49,10 @@ async def write(
 
     def decide_and_preview(context: WriteContext) -> None:
         nonlocal previewed
-        check_autonomy(context, permissions)
+        if autonomy_of(context.proposal).binds:
+            context = context._replace(is_bound=is_bound(replica))
+        else:
+            check_autonomy(context, permissions, domain)
         check_rules = RuleCheck(replica, caller, request, context.proposal)
         decide(context._replace(check_rules=check_rules))
         check_rules(context)

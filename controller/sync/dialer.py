@@ -14,6 +14,8 @@ from functools import partial
 import grpc
 
 from controller.config.sections import ParentSection
+from controller.errors.status import reason_of
+from controller.fleet.attention.signals import RetirementNotice
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.scheduling.tasks import cancel_and_wait
@@ -30,6 +32,7 @@ from souverix.dial import dialer as dial
 from souverix.internal.v1 import sync_pb2, sync_pb2_grpc
 from souverix.transport.path import MAX_WINDOW_BYTES
 from souverix.trust.channels import ClientTls
+from souverix.trust.errors import Reason
 from souverix.trust.files import Credentials
 from souverix.v1 import authority_pb2
 
@@ -69,6 +72,8 @@ class Dialer:
         # Earlier releases took the proxy of the environment for this link, and only for this one.
         self._dialer = dial.Dialer(CHANNEL_OPTIONS, proxy_first=True)
         self._master_since_s = 0.0
+        self._strategy = strategy_of(replica)
+        self._notice: RetirementNotice | None = None
         links.dial_now = self._dial_now.set
         #: Set when a newer certificate than the one in use is available.
         self._renewed = asyncio.Event()
@@ -77,20 +82,45 @@ class Dialer:
 
     async def run(self, journal: Journal) -> None:
         """Keeps the link while this replica is master, until cancelled."""
-        attempt, self._master_since_s = 0, time.monotonic()
         await self._addresses.load()
+        self._master_since_s, self._strategy = time.monotonic(), strategy_of(self._replica)
+        with self._replica.changes.listen(self._follow_strategy):
+            await self._keep_link(journal)
+
+    def notices(self) -> list[RetirementNotice]:
+        """Returns the parent's word that this controller's domain is retired, unless a session has stood since."""
+        if self._links.link_up(self._parent.controller):
+            self._notice = None
+        return [self._notice] if self._notice is not None else []
+
+    def _follow_strategy(self, applied: Applied) -> None:
+        """Ends a wait that an earlier strategy has planned. The new one may have come in a bundle."""
+        if applied.authority_changed and (strategy := strategy_of(self._replica)) != self._strategy:
+            self._strategy = strategy
+            if strategy.mode != authority_pb2.SYNC_MODE_MANUAL:
+                self._dial_now.set()
+
+    def _note_retirement(self, message: str) -> None:
+        if self._notice is None:
+            _log.error("the parent says that this domain is retired", extra={"reason": message})
+        self._notice = RetirementNotice(message.removeprefix("closed by the peer: "))
+
+    async def _keep_link(self, journal: Journal) -> None:
+        attempt = 0
         while True:
-            strategy = strategy_of(self._replica)
-            if strategy.mode == authority_pb2.SYNC_MODE_MANUAL:
+            if self._strategy.mode == authority_pb2.SYNC_MODE_MANUAL:
                 await self._dial_now.wait()
             self._dial_now.clear()
+            strategy = self._strategy
             ended = await self._one_session(journal, strategy)
+            if ended.reason == sync_pb2.GOODBYE_REASON_RETIRED:
+                self._note_retirement(ended.message)
             if ended.reason == sync_pb2.GOODBYE_REASON_LEVEL:
                 attempt = 0
                 if strategy.mode != authority_pb2.SYNC_MODE_MANUAL:
                     await self._pause(strategy.frequency_s)
                 continue
-            if strategy_of(self._replica) != strategy:
+            if self._strategy != strategy:
                 continue
             if ended.lasted_s > STABLE_AFTER_S:
                 attempt = 0
@@ -288,4 +318,8 @@ async def _frames(
                 hints.append(response.frame.goodbye.master_address)
             yield response.frame
     except grpc.aio.AioRpcError as error:
-        raise ConnectionError(f"{error.code().name}: {error.details()}") from error
+        if reason_of(error) != Reason.DOMAIN_RETIRED:
+            raise ConnectionError(f"{error.code().name}: {error.details()}") from error
+        # With TLS, the certificate is refused before there is a session that could say goodbye.
+        goodbye = sync_pb2.Goodbye(reason=sync_pb2.GOODBYE_REASON_RETIRED, message=error.details())
+        yield sync_pb2.Frame(goodbye=goodbye)

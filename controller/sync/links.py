@@ -10,8 +10,6 @@ from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping, Sequen
 from dataclasses import dataclass, replace
 from typing import Any
 
-from souverix.v1.replica_pb2 import ReplicaAddresses
-
 from controller.auth.caller import Caller
 from controller.errors.exceptions import AccessDenied
 from controller.fleet.connectivity.peer_links import (
@@ -36,6 +34,7 @@ from federation.sync.phases import Phase
 from federation.sync.session import Session
 from federation.sync.settings import PeerRole
 from souverix.internal.v1 import event_pb2, sync_pb2
+from souverix.v1.replica_pb2 import ReplicaAddresses
 
 _log = logging.getLogger(__name__)
 
@@ -189,6 +188,7 @@ class Links:
         """Registers a session that now exchanges events. Tells a child what is durable at higher levels."""
         self._last_session[driver.session.peer] = driver.session
         self._blob_exchange.live(driver)
+        self.schedules.began(self._replica, driver)
         if not driver.is_child:
             if self.parent is not None and self.parent is not driver:
                 _inherit_in_sync_period(self.parent, driver)

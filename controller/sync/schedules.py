@@ -22,14 +22,15 @@ class Schedules:
         #: Set when a periodic sync is complete.
         self.synced = asyncio.Event()
 
+    def began(self, replica: Replica, driver: SessionDriver) -> None:
+        """Forgets the next session of a link that syncs periodically no more."""
+        if not _interval_s(replica, driver):
+            self.next_syncs.pop(driver.session.peer, None)
+
     def ended(self, replica: Replica, driver: SessionDriver) -> bool:
         """Notes when the next session is due, if this one has ended as planned. Returns whether it has."""
         session, closed = driver.session, driver.closed
-        interval_s = (
-            interval_of_child_s(replica, session.peer_hello)
-            if driver.is_child
-            else strategy_of(replica).interval_s
-        )
+        interval_s = _interval_s(replica, driver)
         is_level = closed is not None and closed.reason == sync_pb2.GOODBYE_REASON_LEVEL
         if not interval_s:
             self.next_syncs.pop(session.peer, None)
@@ -49,3 +50,9 @@ class Schedules:
         if now_s >= next_sync.overdue_s:
             return None, f"its sync is overdue by {format_whole_duration(now_s - next_sync.due_s)}"
         return next_sync.due_s - now_s, ""
+
+
+def _interval_s(replica: Replica, driver: SessionDriver) -> float:
+    if driver.is_child:
+        return interval_of_child_s(replica, driver.session.peer_hello)
+    return strategy_of(replica).interval_s

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 
-from controller.fleet.connectivity.schedule import MAX_INTERVAL_S
+from controller.fleet.connectivity.schedule import (
+    DEFAULT_FREQUENCY_S,
+    MAX_INTERVAL_S,
+    OVERDUE_INTERVALS,
+    grace_s,
+)
 from controller.replica.replica import Replica
 from souverix.internal.v1 import sync_pb2
 from souverix.v1 import authority_pb2
-
-#: Interval in seconds of periodic sessions, unless the strategy sets another one (15 minutes).
-DEFAULT_FREQUENCY_S = 900.0
 
 _MODES = {
     "continuous": authority_pb2.SYNC_MODE_CONTINUOUS,
@@ -25,8 +28,26 @@ class Strategy:
     """When sessions with the parent are open."""
 
     mode: int
-    frequency_s: float
+    #: 0: the mode's default.
+    stated_frequency_s: float
     batch_events: int
+
+    @property
+    def frequency_s(self) -> float:
+        """As `SyncStrategy.frequency`, in seconds."""
+        return self.stated_frequency_s or DEFAULT_FREQUENCY_S
+
+    @property
+    def planned_absence_s(self) -> float:
+        """Seconds for which the controller is on time after its last contact with the parent."""
+        match self.mode:
+            case authority_pb2.SYNC_MODE_PERIODIC:
+                return self.frequency_s + grace_s(self.frequency_s)
+            case authority_pb2.SYNC_MODE_OPPORTUNISTIC:
+                return OVERDUE_INTERVALS * self.frequency_s
+            case authority_pb2.SYNC_MODE_MANUAL:
+                return OVERDUE_INTERVALS * self.stated_frequency_s or math.inf
+        return 0.0
 
     @property
     def keep_open(self) -> bool:
@@ -40,12 +61,14 @@ class Strategy:
 
 
 def strategy_of(replica: Replica) -> Strategy:
-    """Returns the strategy in force: that of the replica's configuration, or else of its domain's authority record."""
-    section = replica.config.sync
-    if section is not None:
-        frequency_s = section.frequency_s or DEFAULT_FREQUENCY_S
-        return Strategy(_MODES[section.mode], frequency_s, section.batch_size)
-    return _declared(replica, replica.config.controller.domain)
+    """Returns the strategy in force: that of its domain's authority record. The replica's own settings count instead,
+    until a call has set the record's.
+    """
+    section, domain = replica.config.sync, replica.config.controller.domain
+    record = replica.state.authority.records.get(domain)
+    if section is None or (record is not None and record.sync.overrides_settings):
+        return _declared(replica, domain)
+    return Strategy(_MODES[section.mode], section.frequency_s, section.batch_size)
 
 
 def interval_of_child_s(replica: Replica, hello: sync_pb2.Hello) -> float:
@@ -58,6 +81,6 @@ def interval_of_child_s(replica: Replica, hello: sync_pb2.Hello) -> float:
 def _declared(replica: Replica, domain: str) -> Strategy:
     record = replica.state.authority.records.get(domain)
     if record is None or not record.sync.mode:
-        return Strategy(authority_pb2.SYNC_MODE_CONTINUOUS, DEFAULT_FREQUENCY_S, 0)
+        return Strategy(authority_pb2.SYNC_MODE_CONTINUOUS, 0.0, 0)
     frequency_s = record.sync.frequency.ToTimedelta().total_seconds()
-    return Strategy(record.sync.mode, frequency_s or DEFAULT_FREQUENCY_S, record.sync.batch_size)
+    return Strategy(record.sync.mode, frequency_s, record.sync.batch_size)

@@ -104,7 +104,8 @@ class SharedConsole:
 
 
 def _read_roots(file: str) -> ssl.SSLContext:
-    """Returns the TLS settings for the provider. Without a file, they trust the roots of this host. Raises `OSError`."""
+    """Returns the TLS settings for the provider. Without a file, they trust the roots of this host. Raises `OSError`.
+    """
     try:
         return ssl.create_default_context(cafile=file or None)
     except OSError as error:  # It does not name the file.

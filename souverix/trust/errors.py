@@ -19,6 +19,7 @@ class Reason(enum.StrEnum):
     OUT_OF_REACH = "CERTIFICATE_OUT_OF_REACH"
     KEY_UNFIT = "CERTIFICATE_KEY_UNFIT"
     REVOKED = "CERTIFICATE_REVOKED"
+    DOMAIN_RETIRED = "DOMAIN_RETIRED"
 
 
 class TokenReason(enum.StrEnum):

@@ -41,7 +41,7 @@ def levels(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Levels]:
     plans = [
         DomainPlan("global", kind="global", level="global", log="sqlite"),
         DomainPlan("region-a", "global", kind="region", level="regional", log="sqlite"),
-        DomainPlan(ZONE, "region-a", log="sqlite", can_modify_policies=False),
+        DomainPlan(ZONE, "region-a", log="sqlite"),
     ]
     federation = LocalFederation(tmp_path_factory.mktemp("federation"), plans)
     with LinkProxy(federation.address("region-a")) as link:

@@ -89,10 +89,10 @@ def _is_master(replica: Replica, domain: str) -> bool:
 
 
 def _declare(replica: Replica) -> None:
-    records = replica.state.authority.records
+    record_of = replica.state.authority.record_of
     for child in replica.controller.fleet.controllers:
         parent = child.parent_domain
-        if parent and child.domain not in records and _is_master(replica, parent):
+        if parent and record_of(child.domain) is None and _is_master(replica, parent):
             replica.later(
                 replica.world.between(0, 300),
                 replica.submit,
@@ -103,7 +103,7 @@ def _declare(replica: Replica) -> None:
 
 def _declare_child(replica: Replica, child: Any, proposal: Proposal) -> None:
     table = replica.state.authority
-    if child.domain in table.records or not _is_master(replica, child.parent_domain):
+    if table.record_of(child.domain) or not _is_master(replica, child.parent_domain):
         return
     principal = f"controller:{replica.controller.name}"
 

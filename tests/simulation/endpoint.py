@@ -213,6 +213,8 @@ class Endpoint:
             elif isinstance(effect, Close):
                 closed = True
                 self._note_protocol_error(effect)
+                if effect.reason == sync_pb2.GOODBYE_REASON_RETIRED:
+                    self.replica.controller.fleet.controllers[self.child].is_dismissed = True
         if closed:
             self.session.transport.close()
         self._write(at_once=closed)

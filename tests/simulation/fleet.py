@@ -9,6 +9,7 @@ from federation.events.clock import MAX_AHEAD_MS, stamp_of
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Origin
 from federation.rules.root_succession import genesis_message
+from federation.state.retirement import retirement_key
 from federation.state.state import State
 from federation.sync.backoff import Backoff
 from federation.sync.child_limits import ChildBudget
@@ -88,6 +89,8 @@ class Controller:
         self.credit_bytes = 0 if chance(0.6) else world.between(1, 2000)
         self.dial_attempts = 0
         self.gaps = 0
+        #: True once its parent has refused it as retired. It calls on until the faults end.
+        self.is_dismissed = False
         self.skew_ms = world.between(-300, 300)
         self.frozen_at_ms: int | None = None
         self._dialling = False
@@ -192,7 +195,7 @@ class Controller:
 
     def dial_soon(self) -> None:
         """Connects to the parent after a delay, unless it is doing so already."""
-        if self.parent is None or self._dialling:
+        if self.parent is None or self._dialling or (self.is_dismissed and self.fleet.healed):
             return
         self._dialling = True
         world = self.fleet.world
@@ -286,6 +289,21 @@ class Fleet:
     def root(self) -> Controller:
         """Returns the controller of the root domain."""
         return self.controllers[0]
+
+    @property
+    def children(self) -> list[Controller]:
+        """Returns the controllers that have a parent, and that it has not refused as retired."""
+        return [each for each in self.controllers[1:] if not each.is_dismissed]
+
+    def is_retired(self, domain: str) -> bool:
+        """Returns whether any log has the retirement of a controller's domain, or of one above it. A domain with a
+        shared id may be below any of them.
+        """
+        at = self.controller_of_domain.get(domain)
+        if at is None:
+            return any(self.is_retired(each.domain) for each in self.controllers)
+        is_named = retirement_key(domain) in self.history.by_key
+        return is_named or (at.parent is not None and self.is_retired(at.parent_domain))
 
     def start(self) -> None:
         """Elects the first masters, creates the federation at the root, and connects the others."""

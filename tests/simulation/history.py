@@ -58,6 +58,7 @@ class Figures:
     waits: int = 0
     removed: int = 0
     clashes: int = 0
+    retirements: int = 0
 
     def add(self, other: Figures) -> None:
         """Adds the numbers of another simulation."""

@@ -51,6 +51,17 @@ def check(fleet: Fleet) -> None:
     _check_replay(fleet, states)
 
 
+def check_remaining(fleet: Fleet) -> None:
+    """Checks what still holds after retirements. The root lacks what was written beyond a refused link."""
+    states = {c.name: _state(c) for c in fleet.controllers}
+    _check_level(fleet, states)
+    _check_authority(fleet, states)
+    _check_convergence(fleet, states)
+    if not fleet.history.figures.restores:
+        _check_durability(fleet)
+    _check_replay(fleet, states)
+
+
 class _Void:
     """What revocations make void, computed independently of the core from the revocations at the root."""
 
@@ -126,7 +137,7 @@ def _fail(invariant: str, message: str) -> None:
 
 def _check_level(fleet: Fleet, states: dict[str, State]) -> None:
     """I15: all sessions are connected, everything has arrived, and nothing waits."""
-    for child in fleet.controllers[1:]:
+    for child in fleet.children:
         if not child.is_linked:
             _fail("I15", f"{child.name} has no session with its parent")
     for controller in fleet.controllers:
@@ -134,13 +145,15 @@ def _check_level(fleet: Fleet, states: dict[str, State]) -> None:
             limit = states[controller.name].limit(stream)
             due = held.received if limit is None else min(held.received, limit.last)
             if held.applied != due and stream.domain not in SHARED_IDS:
+                if fleet.is_retired(stream.domain) or fleet.is_retired(controller.domain):
+                    continue  # What it waits for can be beyond a refused link.
                 forged = stream in fleet.history.forged
                 _fail(
                     "I11" if forged else "I15",
                     f"{controller.name} holds back {stream} at {held.applied} of {due}: "
                     f"{held.waiting_reason}",
                 )
-    for child in fleet.controllers[1:]:
+    for child in fleet.children:
         assert child.parent is not None
         below, above = states[child.name], states[fleet.controllers[child.parent].name]
         shared = shared_domains(fleet, child)
@@ -169,11 +182,11 @@ def _counting(state: State, stream: StreamId) -> int:
 
 def _check_authority(fleet: Fleet, states: dict[str, State]) -> None:
     """I5: all controllers that know a domain know the same master-of-record."""
-    for child in fleet.controllers[1:]:
+    for child in fleet.children:
         assert child.parent is not None
         below, above = states[child.name], states[fleet.controllers[child.parent].name]
         for domain in sorted(shared_domains(fleet, child)):
-            one, other = below.authority.records.get(domain), above.authority.records.get(domain)
+            one, other = below.authority.record_of(domain), above.authority.record_of(domain)
             if one is None or one != other:
                 _fail("I5", f"{child.name} and its parent differ on who holds {domain}")
 
@@ -197,10 +210,13 @@ def _check_convergence(fleet: Fleet, states: dict[str, State]) -> None:
     confirmations of writes made under autonomy.
     """
     for name, state in states.items():
-        if state.confirmations.waiting:
+        is_cut_off = fleet.is_retired(fleet.by_name[name].domain)
+        if not is_cut_off and any(
+            stream.domain not in state.authority.retired for stream in state.confirmations.waiting
+        ):
             _fail("I1", f"{name} takes {state.confirmations.waiting} for unseen by their masters")
     views = {name: _view(state) for name, state in states.items()}
-    for child in fleet.controllers[1:]:
+    for child in fleet.children:
         assert child.parent is not None
         parent = fleet.controllers[child.parent]
         for domain in sorted(shared_domains(fleet, child)):

@@ -32,6 +32,8 @@ class ObservedState(State):
         self._removed: set[tuple[StreamId, int]] = set()
         self._granted: set[str] = set()
         self._terms: dict[str, int] = {}
+        #: By domain: the offset of the commit with which its first retirement took effect.
+        self.retired_at: dict[str, int] = {}
 
     def _append_run(
         self,
@@ -66,6 +68,8 @@ class ObservedState(State):
     def _merge(self, stream: StreamId, write: Write, applied: Applied) -> None:
         self._check_effect(stream, write)
         super()._merge(stream, write, applied)
+        if write.aspect == "retirement":
+            self.retired_at.setdefault(stream.domain, applied.offset)
 
     def _check_effect(self, stream: StreamId, write: Write) -> None:
         expected = self._effects.get(stream, 0) + 1

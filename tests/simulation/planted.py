@@ -13,6 +13,7 @@ from unittest.mock import patch
 import federation.state.progress as progress_module
 import federation.state.state as state_module
 import federation.sync.fork_search as fork_search_module
+import federation.sync.handshake as handshake_module
 import federation.sync.name_claims as name_claims_module
 import federation.writes.node_chains as node_chains_module
 import federation.writes.receipt as receipt_module
@@ -243,6 +244,10 @@ def _link_all_placements(original: Callable[..., Any]) -> Callable[..., Any]:
     return lambda state, placements: [tuple(placements)] if placements else []
 
 
+def _spare_retired_slots(original: Callable[..., Any]) -> Callable[..., Any]:
+    return lambda run, rollout: original(run, replace(rollout, retired=()))
+
+
 PLANTED: dict[str, PlantedBug] = {
     "last-come-wins": PlantedBug("I1", State, "winner", _last_come_wins),
     "merge-ignores-contexts": PlantedBug("I2", state_module, "merge", _merge_ignoring_contexts),
@@ -294,6 +299,9 @@ PLANTED: dict[str, PlantedBug] = {
     "parents-uncompared": PlantedBug("I21", name_claims_module, "_parents_of", _always(())),
     "epochs-across-chains": PlantedBug("I21", node_chains_module, "_linked", _link_all_placements),
     "nodes-fall-to-winner": PlantedBug("I21", node_chains_module, "_is_meant", _always(True)),
+    "retired-still-count": PlantedBug("I22", AuthorityTable, "retire", _always(None)),
+    "retired-return": PlantedBug("I22", handshake_module, "dismissal_of", _always(None)),
+    "retired-keep-slots": PlantedBug("I19", run_module, "free_written_off", _spare_retired_slots),
     "never-resent": PlantedBug("I15", Outbox, "reposition", _always(None)),
     "never-judged-again": PlantedBug("I15", Progress, "advance", _leave_blocked),
 }

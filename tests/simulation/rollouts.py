@@ -43,7 +43,7 @@ WITH_WAVES = 0.4
 
 #: Share of updates that fail. The last version works everywhere.
 FAILING = 0.15
-FIRST, LAST = "2.0", "2.1"
+FIRST, LAST, AFTERWARDS = "2.0", "2.1", "2.2"
 
 #: Nodes in each domain. The first one is in the first wave.
 NODES = 2
@@ -99,11 +99,20 @@ class Rollouts:
             master.submit(partial(self._declare, version=LAST), _ignore)
             master.submit(self._resume, _ignore)
 
+    def begin_another(self) -> bool:
+        """A person declares one more version, and does nothing after that. Returns False in a fleet without rollouts."""
+        master = self._fleet.root.master
+        if self._is_on and master is not None:
+            master.submit(partial(self._declare, version=AFTERWARDS), _ignore)
+        return self._is_on
+
     def check(self) -> None:
-        """I19: every node has the last version. Raises `InvariantViolated`."""
+        """I19: every node that is not retired has the last version. Raises `InvariantViolated`."""
         if not self._is_on:
             return
         for controller in self._fleet.controllers:
+            if self._fleet.is_retired(controller.domain):
+                continue
             assert controller.master is not None
             state = controller.master.state
             for node, attempt in self._attempts(state, controller.domain).items():
@@ -230,8 +239,9 @@ class Rollouts:
         self._world.trace(f"{node} begins its update, beside {len(self._updating) - 1} others")
         # A controller learns from its peers that its log was set back. Until then, it can spend places again.
         was_set_back = self._fleet.history.figures.restores > 0
-        if len(self._updating) > self._budget and not was_set_back:
-            told = ", ".join(sorted(self._updating))
+        counted = [n for n in self._updating if not self._fleet.is_retired(n.rpartition("-")[0])]
+        if len(counted) > self._budget and not was_set_back:
+            told = ", ".join(sorted(counted))
             raise InvariantViolated("I18", f"{told} are updated, and {self._budget} nodes may be")
         works = {n for (n, t), ended in self._ended.items() if (t, ended) == (target, SUCCEEDED)}
         if self._wave_of(node) and not any(self._wave_of(each) == 0 for each in works):

@@ -13,6 +13,7 @@ from tests.simulation.history import Figures
 from tests.simulation.intrigue import Intrigue
 from tests.simulation.namesakes import Namesakes
 from tests.simulation.retention import Retention
+from tests.simulation.retiring import Retiring
 from tests.simulation.world import InvariantViolated, World
 
 #: Simulated time for writes and faults.
@@ -41,6 +42,10 @@ SHORTENED = 0.25
 #: Share of runs in which controllers give the same ids. They have no revocations, because these void the domains that
 #: the revoking controller does not know.
 NAMESAKES = 0.25
+
+#: Share of runs that go on after their checks, with further faults, while domains are retired; and for how long.
+RETIRING = 0.15
+RETIRING_MS = 2_000
 
 #: Shares of runs without key changes.
 UNTROUBLED = 0.4
@@ -95,8 +100,34 @@ def _play(world: World) -> Fleet:
     fleet.rollouts.check()
     invariants.check(fleet)
     namesakes.check()
+    if world.happens(RETIRING):
+        _play_retirements(world, fleet, clients, faults)
     fleet.history.figures.events = world.events
     return fleet
+
+
+def _play_retirements(world: World, fleet: Fleet, clients: Clients, faults: Faults) -> None:
+    retiring = Retiring(fleet)
+    world.renew_events()
+    fleet.go_on()
+    # A transfer pauses a rollout until a person resumes it, which would also free the slots of retired domains.
+    transfers = 0 if fleet.rollouts.begin_another() else 2
+    steps = {
+        retiring.retire: 3,
+        faults.strike: 3,
+        clients.ask: 6,
+        clients.report: 4,
+        clients.transfer: transfers,
+    }
+    for step, most in steps.items():
+        for _ in range(world.between(min(1, most), most)):
+            world.after(world.between(50, RETIRING_MS - 100), step)
+    world.run_until(world.now_ms + RETIRING_MS)
+    faults.heal()
+    come_to_rest(world, fleet)
+    retiring.check()
+    fleet.rollouts.check()
+    invariants.check_remaining(fleet)
 
 
 def _plan(world: World, clients: Clients, faults: Faults) -> None:
@@ -147,5 +178,5 @@ def come_to_rest(world: World, fleet: Fleet) -> None:
 def _is_quiet(fleet: Fleet) -> bool:
     return all(
         controller.is_linked and all(e.session.is_in_sync for e in controller.level_ends())
-        for controller in fleet.controllers[1:]
+        for controller in fleet.children
     ) and not any(r.is_busy for c in fleet.controllers for r in c.replicas)

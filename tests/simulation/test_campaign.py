@@ -27,7 +27,7 @@ AFTER_A_RESTORE = {"not-reappended", "old-versions-return", "versions-refused"}
 ROOT = Path(__file__).resolve().parents[2]
 
 #: The invariants that this simulation checks. Other tests check the rest.
-INVARIANTS = {f"I{number}" for number in (*range(1, 8), *range(9, 13), *range(15, 22))}
+INVARIANTS = {f"I{number}" for number in (*range(1, 8), *range(9, 13), *range(15, 23))}
 
 
 def check(summary: Summary, seeds: int) -> None:
@@ -46,6 +46,7 @@ def check(summary: Summary, seeds: int) -> None:
     assert summary.figures.restores > seeds / 8
     assert summary.figures.waits > seeds / 8
     assert summary.figures.clashes > seeds / 8
+    assert summary.figures.retirements > seeds / 8
     assert summary.figures.removed > seeds / 2
 
 
@@ -88,6 +89,9 @@ def test_a_planted_bug_is_found_by_the_check_of_its_invariant(
     if PLANTED[name].invariant == "I21":
         monkeypatch.setattr("tests.simulation.run.NAMESAKES", 1.0)
         monkeypatch.setattr("tests.simulation.run.RESTORED", 0.0)
+    if name.startswith("retired-"):
+        monkeypatch.setattr("tests.simulation.run.RETIRING", 1.0)
+        monkeypatch.setattr("tests.simulation.rollouts.SHARE", 1.0)
     with planted(name) as bug:
         for seed in range(SEEDS_A_BUG):
             try:

@@ -63,6 +63,10 @@ class World:
             self._note()
             action(*arguments)
 
+    def renew_events(self) -> None:
+        """Allows as many events from now on as at the start."""
+        self._max_events = self.events + MAX_EVENTS
+
     def _note(self) -> None:
         self.events += 1
         if self.events > self._max_events:

@@ -40,6 +40,6 @@ class RevokedCallerMonitor:
         self.callers = RevokedCallers(now_ms)
 
     def record(self, client: ClientIdentity, refusal: ClientRefused) -> None:
-        """Records a refused call, if the reason is a revocation."""
-        if refusal.reason == Reason.REVOKED.value:
+        """Records a refused call, if the reason is a revocation or a retirement."""
+        if refusal.reason in (Reason.REVOKED.value, Reason.DOMAIN_RETIRED.value):
             self.callers.take(client.domain, client.principal, str(refusal))

@@ -71,6 +71,8 @@ class TrustAnchors(Reconciler[AuthorityFile]):
         """Tells whether a file is to be published. A refused child must not replace the authority of the domain that
         owns its id.
         """
+        if file.domain in self.state.authority.retired:
+            return False
         config = self.replica.config
         refused = refused_children(config, self.state)
         return all(c.domain != file.domain for c in config.children if c.controller in refused)

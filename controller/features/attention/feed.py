@@ -38,7 +38,7 @@ from controller.scheduling.work_queue import MAX_COUNTED_S, WorkQueue
 from controller.sync.links import PeerView
 from controller.telemetry import catalogue
 from controller.telemetry.catalogue import GaugeValue
-from federation.events.aspects import ATTENTION_MARK, ATTESTATION_POLICY, SUPPLY_POLICY
+from federation.events.aspects import ATTENTION_MARK, ATTESTATION_POLICY, RETIREMENT, SUPPLY_POLICY
 from federation.state.state import Applied
 
 #: Pause between two rounds of work on touched sources. An operator who watches the screen sees no delay.
@@ -167,6 +167,8 @@ class AttentionFeed:
         self._sources.add_all(self._facts.touched(applied))
         if applied.authority_changed:
             self._sources.scan(self._facts.of_authority)
+        if applied.of(RETIREMENT):
+            self._sources.add_all(self.queue.sources())
         for domain, subject, aspect in applied.except_nodes():
             if aspect == ATTESTATION_POLICY:
                 self._mark_below(domain, check_attestation)
@@ -234,7 +236,11 @@ class AttentionFeed:
             self._requeued.put(source, result.requeue_at_ms)
         if result.conditions:
             self._screening.note_conditions(source)
-        self.queue.put(source, [c for c in result.conditions if self.is_enabled(c.kind)])
+        retired = self._state.authority.retired
+        self.queue.put(
+            source,
+            [c for c in result.conditions if self.is_enabled(c.kind) and c.domain not in retired],
+        )
 
     def _notify(self) -> None:
         self._changed.set()

@@ -168,6 +168,10 @@ class AttentionQueue:
         else:
             del self._causes_by_source[source]
 
+    def sources(self) -> list[str]:
+        """Returns the sources that have conditions."""
+        return list(self._causes_by_source)
+
     def put_member(
         self, source: str, cause: Cause, severity: int, since_ms: int, relay: str
     ) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from typing import Any
 
 from google.protobuf import json_format
 
@@ -17,11 +18,12 @@ from controller.replica.node_rules import (
     check_etag,
     permissions_to_declare,
 )
+from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
 from controller.rpc.facts.rules import RULES, ruled_aspects
 from controller.rpc.paging import listed
 from controller.rpc.past import conflicts_at, past_time_ms
-from controller.rpc.scopes import domain_filter
+from controller.rpc.scopes import domain_filter, retired_since
 from controller.rpc.services import Part
 from controller.rpc.watching import Watch, reply_of
 from controller.rpc.writes import write
@@ -56,7 +58,7 @@ class ConflictService(Part):
         self, request: conflict_pb2.ListConflictsRequest, caller: Caller
     ) -> conflict_pb2.ListConflictsResponse:
         """Returns a page of recorded conflicts, newest first, now or as they were known at a past time."""
-        covers = domain_filter(self._replica, request)
+        covers = _covered_by(self._replica, request)
         facts: Facts = self._state
         if request.HasField("as_of_time"):
             facts = await conflicts_at(self._replica, covers, past_time_ms(request))
@@ -83,7 +85,7 @@ class ConflictService(Part):
         self, request: conflict_pb2.WatchConflictsRequest, caller: Caller
     ) -> AsyncIterator[conflict_pb2.WatchConflictsResponse]:
         """Yields the open conflicts, or those recorded or resolved since the token, and then every change."""
-        covers = domain_filter(self._replica, request)
+        covers = _covered_by(self._replica, request)
         replica = self._replica
         view = _View(replica.state, covers, resumes=bool(request.resume_token))
         watch = Watch(replica.state, replica.changes, view, request, replica.log_nonce)
@@ -170,6 +172,13 @@ class ConflictService(Part):
         if entry is None:
             raise NotFound(f"{name} is not recorded here", subject=name)
         return conflict_id, entry[0]
+
+
+def _covered_by(replica: Replica, request: Any) -> Callable[[str], bool]:
+    """Like `domain_filter`. Nobody can settle the conflicts of a retired domain: only a request that names it has them."""
+    covers, retired = domain_filter(replica, request), replica.state.authority.retired
+    shown = {request.domain, *retired_since(replica.state, request)}
+    return lambda domain: covers(domain) and (domain not in retired or domain in shown)
 
 
 class _View:

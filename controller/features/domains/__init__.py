@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from controller.features.domains.api import DomainMethods
 from controller.features.domains.availability_api import AvailabilityReports
+from controller.features.domains.governance import Governance
 from controller.features.domains.lag_api import DomainLags
 from controller.features.domains.lag_recorder import LagRecorder
 from controller.features.domains.name_clashes import NameClashes
 from controller.features.domains.node_counts import NodeCountRecorder
 from controller.features.domains.outage_recorder import OutageRecorder
+from controller.features.domains.settings_reporter import SettingsReporter
 from controller.rpc.host import Host
 from souverix.v1 import availability_pb2, domain_pb2
 
@@ -21,5 +23,7 @@ def install(host: Host) -> None:
     host.run_on_master(counts, needs_signing_key=False)
     host.run_on_master(OutageRecorder(replica))
     host.run_on_master(NameClashes(replica))
-    host.serve(domain_pb2, DomainMethods(replica, peers, lags, counts), DomainLags(replica, lags))
+    host.run_always(SettingsReporter(replica))
+    domains = DomainMethods(replica, peers, lags, counts)
+    host.serve(domain_pb2, domains, Governance(replica), DomainLags(replica, lags))
     host.serve(availability_pb2, AvailabilityReports(replica))

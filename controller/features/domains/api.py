@@ -22,6 +22,7 @@ from typing import Any
 from controller.auth.caller import Caller
 from controller.auth.scope import NOT_KNOWN
 from controller.features.domains.authority_claims import claims_on
+from controller.features.domains.governance import check_unused, draft_retirement, write_domain
 from controller.features.domains.lag_api import controller_of, lag_message
 from controller.features.domains.lag_history import Lag
 from controller.features.domains.lag_recorder import LagRecorder
@@ -42,19 +43,20 @@ from controller.fleet.twin.fields import check_domain_spec, check_id, check_text
 from controller.fleet.twin.freshness import Freshness
 from controller.readmodel.domain_summaries import (
     DomainSummaries,
+    DomainTree,
     OldestReports,
     ScopeSums,
     SummaryCache,
     cluster_state,
 )
-from controller.replica.node_rules import check_etag, freshness_of
+from controller.replica.node_rules import OPERATE, check_autonomy, check_etag, freshness_of
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
 from controller.rpc.paging import listed
 from controller.rpc.past import columns_at, conflicts_at, domains_at, freshness_at, past_time_ms
+from controller.rpc.scopes import retired_since
 from controller.rpc.services import Part
 from controller.rpc.watching import Watch, reply_of
-from controller.rpc.writes import write, write_as_parent
 from controller.sync.links import PeerView
 from federation.errors import AlreadyExists, InvalidField, InvalidWrite, NotFound, WrongState
 from federation.events.aspects import AUTHORITY, DOMAIN_SPEC, EXISTENCE
@@ -84,7 +86,7 @@ class DomainReader:
     usual: Mapping[str, NodeCounts] = field(default_factory=dict)
 
     def show(self, domain: str) -> domain_pb2.Domain | None:
-        """Returns a domain, or None if it is deleted or not known."""
+        """Returns a domain, or None if it is deleted, retired or not known."""
         if domain not in authority_in(self.facts).records or not is_known(self.facts, domain):
             return None
         resource = compose_domain(self.facts, domain, self.freshness)
@@ -98,6 +100,11 @@ class DomainReader:
             counts = resource.usual_node_counts
             counts.drifting_node_count, counts.absent_node_count = usual.drifting, usual.absent or 0
         return resource
+
+    def show_retired(self, domain: str) -> domain_pb2.Domain | None:
+        """Returns a retired domain, or None for any other."""
+        is_shown = domain in authority_in(self.facts).retired
+        return compose_domain(self.facts, domain, self.freshness) if is_shown else None
 
     def computed(self, domain: str) -> tuple[object, ...]:
         """Returns the parts of a domain that change without a write of it."""
@@ -156,9 +163,13 @@ class DomainView:
 
 def domains_in_scope(state: State, request: Any) -> list[str]:
     """Returns all domains ever known that a request covers, parents first. Raises `InvalidWrite` or `NotFound`."""
-    if request.domain:
+    table = state.authority
+    lists_retired = getattr(request, "retired", False)
+    retired = list(table.retired) if lists_retired else retired_since(state, request)
+    if request.domain and request.domain not in retired:
         check_domain(state, check_id(request.domain, "domain"))
-    domains = (domain for domain in state.authority.records if is_in_scope(state, request, domain))
+    known = retired if lists_retired else [*table.records, *retired]
+    domains = (domain for domain in known if is_in_scope(state, request, domain))
     return sorted(domains, key=lambda domain: tree_sort_key(state, domain))
 
 
@@ -167,7 +178,7 @@ def is_in_scope(state: State, request: Any, domain: str) -> bool:
     root = request.domain
     if not root or request.include_subtree:
         return not root or state.authority.is_within(domain, root)
-    record = state.authority.records.get(domain)
+    record = state.authority.record_of(domain)
     return root == domain or (record is not None and record.parent == root)
 
 
@@ -195,9 +206,11 @@ class DomainMethods(Part):
     async def get_domain(
         self, request: domain_pb2.GetDomainRequest, caller: Caller
     ) -> domain_pb2.GetDomainResponse:
-        """Returns one domain. Raises `NotFound` if it is deleted or unknown."""
+        """Returns one domain, also a retired one. Raises `NotFound` if it is deleted or unknown."""
         domain = id_in_name(request.name, "domains")
         reader = await self._reader(request, [domain])
+        if (retired := reader.show_retired(domain)) is not None:
+            return domain_pb2.GetDomainResponse(domain=retired)
         resource = reader.show(domain)
         if resource is None:
             raise NotFound(
@@ -216,11 +229,16 @@ class DomainMethods(Part):
     ) -> domain_pb2.ListDomainsResponse:
         """Returns a page of domains, parents before children."""
         state = self._state
-        known_domains = [d for d in domains_in_scope(state, request) if is_known(state, d)]
+        known_domains = [
+            domain
+            for domain in domains_in_scope(state, request)
+            if is_known(state, domain) or domain in state.authority.retired
+        ]
         reader = await self._reader(request, known_domains)
+        show_domain = reader.show_retired if request.retired else reader.show
 
         def show(sort_key: str) -> domain_pb2.Domain | None:
-            resource = reader.show(sort_key.rpartition("\0")[2])
+            resource = show_domain(sort_key.rpartition("\0")[2])
             if resource is None or not set(request.tags) <= set(resource.spec.tags):
                 return None
             return resource if not request.kinds or resource.spec.kind in request.kinds else None
@@ -278,7 +296,7 @@ class DomainMethods(Part):
             term = self._state.authority.term_of(parent)
             declare_domain(context.write, declaration, term, context.proposal.wall_ms)
 
-        return await self._write(request, caller, domain, decide, parent)
+        return await write_domain(self._replica, request, caller, domain, decide, parent)
 
     async def update_domain(
         self, request: domain_pb2.UpdateDomainRequest, caller: Caller
@@ -311,12 +329,12 @@ class DomainMethods(Part):
             _require_own_controller(spec, record.controller if record is not None else "")
             context.write(domain, f"domains/{domain}", DOMAIN_SPEC, spec)
 
-        return await self._write(request, caller, domain, decide)
+        return await write_domain(self._replica, request, caller, domain, decide)
 
     async def delete_domain(
         self, request: domain_pb2.DeleteDomainRequest, caller: Caller
     ) -> domain_pb2.DeleteDomainResponse:
-        """Deletes a domain. Raises `WrongState` for the root domain."""
+        """Deletes a domain, and retires it if it has a controller. Raises `WrongState` for the root domain."""
         domain = id_in_name(request.name, "domains")
         check_text(request.reason, "reason")
         record = self._state.authority.records.get(domain)
@@ -332,8 +350,11 @@ class DomainMethods(Part):
             now = timestamp(context.proposal.wall_ms)
             tombstone = facts_pb2.Existence(exists=False, reason=request.reason, time=now)
             context.write(domain, f"domains/{domain}", EXISTENCE, tombstone)
+            if record is not None and record.controller:
+                check_unused(self._replica, domain)
+                draft_retirement(context, domain, request.reason or "deleted")
 
-        return await self._write(request, caller, domain, decide, parent)
+        return await write_domain(self._replica, request, caller, domain, decide, parent)
 
     async def transfer_authority(
         self, request: domain_pb2.TransferAuthorityRequest, caller: Caller
@@ -353,42 +374,21 @@ class DomainMethods(Part):
 
         def decide(context: WriteContext) -> None:
             check_etag(request.etag, authority_etag(context.proposal, domain), f"domains/{domain}")
+            check_autonomy(context, OPERATE, parent)
             me = context.proposal.identity.controller
             record = transfer(
                 self._state, me, domain, target, force=request.force, reason=request.reason
             )
             context.write(*authority_key(domain), record)
 
-        return await self._write(request, caller, domain, decide, parent)
-
-    async def _write(
-        self,
-        request: Any,
-        caller: Caller,
-        domain: str,
-        decide: Callable[[WriteContext], None],
-        parent: str = "",
-    ) -> Any:
-        """Makes a write of a domain, at its own master-of-record or at that of its parent."""
-
-        def show(facts: Facts, reply: Any) -> None:
-            if "domain" in reply.DESCRIPTOR.fields_by_name:
-                reply.domain.CopyFrom(compose_domain(facts, domain, freshness_of(self._replica)))
-
-        write_function, governing = (write_as_parent, parent) if parent else (write, domain)
-        resource = f"domains/{domain}"
-        reply = await write_function(
-            self._replica, request, caller, governing, resource, decide, show
-        )
-        if reply.HasField("receipt"):
-            reply.receipt.domain = domain
-        return reply
+        return await write_domain(self._replica, request, caller, domain, decide, parent)
 
     async def _reader(self, request: Any, domains: Sequence[str]) -> DomainReader:
         """Returns a reader of the present, or of the `as_of_time` of a request for some domains."""
         if not request.HasField("as_of_time"):
             return await self._current_reader(request.view)
-        time_ms, tree = past_time_ms(request), self._replica.nodes.tree
+        time_ms = past_time_ms(request)
+        tree = DomainTree(self._state, retired_since(self._state, request))
         facts = await domains_at(self._replica, domains, time_ms)
         freshness = freshness_at(self._replica, facts, time_ms)
         summaries = None
@@ -442,7 +442,7 @@ def _require_children(spec: domain_pb2.DomainSpec, children: Container[str]) -> 
 def _require_new(facts: Facts, domain: str) -> None:
     subject = f"domains/{domain}"
     state = state_of(facts)
-    is_taken = domain in state.authority.records or lost_in(state, subject)
+    is_taken = state.authority.record_of(domain) is not None or lost_in(state, subject)
     if is_taken or facts.siblings(authority_key(domain)):
         raise AlreadyExists(
             f"{subject} is taken, or was once; ids are never used again", subject=subject

@@ -26,6 +26,7 @@ from controller.fleet.facts import Facts, home_of, resource_name, state_of
 from controller.fleet.resource import ResourceKind
 from controller.fleet.twin.fields import check_relationship
 from controller.fleet.vertices import CONTROLLERS, DOMAINS, NODES, ends_of
+from controller.readmodel.domain_summaries import DomainTree
 from controller.replica.node_rules import freshness_of
 from controller.replica.replica import Replica
 from controller.rpc.facts.checks import homes_of_ends
@@ -34,8 +35,9 @@ from controller.rpc.resources import ResourceMethods
 from controller.rpc.scopes import Scope
 from controller.sync.links import PeerView
 from federation.errors import InvalidField, NotFound
-from federation.events.aspects import RELATIONSHIP
+from federation.events.aspects import RELATIONSHIP, RETIREMENT
 from federation.events.identifiers import is_valid_id
+from federation.state.retirement import retired_after
 from federation.state.state import Applied
 from federation.sync.phases import Phase
 from federation.writes.placement import common_ancestor
@@ -77,6 +79,8 @@ class GraphIndex:
         return self._edges
 
     def _on_commit(self, applied: Applied) -> None:
+        if applied.of(RETIREMENT):
+            self._edges = None
         if self._edges is not None:
             self._changed.update(
                 (key.domain, key.subject)
@@ -148,8 +152,7 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         if not request.HasField("as_of_time"):
             return self._reads(sees).surroundings_of(request)
         time_ms, domain = past_time_ms(request), self._domain_of(request.root)
-        is_known = domain in self._state.authority.records
-        domains = self._replica.nodes.tree.subtree(domain) if is_known else []
+        domains = DomainTree(self._state, retired_after(self._state, time_ms)).subtree(domain)
         facts = await everything_at(self._replica, domains, time_ms)
         freshness = freshness_at(self._replica, facts, time_ms)
         return GraphReads(facts, read_all(facts), freshness, sees).surroundings_of(request)

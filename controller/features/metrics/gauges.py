@@ -86,11 +86,15 @@ class Gauges:
 
     def _read_all(self) -> Iterator[GaugeValue]:
         state = self._replica.state
+        retired = state.authority.retired
         yield catalogue.LOG_COMMITS, state.next_offset
         yield catalogue.LOG_AGE, self._replica.freshness.age_s
         yield catalogue.STREAMS, len(state.streams)
         yield catalogue.NODE_LINKS, len(self._node_links)
-        yield catalogue.CONFLICTS_OPEN, len(state.conflicts.open_keys)
+        yield (
+            catalogue.CONFLICTS_OPEN,
+            sum(key.domain not in retired for key in state.conflicts.open_keys),
+        )
         yield catalogue.LOOP_LAG, self._worst_lag_s
         yield catalogue.MEMORY, _resident_bytes()
         yield from self._journal_gauges()

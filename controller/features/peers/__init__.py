@@ -10,10 +10,12 @@ from controller.features.peers.peer_links import PeerLinkRecorder
 from controller.features.peers.reconciler import FederationReconciler
 from controller.features.peers.signing_keys import SigningKeyService
 from controller.features.peers.unapplied_batches import UnappliedBatchMethods
+from controller.fleet.attention.signals import RetirementNotice
 from controller.pki.credentials import load_bundle_key
 from controller.replica.recovery import Recovery
 from controller.replica.tree_position import PositionRecorder
 from controller.rpc.host import Host
+from controller.sync.bundle.ledger import BUNDLES_DIRECTORY
 from controller.sync.dialer import Dialer
 from controller.sync.service import SyncService
 from souverix.internal.v1 import sync_pb2_grpc
@@ -30,7 +32,7 @@ def install(host: Host) -> None:
     host.run_on_master(rotation, needs_signing_key=False)
     host.run_on_master(FederationReconciler(replica, links.latest_clock_ms))
     host.run_on_master(PeerLinkRecorder(replica, links))
-    directory = host.config.controller.data_dir / "bundles"
+    directory = host.config.controller.data_dir / BUNDLES_DIRECTORY
     key = load_bundle_key(host.config.trust.bundle_key)
     bundles = BundleMethods(replica, links, host.blobs, host.payloads, directory, key)
     controllers = ControllerService(
@@ -43,7 +45,9 @@ def install(host: Host) -> None:
 def _install_sync(host: Host) -> None:
     replica, links = host.replica, host.links
     if host.config.parent is not None:
-        host.run_on_master(Dialer(replica, links, host.config.parent), needs_signing_key=False)
+        dialer = Dialer(replica, links, host.config.parent)
+        host.run_on_master(dialer, needs_signing_key=False)
+        host.signals.provide(RetirementNotice, dialer.notices)
         host.run_on_master(links.parent_addresses, needs_signing_key=False)
     sync = SyncService(replica, links)
     host.listeners.add_streams(sync_pb2_grpc.add_SyncServiceServicer_to_server, sync)

@@ -7,14 +7,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from dataclasses import asdict
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
 
 from google.protobuf.message import DecodeError
 
+from controller.config.differences import is_left_over
 from controller.config.sections import ChildSection, ConfigError
+from controller.config.upstream import SyncSection
 from controller.features.access.trust_anchors import TrustAnchors
 from controller.pki.root_of_trust import is_genesis_waiting
 from controller.replica.children import refused_children
@@ -24,7 +25,12 @@ from controller.replica.writes import write_audit
 from federation.events.aspects import AUTHORITY, DOMAIN_SPEC, EXISTENCE, GENESIS, KEY_GRANT
 from federation.events.chain import key_id_of
 from federation.events.identifiers import Key
-from federation.writes.domains import DEFAULT_STRATEGY, DomainDeclaration, declare_domain
+from federation.writes.domains import (
+    DEFAULT_STRATEGY,
+    DomainDeclaration,
+    declare_domain,
+    full_autonomy,
+)
 from federation.writes.proposal import Proposal
 from federation.writes.stream_revocation import new_key
 from souverix.internal.v1 import facts_pb2
@@ -146,6 +152,8 @@ def _declare_child(
 ) -> None:
     """Declares a child's domain, or grants a new key in it. Does neither for a child whose ids are taken."""
     state = replica.state
+    if is_left_over(state, child):
+        return
     if reason := refused_children(replica.config, state).get(child.controller):
         _log.error(
             "refusing a configured child", extra={"child": child.controller, "reason": reason}
@@ -177,11 +185,16 @@ def _declare_child(
 
 
 def _declaration(child: ChildSection, parent: str, public_key: bytes) -> DomainDeclaration:
+    section = child.sync or SyncSection()
     sync = authority_pb2.SyncStrategy(
-        mode=_constant("SYNC_MODE", child.sync.mode), batch_size=child.sync.batch_size
+        mode=_constant("SYNC_MODE", section.mode), batch_size=section.batch_size
     )
-    if child.sync.frequency_s:
-        sync.frequency.FromTimedelta(timedelta(seconds=child.sync.frequency_s))
+    if section.frequency_s:
+        sync.frequency.FromTimedelta(timedelta(seconds=section.frequency_s))
+    autonomy = full_autonomy()
+    for flag, is_granted in child.autonomy.stated().items():
+        setattr(autonomy, flag, is_granted)
+    strategy = child.conflict_strategy
     level = authority_pb2.AuthorityLevel.Value(_constant("AUTHORITY_LEVEL", child.level))
     return DomainDeclaration(
         domain=child.domain,
@@ -189,13 +202,13 @@ def _declaration(child: ChildSection, parent: str, public_key: bytes) -> DomainD
             parent=parent,
             display_name=child.display_name or child.domain,
             kind=_constant("DOMAIN_KIND", child.kind),
-            conflict_strategy=_constant("CONFLICT_STRATEGY", child.conflict_strategy),
+            conflict_strategy=_constant("CONFLICT_STRATEGY", strategy) if strategy else None,
         ),
         master_of_record=child.master_of_record or child.controller,
         level=level,  # type: ignore[arg-type]
         controller=child.controller,
         public_key=public_key,
-        autonomy=authority_pb2.Autonomy(**asdict(child.autonomy)),
+        autonomy=autonomy,
         sync=sync,
         reason="declared by configuration",
     )

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -42,6 +42,8 @@ class Rollout:
     missing_approval: str = ""
     #: Why nodes of a domain below wait for an approval. Empty: none do, or this domain does not declare the rollout.
     missing_approval_below: str = ""
+    #: The retired domains. Their nodes count no more, so their slots are free.
+    retired: Container[str] = ()
 
 
 def budget_of(spec: rollout_pb2.RolloutSpec) -> rollout_pb2.RolloutTokens:
@@ -158,7 +160,9 @@ def write_off(run: facts_pb2.RolloutRun, rollout: Rollout) -> None:
 
 
 def free_written_off(run: facts_pb2.RolloutRun, rollout: Rollout) -> None:
-    """Frees written-off slots when the domains below have given up theirs. Otherwise both could use them."""
+    """Frees written-off slots when the domains below have given up theirs. Otherwise both could use them. Frees the
+    slots of retired domains at once.
+    """
     order = run.followed_order
     settled = {
         each.holder.partition("/")[0]: each.settled_order == order
@@ -166,7 +170,8 @@ def free_written_off(run: facts_pb2.RolloutRun, rollout: Rollout) -> None:
         for each in rollout.below
     }
     for holder, account in list(run.below.items()):
-        if account.is_written_off and settled.get(holder.partition("/")[0], True):
+        domain = holder.partition("/")[0]
+        if domain in rollout.retired or (account.is_written_off and settled.get(domain, True)):
             del run.below[holder]
     is_settled = (
         all(settled.values())

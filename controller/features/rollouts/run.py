@@ -122,6 +122,7 @@ def rollout_in(state: State, run: Run, unreachable: Collection[str] = ()) -> Rol
         domains_below=len(children),
         missing_approval=missing_approval(state, rollout, run.domain),
         missing_approval_below=_missing_approval_below(state, run, rollout) if is_owner else "",
+        retired=state.authority.retired,
     )
 
 

@@ -48,6 +48,12 @@ class ProviderKeysSignal(NamedTuple):
     refuses: bool
 
 
+class RetirementNotice(NamedTuple):
+    """The parent has refused this controller, because its domain is retired."""
+
+    message: str
+
+
 @dataclass(frozen=True, slots=True)
 class HeldCertificate:
     """A certificate that a controller depends on, or that a connected machine presents."""

@@ -18,6 +18,7 @@ from controller.fleet.command.delivery import (
 from controller.fleet.facts import (
     Facts,
     domains_of,
+    is_retired,
     optional_ms,
     set_time,
     state_of,
@@ -204,20 +205,26 @@ def targets_of(facts: Facts, command_id: str, also_in: Iterable[str] = ()) -> li
 
 
 def delivery_to(facts: Facts, target: Target) -> command_pb2.Delivery:
-    """Returns the delivery to one node. It is pending if nothing is recorded here."""
-    recorded: command_pb2.Delivery | None = delivery_key(target).read(facts)
-    return recorded or command_pb2.Delivery(
+    """Returns the delivery to one node. It is pending if nothing is recorded here. What was open when its domain was
+    retired is indeterminate.
+    """
+    delivery = delivery_key(target).read(facts) or command_pb2.Delivery(
         command_id=target.command_id,
         node=target.node,
         state=wire_name(DeliveryState.PENDING),
         reason=NOT_HEARD_OF,
     )
+    if delivery.state not in FINISHED and is_retired(facts, target.domain):
+        delivery.state, delivery.reason = command_pb2.DELIVERY_STATE_INDETERMINATE, "DOMAIN_RETIRED"
+    return delivery
 
 
 def state_at(facts: Facts, key: Key[command_pb2.Delivery]) -> command_pb2.DeliveryState:
     """Returns the state of a delivery, without checking its answer. One that this release does not know is pending."""
     write = facts.winner(key)
     state = write.event().delivery.state if write else None
+    if state not in FINISHED and is_retired(facts, key.domain):
+        return command_pb2.DELIVERY_STATE_INDETERMINATE
     return state if state is not None and state in _KNOWN else command_pb2.DELIVERY_STATE_PENDING
 
 

@@ -100,6 +100,8 @@ def _nodes_of_list(state: State, own_domain: str, ids: Iterable[str]) -> dict[st
 def _nodes_of_domain(
     state: State, own_domain: str, domain: str, include_subtree: bool
 ) -> dict[str, tuple[str, ...]]:
+    if domain in state.authority.retired:
+        raise NotFound(f"domain {domain} is retired", domain=domain)
     if domain not in state.authority.records:
         raise NotFound(
             f"domain {domain} is not known here; create it, or ask a controller above",

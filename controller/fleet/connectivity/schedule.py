@@ -12,6 +12,12 @@ from souverix.v1 import connectivity_pb2
 #: Longest interval that a peer or node can announce, in seconds. Commands do not live longer.
 MAX_INTERVAL_S = 30 * 86_400.0
 
+#: Interval in seconds of periodic sessions, unless the strategy sets another one (15 minutes).
+DEFAULT_FREQUENCY_S = 900.0
+
+#: A link that is up only at times, and has announced no sync, is missed after this many intervals.
+OVERDUE_INTERVALS = 2.0
+
 #: Latest time of a schedule: the year 9000. Times that follow from it are still valid timestamps.
 LATEST_MS = 221_845_392_000_000
 

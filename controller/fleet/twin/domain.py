@@ -10,6 +10,7 @@ from controller.fleet.facts import (
     conflicted,
     digest_of,
     effective_time,
+    is_retired,
     is_unconfirmed,
     set_time,
     siblings_by_key,
@@ -28,6 +29,7 @@ from federation.errors import NotFound
 from federation.events.aspects import AUTHORITY, DOMAIN_SPEC, EXISTENCE, GENESIS
 from federation.events.identifiers import Key
 from federation.events.merge import etag_of
+from federation.state.retirement import retirement_key
 from federation.state.scan import Scan
 from federation.writes.domains import strategy_of
 from federation.writes.transfers import authority_key
@@ -54,19 +56,24 @@ def authority_etag(facts: Facts, domain: str) -> str:
 
 
 def is_known(facts: Facts, domain: str) -> bool:
-    """Tells whether a domain is known here and not deleted. A domain without an existence event counts as existing: the
-    root domain never has one, and for other domains it may not have arrived yet.
+    """Tells whether a domain is known here, and neither deleted nor retired. A domain without an existence event counts
+    as existing: the root domain never has one, and for other domains it may not have arrived yet.
     """
     if domain not in state_of(facts).authority.records:
         key = Key(domain, f"domains/{domain}", AUTHORITY)
-        if facts.winner(key) is None:
+        if facts.winner(key) is None or is_retired(facts, domain):
             return False
     existence = EXISTENCE.read(facts, domain, f"domains/{domain}")
     return existence is None or existence.exists
 
 
 def check_domain(facts: Facts, domain: str) -> None:
-    """Raises `NotFound` if the domain is deleted or not known here."""
+    """Raises `NotFound` if the domain is deleted, retired or not known here."""
+    if is_retired(facts, domain):
+        raise NotFound(
+            f"domain {domain} is retired; only its audit entries can be read, and its state as of an earlier time",
+            domain=domain,
+        )
     if not is_known(facts, domain):
         raise NotFound(
             f"domain {domain} is deleted, or nothing of it is known here; ask the controller of its parent",
@@ -98,7 +105,7 @@ def live_subtree(facts: Facts, domain: str) -> list[str]:
 def compose_domain(facts: Facts, domain: str, freshness: Freshness) -> domain_pb2.Domain:
     """Returns a domain without the sums over its nodes."""
     table, subject = authority_in(facts), f"domains/{domain}"
-    record = authority_key(domain).read(facts) or table.records.get(domain)
+    record = authority_key(domain).read(facts) or table.record_of(domain)
     resource = domain_pb2.Domain(
         name=subject,
         id=domain,
@@ -109,7 +116,6 @@ def compose_domain(facts: Facts, domain: str, freshness: Freshness) -> domain_pb
             facts, siblings_by_key(facts, domain, subject, DOMAIN_ASPECTS)
         ),
         as_of_time=freshness.as_of(domain),
-        controller_mode=controller_mode(domain, freshness),
         effective_drift_correction=drift_correction_in(facts, domain),
         effective_quarantine=quarantine_rules_in(facts, domain),
         approval_domain=approval_domain_of(facts, domain),
@@ -118,11 +124,11 @@ def compose_domain(facts: Facts, domain: str, freshness: Freshness) -> domain_pb
         resource.authority.record.CopyFrom(record)
         resource.authority.term_path.extend(table.term_of(domain))
         resource.authority.etag = authority_etag(facts, domain)
-    unreachable_since_ms = freshness.unreachable_since_ms(domain)
-    if unreachable_since_ms is not None:
-        set_time(resource.unreachable_since_time, unreachable_since_ms)
-    if (next_sync_ms := freshness.next_sync_ms(domain)) is not None:
-        set_time(resource.next_sync_time, next_sync_ms)
+    retirements = (retirement_key(each).read(facts) for each in resource.path)
+    if (retirement := next(filter(None, retirements), None)) is not None:
+        resource.retirement.CopyFrom(retirement)
+    else:
+        _fill_link(resource, freshness)
     spec_key = Key(domain, subject, DOMAIN_SPEC)
     spec = facts.winner(spec_key)
     if spec is not None:
@@ -134,3 +140,12 @@ def compose_domain(facts: Facts, domain: str, freshness: Freshness) -> domain_pb
     if existence is not None and existence.HasField("time"):
         resource.create_time.CopyFrom(existence.time)
     return resource
+
+
+def _fill_link(resource: domain_pb2.Domain, freshness: Freshness) -> None:
+    resource.controller_mode = controller_mode(resource.id, freshness)
+    unreachable_since_ms = freshness.unreachable_since_ms(resource.id)
+    if unreachable_since_ms is not None:
+        set_time(resource.unreachable_since_time, unreachable_since_ms)
+    if (next_sync_ms := freshness.next_sync_ms(resource.id)) is not None:
+        set_time(resource.next_sync_time, next_sync_ms)

@@ -23,7 +23,7 @@ from controller.fleet.connectivity.peer_links import SYNC_OVERDUE
 from controller.fleet.connectivity.schedule import Schedule
 from controller.fleet.connectivity.spectrum import AUTONOMOUS_AFTER_S
 from controller.fleet.connectivity.table import ConnectivityTable, Measured
-from controller.fleet.facts import Facts, timestamp
+from controller.fleet.facts import Facts, is_retired, timestamp
 from controller.fleet.twin.hops import (
     Hop,
     hops_between,
@@ -309,9 +309,13 @@ class Freshness:
         return max(heard_ms, self._known_until_ms(self._live_view, hops[0].far, report_delay_s))
 
     def _remote_domains(self, domains: Sequence[str]) -> list[str]:
-        """Returns the domains that another controller serves. Often there are none; this is checked first."""
+        """Returns the domains that another controller serves, and that are not retired. Often there are none; this is
+        checked first.
+        """
         own = self._state.authority.domains_represented_by(self._state.controller)
-        return [] if own.issuperset(domains) else [d for d in domains if d not in own]
+        if own.issuperset(domains):
+            return []
+        return [d for d in domains if d not in own and not is_retired(self._past or self._state, d)]
 
     def _controller_of(self, domain: str) -> str:
         """Returns the controller that serves a domain: its own, or that of the nearest domain above."""

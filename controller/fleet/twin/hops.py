@@ -33,12 +33,8 @@ class Hop(NamedTuple):
 
 def controller_chain(table: AuthorityTable, domain: str) -> list[tuple[str, str]]:
     """Returns the domains from the root to `domain` that have their own controller, each with that controller."""
-    path = table.path_of(domain) or ()
-    return [
-        (ancestor, table.records[ancestor].controller)
-        for ancestor in path
-        if table.records[ancestor].controller
-    ]
+    records = map(table.record_of, table.path_of(domain) or ())
+    return [(each.domain, each.controller) for each in records if each and each.controller]
 
 
 def hops_between(table: AuthorityTable, own_domain: str, domain: str) -> list[Hop]:

@@ -13,9 +13,8 @@ from controller.fleet.attestation.record import verified_ms
 from controller.fleet.facts import Facts, home_of, state_of
 from controller.fleet.lifecycle.stages import TRANSITIONS, Stage, legal_from, stage_of
 from controller.fleet.twin.domain import check_domain, is_known, nodes_in
-from controller.fleet.twin.effective import versions_in
 from controller.fleet.vertices import DOMAINS, NODES, ends_of
-from controller.replica.node_rules import POLICIES, VERSIONS, check_autonomy, required_node
+from controller.replica.node_rules import required_node
 from controller.rpc.facts.change import FactChange
 from federation.errors import AuthorityError, InvalidField, InvalidWrite, NotFound, WrongState
 from federation.events.aspects import ATTESTATION, DOMAIN_SPEC
@@ -23,11 +22,9 @@ from souverix.internal.v1 import facts_pb2
 from souverix.v1 import (
     access_pb2,
     artifact_pb2,
-    attestation_pb2,
     domain_pb2,
     graph_pb2,
     lifecycle_pb2,
-    node_pb2,
 )
 
 #: Stages from which no transition leads back into service.
@@ -63,34 +60,13 @@ def check_measurements(change: FactChange[artifact_pb2.ArtifactSpec]) -> None:
     Anybody who writes artifacts may attach envelopes to it. Raises `AccessDenied`.
     """
     new = change.new
-    if new is not None and new.HasField("measurements") and _differs_except("envelopes", change):
+    if new is not None and new.HasField("measurements") and differs_except("envelopes", change):
         change.require(
             Role.DOMAIN_ADMIN, change.key.domain, "writing an artifact with measurements"
         )
 
 
-def check_autonomy_for_versions(change: FactChange) -> None:
-    """Raises `AuthorityError` if an autonomous controller changes versions without the permission."""
-    if change.context.unconfirmed and change.new is not None:
-        declared = versions_in(change.old) if change.old is not None else {}
-        if versions_in(change.new) != declared:
-            check_autonomy(change.context, VERSIONS)
-
-
-def check_autonomy_for_desired_state(change: FactChange[node_pb2.DesiredState]) -> None:
-    """Like `check_autonomy_for_versions`. Any field but the node's own version needs the permission for policies."""
-    check_autonomy_for_versions(change)
-    if change.context.unconfirmed and _differs_except("target_version", change):
-        check_autonomy(change.context, POLICIES)
-
-
-def check_autonomy_for_baseline(change: FactChange[attestation_pb2.AttestationBaseline]) -> None:
-    """Accepting measurements needs the permission for policies; giving up a key does not. Raises `AuthorityError`."""
-    if change.written.public_key or _differs_except("public_key", change):
-        check_autonomy(change.context, POLICIES)
-
-
-def _differs_except(field: str, change: FactChange) -> bool:
+def differs_except(field: str, change: FactChange) -> bool:
     """Tells whether a change sets, changes or clears another field than this one. A deletion does not."""
     if change.new is None:
         return False

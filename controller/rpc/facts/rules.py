@@ -24,6 +24,7 @@ from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
 from controller.rpc.facts import (
     approval_checks,
+    autonomy_checks,
     freeze_checks,
     policy_checks,
     rollout_checks,
@@ -33,7 +34,6 @@ from controller.rpc.facts import checks as fact_checks
 from controller.rpc.facts.change import FactChange, FactsAtMark
 from federation.events.aspects import (
     ARTIFACT,
-    ATTESTATION_BASELINE,
     COMMAND,
     DECLARED,
     DESIRED_STATE,
@@ -63,7 +63,7 @@ class FactRule(NamedTuple):
 
     #: The least role in the fact's domain. Checks may ask for more.
     role: Role
-    #: What an autonomous controller needs to write it in place of the master-of-record. Checks may ask for more.
+    #: What a controller that is cut off needs to write it, unless `autonomy_checks` says otherwise.
     permissions: Permissions
     checks: tuple[Check, ...] = ()
     #: The collection of the resources with which such a value is created and deleted. Empty: none.
@@ -74,7 +74,6 @@ class FactRule(NamedTuple):
 CHECKS: Final[dict[Aspect, tuple[Check, ...]]] = {
     NODE_SPEC: (policy_checks.check_node_spec, approval_checks.check_node),
     DESIRED_STATE: (
-        fact_checks.check_autonomy_for_desired_state,
         supply_checks.check_desired_state,
         policy_checks.check_desired_state,
         approval_checks.check_node,
@@ -86,7 +85,6 @@ CHECKS: Final[dict[Aspect, tuple[Check, ...]]] = {
         approval_checks.check_move,
     ),
     LIFECYCLE: (fact_checks.check_lifecycle,),
-    ATTESTATION_BASELINE: (fact_checks.check_autonomy_for_baseline,),
     COMMAND: (
         supply_checks.check_command,
         policy_checks.check_command,
@@ -101,7 +99,6 @@ CHECKS: Final[dict[Aspect, tuple[Check, ...]]] = {
         approval_checks.check_artifact,
     ),
     POLICY: (
-        fact_checks.check_autonomy_for_versions,
         supply_checks.check_policy,
         policy_checks.check_policy,
         approval_checks.check_policy,
@@ -167,8 +164,8 @@ class RuleCheck:
             rule = RULES[key.aspect]
             self._require(rule.role, key, proposal)
             old, new = _value(before, key, rule), _value(proposal, key, rule)
-            check_autonomy(context, rule.permissions)
             if old is None and new is None:
+                check_autonomy(context, rule.permissions, key.domain)
                 continue
             change = FactChange(
                 key,
@@ -182,6 +179,7 @@ class RuleCheck:
                 self._nodes,
                 self._computed,
             )
+            autonomy_checks.check_change(change, rule.permissions)
             for check in rule.checks:
                 check(change)
         self._checked = proposal.mark()

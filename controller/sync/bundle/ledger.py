@@ -22,6 +22,9 @@ from souverix.trust.durable_files import write_durably
 
 _log = logging.getLogger(__name__)
 
+#: The place of bundles and of the ledger, in the data directory.
+BUNDLES_DIRECTORY = "bundles"
+
 FILE_NAME = "ledger"
 
 

@@ -13,6 +13,7 @@ from federation.errors import NotFound, WrongState
 from federation.events.chain import key_id_of
 from federation.events.identifiers import Lane, StreamId
 from federation.rules.keys import KeyRing
+from federation.state.retirement import why_retired
 from federation.state.state import State
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
@@ -64,8 +65,11 @@ def peer_of(config: ControllerConfig, state: State, controller: str) -> BundlePe
 
 
 def link_with(config: ControllerConfig, state: State, controller: str) -> LinkScope:
-    """Returns which streams are exchanged with a peer. Raises `NotFound`, and `WrongState` for a refused child."""
-    if reason := refused_children(config, state).get(controller):
+    """Returns which streams are exchanged with a peer. Raises `NotFound`, and `WrongState` for a refused or a
+    retired child.
+    """
+    retired = why_retired(state, state.authority.domain_served_by(controller) or "")
+    if reason := retired or refused_children(config, state).get(controller):
         raise WrongState(reason, controller=controller)
     own_domain = config.controller.domain
     if config.parent is not None and controller == config.parent.controller:

@@ -366,3 +366,39 @@ async def test_a_forced_transfer_needs_a_reason(
     assert (await ctl(*arguments, "--reason", "site lost")).exit_code == ExitCode.OK
     (sent,) = controller.requests(domain_pb2.TransferAuthorityRequest)
     assert (sent.force, sent.reason) == (True, "site lost")
+
+
+async def test_autonomy_and_sync_are_each_replaced_as_a_whole(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    controller.on(
+        domain_pb2.ChangeAuthorityRequest, domain_pb2.ChangeAuthorityResponse(receipt=RECEIPT)
+    )
+    command = ("set", "authority", "a1", "--server", await serve(controller))
+    for wrong in ((), ("--sync-frequency", "1m"), ("--autonomy", "policies,all")):
+        assert (await ctl(*command, *wrong)).exit_code == ExitCode.USAGE
+    for right in (("--autonomy", "none"), ("--sync", "periodic", "--sync-frequency", "1m")):
+        assert (await ctl(*command, *right)).exit_code == ExitCode.OK
+    none, periodic = controller.requests(domain_pb2.ChangeAuthorityRequest)
+    assert (none.HasField("autonomy"), none.HasField("sync")) == (True, False)
+    assert none.autonomy == authority_pb2.Autonomy()
+    assert (periodic.HasField("autonomy"), periodic.sync.frequency.seconds) == (False, 60)
+
+
+async def test_a_domain_is_retired_only_with_a_confirmation(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    controller.on(domain_pb2.RetireDomainRequest, domain_pb2.RetireDomainResponse(receipt=RECEIPT))
+    command = (
+        "federation",
+        "retire",
+        "a1",
+        "--reason",
+        "closed",
+        "--server",
+        await serve(controller),
+    )
+    assert "add --yes" in (await ctl(*command)).err
+    assert (await ctl(*command, "--subtree", "--yes")).exit_code == ExitCode.OK
+    checked, sent = controller.requests(domain_pb2.RetireDomainRequest)
+    assert (checked.validate_only, sent.validate_only, sent.include_subtree) == (True, False, True)

@@ -12,16 +12,15 @@ from typing import Any
 import grpc
 
 from controller.config.sections import (
-    AutonomySection,
     ChildSection,
     ControllerConfig,
     ControllerSection,
     ListenSection,
     LogSection,
     ParentSection,
-    SyncSection,
     TrustSection,
 )
+from controller.config.upstream import AutonomySection, SyncSection
 from controller.pki.signing import Ed25519Signer
 from controller.replica.genesis import make_genesis
 from souverix.internal.v1 import sync_pb2, sync_pb2_grpc
@@ -80,8 +79,8 @@ class Tree:
                 domain,
                 signer.public_key.hex(),
                 master_of_record=master,
-                autonomy=AutonomySection(can_modify_policies=not master),
-                sync=sync or SyncSection(),
+                autonomy=AutonomySection(True, not master, not master),
+                sync=sync,
             )
             above.config = dataclasses.replace(
                 above.config, children=(*above.config.children, child)

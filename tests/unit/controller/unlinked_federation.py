@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from pathlib import Path
 
 from controller.config.sections import (
@@ -13,6 +13,7 @@ from controller.errors.exceptions import JournalClosed
 from controller.eventlog.port import Log
 from controller.features import audit, conflicts, domains, peers, rollouts
 from controller.pki.signing import Ed25519Signer
+from controller.rpc.host import Feature
 from federation.rules.root_succession import succeed
 from souverix.v1 import authority_pb2, signing_key_pb2
 from tests.federation_fixture import ROOT
@@ -27,6 +28,8 @@ class Federation:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.root = Ed25519Signer.generate()
+        #: What the controllers that are added from now on have installed.
+        self.features: Sequence[Feature] = FEATURES
         self.controllers: dict[str, Controller] = {}
 
     async def start_root(self, open_log: Callable[[], Log] | None = None) -> Controller:
@@ -73,7 +76,7 @@ class Federation:
         above = ParentSection(parent, ("127.0.0.1:1",)) if parent else None
         config = config_of(name, domain, self.directory / name, self.root.public_key, parent=above)
         controller = Controller(
-            config, Ed25519Signer.generate(), FEATURES, scripted=ScriptedLinks()
+            config, Ed25519Signer.generate(), self.features, scripted=ScriptedLinks()
         )
         controller.scripted.controllers = self.controllers
         self.controllers[name] = controller

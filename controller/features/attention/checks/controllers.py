@@ -8,6 +8,7 @@ from controller.features.attention.conditions import AttentionKind, CheckResult,
 from controller.features.attention.fact_check import CheckContext, domain_check, subject_check
 from controller.fleet.attention.rules import Severity
 from controller.fleet.connectivity.peer_links import SYNC_OVERDUE
+from controller.fleet.connectivity.schedule import DEFAULT_FREQUENCY_S, OVERDUE_INTERVALS
 from controller.fleet.facts import authority_in, state_of
 from controller.fleet.set_back import (
     REPEATS_OF_A_REPAIR,
@@ -34,12 +35,6 @@ CONTROLLER_CUT_OFF = AttentionKind(
     group="{count} controllers are cut off in {domain}",
     group_step="get peers",
 )
-
-#: A link that is up only at times, and has announced no sync, is missed after this many intervals.
-OVERDUE_INTERVALS = 2.0
-
-#: Default interval of periodic sessions: 15 minutes.
-DEFAULT_PERIOD_MS = 900_000
 
 
 @domain_check(aspects.PEER_LINK)
@@ -95,7 +90,7 @@ def _grace_period_ms(record: authority_pb2.AuthorityRecord, link: facts_pb2.Peer
         return math.inf
     if mode in CONTINUOUS:
         return 0.0
-    period_ms = record.sync.frequency.ToMilliseconds() or DEFAULT_PERIOD_MS
+    period_ms = record.sync.frequency.ToMilliseconds() or DEFAULT_FREQUENCY_S * 1000
     return OVERDUE_INTERVALS * period_ms
 
 

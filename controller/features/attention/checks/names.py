@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from controller.features.attention.conditions import AttentionKind, CheckResult, Condition
 from controller.features.attention.fact_check import CheckContext, Tracker
 from controller.fleet.attention.rules import Severity
-from controller.fleet.facts import Facts, authority_in, exists, home_of, state_of
+from controller.fleet.facts import Facts, authority_in, exists, home_of, is_retired, state_of
 from federation.events import aspects
 from federation.state.names import COLLECTION, clash_key, is_declined, lost_in
 from federation.state.state import Applied
@@ -47,7 +47,7 @@ class NameClashes(Tracker):
 def check_clash(facts: Facts, own_domain: str, domain: str, subject: str) -> CheckResult:
     """Checks the fact in `domain` that "domains/{id}" or "nodes/{id}" has lost its id."""
     clash: facts_pb2.NameClash | None = clash_key(domain, subject).read(facts)
-    if clash is None:
+    if clash is None or is_retired(facts, domain):
         return CheckResult()
     if subject.startswith("nodes/"):
         condition = _of_node(facts, domain, subject, clash)

@@ -11,6 +11,7 @@ from controller.fleet.attention.rules import Limits, Severity
 from controller.fleet.attention.signals import HeldCertificate, ProviderKeysSignal
 from controller.fleet.revocation.entries import RevokedCaller
 from federation.events.chain import key_id_of
+from federation.state.retirement import retirement_of
 from federation.state.state import State
 from souverix.v1 import attention_pb2
 
@@ -74,8 +75,13 @@ REVOKED_CALLER = AttentionKind(
 
 @probe()
 def probe_revoked_callers(context: ProbeContext) -> Iterator[Condition]:
-    """Yields the callers that have recently presented a revoked certificate."""
+    """Yields the callers that have recently presented a revoked certificate, or one of a retired domain. Members of a
+    domain that has a successor may still be on their way to it.
+    """
     for caller in context.signals.read(RevokedCaller):
+        retirement = retirement_of(context.replica.state, caller.domain)
+        if retirement is not None and retirement.successor:
+            continue
         kind, _, name = caller.principal.partition(":")
         yield Condition(
             REVOKED_CALLER,
@@ -84,7 +90,9 @@ def probe_revoked_callers(context: ProbeContext) -> Iterator[Condition]:
             Severity.HIGH,
             caller.first_ms,
             f"{caller.principal} goes on calling: {caller.message}",
-            f"souverixctl get revocations --domain {caller.domain}",
+            f"souverixctl get revocations --domain {caller.domain}"
+            if retirement is None
+            else f"souverixctl describe domain {caller.domain}",
             nodes=int(kind == "node"),
         )
 

@@ -43,6 +43,8 @@ def check_streams(state: State, domain: str, limits: Limits, now_ms: int) -> Ite
         quarantined = progress.quarantine_reason not in ("", STREAM_SEALED) or refused > 0
         if not (progress.waiting or quarantined) or is_stranded(state, stream):
             continue
+        if stream.domain in state.authority.retired:
+            continue
         controller, incarnation = stream.origin
         lane = stream.lane.name.lower()
         subject = f"streams/{stream.domain}/{controller}/{incarnation}/{lane}"

@@ -1,7 +1,8 @@
-"""Authority: shows the master-of-record of a domain, and transfers this role."""
+"""Authority: shows and transfers the master-of-record of a domain, changes its autonomy and sync, and retires it."""
 
 from __future__ import annotations
 
+import sys
 import time
 from typing import Any
 
@@ -9,9 +10,10 @@ import click
 
 from souverix.cli import listing, options, verbs
 from souverix.cli.commands.federation.domains import DOMAINS, fetch_domains
+from souverix.cli.confirmation import dry_run
 from souverix.cli.output.table import Minor
-from souverix.cli.output.times import seconds_of
-from souverix.cli.requests import send
+from souverix.cli.output.times import parse_duration, seconds_of
+from souverix.cli.requests import fill, send
 from souverix.cli.results import Columns, present_rows, present_write, show_table
 from souverix.cli.session import Session, Verb
 from souverix.client.errors import BadInput, WaitedTooLong
@@ -22,18 +24,31 @@ from souverix.v1 import authority_pb2, domain_pb2
 POLL_INTERVAL_S = 0.5
 
 
+#: The flags of `Autonomy`, by their words.
+FLAGS = {
+    "isolated": "can_operate_isolated",
+    "policies": "can_modify_policies",
+    "versions": "can_deploy_versions",
+}
+
+
 def autonomy(record: authority_pb2.AuthorityRecord) -> str:
-    """Lists what the domain's controller may do without the master-of-record."""
-    granted = [
-        word
-        for field, word in (
-            ("can_operate_isolated", "isolated"),
-            ("can_modify_policies", "policies"),
-            ("can_deploy_versions", "versions"),
+    """Lists what the domain's controller may decide while it is cut off."""
+    granted = [word for word, field in FLAGS.items() if getattr(record.autonomy, field)]
+    is_own_master = record.master_of_record == record.controller
+    is_free = is_own_master and not record.autonomy.binds and len(granted) < len(FLAGS)
+    return (", ".join(granted) or "none") + (" (not binding)" if is_free else "")
+
+
+def read_autonomy(text: str) -> authority_pb2.Autonomy:
+    """Parses "full", "none", or some flags such as "isolated,policies". Raises BadInput."""
+    words = {"full": list(FLAGS), "none": []}.get(text, text.split(","))
+    if unknown := [word for word in words if word not in FLAGS]:
+        raise BadInput(
+            f"{unknown[0]!r} is no flag of autonomy",
+            f"name full, none, or some of {','.join(FLAGS)}",
         )
-        if getattr(record.autonomy, field)
-    ]
-    return ", ".join(granted) or "none"
+    return authority_pb2.Autonomy(**{FLAGS[word]: True for word in words})
 
 
 def sync_strategy(sync: authority_pb2.SyncStrategy) -> str:
@@ -92,6 +107,93 @@ def get_authority(session: Session, domain: str, **as_of: Any) -> None:
     if session.output.is_table and len(domain_resource.authority.claims) > 1:
         session.output.line()
         show_table(session, CLAIMS, domain_resource.authority.claims)
+
+
+@verbs.set_.command("authority", short_help="Change the autonomy of a domain, or how it syncs.")
+@click.argument("domain", metavar="DOMAIN")
+@option(
+    "--autonomy FLAGS",
+    "What its controller may decide while it cannot reach its parent: full, none, or some of isolated (nodes and"
+    " domains), policies and versions, with commas. Replaces all flags.",
+    type=read_autonomy,
+)
+@option(
+    "--sync",
+    "When its controller connects to its parent. Replaces the whole strategy.",
+    "sync__mode",
+    type=options.EnumChoice(authority_pb2.SyncMode),
+)
+@option(
+    "--sync-frequency DURATION",
+    "With --sync: the interval of periodic sessions, or how often another kind of sync is expected.",
+    "sync__frequency",
+    type=parse_duration,
+)
+@option(
+    "--sync-batch-size EVENTS",
+    "With --sync: the most events under one signature. Default: 2000.",
+    "sync__batch_size",
+    type=click.IntRange(1, 2**32 - 1),
+)
+@option("--reason TEXT", "The reason.")
+@options.change_options
+def set_authority(session: Session, domain: str, **given: Any) -> None:
+    """Change the autonomy of a domain's controller, or how it syncs. The master of the parent domain decides.
+
+    The controller follows as soon as it has received the change, without a restart.
+
+    \b
+    souverixctl set authority edge-zone-a1 --autonomy isolated,policies
+    souverixctl set authority edge-zone-a1 --sync periodic --sync-frequency 15m
+    """
+    has_details = given["sync__frequency"] is not None or given["sync__batch_size"]
+    if not given["sync__mode"] and (has_details or given["autonomy"] is None):
+        raise BadInput(
+            "--sync is missing" if has_details else "nothing is to be changed",
+            "give --autonomy, or --sync with its details",
+        )
+    request = domain_pb2.ChangeAuthorityRequest(domain=domain, autonomy=given.pop("autonomy"))
+    reply = send(session, request, given)
+    record = reply.domain.authority.record
+    done = f"{domain}: autonomy {autonomy(record)}; sync {sync_strategy(record.sync)}"
+    present_write(session, reply, done)
+
+
+@click.command("retire", cls=Verb)
+@click.argument("domain", metavar="DOMAIN")
+@option("--reason TEXT", "The reason. The site is told it, if it comes back.", required=True)
+@option("--subtree", "Retire the domains below it, too.", "include_subtree")
+@option(
+    "--force", "Retire it although its controller is linked, or it has nodes of another controller."
+)
+@option("-y --yes", "Do not ask. Without a terminal, this is required.")
+@options.change_options
+def retire(session: Session, domain: str, **given: Any) -> None:
+    """Close a domain for good, with its nodes and all that it declares. This cannot be undone.
+
+    It then counts nowhere, its controller and its certificates are refused, and its id is never used again. Its history
+    stays readable. The master of the parent domain decides.
+
+    \b
+    souverixctl federation retire edge-zone-a1 --reason "site closed"
+    """
+    request = domain_pb2.RetireDomainRequest(name=options.full_name("domains/*", domain))
+    fill(request, given)
+    if not (given["yes"] or given["validate_only"]):
+        dry_run(session, request)
+        _confirm_retirement(request.name)
+    present_write(session, session.connection.call(request), f"{domain}: retired")
+
+
+def _confirm_retirement(name: str) -> None:
+    """Raises `click.Abort` if the answer is no, and `BadInput` if there is no terminal to ask on."""
+    if not sys.stdin.isatty():
+        raise BadInput(
+            f"retiring {name} cannot be undone, and there is no terminal to ask on; nothing was changed",
+            "add --yes to confirm it",
+        )
+    question = f"This retires {name} for good, with its nodes. What it has not sent yet stays there. Continue?"
+    click.confirm(question, abort=True, err=True)
 
 
 @click.command("transfer-authority", cls=Verb)

@@ -15,7 +15,7 @@ from souverix.cli.output.table import Minor, Wide
 from souverix.cli.output.times import parse_duration, parse_time
 from souverix.cli.requests import fill, send
 from souverix.cli.resources import NodeImpact, Resource
-from souverix.cli.results import due, labels, marks, note_freshness, present_rows
+from souverix.cli.results import Columns, due, labels, marks, note_freshness, present_rows
 from souverix.cli.session import Session
 from souverix.cli.waiting import add_wait, check_fields
 from souverix.client import Client
@@ -191,9 +191,20 @@ DOMAINS = Resource(
     node_impact=NodeImpact(methods=("Update",), fields=("drift_correction", "quarantine")),
     warning=_approval_warning,
 )
+RETIRED_COLUMNS: Columns = {
+    "ID": "id",
+    "PARENT": "parent",
+    "RETIRED": "retirement.time",
+    "BY": "retirement.principal",
+    "REASON": "retirement.reason",
+    Minor("SUCCESSOR"): "retirement.successor",
+}
 DOMAINS.add_describe()
 DOMAINS.add_set("--display-name 'Zone A3' --tag lab")
-DOMAINS.add_delete("If it still has nodes or domains below it, the exit code is 4.")
+DOMAINS.add_delete(
+    "If it still has nodes or domains below it, or its controller is linked, the exit code is 4. One with a"
+    " controller is retired with it: see `federation retire`."
+)
 add_edit(DOMAINS)
 add_label(DOMAINS)
 
@@ -223,6 +234,7 @@ def fetch_domains(
 @DOMAINS.optional_argument
 @options.scope_options
 @options.with_tags_option
+@option("--retired", "List the retired domains, and no others.")
 @listing.options(domain_pb2.ListDomainsRequest)
 def get_domains(session: Session, name: str, **given: Any) -> None:
     """List domains, parents before children, or show one. `federation status` shows them as a tree.
@@ -235,9 +247,13 @@ def get_domains(session: Session, name: str, **given: Any) -> None:
     """
     if name and not DOMAINS.watches_one(given):
         reply, domain = DOMAINS.fetch(session, name)
-        present_rows(session, reply, DOMAINS.columns, [domain])
+        columns = RETIRED_COLUMNS if domain.HasField("retirement") else DOMAINS.columns
+        present_rows(session, reply, columns, [domain])
         return
     request = domain_pb2.ListDomainsRequest(view=domain_pb2.DOMAIN_VIEW_SUMMARY)
+    if given["retired"]:
+        listing.send_list(session, request, given, RETIRED_COLUMNS, "no retired domains", name)
+        return
     note_freshness(
         session, listing.send_list(session, request, given, DOMAINS.columns, "no domains", name)
     )

@@ -15,7 +15,7 @@ from rich.text import Text
 from rich.tree import Tree
 
 from souverix.cli import listing, options, verbs
-from souverix.cli.commands.federation.authority import autonomy, sync_strategy, transfer
+from souverix.cli.commands.federation.authority import autonomy, retire, sync_strategy, transfer
 from souverix.cli.commands.federation.domains import fetch_domains
 from souverix.cli.output.output import as_document, styled
 from souverix.cli.output.table import NOTHING, Key, Minor
@@ -382,3 +382,4 @@ def sync_now(session: Session, wait_timeout: Duration) -> None:
 
 
 group.add_command(transfer)
+group.add_command(retire)

@@ -18,10 +18,12 @@ from controller.auth.client_identity import (
     serving,
 )
 from controller.rpc.calls import caller_of
+from federation.state.retirement import retirement_key
 from souverix.trust.authority import Authority
 from souverix.trust.certificates import to_der
 from souverix.trust.files import Credentials
 from souverix.trust.identity import Kind
+from souverix.v1 import authority_pb2
 from tests.certificates import CertificateTree, authority_below
 from tests.federation_fixture import controller_below
 from tests.unit.controller.auth.secured_calls import Region, SecuredCall, leaf
@@ -92,6 +94,20 @@ def test_members_of_a_domain_below_are_known_once_its_authority_was_stated(regio
     assert region.authenticator.of_call(SecuredCall(node)).identity.name == "n1"
     region.state_authority("edge-zone-a1")
     assert region.refusal(node) == "CERTIFICATE_ISSUER_UNKNOWN"
+
+
+def test_certificates_of_a_retired_domain_count_no_more(region: Region) -> None:
+    controller_below(region.controller, "edge-zone-a1-control", "edge-zone-a1")
+    region.state_authority("edge-zone-a1", region.tree.authorities["edge-zone-a1"].certificate)
+    node = leaf(region, "edge-zone-a1", Kind.NODE, "n1")
+    assert region.authenticator.of_call(SecuredCall(node))
+    retirement = authority_pb2.Retirement(domain="edge-zone-a1")
+    key = retirement_key(retirement.domain)
+    region.controller.submit(lambda proposal: proposal.write(*key, retirement, principal="user:a"))
+    assert region.refusal(node) == "DOMAIN_RETIRED"
+    namesake = authority_below(region.tree.authorities["region-a"], "edge-zone-a1", region.now)
+    newcomer = region.tree.leaf("edge-zone-a1", Kind.CONTROLLER, "new", authority=namesake).read()
+    assert region.refusal(newcomer) == "DOMAIN_RETIRED"
 
 
 def test_an_authority_that_names_another_domain_is_not_taken_for_its(region: Region) -> None:

@@ -30,8 +30,7 @@ def test_every_section_is_read(tmp_path: Path) -> None:
     assert (config.sync.mode, config.sync.frequency_s) == ("periodic", 60.0)
     [child] = config.children
     assert (child.domain, child.kind, child.level) == ("cell-1", "cluster", "local")
-    assert child.autonomy.can_modify_policies
-    assert child.autonomy.can_operate_isolated
+    assert child.autonomy.stated() == {"can_modify_policies": True}
     assert config.agents.enrollment == "open"
 
 

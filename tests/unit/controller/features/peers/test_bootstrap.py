@@ -12,6 +12,7 @@ import pytest
 
 from controller.app import running
 from controller.config.file import load_config
+from controller.config.upstream import SyncSection
 from controller.pki.signing import Ed25519Signer
 from federation.events.aspects import DOMAIN_SPEC
 from federation.events.identifiers import Key, Lane
@@ -133,7 +134,7 @@ async def test_a_child_is_declared_as_it_is_configured(tmp_path: Path) -> None:
             level="autonomous",
             display_name="The island",
             conflict_strategy="master-wins",
-            sync=dataclasses.replace(child.sync, mode="periodic", frequency_s=1.5, batch_size=50),
+            sync=SyncSection(mode="periodic", frequency_s=1.5, batch_size=50),
         )
         top.config = dataclasses.replace(top.config, children=(child,))
         await top.start()

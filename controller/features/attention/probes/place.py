@@ -1,0 +1,65 @@
+"""This controller's own place in the tree: settings that say something else, and a domain that was retired."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from controller.config.differences import differences
+from controller.features.attention.conditions import AttentionKind, Condition
+from controller.features.attention.probe import ProbeContext, probe
+from controller.fleet.attention.rules import Severity
+from controller.fleet.attention.signals import RetirementNotice
+from federation.state.retirement import retirement_of
+from souverix.v1 import attention_pb2
+
+SETTINGS_DIFFER = AttentionKind(
+    attention_pb2.ATTENTION_KIND_SETTINGS_DIFFER,
+    weight=5,
+    group="{count} settings of the controller of {domain} differ from the log",
+    group_step="get attention --kind settings-differ --domain {domain}",
+    dated=False,
+    from_log=False,
+)
+
+
+@probe()
+def probe_settings(context: ProbeContext) -> Iterator[Condition]:
+    """Yields the settings of this replica that differ from the log."""
+    for each in differences(context.replica.config, context.replica.state):
+        if each.needs_attention:
+            yield Condition(
+                SETTINGS_DIFFER,
+                context.domain,
+                f"settings/{each.setting}",
+                Severity.LOW,
+                context.now_ms,
+                each.message,
+                each.next_step,
+            )
+
+
+DOMAIN_RETIRED = AttentionKind(
+    attention_pb2.ATTENTION_KIND_DOMAIN_RETIRED,
+    weight=25,
+    group="{count} controllers of {domain} are retired",
+    dated=False,
+    from_log=False,
+)
+
+
+@probe()
+def probe_retirement(context: ProbeContext) -> Iterator[Condition]:
+    """Yields a condition if the parent has refused this controller as retired, or has passed that fact on."""
+    messages = [notice.message for notice in context.signals.read(RetirementNotice)]
+    if (fact := retirement_of(context.replica.state, context.domain)) is not None:
+        messages.append(f"domain {fact.domain} was retired by {fact.principal} ({fact.reason})")
+    if messages:
+        yield Condition(
+            DOMAIN_RETIRED,
+            context.domain,
+            f"controllers/{context.controller}",
+            Severity.CRITICAL,
+            context.now_ms,
+            f"what is written here counts nowhere else, and stays in this log: {messages[0]}",
+            f"souverixctl get audit --domain {context.domain} --subtree",
+        )

@@ -1,0 +1,40 @@
+"""Logs the settings that differ from the log, each once while it does."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+
+from controller.config.differences import Difference, differences
+from controller.replica.replica import Replica
+from federation.events.aspects import DOMAIN_SPEC
+from federation.state.state import Applied
+
+_log = logging.getLogger(__name__)
+
+
+class SettingsReporter:
+    """Follows the log of one replica. Each replica has its own settings."""
+
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
+        self._logged: list[Difference] = []
+
+    async def run(self) -> None:
+        """Logs differences until cancelled."""
+        await self._replica.replayed()
+        self._report()
+        with self._replica.changes.listen(self._on_commit):
+            await asyncio.Event().wait()
+
+    def _on_commit(self, applied: Applied) -> None:
+        if applied.authority_changed or applied.of(DOMAIN_SPEC):
+            self._report()
+
+    def _report(self) -> None:
+        found = differences(self._replica.config, self._replica.state)
+        for each in found:
+            if each not in self._logged:
+                fields = {"setting": each.setting, "reason": each.message}
+                _log.warning("a setting differs from the log", extra=fields)
+        self._logged = found

@@ -1,0 +1,89 @@
+"""Operators retire domains of a fleet that is at work, whether or not their controllers are linked.
+
+Invariant I22: a retired domain counts at no controller above it, and all others still do. Its parent refuses its
+controller, and takes nothing from it once it knows. That the remaining controllers agree,
+also on the history of retired domains, is part of I1, and that a rollout ends without them is part of I19.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+from federation.events.codec import stream_from_message
+from federation.state.retirement import retirement_key
+from federation.writes.domains import retire_domain
+from federation.writes.proposal import Proposal
+from souverix.v1 import authority_pb2
+from tests.simulation.fleet import Controller, Fleet
+from tests.simulation.observed_state import ObservedState
+from tests.simulation.world import InvariantViolated
+
+PRINCIPAL = "user:closer"
+
+
+class Retiring:
+    """The retirements of one fleet."""
+
+    def __init__(self, fleet: Fleet) -> None:
+        self._fleet = fleet
+        self._world = fleet.world
+
+    def retire(self) -> None:
+        """An operator retires a domain at each controller that believes to be the master-of-record of its parent."""
+        fleet, world = self._fleet, self._world
+        child = world.chance.choice(
+            fleet.contested if world.happens(0.6) else fleet.controllers[1:]
+        )
+        for above in self._above(child):
+            if above.master is not None:
+                above.master.submit(partial(self._write, child), lambda value, error: None)
+
+    def _write(self, child: Controller, proposal: Proposal) -> None:
+        state = proposal.state
+        if state.authority.is_decided_by(state.controller, child.parent_domain):
+            retirement = authority_pb2.Retirement(domain=child.domain, principal=PRINCIPAL)
+            retire_domain(partial(proposal.write, principal=PRINCIPAL), state, retirement)
+            self._world.trace(f"{state.controller} retires {child.domain}")
+
+    def check(self) -> None:
+        """Raises `InvariantViolated`."""
+        fleet = self._fleet
+        for child in fleet.controllers[1:]:
+            is_named = retirement_key(child.domain) in fleet.history.by_key
+            fleet.history.figures.retirements += is_named
+            self._check_link(child)
+            below = [child]
+            for above in self._above(child):
+                state = _state(above)
+                is_retired = any(each.domain in state.retired_at for each in below)
+                if is_retired == (child.domain in state.authority.subtree_of(above.domain)):
+                    _fail(f"{above.name} is wrong about {child.domain}; retired: {is_retired}")
+                below.append(above)
+
+    def _check_link(self, child: Controller) -> None:
+        parent = self._above(child)[0]
+        offset = _state(parent).retired_at.get(child.domain)
+        if (offset is not None) != (child.is_dismissed and not child.is_linked):
+            _fail(f"{child.name} is linked: {child.is_linked}; retired with commit: {offset}")
+        for data in parent.log.data[offset + 1 :] if offset is not None else ():
+            for run in parent.parse(data).runs:
+                stream = stream_from_message(run.stream)
+                writer = self._fleet.by_name[stream.origin.controller]
+                if child in (writer, *self._above(writer)):
+                    _fail(f"{parent.name} took {stream} after {child.domain} was retired")
+
+    def _above(self, controller: Controller) -> list[Controller]:
+        """Returns the controllers above one, the nearest first."""
+        if controller.parent is None:
+            return []
+        parent = self._fleet.controllers[controller.parent]
+        return [parent, *self._above(parent)]
+
+
+def _state(controller: Controller) -> ObservedState:
+    assert controller.master is not None
+    return controller.master.state
+
+
+def _fail(message: str) -> None:
+    raise InvariantViolated("I22", message)

@@ -1,0 +1,143 @@
+"""Autonomy and sync are changed by a call, on live links, and settings that say something else are reported."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import AsyncIterator
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from controller.config.differences import differences
+from controller.config.upstream import AutonomySection, SyncSection
+from controller.sync.autonomy import is_bound
+from federation.errors import EtagMismatch, InvalidWrite, WrongState
+from federation.writes.domains import full_autonomy
+from souverix.v1 import attention_pb2, authority_pb2, domain_pb2
+from tests.unit.controller.harness import Controller, as_caller
+from tests.unit.controller.linked_federation import Tree, tree_in
+from tools.lab.waiting import until
+
+CONTINUOUS, PERIODIC, MANUAL = (
+    {"mode": f"SYNC_MODE_{mode}"} for mode in ("CONTINUOUS", "PERIODIC", "MANUAL")
+)
+
+
+@pytest.fixture
+async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
+    """The root, and a zone whose entry states nothing. They are not started yet."""
+    async with tree_in(tmp_path) as running:
+        running.add("global")
+        running.add("zone", "global")
+        state_in_entry(running["global"], autonomy=AutonomySection())
+        yield running
+
+
+def state_in_entry(parent: Controller, **settings: Any) -> None:
+    children = (dataclasses.replace(parent.config.children[0], **settings),)
+    parent.config = dataclasses.replace(parent.config, children=children)
+
+
+async def update(place: Controller, domain: str = "zone", **fields: Any) -> Any:
+    request = domain_pb2.ChangeAuthorityRequest(domain=domain, **fields)
+    return (await place.api.change_authority(request, as_caller())).domain.authority
+
+
+def record_at(place: Controller) -> authority_pb2.AuthorityRecord:
+    return place.state.authority.records["zone"]
+
+
+async def test_a_running_zone_follows_changes_of_its_autonomy_and_its_sync(tree: Tree) -> None:
+    await tree.start()
+    top, zone = tree["global"], tree["zone"]
+    assert record_at(zone).autonomy == full_autonomy()
+
+    changed = await update(top, autonomy={}, sync={**PERIODIC, "frequency": timedelta(seconds=30)})
+    assert (changed.record.term, changed.record.autonomy.binds) == (1, True)
+    await until(lambda: zone.name in top.links.schedules.next_syncs, "the first periodic sync")
+    await until(lambda: zone.links.parent is None, "the end of the session")
+    assert not is_bound(zone.replica)
+
+    await update(top, sync=CONTINUOUS)
+    await zone.clock.advance(seconds=31)
+    await until(lambda: record_at(zone) == record_at(top) and zone.session_up(), "a lasting link")
+    await until(lambda: not top.links.schedules.next_syncs, "the end of the schedule")
+    assert not record_at(zone).autonomy.can_operate_isolated
+    assert len(top.audited("souverix.v1.DomainService/ChangeAuthority")) == 2
+
+    await top.stop()
+    await until(lambda: is_bound(zone.replica), "the cut")
+
+
+async def test_a_zones_own_sync_counts_until_a_call_sets_one_even_if_that_comes_in_a_bundle(
+    tree: Tree,
+) -> None:
+    top, zone = tree["global"], tree["zone"]
+    zone.config = dataclasses.replace(zone.config, sync=SyncSection("manual"))
+    await top.start()
+    await zone.start()
+    await until(lambda: "zone" in top.state.authority.records, "the declaration")
+    await update(top, autonomy=full_autonomy())
+    await zone.receive_from(top)
+    [difference] = differences(zone.config, zone.state)
+    assert "is manual, and the log says continuous; the setting counts" in difference.message
+
+    await update(top, sync=CONTINUOUS)
+    assert zone.links.parent is None
+    await zone.receive_from(top)
+
+    await until(zone.session_up, "the link")
+    assert "the log counts" in differences(zone.config, zone.state)[0].message
+
+
+async def test_edited_settings_change_nothing_and_are_reported(
+    tree: Tree, caplog: pytest.LogCaptureFixture
+) -> None:
+    top = tree["global"]
+    await top.start()
+    await until(lambda: "zone" in top.state.authority.records, "the declaration")
+    assert differences(top.config, top.state) == []
+    await top.stop()
+    state_in_entry(
+        top,
+        autonomy=AutonomySection(can_modify_policies=False),
+        sync=SyncSection("periodic"),
+        conflict_strategy="master-wins",
+        level="autonomous",
+    )
+    await top.start()
+
+    assert record_at(top).autonomy == full_autonomy()
+    await top.clock.advance(seconds=3)
+    items = (await top.stub.ListAttentionItems(attention_pb2.ListAttentionItemsRequest())).items
+    assert {item.kind for item in items} == {attention_pb2.ATTENTION_KIND_SETTINGS_DIFFER}
+    assert caplog.messages.count("a setting differs from the log") == 4
+
+    flags = {"can_operate_isolated": True}
+    await update(top, autonomy=flags, sync={**PERIODIC, "frequency": timedelta(minutes=15)})
+    domain = {
+        "name": "domains/zone",
+        "spec": {"conflict_strategy": "CONFLICT_STRATEGY_MASTER_WINS"},
+    }
+    await top.api.update_domain(domain_pb2.UpdateDomainRequest(domain=domain), as_caller())
+    assert [each.setting for each in differences(top.config, top.state)] == ["children[zone].level"]
+
+
+async def test_a_change_that_could_have_no_effect_is_refused(tree: Tree) -> None:
+    controller = tree["global"]
+    await controller.start()
+    await until(lambda: "zone" in controller.state.authority.records, "the declaration")
+    await controller.declare("cluster")
+    await controller.declare("old", controller="old-control")
+    for domain, why in (("global", "is the root"), ("cluster", "has no controller")):
+        with pytest.raises(WrongState, match=why):
+            await update(controller, domain, sync=MANUAL)
+    with pytest.raises(InvalidWrite, match="autonomy or sync is required"):
+        await update(controller)
+    with pytest.raises(InvalidWrite, match=r"sync\.frequency"):
+        await update(controller, sync={**PERIODIC, "frequency": timedelta(seconds=-1)})
+    with pytest.raises(EtagMismatch):
+        await update(controller, sync=MANUAL, etag="old")
+    assert not (await update(controller, "old", sync=MANUAL)).record.autonomy.binds

@@ -1,0 +1,266 @@
+"""A retired domain counts nowhere, keeps its history, and its controller is refused."""
+
+from __future__ import annotations
+
+import dataclasses
+import shutil
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+
+from controller.errors.exceptions import AccessDenied
+from controller.fleet.facts import timestamp
+from controller.replica.children import why_taken
+from controller.scheduling.steady_clock import wall_clock_ms
+from controller.sync.bundle.peers import peer_of
+from federation.errors import AlreadyExists, InvalidWrite, NotFound, WrongState
+from federation.events.aspects import POLICY, ROLLOUT_RUN
+from federation.events.identifiers import Key
+from souverix.v1 import (
+    attention_pb2,
+    audit_pb2,
+    command_pb2,
+    conflict_pb2,
+    domain_pb2,
+    graph_pb2,
+    node_pb2,
+    policy_pb2,
+    rollout_pb2,
+)
+from tests.unit.controller.harness import Controller, as_caller
+from tests.unit.controller.linked_federation import Tree, tree_in
+from tests.unit.controller.rpc.cut_off_zone import ADMIN, FLEET_ADMIN, ZONE, cut_off_zone
+from tests.unit.controller.single_controllers import root_served
+from tools.lab.waiting import until
+
+ALICE = as_caller()
+CURRENT = (("souverix-read", "current"),)
+
+
+@pytest.fixture
+async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
+    """global ── region ── zone, with a node and a policy in the zone."""
+    async with tree_in(tmp_path) as running:
+        running.add("global")
+        running.add("region", "global")
+        zone = running.add("zone", "region")
+        await running.start()
+        await zone.create_node("n1", "zone")
+        await zone.create_policy("zone", "base", durable_at="global")
+        yield running
+
+
+async def retire(place: Controller, domain: str, **fields: Any) -> Any:
+    request = domain_pb2.RetireDomainRequest(name=f"domains/{domain}", reason="closed", **fields)
+    return await place.api.retire_domain(request, ALICE)
+
+
+async def close_zone(tree: Tree) -> None:
+    """Switches the zone off, and waits until the root knows that."""
+    await tree["zone"].stop()
+    await shows(tree["global"], "CONTROLLER_CUT_OFF")
+
+
+async def attention(place: Controller) -> dict[str, str]:
+    reply = await place.stub.ListAttentionItems(attention_pb2.ListAttentionItemsRequest())
+    names = (attention_pb2.AttentionKind.Name(item.kind) for item in reply.items)
+    return {
+        name.removeprefix("ATTENTION_KIND_"): item.cause
+        for name, item in zip(names, reply.items, strict=True)
+    }
+
+
+async def shows(place: Controller, *kinds: str) -> dict[str, str]:
+    """Lets time pass until a controller shows items of these kinds, and no others. Returns their causes."""
+    for _ in range(60):
+        if (items := await attention(place)).keys() == set(kinds):
+            return items
+        await place.clock.advance(seconds=1)
+    raise AssertionError(items)
+
+
+async def domains(place: Controller, **fields: Any) -> list[str]:
+    reply = await place.api.list_domains(domain_pb2.ListDomainsRequest(**fields), ALICE)
+    return [domain.id for domain in reply.domains]
+
+
+async def nodes(place: Controller, **fields: Any) -> list[str]:
+    reply = await place.api.list_nodes(node_pb2.ListNodesRequest(**fields), ALICE)
+    return [node.id for node in reply.nodes]
+
+
+async def test_a_closed_site_counts_nowhere_and_keeps_its_history(tree: Tree) -> None:
+    top, region = tree["global"], tree["region"]
+    await close_zone(tree)
+    ping = command_pb2.IssueCommandRequest(targets={"nodes": ["n1"]}, action={"ping": {}})
+    command = (await top.api.issue_command(ping, ALICE)).command
+    watch = top.stub.WatchPolicies(policy_pb2.WatchPoliciesRequest())
+    steps = aiter(watch)
+    assert (await anext(steps)).changed.id == "base"
+    token = (await anext(steps)).resume_token
+    before = timestamp(wall_clock_ms())
+    await top.clock.advance(seconds=1)
+
+    assert (await retire(top, "zone")).domain.retirement.principal == "user:alice"
+
+    for place in (top, region):
+        await shows(place)
+        assert await domains(place) == ["global", "region"]
+        assert await domains(place, retired=True) == ["zone"]
+        assert not (await place.api.list_policies(policy_pb2.ListPoliciesRequest(), ALICE)).policies
+    assert [peer.controller for peer in region.links.peers()] == [top.name]
+    assert not (await region.stub.ListNodes(node_pb2.ListNodesRequest(), metadata=CURRENT)).nodes
+    await top.clock.advance(seconds=20)
+    assert not (await top.stub.ListNodes(node_pb2.ListNodesRequest(), metadata=CURRENT)).nodes
+    assert not top.replica.nodes.columns.column("present").any()
+    graph = await top.api.get_graph(graph_pb2.GetGraphRequest(root="domains/region"), ALICE)
+    assert "zone" not in str(graph)
+    request = command_pb2.GetCommandRequest(name=command.name)
+    ended = (await top.api.get_command(request, ALICE)).command
+    assert (ended.done, ended.deliveries.indeterminate) == (True, 1)
+    with pytest.raises(NotFound, match="retired with its domain zone"):
+        await top.api.get_node(node_pb2.GetNodeRequest(name="nodes/n1"), ALICE)
+    with pytest.raises(grpc.aio.AioRpcError, match="zone is retired"):
+        await top.create_policy("zone", "late")
+    resumed = top.stub.WatchPolicies(policy_pb2.WatchPoliciesRequest(resume_token=token))
+    for stream in (steps, resumed):
+        with pytest.raises(grpc.aio.AioRpcError, match="a domain was retired"):
+            _ = [step async for step in stream]
+
+    assert await nodes(top, as_of_time=before) == ["n1"]
+    assert await nodes(top, as_of_time=before, domain="zone") == ["n1"]
+    assert await nodes(top, as_of_time=timestamp(wall_clock_ms())) == []
+    assert await domains(top, as_of_time=before) == ["global", "region", "zone"]
+    past = node_pb2.GetNodeRequest(name="nodes/n1", as_of_time=before)
+    assert (await top.api.get_node(past, ALICE)).node.domain == "zone"
+    events = await top.api.list_node_events(node_pb2.ListNodeEventsRequest(name="nodes/n1"), ALICE)
+    assert events.events
+    audit = await top.api.list_audit_entries(
+        audit_pb2.ListAuditEntriesRequest(domain="zone"), ALICE
+    )
+    assert "CreatePolicy" in str(audit)
+    assert top.audited("souverix.v1.DomainService/RetireDomain")
+
+    for place in (region, top):
+        await place.stop()
+        await place.start()
+        assert await domains(place) == ["global", "region"]
+        await place.replica.nodes.caught_up()
+        assert not place.replica.nodes.columns.column("present").any()
+
+
+async def test_rollouts_do_not_wait_for_a_retired_zone(tree: Tree) -> None:
+    top = tree["global"]
+    await close_zone(tree)
+    spec = rollout_pb2.RolloutSpec(target={"target_version": "2.0"})
+    created = rollout_pb2.CreateRolloutRequest(domain="global", rollout_id="r", spec=spec)
+    name = (await top.api.create_rollout(created, ALICE)).rollout.name
+
+    async def silent_domains() -> int:
+        for _ in range(10):
+            await top.clock.advance(seconds=1)
+        return ROLLOUT_RUN.require(top.state, "global", "rollouts/r").silent_domains
+
+    assert await silent_domains() == 1
+    await retire(top, "zone")
+    assert await silent_domains() == 0
+    explained = await top.api.explain_rollout(rollout_pb2.ExplainRolloutRequest(name=name), ALICE)
+    assert [each.domain for each in explained.domains] == ["global", "region"]
+
+
+async def test_a_zone_that_comes_back_is_told_why_and_keeps_what_it_wrote(tree: Tree) -> None:
+    region, zone = tree["region"], tree["zone"]
+    await close_zone(tree)
+    await retire(region, "zone")
+    await zone.start()
+    await zone.create_policy("zone", "meanwhile")
+
+    await until(lambda: "was retired" in zone.links.peers()[0].last_error, "the refusal")
+    told = (await shows(zone, "DOMAIN_RETIRED", "CONTROLLER_CUT_OFF"))["DOMAIN_RETIRED"]
+    assert "by user:alice (closed); region-control has received nothing of it since 2" in told
+    assert zone.knows("zone", "meanwhile")
+    assert await nodes(zone) == ["n1"]
+    assert not region.knows("zone", "meanwhile")
+    with pytest.raises(WrongState, match="zone was retired"):
+        peer_of(region.config, region.state, zone.name)
+
+
+async def test_a_region_in_use_is_retired_only_by_force_and_with_its_subtree(tree: Tree) -> None:
+    top, region = tree["global"], tree["region"]
+    with pytest.raises(WrongState, match="has domains below it: zone"):
+        await retire(top, "region", force=True)
+    with pytest.raises(WrongState, match="region-control is linked"):
+        await retire(top, "region", include_subtree=True)
+    with pytest.raises(WrongState, match="is the root"):
+        await retire(top, "global", include_subtree=True, force=True)
+    with pytest.raises(InvalidWrite, match="reason is required"):
+        await top.api.retire_domain(domain_pb2.RetireDomainRequest(name="domains/zone"), ALICE)
+    await retire(top, "region", include_subtree=True, force=True, validate_only=True)
+    assert await domains(top, retired=True) == []
+
+    await retire(top, "region", include_subtree=True, force=True)
+
+    await until(lambda: "was retired" in region.links.peers()[0].last_error, "the end of the link")
+    assert await domains(top, retired=True) == ["region", "zone"]
+    assert await domains(region) == ["global", "region", "zone"]
+    assert not (await retire(top, "zone")).receipt.positions
+    request = domain_pb2.CreateDomainRequest(domain_id="zone", spec={"parent": "global"})
+    with pytest.raises(AlreadyExists):
+        await top.api.create_domain(request, ALICE)
+    assert "is retired" in why_taken(top.state, "zone", "other-control")
+    assert why_taken(top.state, "other", "zone-control")
+
+
+async def test_a_deleted_site_is_retired_and_a_new_one_with_its_name_is_refused(tree: Tree) -> None:
+    region, deletion = tree["region"], domain_pb2.DeleteDomainRequest(name="domains/zone")
+    await region.api.delete_node(node_pb2.DeleteNodeRequest(name="nodes/n1"), ALICE)
+    with pytest.raises(WrongState, match="zone-control is linked"):
+        await region.api.delete_domain(deletion, ALICE)
+    await close_zone(tree)
+    await region.api.delete_domain(deletion, ALICE)
+    await shows(tree["global"])
+
+    await region.stop()
+    shutil.rmtree(tree["zone"].directory)
+    region.config = dataclasses.replace(region.config, children=())
+    newcomer = tree.add("zone", "region")
+    await region.start()
+    await newcomer.start()
+
+    assert "zone is retired" in (await shows(region, "CHILD_REFUSED"))["CHILD_REFUSED"]
+    assert "needs a new one" in (await shows(newcomer, "DOMAIN_RETIRED"))["DOMAIN_RETIRED"]
+    assert not region.state.keys.knows(newcomer.name, newcomer.signer.key_id)
+
+
+async def test_only_an_administrator_above_retires_and_conflicts_and_roles_end_with_the_zone(
+    tmp_path: Path,
+) -> None:
+    async with cut_off_zone(tmp_path) as zone:
+        top, versions = zone.top, [policy_pb2.PolicySpec(version=each) for each in "12"]
+        await zone.lose(Key(ZONE, "policies/p", POLICY), *versions)
+        await top.receive_from(zone.here)
+        request = domain_pb2.RetireDomainRequest(name=f"domains/{ZONE}", reason="closed")
+        listing = conflict_pb2.ListConflictsRequest()
+        assert (await top.api.list_conflicts(listing, FLEET_ADMIN)).conflicts
+
+        with pytest.raises(AccessDenied, match="needs the role domain-admin"):
+            await top.api.retire_domain(request, ADMIN)
+        await top.api.retire_domain(request, FLEET_ADMIN)
+
+        assert not (await top.api.list_conflicts(listing, FLEET_ADMIN)).conflicts
+        listing.domain = ZONE
+        assert (await top.api.list_conflicts(listing, FLEET_ADMIN)).conflicts
+        assert not top.replica.authorizer.sees(ADMIN)(ZONE)
+
+
+async def test_a_domain_with_nodes_of_another_controller_needs_force(tmp_path: Path) -> None:
+    async with root_served(tmp_path) as root:
+        await root.declare("cluster")
+        await root.create_node("n1", "cluster")
+        with pytest.raises(WrongState, match="nodes live in cluster"):
+            await retire(root, "cluster")
+        await retire(root, "cluster", force=True)
+        assert await nodes(root) == []

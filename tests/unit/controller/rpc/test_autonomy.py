@@ -1,0 +1,289 @@
+"""The flags of autonomy bind a controller that cannot reach its parent, whichever method has the effect."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import AsyncIterator
+from datetime import timedelta
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from controller.app import FEATURES
+from controller.fleet.facts import timestamp
+from controller.scheduling.steady_clock import wall_clock_ms
+from controller.sync.autonomy import is_bound
+from controller.sync.bundle.ledger import BUNDLES_DIRECTORY, Ledger
+from federation.errors import AuthorityError, AutonomyLacking
+from federation.events import aspects
+from federation.events.identifiers import Key
+from souverix.internal.v1 import bundle_pb2
+from souverix.v1 import authority_pb2, connectivity_pb2, lifecycle_pb2, node_pb2, rollout_pb2
+from tests.unit.controller.harness import Controller, as_caller
+from tests.unit.controller.unlinked_federation import federation_in
+
+OPERATE, POLICIES, VERSIONS = "can_operate_isolated", "can_modify_policies", "can_deploy_versions"
+ZONE, PARENT = "zone", "global-control"
+ROLLOUT = f"domains/{ZONE}/rollouts/r"
+V2 = {"target_version": "2.0"}
+
+#: A call: the module of its request, its method, and the fields of its request.
+Call = tuple[str, str, dict[str, Any]]
+
+
+def desired(**fields: Any) -> dict[str, Any]:
+    return {"node": {"name": "nodes/n1", "desired_state": fields}}
+
+
+def command(**action: Any) -> Call:
+    return "command", "IssueCommand", {"targets": {"nodes": ["n1"]}, "action": action}
+
+
+def policy(policy_id: str, **spec: Any) -> Call:
+    return "policy", "CreatePolicy", {"domain": ZONE, "policy_id": policy_id, "spec": spec}
+
+
+def rollout(rollout_id: str, **spec: Any) -> Call:
+    return "rollout", "CreateRollout", {"domain": ZONE, "rollout_id": rollout_id, "spec": spec}
+
+
+def order(action: str) -> Call:
+    return "rollout", "ControlRollout", {"name": ROLLOUT, "action": f"ROLLOUT_ACTION_{action}"}
+
+
+def transition(name: str, **details: str) -> Call:
+    fields = {"name": "nodes/n1", "transition": f"LIFECYCLE_TRANSITION_{name}", "reason": "why"}
+    return "node", "TransitionNode", fields | details
+
+
+def binding(binding_id: str) -> Call:
+    spec = {"role": "ROLE_VIEWER", "members": ["user:bob"]}
+    return (
+        "access",
+        "CreateRoleBinding",
+        {"domain": ZONE, "binding_id": binding_id, "spec": spec},
+    )
+
+
+#: What the zone has before it is cut off.
+BEFORE: list[Call] = [
+    ("domain", "CreateDomain", {"domain_id": "lab", "spec": {"parent": ZONE}}),
+    (
+        "policy",
+        "CreatePolicy",
+        {"domain": "lab", "policy_id": "lab", "spec": {"target_version": "9"}},
+    ),
+    ("node", "CreateNode", {"domain": ZONE, "node_id": "n1", "spec": {}}),
+    transition("ENROLL"),
+    transition("ACTIVATE"),
+    policy("weak", target_version="0.9", priority=1),
+    policy("base", target_version="1.0", priority=2),
+    policy("canary", target_version="3.0", priority=3, tags=["canary"]),
+    rollout("r", target=V2, node_filter='id = "none"'),
+    rollout("undone", undoes=ROLLOUT),
+    binding("bob"),
+]
+
+#: Calls, each with the flag that it needs.
+NEEDS: list[tuple[str, Call]] = [
+    (VERSIONS, policy("p", **V2)),
+    (VERSIONS, ("policy", "DeletePolicy", {"name": f"domains/{ZONE}/policies/base"})),
+    (VERSIONS, ("node", "UpdateNode", desired(**V2))),
+    (
+        VERSIONS,
+        ("node", "UpdateNode", {"node": {"name": "nodes/n1", "spec": {"tags": ["canary"]}}}),
+    ),
+    (VERSIONS, ("node", "MoveNode", {"name": "nodes/n1", "domain": "lab"})),
+    (VERSIONS, ("node", "CreateNode", {"domain": ZONE, "node_id": "n2", "desired_state": V2})),
+    (VERSIONS, command(apply_config={"policy": "base", **V2})),
+    (VERSIONS, command(apply_config={"components": {"modem": V2}})),
+    (VERSIONS, rollout("r2", target=V2)),
+    (VERSIONS, rollout("r2", action={"apply_config": {"components": {"modem": V2}}})),
+    (VERSIONS, rollout("redone", undoes=f"domains/{ZONE}/rollouts/undone")),
+    (VERSIONS, order("RESUME")),
+    (POLICIES, policy("p", configuration={"level": "debug"})),
+    (POLICIES, ("node", "UpdateNode", desired(configuration={"level": "debug"}))),
+    (POLICIES, command(apply_config={"document": {"level": "debug"}})),
+    (POLICIES, rollout("r2", target={"configuration": {"level": "debug"}})),
+    (POLICIES, binding("more")),
+    (OPERATE, ("node", "CreateNode", {"domain": ZONE, "node_id": "n2"})),
+    (OPERATE, ("node", "DeleteNode", {"name": "nodes/n1"})),
+    (OPERATE, transition("DEGRADE")),
+    (OPERATE, ("domain", "CreateDomain", {"domain_id": "d", "spec": {"parent": ZONE}})),
+    (OPERATE, ("domain", "RetireDomain", {"name": "domains/lab", "reason": "why"})),
+]
+
+ALWAYS_ALLOWED: list[Call] = [
+    (
+        "revocation",
+        "RevokeCertificate",
+        {"domain": ZONE, "identity": {"principal": "user:bob"}, "reason": "why"},
+    ),
+    ("access", "DeleteRoleBinding", {"name": f"domains/{ZONE}/bindings/bob"}),
+    transition("QUARANTINE", exit_condition="examined"),
+    order("PAUSE"),
+    order("ABORT"),
+    rollout("undo", undoes=ROLLOUT),
+    command(ping={}),
+]
+
+
+async def call(place: Controller, what: Call, *, dry_run: bool = True) -> Any:
+    module, method, fields = what
+    request = getattr(import_module(f"souverix.v1.{module}_pb2"), f"{method}Request")(**fields)
+    request.validate_only = dry_run
+    return await getattr(place.api, "".join(f"_{c}" if c.isupper() else c for c in method))(
+        request, as_caller()
+    )
+
+
+class Pair:
+    """The root's controller `top`, and the zone's controller `here`, which cannot reach it."""
+
+    def __init__(self, top: Controller, here: Controller) -> None:
+        self.top, self.here = top, here
+
+    async def declare(self, *flags: str, binds: bool = True, **fields: Any) -> None:
+        record = authority_pb2.AuthorityRecord()
+        record.CopyFrom(self.top.state.authority.records[ZONE])
+        record.autonomy.CopyFrom(authority_pb2.Autonomy(binds=binds, **dict.fromkeys(flags, True)))
+        record.MergeFrom(authority_pb2.AuthorityRecord(**fields))
+        await self.top.write(Key(ZONE, f"domains/{ZONE}", aspects.AUTHORITY), record)
+        await self.here.receive_from(self.top)
+
+
+@contextlib.asynccontextmanager
+async def pair_in(directory: Path) -> AsyncIterator[Pair]:
+    async with federation_in(directory) as federation:
+        federation.features = FEATURES
+        top = await federation.start_root()
+        here = await federation.start_below(top, "zone-control", ZONE)
+        here.scripted.up.clear()
+        yield Pair(top, here)
+
+
+@pytest.fixture
+async def pair(tmp_path: Path) -> AsyncIterator[Pair]:
+    async with pair_in(tmp_path) as made:
+        for each in BEFORE:
+            await call(made.here, each, dry_run=False)
+        yield made
+
+
+async def test_each_way_to_an_effect_needs_its_flag_and_only_while_the_parent_is_away(
+    pair: Pair,
+) -> None:
+    for flag in (OPERATE, POLICIES, VERSIONS):
+        await pair.declare(*({OPERATE, POLICIES, VERSIONS} - {flag}))
+        for what in (what for needed, what in NEEDS if needed == flag):
+            with pytest.raises(AutonomyLacking, match=flag):
+                await call(pair.here, what)
+    await pair.declare()
+    pair.here.scripted.up.add(PARENT)
+    for _, what in NEEDS:
+        await call(pair.here, what)
+
+
+async def test_one_flag_is_enough_for_what_it_names(pair: Pair) -> None:
+    for flag, what in (
+        (VERSIONS, rollout("r2", target=V2)),
+        (VERSIONS, ("node", "UpdateNode", desired(**V2))),
+        (POLICIES, policy("p", configuration={"level": "debug"})),
+        (OPERATE, ("node", "UpdateNode", {"node": {"name": "nodes/n1", "spec": {"tags": ["x"]}}})),
+    ):
+        await pair.declare(flag)
+        await call(pair.here, what)
+
+
+async def test_a_batch_is_bound_item_by_item(pair: Pair) -> None:
+    await pair.declare(OPERATE)
+    items = [
+        {"domain": ZONE, "node_id": "a"},
+        {"domain": ZONE, "node_id": "b", "desired_state": V2},
+    ]
+    reply = await call(pair.here, ("node", "BatchCreateNodes", {"items": items}), dry_run=False)
+    assert [each.status.metadata.get("permission") for each in reply.results] == [None, VERSIONS]
+
+
+async def test_records_of_an_earlier_release_do_not_bind(pair: Pair) -> None:
+    await pair.declare(binds=False)
+    for _, what in NEEDS:
+        await call(pair.here, what)
+
+
+@pytest.mark.parametrize("master", ["zone-control", PARENT])
+async def test_what_protects_is_allowed_without_any_flag(pair: Pair, master: str) -> None:
+    await pair.declare(master_of_record=master)
+    for what in ALWAYS_ALLOWED:
+        await call(pair.here, what, dry_run=False)
+    with pytest.raises((AutonomyLacking, AuthorityError), match=OPERATE):
+        await call(pair.here, transition("RELEASE_FROM_QUARANTINE"))
+
+
+async def test_the_root_is_never_bound_and_takes_what_a_bound_zone_wrote(pair: Pair) -> None:
+    await pair.declare()
+    key = Key(ZONE, "nodes/n1", aspects.DESIRED_STATE)
+    await pair.here.write(key, node_pb2.DesiredState(target_version="2.0"))
+    await pair.top.receive_from(pair.here)
+    assert key.require(pair.top.state).target_version == "2.0"
+    assert is_bound(pair.here.replica)
+    assert not is_bound(pair.top.replica)
+
+
+@pytest.mark.parametrize(
+    ("mode", "on_time_s"), [("PERIODIC", 60 + 60), ("OPPORTUNISTIC", 120), ("MANUAL", 120)]
+)
+async def test_a_zone_that_syncs_at_intervals_is_bound_only_when_it_is_late(
+    tmp_path: Path, mode: str, on_time_s: int
+) -> None:
+    async with pair_in(tmp_path) as pair:
+        await pair.declare(sync={"mode": f"SYNC_MODE_{mode}", "frequency": timedelta(seconds=60)})
+        await pair.here.clock.advance(seconds=on_time_s - 2)
+        assert not is_bound(pair.here.replica)
+        await pair.here.clock.advance(seconds=4)
+        assert is_bound(pair.here.replica)
+
+
+async def test_a_new_bundle_makes_a_zone_on_time_and_an_old_one_does_not(tmp_path: Path) -> None:
+    async with pair_in(tmp_path) as pair:
+        here, began_ms = pair.here, wall_clock_ms()
+        await pair.declare(sync={"mode": "SYNC_MODE_MANUAL"})
+        await here.clock.advance(seconds=30)
+        assert not is_bound(here.replica)
+        await pair.declare(sync={"frequency": timedelta(seconds=10)})
+        await here.clock.advance(seconds=30)
+        ledger = Ledger(here.directory / BUNDLES_DIRECTORY)
+        for made_ms, is_late in ((began_ms, True), (wall_clock_ms(), False)):
+            manifest = bundle_pb2.Manifest(exporter=PARENT, create_time=timestamp(made_ms))
+            ledger.imported(manifest, {}, wall_clock_ms())
+            assert is_bound(here.replica) == is_late
+
+
+async def test_a_rollout_from_above_goes_on_within_its_slots(tmp_path: Path) -> None:
+    async with pair_in(tmp_path) as pair:
+        top, here = pair.top, pair.here
+        await pair.declare()
+        for node in ("n1", "n2"):
+            await here.create_node(node, ZONE)
+            for aspect, body in (
+                (aspects.LIFECYCLE, lifecycle_pb2.LifecycleState(phase="LIFECYCLE_PHASE_ACTIVE")),
+                (aspects.LINK_STATE, connectivity_pb2.LinkState(mode="CONNECTIVITY_MODE_LIVE")),
+                (aspects.ACTUAL_STATE, node_pb2.ActualState(reported_version="1.0")),
+            ):
+                await here.write(Key(ZONE, f"nodes/{node}", aspect), body)
+        spec = rollout_pb2.RolloutSpec(target=V2, max_unavailable=1)
+        request = rollout_pb2.CreateRolloutRequest(domain="global", rollout_id="r", spec=spec)
+        top.scripted.up.add(here.name)
+        await top.api.create_rollout(request, as_caller())
+
+        for _ in range(4):
+            await here.receive_from(top)
+            await here.clock.advance(seconds=3)
+            await top.receive_from(here)
+            await here.clock.advance(seconds=3)
+
+        assert is_bound(here.replica)
+        updated = [here.body(ZONE, f"nodes/{n}", aspects.DESIRED_STATE) for n in ("n1", "n2")]
+        assert [each.target_version for each in updated if each is not None] == ["2.0"]
