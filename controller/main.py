@@ -58,10 +58,11 @@ def main() -> None:
     """Serve one domain of a Souverix federation.
 
     \b
-    A new federation, and a region in it:
-      souverix-controller setup global --host 192.0.2.1 --trust-domain fleet.example --admin alice
-      souverix-controller setup region-a --host 192.0.2.2 --parent global --level regional
-    On the host of each controller:
+    A new federation, on the host of its root:
+      souverix-controller init global --trust-domain fleet.example --host hq.fleet.example --admin alice
+    A controller below it, on its own host:
+      souverix-controller join --host zone-1.fleet.example --token-file zone-1.token
+    Both start a service, which runs:
       souverix-controller run --config /etc/souverix/global.toml
     """
 
@@ -217,10 +218,24 @@ def genesis(root_key: Path, key: Path, controller: str, domain: str, out: Path) 
 
 for deferred in (
     DeferredCommand(
+        "init",
+        "controller.install.init:init_command",
+        short_help="Make a new federation, with its root's controller on this host.",
+    ),
+    DeferredCommand(
+        "join",
+        "controller.install.join:join_command",
+        short_help="Make this host a controller below another one, with a token.",
+    ),
+    DeferredCommand(
+        "issue-user",
+        "controller.install.users:issue_user_command",
+        short_help="Issue a certificate for a person, without a token.",
+    ),
+    DeferredCommand(
         "setup",
         "controller.setup:setup_command",
-        "Make the keys, certificates and settings of a new controller, in a new directory with the"
-        " name of its DOMAIN.",
+        short_help="Make a controller's files on another machine, for the Ansible role.",
     ),
     DeferredCommand(
         "check",

@@ -1,6 +1,7 @@
 """`souverix-controller setup`: makes the keys, certificates and settings of a new controller.
 
-It works on the machine of an operator. Each new directory is copied to `/etc/souverix` of a controller's host.
+It is for the Ansible role, which keeps all files on the operator's machine and copies them to the hosts. People use
+`init` and `join` (`controller.install`).
 """
 
 from __future__ import annotations
@@ -101,7 +102,9 @@ certificate_authority = "/etc/souverix/{domain}-ca.pem"
 """
 
 
-@click.command("setup")
+@click.command(
+    "setup", short_help="Make a controller's files on another machine, for the Ansible role."
+)
 @click.argument("domain")
 @click.option("--host", required=True, help="IP address of the controller's host.")
 @click.option("--trust-domain", help="For a new federation: its DNS name, such as fleet.example.")
@@ -139,7 +142,7 @@ def setup_command(
 ) -> None:
     """Make the keys, certificates and settings of a new controller, in a new directory with the name of its DOMAIN.
 
-    Change the settings as you need, and copy the content of the directory to /etc/souverix on the controller's host.
+    The Ansible role copies the directory to /etc/souverix on the hosts. Without it, use `init` and `join`.
     The first controller of a federation also gets the directory `offline`, with keys that belong on no host.
 
     \b

@@ -93,7 +93,7 @@ class Issuer:
         renewed_from: x509.Certificate | None = None,
         user_life: timedelta | None = None,
     ) -> x509.Certificate:
-        """Issues a certificate for a machine of the own domain. Raises `AuthorityNotHeld`."""
+        """Issues a certificate for a machine or a user of the own domain. Raises `AuthorityNotHeld`."""
         try:
             leaf = self.authority().issue(
                 public_key,

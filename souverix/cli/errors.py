@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from souverix.cli.exit_codes import ExitCode
 from souverix.client import StatusCode
 from souverix.client.errors import BadInput, ClientError, Refused, WaitedTooLong
+from souverix.join.errors import JoinRefused, JoinUnavailable
 from souverix.trust.errors import FilesUnusable, KeyUnreadable, NameInvalid, TrustError
 
 _EXIT_CODES: Mapping[object, ExitCode] = {
@@ -32,6 +33,14 @@ class NotIntact(ClientError):
     exit_code = ExitCode.NOT_INTACT
 
 
+class _Denied(ClientError):
+    exit_code = ExitCode.DENIED
+
+
+class _Unavailable(ClientError):
+    exit_code = ExitCode.UNAVAILABLE
+
+
 def exit_code_of(error: ClientError) -> ExitCode:
     """Returns the exit code of a run that ends with this error."""
     kind = error.code if isinstance(error, Refused) else type(error)
@@ -53,6 +62,10 @@ def as_ctl_error(error: Exception) -> ClientError | None:
             return BadInput(str(error), "check the passphrase and the file")
         case FilesUnusable():
             return BadInput(str(error), "see --help for the files that are needed")
+        case JoinRefused():
+            return _Denied(str(error))
+        case JoinUnavailable():
+            return _Unavailable(str(error))
         case TrustError():
             return ClientError(str(error))
         case OSError():

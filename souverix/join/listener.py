@@ -27,6 +27,7 @@ from souverix.dial.attempts import CLOSED
 from souverix.dial.dialer import Dialer, Unreachable
 from souverix.dial.routes import MAX_TARGETS, Route
 from souverix.join.errors import JoinRefused, JoinUnavailable
+from souverix.join.token import Token
 from souverix.trust.certificates import (
     dns_names_of,
     fingerprint,
@@ -75,6 +76,13 @@ class Pinned:
 
     roots: tuple[x509.Certificate, ...] = ()
     fingerprint: str = ""
+    #: The domains from the root's down to the controller's. Empty: they are not known.
+    path: tuple[str, ...] = ()
+
+    @classmethod
+    def by(cls, token: Token) -> Pinned:
+        """What a token says of its controller."""
+        return cls(fingerprint=token.details.root_sha256.hex(), path=tuple(token.details.path))
 
     def of(self, offered: Sequence[x509.Certificate]) -> tuple[x509.Certificate, ...]:
         """The trusted roots among those that the server sent. Raises JoinRefused."""
@@ -140,6 +148,16 @@ async def ask_controller(
                 failure = error
 
 
+async def ask_issuer(
+    token: Token, question: Callable[[VerifiedController, Any], Awaitable[T]], wait_s: float
+) -> T:
+    """Like `ask_controller`, for the controller that has made a token. Tries again for `wait_s`."""
+    addresses, pinned = token.details.enrollment_addresses, Pinned.by(token)
+    return await first_answer(
+        time.monotonic() + wait_s, lambda: ask_controller(addresses, token.domain, pinned, question)
+    )
+
+
 async def _verify(
     route: Route, certificate: bytes, domain: str, pinned: Pinned, now: datetime
 ) -> VerifiedController:
@@ -158,6 +176,11 @@ async def _verify(
     if chain.leaf != presented or (peer.kind, peer.domain) != (Kind.CONTROLLER, domain):
         raise JoinRefused(
             f"{route} is {peer.principal} of domain {peer.domain}, not the controller of {domain}; nothing was sent"
+        )
+    # Any authority can name a domain below it like the token's.
+    if pinned.path and chain.path != pinned.path:
+        raise JoinRefused(
+            f"{route} is the controller of {' > '.join(chain.path)}, not of {' > '.join(pinned.path)}; nothing was sent"
         )
     name = dns_name_of(chain.path, peer.trust_domain)
     return VerifiedController(ClientTls(to_pem(roots), name), roots, chain.path, route)

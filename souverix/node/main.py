@@ -13,7 +13,9 @@ from typing import Any
 
 import click
 
+from souverix.join.token import MAX_FILE_CHARACTERS, find_token
 from souverix.node.errors import SettingsInvalid, StateDirUnusable, StateUnavailable, with_exit_code
+from souverix.node.join import join
 from souverix.node.link.joining import enroll_into, pinned_roots, recover_in
 from souverix.node.link.link_status import LinkStatus
 from souverix.node.logs import set_up_logs
@@ -140,9 +142,6 @@ DEFAULT_WAIT_S = 3600.0
 DEFAULT_TIMEOUT_S = 60.0
 """How long `recover` tries by default."""
 
-MAX_TOKEN_BYTES = 4096
-"""Most bytes read of a token file. A token is one line of about 150 characters."""
-
 STATE_DIR = "/var/lib/souverix-node"
 """The state directory of the agent's service."""
 
@@ -191,8 +190,8 @@ def main() -> None:
     sent in order when one does.
 
     \b
-    Get a certificate with a token, once:
-      souverix-node enroll --node edge-7 --controller 192.0.2.7:7444 --token-file token --root-fingerprint HEX --tls tls
+    Make this host a node, with a token, once:
+      souverix-node join --token-file edge-7.token
     Report this host to a controller:
       souverix-node run --node edge-7 --controller 127.0.0.1:7443 --state-dir /var/lib/souverix-node
     See what the agent knows, also while it runs:
@@ -204,6 +203,9 @@ def main() -> None:
     Carry many nodes to their controller over one stream:
       souverix-node relay --node relay-7 --listen 127.0.0.1:7600 --controller 127.0.0.1:7443 --state-dir /var/lib/relay
     """
+
+
+main.add_command(join)
 
 
 @main.command()
@@ -326,8 +328,8 @@ def observe(socket: str, event_type: str, **fields: Any) -> None:
 @option("--token TEXT", "The token. Others on this machine may see it in the list of processes.")
 @option(
     "--token-file FILE",
-    "File with the token, as `souverixctl create token --out` writes it; its second line is the root's "
-    "fingerprint, unless one is given here. - reads the token alone from standard input.",
+    "File with the token and the root's fingerprint, as `souverixctl create token --out` writes it. - reads one line "
+    "from standard input.",
     type=click.Path(path_type=Path, allow_dash=True),
 )
 @option("--root-fingerprint HEX", "SHA-256 of the root, as given with the token.")
@@ -354,7 +356,7 @@ def enroll(
     wait_s: float,
     **options: Any,
 ) -> None:
-    """Get a certificate with a one-time token.
+    """Get a certificate with a token, and do nothing else: for images, relays and tools. People use `join`.
 
     The private key is made here and never leaves this machine. The controller must prove that it is that of the token's
     domain, under the root that is named, before it is shown the token. If somebody must approve first, this waits;
@@ -429,15 +431,18 @@ def _token(text: str | None, file: Path | None) -> tuple[str, str]:
     """Returns the token, and the root's fingerprint if the file has it. Raises SettingsInvalid."""
     if (text is None) == (file is None):
         raise SettingsInvalid("the token is given by --token-file, or by --token")
-    if text is not None:
-        return text.strip(), ""
-    if str(file) == "-":
-        return sys.stdin.readline(MAX_TOKEN_BYTES).strip(), ""
     try:
-        with open(str(file), encoding="ascii") as lines:
-            return lines.readline(MAX_TOKEN_BYTES).strip(), lines.readline(MAX_TOKEN_BYTES).strip()
+        if text is None and str(file) == "-":
+            text = sys.stdin.readline(MAX_FILE_CHARACTERS)
+        elif text is None:
+            with open(str(file), encoding="ascii") as opened:
+                text = opened.read(MAX_FILE_CHARACTERS)
     except (OSError, UnicodeDecodeError) as error:
         raise SettingsInvalid(f"{file} cannot be read: {error}") from error
+    if full := find_token(text):
+        return full.secret, full.details.root_sha256.hex()
+    secret, root_fingerprint, *_ = *text.split(), "", ""
+    return secret, root_fingerprint
 
 
 for deferred in (

@@ -1,12 +1,14 @@
-"""How machines get and renew their certificates."""
+"""How machines, controllers and people join, and how machines renew their certificates."""
 
 from __future__ import annotations
 
 from controller.features.enrollment.api import EnrollmentMethods, JoinTokenMethods
+from controller.features.enrollment.children import ChildAdmission
 from controller.features.enrollment.join import JoinService
 from controller.features.enrollment.listener import EnrollmentListener
 from controller.features.enrollment.renewal import Renewals, RenewalService
 from controller.features.enrollment.user_renewal import UserRenewal
+from controller.features.enrollment.users import UserAdmission
 from controller.features.enrollment.waiting import WaitingCounter
 from controller.rpc.host import Host
 from souverix.agent.v1 import renewal_pb2
@@ -22,7 +24,12 @@ def install(host: Host) -> None:
     if issuer is not None and authenticator is not None:
         renewals = Renewals(replica, issuer, authenticator)
         if host.config.listen.enrollment_address:
-            join = JoinService(replica, issuer, authenticator, renewals, waiting.get)
+            children = ChildAdmission(replica, issuer, host.links)
+            users = UserAdmission(replica, issuer, authenticator)
+            host.run_on_master(users)
+            join = JoinService(
+                replica, issuer, authenticator, renewals, waiting.get, children, users
+            )
             listener = EnrollmentListener(replica, authenticator.credentials, join)
             host.run_always(listener)
             host.on_serving(listener.open)

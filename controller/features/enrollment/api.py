@@ -12,6 +12,9 @@ from typing import Any, TypeVar
 from google.protobuf.message import Message
 
 from controller.auth.caller import Caller
+from controller.auth.roles import Role
+from controller.features.enrollment.addresses import addresses_of
+from controller.features.enrollment.children import DOMAIN_KINDS, check_can_delegate
 from controller.fleet.enrollment import enrollments, tokens
 from controller.fleet.enrollment.enrollments import OpenCounts
 from controller.fleet.enrollment.errors import AuthorityNotHeld, QueueFull
@@ -20,14 +23,20 @@ from controller.fleet.facts import Facts, timestamp
 from controller.fleet.resource import ResourceKind
 from controller.fleet.twin.fields import check_id, check_text
 from controller.pki.issuing import Issuer
-from controller.replica.node_rules import Permissions
+from controller.replica.children import controller_id_of, why_taken
+from controller.replica.node_rules import OPERATE, Permissions, check_autonomy
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
 from controller.rpc.resources import ResourceMethods
 from controller.rpc.writes import generated_id
 from controller.scheduling.steady_clock import wall_clock_ms
-from federation.errors import InvalidField, WrongState
+from federation.errors import AlreadyExists, InvalidField, WrongState
 from federation.events.aspects import ENROLLMENT, JOIN_TOKEN
+from souverix.agent.v1 import join_pb2
+from souverix.formatting import enum_field_name
+from souverix.join.token import Token
+from souverix.trust.errors import NameInvalid
+from souverix.trust.identity import check_identity_name
 from souverix.v1 import enrollment_pb2
 
 M = TypeVar("M", bound=Message)
@@ -88,7 +97,15 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
     async def create(self, request: Any, caller: Caller) -> Any:
         """Creates a token. The secret is generated here and not stored."""
         domain = check_id(request.domain or self._own_domain, "domain")
-        _check_spec(request.spec)
+        spec = request.spec
+        _check_spec(spec)
+        if spec.kind == enrollment_pb2.ENROLLMENT_KIND_USER:
+            # Its holder gets the roles of that name, whichever they are.
+            action = "a token for a user"
+            self._replica.authorizer.require(Role.FLEET_ADMIN, action, caller, domain)
+        elif spec.kind == enrollment_pb2.ENROLLMENT_KIND_CONTROLLER:
+            # Before the call is forwarded: a controller above knows more domains than the parent does.
+            self._check_is_free(spec.name)
         secret = os.urandom(tokens.SECRET_BYTES)
         token_id = generated_id(caller, request.request_id, 2 * tokens.ID_BYTES)
         subject = self.kind.subject(token_id)
@@ -98,6 +115,8 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
             nonlocal is_created
             now_ms = context.proposal.wall_ms
             self._check_quota(domain, now_ms)
+            if spec.kind not in enrollments.KINDS:
+                self._check_can_admit(context, spec)
             record = tokens.Record(
                 spec=request.spec,
                 secret_hash=tokens.hash_of(secret),
@@ -112,6 +131,17 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
         if is_created and self._issuer is not None:
             reply.secret = tokens.format_token(domain, token_id, secret)
             reply.root_fingerprint = self._issuer.root_fingerprint()
+            addresses, enrollment_addresses = addresses_of(self._replica)
+            if addresses and enrollment_addresses:
+                details = join_pb2.JoinTokenDetails(
+                    kind=spec.kind,
+                    name=spec.node or spec.name,
+                    path=self._issuer.authority().path,
+                    root_sha256=bytes.fromhex(reply.root_fingerprint),
+                    addresses=addresses,
+                    enrollment_addresses=enrollment_addresses,
+                )
+                reply.full_token = Token(reply.secret, details).text
         return reply
 
     async def revoke_join_token(
@@ -136,10 +166,27 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
         """Adds the present state."""
         record = JOIN_TOKEN.require(facts, resource.domain, subject)
         resource.state = tokens.state_at(record, wall_clock_ms())
+        resource.use_count = tokens.use_count(record)
 
     def matches(self, request: Any, resource: enrollment_pb2.JoinToken) -> bool:
         """Tells whether a list shows a token."""
         return not request.states or resource.state in request.states
+
+    def _check_is_free(self, child: str) -> None:
+        if reason := why_taken(self._state, child, controller_id_of(child)):
+            raise AlreadyExists(reason, subject=f"domains/{child}")
+
+    def _check_can_admit(self, context: WriteContext, spec: enrollment_pb2.JoinTokenSpec) -> None:
+        """Raises `WrongState` or `AuthorityError` if nobody could join with a token that must be a full one."""
+        if not all(addresses_of(self._replica)):
+            raise WrongState(
+                f"the controller of {self._own_domain} cannot say where it is reached: set "
+                "listen.enrollment_address, and listen.host if it listens on all addresses",
+                domain=self._own_domain,
+            )
+        if spec.kind == enrollment_pb2.ENROLLMENT_KIND_CONTROLLER and self._issuer is not None:
+            check_autonomy(context, OPERATE)
+            check_can_delegate(self._issuer, spec.name)
 
     def _check_quota(self, domain: str, now_ms: int) -> None:
         open_count = self._open_counts().open_tokens(domain, now_ms)
@@ -200,11 +247,47 @@ class EnrollmentMethods(_IssuerMethods[enrollment_pb2.Enrollment]):
         return not request.stages or resource.stage in request.stages
 
 
-def _check_spec(spec: enrollment_pb2.JoinTokenSpec) -> None:
-    if spec.kind not in enrollments.KINDS:
-        raise InvalidField("spec.kind", "is required: node or relay")
+def _check_machines(spec: enrollment_pb2.JoinTokenSpec) -> None:
     if spec.node:
         check_id(spec.node, "spec.node")
+    if spec.max_uses > (1 if spec.node else tokens.MAX_USES):
+        raise InvalidField("spec.max_uses", f"is at most {tokens.MAX_USES}, and 1 for a named node")
+
+
+def _check_child(spec: enrollment_pb2.JoinTokenSpec) -> None:
+    check_id(spec.name, "spec.name")
+    check_id(controller_id_of(spec.name), "spec.name")
+    if spec.level and spec.level not in DOMAIN_KINDS:
+        raise InvalidField("spec.level", "is regional, local or autonomous")
+
+
+def _check_user(spec: enrollment_pb2.JoinTokenSpec) -> None:
+    try:
+        check_identity_name(spec.name)
+    except NameInvalid as error:
+        raise InvalidField("spec.name", str(error)) from error
+
+
+_MACHINES = (_check_machines, ("node", "needs_approval", "max_uses"))
+
+#: For each kind of token: its check, and the fields that only some kinds have.
+_SPECS: dict[int, tuple[Callable[[enrollment_pb2.JoinTokenSpec], None], tuple[str, ...]]] = {
+    enrollment_pb2.ENROLLMENT_KIND_NODE: _MACHINES,
+    enrollment_pb2.ENROLLMENT_KIND_RELAY: _MACHINES,
+    enrollment_pb2.ENROLLMENT_KIND_CONTROLLER: (_check_child, ("name", "level")),
+    enrollment_pb2.ENROLLMENT_KIND_USER: (_check_user, ("name",)),
+}
+
+
+def _check_spec(spec: enrollment_pb2.JoinTokenSpec) -> None:
+    check_kind, fields = _SPECS.get(spec.kind, (None, ()))
+    if check_kind is None:
+        raise InvalidField("spec.kind", "is required")
+    for field, _ in spec.ListFields():
+        if field.name not in ("kind", "expire_time", "reason", *fields):
+            kind = enum_field_name(spec, "kind").lower()
+            raise InvalidField(f"spec.{field.name}", f"does not apply to a token for a {kind}")
+    check_kind(spec)
     check_text(spec.reason, "spec.reason", MAX_REASON_BYTES)
 
 

@@ -22,7 +22,9 @@ from controller.auth.caller import Caller
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.errors.exceptions import ServiceError
 from controller.features.enrollment.attempts import RANDOM_BYTES, Attempts, Nonces
+from controller.features.enrollment.children import ChildAdmission
 from controller.features.enrollment.renewal import Renewals, key_in
+from controller.features.enrollment.users import UserAdmission
 from controller.features.enrollment.wiping import Wipes
 from controller.fleet.enrollment import enrollments, tokens
 from controller.fleet.enrollment.enrollments import Newcomer, OpenCounts, Outcome, admit
@@ -66,8 +68,12 @@ class JoinService(Part):
         authenticator: CertificateAuthenticator,
         renewals: Renewals,
         waiting: Callable[[], OpenCounts],
+        children: ChildAdmission,
+        users: UserAdmission,
     ) -> None:
         super().__init__(replica)
+        self._children = children
+        self._users = users
         self._renewals = renewals
         self._issuer = issuer
         self._authenticator = authenticator
@@ -110,6 +116,27 @@ class JoinService(Part):
             leaf = parse_der(outcome.record.certificate)
             self._check_not_expired(leaf, newcomer)
             return join_pb2.EnrollResponse(issued=self._issuer.answer(leaf))
+
+    async def join_controller(
+        self, request: join_pb2.JoinControllerRequest, caller: Caller
+    ) -> join_pb2.JoinControllerResponse:
+        """Makes a controller a child of this one."""
+        with self._attempt(caller):
+            return await self._children.admit(request, caller.source)
+
+    async def get_child_link(
+        self, request: join_pb2.GetChildLinkRequest, caller: Caller
+    ) -> join_pb2.GetChildLinkResponse:
+        """Tells a new child whether it is in sync."""
+        with self._attempt(caller):
+            return join_pb2.GetChildLinkResponse(in_sync=self._children.is_in_sync(request.token))
+
+    async def join_user(
+        self, request: join_pb2.JoinUserRequest, caller: Caller
+    ) -> join_pb2.JoinUserResponse:
+        """Gives a person a certificate."""
+        with self._attempt(caller):
+            return join_pb2.JoinUserResponse(issued=await self._users.admit(request, caller.source))
 
     async def begin_recovery(
         self, request: join_pb2.BeginRecoveryRequest, caller: Caller

@@ -22,13 +22,20 @@ from controller.replica.children import refused_children
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.replica.writes import write_audit
-from federation.events.aspects import AUTHORITY, DOMAIN_SPEC, EXISTENCE, GENESIS, KEY_GRANT
+from federation.events.aspects import (
+    AUTHORITY,
+    CHILD_CONTROLLER,
+    DOMAIN_SPEC,
+    EXISTENCE,
+    GENESIS,
+    KEY_GRANT,
+)
 from federation.events.chain import key_id_of
 from federation.events.identifiers import Key
 from federation.writes.domains import (
     DEFAULT_STRATEGY,
     DomainDeclaration,
-    declare_domain,
+    declare_child,
     full_autonomy,
 )
 from federation.writes.proposal import Proposal
@@ -69,7 +76,28 @@ async def _write_missing(replica: Replica, journal: Journal, authorities: TrustA
         await journal.submit(
             partial(_declare_child, child=child, replica=replica, principal=principal)
         )
+        if _lacks_child_fact(replica, child):
+            await journal.submit(
+                partial(_write_child_fact, domain=child.domain, principal=principal)
+            )
     await authorities.publish_all(journal)
+
+
+def _lacks_child_fact(replica: Replica, child: ChildSection) -> bool:
+    """Tells whether a configured child would be none any more without its section."""
+    state, domain = replica.state, child.domain
+    record = state.authority.records.get(domain)
+    return (
+        record is not None
+        and record.controller == child.controller
+        and CHILD_CONTROLLER.read(state, domain, f"domains/{domain}") is None
+        and child.controller not in refused_children(replica.config, state)
+    )
+
+
+def _write_child_fact(proposal: Proposal, domain: str, principal: str) -> None:
+    fact = facts_pb2.ChildController()
+    proposal.write(domain, f"domains/{domain}", CHILD_CONTROLLER, fact, principal=principal)
 
 
 def _audit_not_enforced(proposal: Proposal, own: str, principal: str) -> None:
@@ -170,8 +198,12 @@ def _declare_child(
     if not state.siblings(Key(child.domain, f"domains/{child.domain}", AUTHORITY)):
         declaration = _declaration(child, replica.config.controller.domain, public_key)
         parent_term = state.authority.term_of(replica.config.controller.domain)
-        declare_domain(
-            partial(proposal.write, principal=principal), declaration, parent_term, proposal.wall_ms
+        declare_child(
+            partial(proposal.write, principal=principal),
+            declaration,
+            (),
+            parent_term,
+            proposal.wall_ms,
         )
         record.action = "domain.declared"
     elif not state.keys.knows(child.controller, key_id_of(public_key)):

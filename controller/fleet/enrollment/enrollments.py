@@ -81,7 +81,7 @@ def admit(
     `EnrollmentRefused`, `QueueFull`.
     """
     presented = newcomer.token
-    token = tokens.required_record(facts, presented, own_domain)
+    token = tokens.required_record(facts, presented, own_domain, *KINDS)
     if token.spec.node and token.spec.node != newcomer.node:
         raise EnrollmentRefused(
             "ENROLLMENT_NODE_MISMATCH",
@@ -96,8 +96,13 @@ def admit(
             subject=f"nodes/{newcomer.node}",
         )
     earlier: Record | None = ENROLLMENT.read(facts, own_domain, newcomer.subject)
-    if token.used_by:
-        return _admit_repeated(token, earlier, newcomer, now_ms, issue_certificate)
+    if earlier is not None and (earlier.token, earlier.key_hash) == (
+        presented.id,
+        newcomer.key_hash,
+    ):
+        return _admit_repeated(earlier, newcomer, now_ms, issue_certificate)
+    if tokens.is_used_up(token):
+        raise tokens.used_up(token, presented)
     tokens.check_open(token, presented, now_ms)
     if not token.spec.node:
         _check_name_is_free(facts, newcomer, earlier, now_ms)
@@ -107,9 +112,6 @@ def admit(
             f"{pending} machines wait for approval in domain {own_domain} already; decide about them first",
             domain=own_domain,
         )
-    used = deepcopy(token)
-    used.used_by = newcomer.node
-    used.use_time.CopyFrom(timestamp(now_ms))
     record = Record(
         kind=token.spec.kind,
         token=presented.id,
@@ -121,30 +123,13 @@ def admit(
     )
     if not needs_approval:
         record.certificate = issue_certificate(KINDS[token.spec.kind])
-    return Outcome(Stage(record.stage), record, used)
+    return Outcome(Stage(record.stage), record, tokens.used(token, newcomer.node, now_ms))
 
 
 def _admit_repeated(
-    token: tokens.Record,
-    earlier: Record | None,
-    newcomer: Newcomer,
-    now_ms: int,
-    issue_certificate: Certificate,
+    earlier: Record, newcomer: Newcomer, now_ms: int, issue_certificate: Certificate
 ) -> Outcome:
-    """Decides about a used token. The same key for the same node means that the same machine asks again."""
-    is_same_machine = (
-        earlier is not None
-        and token.used_by == newcomer.node
-        and earlier.token == newcomer.token.id
-        and earlier.key_hash == newcomer.key_hash
-    )
-    if not is_same_machine or earlier is None:
-        raise EnrollmentRefused(
-            "JOIN_TOKEN_USED",
-            f"the token was used at {token.use_time.ToJsonString()} for node {token.used_by}; if that was not "
-            "this machine, somebody else had the token",
-            subject=resource_name(newcomer.token.domain, newcomer.token.subject),
-        )
+    """Decides about a machine that asks again, with the same token and key. Raises `EnrollmentRefused`."""
     stage = stage_at(earlier, now_ms)
     subject = resource_name(newcomer.token.domain, newcomer.subject)
     if stage is Stage.REJECTED:
@@ -246,7 +231,8 @@ class OpenCounts:
             return
         if key.aspect == JOIN_TOKEN:
             token = winner.body_as(JOIN_TOKEN)
-            is_open, expire_time = not (token.used_by or token.revoked), token.spec.expire_time
+            is_open = not (tokens.is_used_up(token) or token.revoked)
+            expire_time = token.spec.expire_time
             expiries = self._tokens.setdefault(key.domain, {})
         else:
             record = winner.body_as(ENROLLMENT)

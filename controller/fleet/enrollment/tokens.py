@@ -1,4 +1,4 @@
-"""One-time tokens for enrollment.
+"""Tokens with which machines and people join.
 
 A token has the form DOMAIN.ID.SECRET. The log holds only a hash of the secret. The secret has 256 random bits, so a
 hash without a salt reveals nothing.
@@ -9,11 +9,13 @@ from __future__ import annotations
 import hashlib
 import hmac
 import re
+from copy import deepcopy
 from typing import NamedTuple
 
 from controller.fleet.enrollment.errors import EnrollmentRefused
-from controller.fleet.facts import Facts, resource_name
+from controller.fleet.facts import Facts, resource_name, timestamp
 from federation.events.aspects import JOIN_TOKEN
+from souverix.formatting import enum_field_name
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import enrollment_pb2
 
@@ -30,6 +32,13 @@ DEFAULT_LIFE_MS = 86_400_000
 
 #: Most open tokens of one domain: enough for the machines of a site. More can be made once these are used.
 MAX_OPEN = 10_000
+
+#: Most machines that one token admits: a full zone.
+MAX_USES = 10_000
+
+#: The id of a federation's first token, and the file in `data_dir` from which its record gets into the log.
+FIRST_ID = "first"
+FIRST_FILE = "first-token.bin"
 
 _TOKEN_PATTERN = re.compile(r"([a-z0-9-]{1,63})\.([a-z0-9-]{1,63})\.([0-9a-f]{64})")
 
@@ -71,20 +80,40 @@ def read(text: str) -> PresentedToken:
     return PresentedToken(domain, token_id, hash_of(bytes.fromhex(secret)))
 
 
+def use_count(record: Record) -> int:
+    """Returns how often a token was used."""
+    return record.use_count or bool(record.used_by)
+
+
+def is_used_up(record: Record) -> bool:
+    """Tells whether a token has admitted as many as it may."""
+    return use_count(record) >= (record.spec.max_uses or 1)
+
+
+def used(record: Record, name: str, now_ms: int) -> Record:
+    """Returns the record of a token after one more use."""
+    changed = deepcopy(record)
+    changed.used_by, changed.use_count = name, use_count(record) + 1
+    changed.use_time.CopyFrom(timestamp(now_ms))
+    return changed
+
+
 def state_at(record: Record, now_ms: int) -> enrollment_pb2.JoinTokenState:
     """Returns the state of a token at a time."""
     if record.revoked:
         return enrollment_pb2.JOIN_TOKEN_STATE_REVOKED
-    if record.used_by:
+    if is_used_up(record):
         return enrollment_pb2.JOIN_TOKEN_STATE_USED
     if now_ms >= record.spec.expire_time.ToMilliseconds():
         return enrollment_pb2.JOIN_TOKEN_STATE_EXPIRED
     return enrollment_pb2.JOIN_TOKEN_STATE_OPEN
 
 
-def required_record(facts: Facts, presented: PresentedToken, own_domain: str) -> Record:
-    """Returns the record of the presented token, used or not. Raises `EnrollmentRefused` if the token is unknown or
-    belongs to another domain.
+def required_record(
+    facts: Facts, presented: PresentedToken, own_domain: str, *kinds: enrollment_pb2.EnrollmentKind
+) -> Record:
+    """Returns the record of the presented token, used or not. Raises `EnrollmentRefused` if the token is unknown,
+    belongs to another domain, or is of none of these kinds.
     """
     if presented.domain != own_domain:
         raise EnrollmentRefused(
@@ -99,7 +128,49 @@ def required_record(facts: Facts, presented: PresentedToken, own_domain: str) ->
             "there is no such token; was all of it copied, and is this the right federation?",
             domain=own_domain,
         )
+    if record.spec.kind not in kinds:
+        kind = enum_field_name(record.spec, "kind").lower()
+        raise EnrollmentRefused(
+            "JOIN_TOKEN_OTHER_KIND",
+            f"the token is for a {kind}; it was not used",
+            domain=own_domain,
+        )
     return record
+
+
+def redeem(
+    facts: Facts,
+    presented: PresentedToken,
+    own_domain: str,
+    kind: enrollment_pb2.EnrollmentKind,
+    key_hash: bytes,
+    now_ms: int,
+) -> tuple[Record, bool]:
+    """Uses a token that names its only holder. Returns its record, which the caller writes, and whether the same keys
+    have used it before. Raises `EnrollmentRefused`.
+    """
+    record = required_record(facts, presented, own_domain, kind)
+    if is_used_up(record):
+        if record.key_hash != key_hash:
+            raise used_up(record, presented)
+        return record, True
+    check_open(record, presented, now_ms)
+    record = used(record, record.spec.name, now_ms)
+    record.key_hash = key_hash
+    return record, False
+
+
+def used_up(record: Record, presented: PresentedToken) -> EnrollmentRefused:
+    """Returns the refusal of a token that admits nobody more."""
+    count, kind = use_count(record), enum_field_name(record.spec, "kind").lower()
+    last_use = f"at {record.use_time.ToJsonString()} for {kind} {record.used_by}"
+    return EnrollmentRefused(
+        "JOIN_TOKEN_USED",
+        f"the token has admitted all its {count} machines, the last {last_use}; ask for another"
+        if count > 1
+        else f"the token was used {last_use}; if that was not this machine, somebody else had the token",
+        subject=resource_name(presented.domain, presented.subject),
+    )
 
 
 def check_open(record: Record, presented: PresentedToken, now_ms: int) -> None:

@@ -115,6 +115,13 @@ def set_context(session: Session, name: str) -> None:
     if not name or not changes:
         raise BadInput("a context needs a name and a field", "give an option such as --server")
     changes |= {field: os.path.abspath(changes[field]) for field in _PATHS if changes.get(field)}
+    is_new = name not in ContextsFile.read().contexts
+    save_context(name, changes)
+    _report(session, name, f"context {name} {'created' if is_new else 'changed'}")
+
+
+def save_context(name: str, changes: dict[str, Any]) -> None:
+    """Creates or changes a context. An empty value removes a field. Raises `BadInput`, `OSError`."""
     file = ContextsFile.read()
     Context(**file.contexts.get(name, {}) | changes).addresses()
     with _editing(file) as document:
@@ -127,7 +134,6 @@ def set_context(session: Session, name: str) -> None:
                 fields.pop(field, None)
             else:
                 fields[field] = value
-    _report(session, name, f"context {name} {'changed' if name in file.contexts else 'created'}")
 
 
 @group.command("delete-context")

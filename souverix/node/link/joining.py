@@ -17,7 +17,7 @@ import click
 from cryptography import x509
 
 from souverix.agent.v1 import join_pb2
-from souverix.join.errors import JoinRefused, JoinUnavailable
+from souverix.join.errors import JoinUnavailable
 from souverix.join.listener import (
     Issued,
     Pinned,
@@ -27,6 +27,7 @@ from souverix.join.listener import (
     check_issued,
     first_answer,
 )
+from souverix.join.pending_key import KEY_FILE, pending_key
 from souverix.node.errors import SettingsInvalid
 from souverix.trust import files
 from souverix.trust.authority import new_request
@@ -34,12 +35,9 @@ from souverix.trust.certificates import (
     to_der,
 )
 from souverix.trust.identity import Kind
-from souverix.trust.keys import MAX_KEY_BYTES, TlsKey, new_tls_key, public_key_hash, read_tls_key
+from souverix.trust.keys import TlsKey, new_tls_key, public_key_hash
 from souverix.trust.keys import to_pem as key_to_pem
 from souverix.trust.renewal import sign
-
-KEY_FILE = "enrolling-key.pem"
-"""The key of a machine whose certificate is not issued yet."""
 
 T = TypeVar("T")
 
@@ -56,19 +54,9 @@ async def _ask_own_controller(
     own: files.Credentials,
     question: Callable[[VerifiedController, Any], Awaitable[T]],
 ) -> T:
-    """Like `ask_controller`, for a machine that has a certificate. Any authority can name a domain below it like the
-    machine's, so the whole path must be the same.
-    """
-
-    async def checked(verified: VerifiedController, stub: Any) -> T:
-        if verified.path != own.path:
-            raise JoinRefused(
-                f"{verified.route} is the controller of {' > '.join(verified.path)}, not of {' > '.join(own.path)}; "
-                "nothing was sent"
-            )
-        return await question(verified, stub)
-
-    return await ask_controller(addresses, own.identity.domain, Pinned(roots=own.roots), checked)
+    """Like `ask_controller`, for a machine that has a certificate."""
+    pinned = Pinned(roots=own.roots, path=own.path)
+    return await ask_controller(addresses, own.identity.domain, pinned, question)
 
 
 async def enroll(
@@ -185,7 +173,7 @@ async def enroll_into(
             "the token is not of the form DOMAIN.ID.SECRET; was all of it copied?"
         )
     domain = token.partition(".")[0]
-    key = _load_or_create_key(directory)
+    key = pending_key(directory)
     deadline_s = time.monotonic() + timeout_s
     has_announced = False
 
@@ -223,18 +211,6 @@ async def recover_in(directory: Path, addresses: Sequence[str], timeout_s: float
     click.echo(
         f"the certificate of {old.identity.principal} is good until {until:%Y-%m-%d %H:%M} UTC"
     )
-
-
-def _load_or_create_key(directory: Path) -> TlsKey:
-    """The key of an enrollment that was started here earlier, or a new one."""
-    path = directory / KEY_FILE
-    try:
-        directory.mkdir(parents=True, exist_ok=True)
-        if not path.exists():
-            files.write_file(path, key_to_pem(new_tls_key()), private=True)
-        return read_tls_key(path.read_bytes()[:MAX_KEY_BYTES])
-    except OSError as error:
-        raise SettingsInvalid(f"{path} cannot be used: {error.strerror}") from error
 
 
 def _write(directory: Path, key: TlsKey, issued: Issued) -> None:

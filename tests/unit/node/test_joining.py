@@ -12,9 +12,9 @@ import pytest
 from souverix.agent.v1 import join_pb2, join_pb2_grpc
 from souverix.join.errors import JoinRefused, JoinUnavailable
 from souverix.join.listener import check_issued
+from souverix.join.pending_key import KEY_FILE
 from souverix.node.errors import SettingsInvalid
 from souverix.node.link.joining import (
-    KEY_FILE,
     enroll_into,
     pinned_roots,
     recover_in,

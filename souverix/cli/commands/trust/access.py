@@ -75,10 +75,15 @@ group = Verbs(
     "\b\nsouverixctl auth whoami",
     commands=[
         DeferredCommand(
+            "join",
+            "souverix.cli.commands.trust.joining:join",
+            short_help="Get your certificate with a token, and make a context.",
+        ),
+        DeferredCommand(
             "login",
             "souverix.cli.commands.console:login",
             "Sign in at a shared console with your certificate.",
-        )
+        ),
     ],
 )
 

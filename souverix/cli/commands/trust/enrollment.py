@@ -1,4 +1,4 @@
-"""Enrollment of machines into a domain: one-time tokens, and machines that wait for approval.
+"""Enrollment into a domain: tokens, and machines that wait for approval.
 
 A token is named DOMAIN/ID, an enrollment DOMAIN/NODE.
 """
@@ -20,6 +20,7 @@ from souverix.cli.resources import Resource
 from souverix.cli.results import present_write, scoped_id
 from souverix.cli.session import Session, Verbs
 from souverix.cli.waiting import add_wait
+from souverix.client.errors import BadInput
 from souverix.formatting import enum_field_name
 from souverix.settings.options import option
 from souverix.trust.files import write_file
@@ -27,6 +28,10 @@ from souverix.v1 import enrollment_pb2
 
 #: Digits of a key's fingerprint in a table; `-o json` has all digits.
 KEY_DIGITS = 16
+
+
+#: The options that name the holder of a token, and its kind.
+_NAMING_OPTIONS = {"child": "CONTROLLER", "user": "USER"}
 
 
 TOKENS = Resource(
@@ -37,12 +42,14 @@ TOKENS = Resource(
     example="edge-zone-a1/3f9a01c2de",
     columns={
         "TOKEN": scoped_id,
-        "FOR": lambda token: _machine(token.spec),
+        "FOR": lambda token: _holder(token.spec),
         "APPROVAL": lambda token: "needed" if token.spec.needs_approval else "",
         "STATE": "state",
         "EXPIRES": "spec.expire_time",
         Minor("CREATED BY"): "create_principal",
-        "USED BY": "used_by",
+        "USED BY": lambda token: (
+            f"{token.use_count} so far" if token.use_count > 1 else token.used_by
+        ),
         "REASON": "spec.reason",
     },
     filters=(option("--open", "Only tokens that can still be used.", "states", flag_value="OPEN"),),
@@ -71,16 +78,33 @@ ENROLLMENTS = Resource(
 )
 
 
-def _machine(spec: enrollment_pb2.JoinTokenSpec) -> str:
+def _holder(spec: enrollment_pb2.JoinTokenSpec) -> str:
     kind = plain(enum_field_name(spec, "kind"))
-    return f"{kind} {spec.node}" if spec.node else f"any {kind}"
+    if spec.max_uses > 1:
+        return f"{spec.max_uses} {kind}s"
+    return f"{kind} {name}" if (name := spec.node or spec.name) else f"any {kind}"
 
 
-@verbs.create.command("token", short_help="Create a one-time token with which a machine enrolls.")
+@verbs.create.command(
+    "token", short_help="Create a token with which a node, a controller or a person joins."
+)
 @click.argument("domain", default="")
 @option("--node NODE", "The only node that may use the token. Default: any new node.")
 @option("--relay", "The token is for a relay. Default: for a node.", "kind", flag_value="RELAY")
-@option("--needs-approval", "An operator must approve the machine.")
+@option(
+    "--uses N",
+    "How many new nodes may use the token. Default: one.",
+    "max_uses",
+    type=click.IntRange(min=1),
+)
+@option("--needs-approval", "An operator must approve each machine.")
+@option("--child ID", "The token is for the controller of a new domain with this id, below DOMAIN.")
+@option(
+    "--level",
+    "With --child: regional for a region, autonomous for a zone that syncs only by files. Default: local.",
+    type=click.Choice(["regional", "local", "autonomous"]),
+)
+@option("--user NAME", "The token is for this person. It needs the role fleet-admin.")
 @option(
     "--valid-for DURATION",
     "How long the token can be used, at most 30d.",
@@ -90,40 +114,53 @@ def _machine(spec: enrollment_pb2.JoinTokenSpec) -> str:
 )
 @option(
     "--out FILE",
-    "Write the token and the root's fingerprint to a new file that only you can read, for `souverix-node enroll"
-    " --token-file`. Default: they are shown.",
+    "Write the token to a new file that only you can read, for --token-file. Default: it is shown.",
     type=options.FILE,
 )
 @options.reason_option
 @options.write_options
 def create_token(session: Session, out: Path | None, **given: Any) -> None:
-    """Create a token for one machine, and show its secret. The secret is shown only once.
+    """Create a token with which a node, a controller or a person joins. It is shown only once.
 
-    The machine sends the token once to the domain's controller, which must hold the domain's certificate authority. It
-    then receives a certificate, and renews it automatically.
+    The token also has the addresses of DOMAIN's controller, and the fingerprint of the root. That controller must hold
+    the domain's certificate authority. Without DOMAIN, it is the controller that you ask.
 
-    Without DOMAIN, the token is for the domain of the controller that you ask. Give both lines of the output to the
-    person who installs the machine. If possible, send the fingerprint in another way than the token.
+    Give the token to `souverix-node join`, `souverix-controller join` or `souverixctl auth join`.
 
     \b
-    souverixctl create token edge-zone-a1 --node edge-7 --valid-for 2h
-    souverixctl create token edge-zone-a1 --node edge-7 --out enrollment-token
+    souverixctl create token zone-1 --node edge-7 --out edge-7.token
+    souverixctl create token zone-1 --uses 50 --valid-for 2h
+    souverixctl create token global --child region-a --level regional
+    souverixctl create token global --user bob
     """
     if out is not None:
         require_new(out.parent, out.name)
+    named = {kind: given[option] for option, kind in _NAMING_OPTIONS.items() if given[option]}
+    if len(named) + bool(given["kind"]) > 1:
+        raise BadInput("a token is for one kind of holder", "give only one of its options")
+    kind, name = named.popitem() if named else (given["kind"] or "NODE", None)
     request = enrollment_pb2.CreateJoinTokenRequest()
-    fill(request.spec, {**given, "kind": given["kind"] or "NODE"})
+    fill(request.spec, {**given, "kind": kind, "name": name})
     reply = send(session, request, given)
     if out is not None and reply.secret:
-        lines = f"{reply.secret}\n{reply.root_fingerprint}\n"
+        # `souverix-node enroll` of earlier releases reads the first two lines.
+        earlier = () if name else (reply.secret, reply.root_fingerprint)
+        lines = "".join(f"{line}\n" for line in (*earlier, reply.full_token) if line)
         write_file(out, lines.encode(), private=True, replace=False)
+    if session.output.is_table and reply.secret and not reply.full_token:
+        session.output.warn(
+            "the controller has not said where it is reached, so only `souverix-node enroll` takes this token: "
+            "upgrade it, and set listen.enrollment_address and listen.host"
+        )
+    if out is not None:
         reply.ClearField("secret")
+        reply.ClearField("full_token")
     present_write(session, reply, f"token {scoped_id(reply.token)} created")
     if session.output.is_table and reply.secret:
-        session.output.line(f"token:            {reply.secret}")
+        session.output.line(f"token:            {reply.full_token or reply.secret}")
         session.output.line(f"root fingerprint: {reply.root_fingerprint}")
         session.output.note(
-            "the secret is not stored anywhere; everyone who has it can enroll once as this machine"
+            "the token is not stored anywhere; everyone who has it can join with it"
         )
 
 

@@ -34,6 +34,7 @@ from souverix.cli.options import FILE
 from souverix.cli.output.output import Output, styled
 from souverix.cli.output.times import parse_duration
 from souverix.cli.session import Session, Verbs
+from souverix.settings.commands import DeferredCommand
 from souverix.settings.options import option
 from souverix.trust.authority import (
     AUTHORITY_LIFETIME,
@@ -91,7 +92,15 @@ group = Verbs(
     "  souverixctl pki issue controller region-a-control --authority ca-region-a --ip 192.0.2.7 --out tls\n"
     "  souverixctl pki issue user alice --authority ca-region-a --out alice\n"
     "  souverixctl pki inspect tls\n",
-    commands=[revoke, root_group],
+    commands=[
+        revoke,
+        root_group,
+        DeferredCommand(
+            "admit",
+            "souverix.cli.commands.trust.joining:admit",
+            short_help="Answer the request of a controller behind an air gap.",
+        ),
+    ],
 )
 add_decisions(group)
 

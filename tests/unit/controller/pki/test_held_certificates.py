@@ -39,7 +39,7 @@ def held_by(files: TrustFiles) -> tuple[HeldCertificates, CertificateAuthenticat
         tls=TlsSection(str(directory)),
     )
     authenticator = CertificateAuthenticator(ReloadedCredentials(files), root_controller().state)
-    return HeldCertificates(config, authenticator, None), authenticator
+    return HeldCertificates(config, authenticator, None, dict), authenticator
 
 
 def test_without_tls_there_are_none(certificate_tree: CertificateTree) -> None:
@@ -48,7 +48,7 @@ def test_without_tls_there_are_none(certificate_tree: CertificateTree) -> None:
     config = ControllerConfig(
         ControllerSection("c", DOMAIN, Path()), TrustSection("00" * 32, Path("key.pem"))
     )
-    assert HeldCertificates(config, None, None).current() == []
+    assert HeldCertificates(config, None, None, dict).current() == []
 
 
 async def test_the_own_certificate_its_authorities_and_those_of_who_is_linked_are_known(

@@ -1,0 +1,193 @@
+"""Admits the controller of a new domain: one commit uses its token, creates the domain, and trusts its keys."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from functools import partial
+
+from cryptography import x509
+
+from controller.features.enrollment.addresses import addresses_of
+from controller.features.enrollment.renewal import key_in
+from controller.fleet.enrollment import tokens
+from controller.fleet.enrollment.errors import AuthorityNotHeld, EnrollmentRefused
+from controller.pki.issuing import Issuer
+from controller.pki.root_of_trust import read_root_chain
+from controller.replica.children import children_of, controller_id_of, why_taken
+from controller.replica.replica import Replica
+from controller.replica.writes import write_audit
+from controller.sync.links import Links
+from federation.errors import InvalidField
+from federation.events.aspects import JOIN_TOKEN
+from federation.events.chain import key_id_of
+from federation.writes.domains import DomainDeclaration, declare_child
+from federation.writes.proposal import Proposal
+from federation.writes.transfers import authority_key
+from souverix.agent.v1 import join_pb2
+from souverix.join.child import signed
+from souverix.trust.authority import Authority
+from souverix.trust.certificates import fingerprint, to_der, verify_chain
+from souverix.trust.errors import TrustError
+from souverix.trust.identity import Kind
+from souverix.trust.keys import new_tls_key, public_key_hash
+from souverix.v1 import audit_pb2, authority_pb2, domain_pb2, enrollment_pb2, signing_key_pb2
+
+#: The kind of a new domain at each level that a child can have.
+DOMAIN_KINDS = {
+    authority_pb2.AUTHORITY_LEVEL_REGIONAL: domain_pb2.DOMAIN_KIND_REGION,
+    authority_pb2.AUTHORITY_LEVEL_LOCAL: domain_pb2.DOMAIN_KIND_EDGE_ZONE,
+    authority_pb2.AUTHORITY_LEVEL_AUTONOMOUS: domain_pb2.DOMAIN_KIND_AIR_GAP_ISLAND,
+}
+
+SIGNING_KEY_BYTES = 32
+
+_KIND = enrollment_pb2.ENROLLMENT_KIND_CONTROLLER
+
+
+class ChildAdmission:
+    """Admits children at one replica."""
+
+    def __init__(self, replica: Replica, issuer: Issuer, links: Links) -> None:
+        self._replica = replica
+        self._issuer = issuer
+        self._links = links
+        self._own_domain = replica.config.controller.domain
+
+    async def admit(
+        self, request: join_pb2.JoinControllerRequest, source: str
+    ) -> join_pb2.JoinControllerResponse:
+        """Returns what the child needs to start. Raises `EnrollmentRefused`, `InvalidField`, journal errors."""
+        presented, key = tokens.read(request.token), key_in(request.request)
+        if len(request.signing_key) != SIGNING_KEY_BYTES:
+            raise InvalidField("signing_key", "is no Ed25519 public key")
+        key_hash = hashlib.sha256(public_key_hash(key) + request.signing_key).digest()
+
+        def decide(proposal: Proposal) -> bytes:
+            record, is_repeat = tokens.redeem(
+                proposal, presented, self._own_domain, _KIND, key_hash, proposal.wall_ms
+            )
+            if is_repeat:
+                self._check_is_child(record)
+            else:
+                self._declare(proposal, presented, record, key, request.signing_key, source)
+            return record.certificate
+
+        certificate = (await self._replica.journal().submit(decide)).value
+        config, authority = self._replica.config, self._issuer.authority()
+        root_chain = await asyncio.to_thread(read_root_chain, config.trust)
+        grant = join_pb2.ChildGrant(
+            certificates=[certificate, *map(to_der, authority.certificates)],
+            parent=config.controller.id,
+            parent_addresses=addresses_of(self._replica)[0],
+            parent_key=self._replica.signer.public_key,
+            root_key=bytes.fromhex(config.trust.root_public_key),
+            root_chain=signing_key_pb2.RootChain(successions=root_chain).SerializeToString(),
+            backup_key=config.backup.encrypt_to,
+        )
+        return signed(grant, authority.key)
+
+    def is_in_sync(self, token: str) -> bool:
+        """Tells whether the child that used a token has been in sync in its session. Raises like `admit`."""
+        self._replica.journal()  # Only the master has sessions.
+        record = tokens.required_record(
+            self._replica.state, tokens.read(token), self._own_domain, _KIND
+        )
+        driver = self._links.syncing().get(controller_id_of(record.used_by))
+        return driver is not None and driver.session.last_in_sync_ms is not None
+
+    def _check_is_child(self, record: tokens.Record) -> None:
+        """Raises `EnrollmentRefused` if the domain of a used token is gone."""
+        state, domain = self._replica.state, record.used_by
+        # If the log does not have the domain yet, it is created in this very commit.
+        is_committed = state.authority.path_of(domain) is not None
+        if is_committed and domain not in children_of(self._replica.config, state).values():
+            raise EnrollmentRefused(
+                "JOIN_TOKEN_USED",
+                f"the token has created domain {domain}, which is retired or deleted now",
+                domain=domain,
+            )
+
+    def _declare(
+        self,
+        proposal: Proposal,
+        presented: tokens.PresentedToken,
+        record: tokens.Record,
+        key: object,
+        signing_key: bytes,
+        source: str,
+    ) -> None:
+        """Drafts the use of the token, the domain and the audit entry. Raises `EnrollmentRefused`."""
+        state, domain = proposal.state, record.spec.name
+        controller, principal = controller_id_of(domain), f"token:{presented.id}"
+        reason = why_taken(state, domain, controller)
+        if reason or proposal.siblings(authority_key(domain)):
+            raise EnrollmentRefused(
+                "ENROLLMENT_NAME_TAKEN",
+                f"{reason or f'domain {domain} is being created'}; ask for a token with another id",
+                domain=domain,
+            )
+        certificate = issue_child_authority(self._issuer, key, domain)
+        record.certificate = to_der(certificate)
+        write = partial(proposal.write, principal=principal)
+        write(self._own_domain, presented.subject, JOIN_TOKEN, record)
+        declaration = _declaration(record.spec, self._own_domain, signing_key)
+        term = state.authority.term_of(self._own_domain)
+        declare_child(write, declaration, [record.certificate], term, proposal.wall_ms)
+        audit = audit_pb2.AuditRecord(
+            principal=principal,
+            action="controller.joined",
+            resource=f"domains/{domain}",
+            source=source,
+            outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
+            details={
+                "controller": controller,
+                "key_id": key_id_of(signing_key),
+                "fingerprint": fingerprint(certificate),
+            },
+        )
+        write_audit(proposal, audit, domain=self._own_domain)
+
+
+def issue_child_authority(issuer: Issuer, key: object, domain: str) -> x509.Certificate:
+    """Issues the authority of a domain directly below the issuer's. Raises `AuthorityNotHeld`."""
+    try:
+        return issuer.authority().issue_authority(key, domain, issuer.now())
+    except TrustError as error:
+        raise _cannot_delegate(issuer, domain, error) from error
+
+
+def check_can_delegate(issuer: Issuer, domain: str) -> None:
+    """Raises `AuthorityNotHeld` if a child's certificates would be invalid, for example because the chain is too long."""
+    key, above, now = new_tls_key(), issuer.authority().certificates, issuer.now()
+    child = Authority(key, (issue_child_authority(issuer, key.public_key(), domain), *above))
+    try:
+        leaf = child.issue(key.public_key(), Kind.CONTROLLER, controller_id_of(domain), now)
+        verify_chain([leaf, *child.intermediates], above[-1:], now)
+    except TrustError as error:
+        raise _cannot_delegate(issuer, domain, error) from error
+
+
+def _cannot_delegate(issuer: Issuer, domain: str, error: TrustError) -> AuthorityNotHeld:
+    return AuthorityNotHeld(
+        f"the authority of {issuer.own_domain} cannot issue one for {domain}: {error}",
+        domain=issuer.own_domain,
+    )
+
+
+def _declaration(
+    spec: enrollment_pb2.JoinTokenSpec, parent: str, signing_key: bytes
+) -> DomainDeclaration:
+    level = spec.level or authority_pb2.AUTHORITY_LEVEL_LOCAL
+    is_air_gapped = level == authority_pb2.AUTHORITY_LEVEL_AUTONOMOUS
+    mode = authority_pb2.SYNC_MODE_MANUAL if is_air_gapped else authority_pb2.SYNC_MODE_CONTINUOUS
+    return DomainDeclaration(
+        domain=spec.name,
+        spec=domain_pb2.DomainSpec(parent=parent, display_name=spec.name, kind=DOMAIN_KINDS[level]),
+        master_of_record=controller_id_of(spec.name),
+        level=level,
+        controller=controller_id_of(spec.name),
+        public_key=signing_key,
+        sync=authority_pb2.SyncStrategy(mode=mode),
+        reason=spec.reason or "joined with a token",
+    )

@@ -1,0 +1,125 @@
+"""Gives people their first certificate for a token, and makes the first administrator of a new federation."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+
+from google.protobuf.message import DecodeError
+
+from controller.auth.client_identity import CertificateAuthenticator
+from controller.config.sections import ConfigError
+from controller.errors.exceptions import JournalClosed
+from controller.features.enrollment.renewal import key_in
+from controller.fleet.enrollment import tokens
+from controller.fleet.facts import resource_name, timestamp
+from controller.pki.issuing import Issuer
+from controller.replica.journal import Journal
+from controller.replica.replica import Replica
+from controller.replica.writes import write_audit
+from federation.events.aspects import CERTIFICATE_AUTHORITY, EXISTENCE, JOIN_TOKEN, ROLE_BINDING
+from federation.writes.proposal import Proposal
+from souverix.agent.v1 import join_pb2
+from souverix.internal.v1 import facts_pb2
+from souverix.trust.certificates import fingerprint, parse_der, to_der
+from souverix.trust.identity import Kind
+from souverix.trust.keys import public_key_hash
+from souverix.v1 import access_pb2, audit_pb2, enrollment_pb2, options_pb2
+
+_FIRST_BINDING = "bindings/first-administrator"
+
+
+class UserAdmission:
+    """Admits people at one replica."""
+
+    def __init__(
+        self, replica: Replica, issuer: Issuer, authenticator: CertificateAuthenticator
+    ) -> None:
+        self._replica = replica
+        self._issuer = issuer
+        self._authenticator = authenticator
+        self._own_domain = replica.config.controller.domain
+        self._first_token = replica.config.controller.data_dir / tokens.FIRST_FILE
+        self._is_first_token_due = self._first_token.exists()
+
+    async def admit(
+        self, request: join_pb2.JoinUserRequest, source: str
+    ) -> join_pb2.IssuedCertificate:
+        """Returns the certificate for a token. Raises `EnrollmentRefused`, journal errors."""
+        if self._is_first_token_due:
+            raise JournalClosed("the new federation is not in the log yet")
+        presented, key = tokens.read(request.token), key_in(request.request)
+        domain, kind = self._own_domain, enrollment_pb2.ENROLLMENT_KIND_USER
+
+        def decide(proposal: Proposal) -> bytes:
+            record, is_repeat = tokens.redeem(
+                proposal, presented, domain, kind, public_key_hash(key), proposal.wall_ms
+            )
+            if not is_repeat:
+                leaf = self._issuer.issue(key, Kind.USER, record.spec.name)
+                record.certificate = to_der(leaf)
+                audit = audit_pb2.AuditRecord(
+                    principal=f"token:{presented.id}",
+                    action="certificate.enrolled",
+                    resource=resource_name(domain, presented.subject),
+                    source=source,
+                    outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
+                    details={
+                        "bearer": f"user:{record.spec.name}",
+                        "fingerprint": fingerprint(leaf),
+                    },
+                )
+                proposal.write(
+                    domain, presented.subject, JOIN_TOKEN, record, principal=audit.principal
+                )
+                write_audit(proposal, audit, domain=domain)
+            # Nobody gets a certificate that is revoked or has expired.
+            self._authenticator.of_presented(record.certificate)
+            return record.certificate
+
+        certificate = (await self._replica.journal().submit(decide)).value
+        return self._issuer.answer(parse_der(certificate))
+
+    async def run(self, journal: Journal) -> None:
+        """Puts the token that `souverix-controller init` has left into the log. Raises `ConfigError`."""
+        if self._is_first_token_due:
+            try:
+                record = tokens.Record.FromString(
+                    await asyncio.to_thread(self._first_token.read_bytes)
+                )
+            except (OSError, DecodeError) as error:
+                raise ConfigError(f"{self._first_token} cannot be used: {error}") from error
+            with self._replica.changes.subscribe() as subscription:
+                while self._replica.state.authority.path_of(self._own_domain) is None:
+                    await subscription.next(timeout_s=1.0)
+            await journal.submit(partial(self._write_first, record=record))
+            self._is_first_token_due = False
+            self._first_token.unlink(missing_ok=True)
+        await asyncio.Event().wait()
+
+    def _write_first(self, proposal: Proposal, record: tokens.Record) -> None:
+        """Drafts the first token, the role of its holder, and the authority of the root's domain, once."""
+        domain, subject = self._own_domain, f"{tokens.COLLECTION}/{tokens.FIRST_ID}"
+        if JOIN_TOKEN.read(proposal, domain, subject) is not None:
+            return
+        write = partial(proposal.write, domain, principal=record.create_principal)
+        write(subject, JOIN_TOKEN, record)
+        member, now = f"user:{record.spec.name}", timestamp(proposal.wall_ms)
+        binding = access_pb2.RoleBindingSpec(
+            role=options_pb2.ROLE_FLEET_ADMIN, members=[member], reason=record.spec.reason
+        )
+        write(_FIRST_BINDING, EXISTENCE, facts_pb2.Existence(exists=True, time=now))
+        write(_FIRST_BINDING, ROLE_BINDING, binding)
+        if CERTIFICATE_AUTHORITY.read(proposal, domain, f"domains/{domain}") is None:
+            own = [to_der(self._issuer.authority().certificate)]
+            fact = facts_pb2.CertificateAuthority(domain=domain, certificates=own)
+            write(f"domains/{domain}", CERTIFICATE_AUTHORITY, fact)
+        audit = audit_pb2.AuditRecord(
+            principal=record.create_principal,
+            action="administrator.named",
+            resource=resource_name(domain, _FIRST_BINDING),
+            source="souverix-controller init",
+            outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
+            details={"member": member},
+        )
+        write_audit(proposal, audit, domain=domain)

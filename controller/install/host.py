@@ -1,0 +1,272 @@
+"""The files and the service of a new controller on this host.
+
+The settings file is written last. Until it exists, an installation can be repeated; afterwards nothing is overwritten.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import pwd
+import shutil
+import time
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import click
+
+from controller.config.file import load_config
+from controller.config.named_files import KEY_DIRECTORY
+from controller.config.sections import ConfigError
+from controller.pki.key_store import AUTHORITY, KeyStore, authority_pem
+from controller.pki.signing import Ed25519Signer
+from controller.replica.children import controller_id_of
+from controller.scheduling.steady_clock import utc_now
+from souverix.join.errors import JoinRefused, JoinUnavailable
+from souverix.join.listener import Pinned, ask_controller
+from souverix.join.service import SETTINGS_DIRECTORY, start_service
+from souverix.settings.addresses import address_of, is_host, is_ip_address, is_loopback
+from souverix.settings.options import combined, option
+from souverix.trust.authority import Authority, ServerNames
+from souverix.trust.errors import TrustError
+from souverix.trust.files import read_roots, write_file
+from souverix.trust.identity import Kind
+from souverix.trust.keys import new_tls_key, to_pem
+
+#: The user of the service, as the packages create it.
+SERVICE_USER = "souverix"
+
+#: Pause between two questions while a command waits, in seconds.
+PAUSE_S = 0.5
+
+_SETTINGS = """\
+# The controller of {domain}. All settings: /usr/share/doc/souverix-controller/reference/settings.md
+[controller]
+id = {id}
+domain = {quoted_domain}
+data_dir = {data_dir}
+
+[listen]
+# How others reach this host.
+host = {host}
+address = {address}
+# For those who come with a token.
+enrollment_address = {enrollment_address}
+
+# For a single replica. Several need an etcd.
+[log]
+kind = "sqlite"
+
+# Its certificate and the authority of its domain are in data_dir/keys.
+[tls]
+[authority]
+
+# A node needs a certificate, and so a token.
+[agents]
+enrollment = "open"
+
+# Every day. Best on another disk.
+[backup]
+directory = {backup_dir}
+encrypt_to = {backup_key}
+"""
+
+
+def _checked_host(_context: object, _option: object, host: str) -> str:
+    if not is_host(host):
+        raise click.BadParameter(f"{host!r} is no DNS name or IP address that others can dial")
+    return host
+
+
+_DIRECTORY = click.Path(path_type=Path, file_okay=False, resolve_path=True)
+_PORT = click.IntRange(1, 65535)
+
+#: The options of `Installation`.
+installation_options = combined(
+    option(
+        "--host HOST",
+        "DNS name or IP address by which others reach this host.",
+        required=True,
+        callback=_checked_host,
+    ),
+    option("--port PORT", "For agents, people and controllers.", type=_PORT, default=7443),
+    option("--enrollment-port PORT", "For those who come with a token.", type=_PORT, default=7444),
+    option(
+        "--config-dir DIR", "For the settings.", type=_DIRECTORY, default=str(SETTINGS_DIRECTORY)
+    ),
+    option(
+        "--data-root DIR",
+        "For log and keys, which get a directory with the domain's id in it.",
+        type=_DIRECTORY,
+        default="/var/lib/souverix",
+    ),
+    option("--backup-dir DIR", "For backups.", type=_DIRECTORY, default="/var/backups/souverix"),
+    option("--no-start", "Do not start the service."),
+    option(
+        "--wait SECONDS",
+        "How long to wait for an answer.",
+        "wait_s",
+        type=click.FloatRange(min=0),
+        default=120.0,
+    ),
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Installation:
+    """One controller on this host. Its methods raise the errors that `reported` turns into messages."""
+
+    domain: str
+    host: str
+    port: int
+    enrollment_port: int
+    config_dir: Path
+    data_root: Path
+    backup_dir: Path
+    no_start: bool
+    wait_s: float
+
+    @property
+    def settings_file(self) -> Path:
+        """The file that the unit of this controller reads."""
+        return self.config_dir / f"{self.domain}.toml"
+
+    @property
+    def data_dir(self) -> Path:
+        """The directory of log and keys."""
+        return self.data_root / self.domain
+
+    @property
+    def unfinished(self) -> Path:
+        """The directory for what is needed only until the settings are written. It marks `data_dir` as unused."""
+        return self.data_dir / "unfinished"
+
+    def begin(self) -> None:
+        """Makes the directories. Raises `click.ClickException` if another controller has left files in them."""
+        if self.port == self.enrollment_port:
+            raise click.UsageError("--port and --enrollment-port must differ")
+        if self.settings_file.exists():
+            raise click.ClickException(f"{self.settings_file} exists already; nothing was changed")
+        if any(self.data_dir.glob("*")) and not self.unfinished.exists():
+            raise click.ClickException(
+                f"{self.data_dir} has the data of a controller; nothing was changed"
+            )
+        for directory in (self.config_dir, self.data_root):
+            directory.mkdir(parents=True, exist_ok=True)
+        for directory in (self.data_dir, self.unfinished, self.backup_dir):
+            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+
+    def write_keys(self, signer: Ed25519Signer, authority: Authority) -> None:
+        """Stores the keys, with a certificate for this replica."""
+        key = new_tls_key()
+        # Others ask for the name of the domain. No authority may name the host's own DNS name.
+        servers = ServerNames(ip=[self.host] if is_ip_address(self.host) else [])
+        name = controller_id_of(self.domain)
+        leaf = authority.issue(key.public_key(), Kind.CONTROLLER, name, utc_now(), servers=servers)
+        shutil.rmtree(self.data_dir / KEY_DIRECTORY, ignore_errors=True)
+        store = KeyStore(self.data_dir)
+        store.begin(signer, {AUTHORITY: authority_pem(authority)})
+        store.write_identity(to_pem(key), (leaf, *authority.intermediates))
+        store.write_roots(authority.certificates[-1:])
+
+    def write_public_file(self, name: str, content: bytes) -> str:
+        """Writes a file beside the settings, and returns its path."""
+        path = self.config_dir / f"{self.domain}-{name}"
+        write_file(path, content, private=False)
+        path.chmod(0o644)
+        return str(path)
+
+    def write_settings(self, backup_key: str, sections: Mapping[str, Mapping[str, Any]]) -> None:
+        """Writes the settings that every controller has, and further sections. Call it when all else is written."""
+        values = {
+            "id": controller_id_of(self.domain),
+            "quoted_domain": self.domain,
+            "data_dir": self.data_dir,
+            "host": self.host,
+            "address": self._bound(self.port),
+            "enrollment_address": self._bound(self.enrollment_port),
+            "backup_dir": self.backup_dir,
+            "backup_key": backup_key,
+        }
+        text = _SETTINGS.format(domain=self.domain, **{n: _toml(v) for n, v in values.items()})
+        for section, settings in sections.items():
+            if lines := [f"{name} = {_toml(value)}\n" for name, value in settings.items() if value]:
+                text += f"\n[{section}]\n{''.join(lines)}"
+        draft = self.unfinished / self.settings_file.name
+        write_file(draft, text.encode(), private=False)
+        load_config(draft)
+        write_file(self.settings_file, text.encode(), private=False, replace=False)
+
+    def finish(self) -> None:
+        """Hands the files over to the service's user, unless that was done before."""
+        if not self.unfinished.exists():
+            return
+        self.settings_file.chmod(0o644)
+        with contextlib.suppress(KeyError):  # Without the package, there is no such user.
+            user = pwd.getpwnam(SERVICE_USER)
+            if os.geteuid() == 0:
+                for path in (self.backup_dir, self.data_dir, *self.data_dir.rglob("*")):
+                    os.chown(path, user.pw_uid, user.pw_gid, follow_symlinks=False)
+        shutil.rmtree(self.unfinished)
+
+    def start(self) -> bool:
+        """Starts the service, and waits until it answers. Returns False if the operator must start the controller."""
+        unit = f"souverix-controller@{self.domain}"
+        if self.no_start or not start_service(unit, self.settings_file):
+            say(f"start it with: souverix-controller run --config {self.settings_file}")
+            return False
+        try:
+            asyncio.run(self._wait_until_it_answers())
+        except JoinUnavailable as error:
+            raise click.ClickException(
+                f"{unit} is started, but does not answer ({error}); see journalctl --unit {unit}"
+            ) from error
+        say(f"{unit} runs")
+        return True
+
+    async def _wait_until_it_answers(self) -> None:
+        async def ask_nothing(*_: object) -> None:
+            """The listener has proved its identity by now."""
+
+        address = self._bound(self.enrollment_port).replace(_ALL_ADDRESSES, "127.0.0.1")
+        pinned = Pinned(roots=read_roots(KeyStore(self.data_dir).tls_files.roots))
+        deadline_s = time.monotonic() + self.wait_s
+        while True:
+            try:
+                return await ask_controller([address], self.domain, pinned, ask_nothing)
+            except JoinUnavailable:
+                if time.monotonic() > deadline_s:
+                    raise
+            await asyncio.sleep(PAUSE_S)
+
+    def _bound(self, port: int) -> str:
+        # A host's own name often resolves to loopback there, and behind NAT it does not have the address that others
+        # dial.
+        return address_of(self.host if is_loopback(self.host) else _ALL_ADDRESSES, port)
+
+
+#: gRPC also listens on all IPv6 addresses for it.
+_ALL_ADDRESSES = "0.0.0.0"  # noqa: S104 every listener demands TLS
+
+
+def _toml(value: object) -> str:
+    """Returns a text, a path or a list of texts as a TOML value."""
+    return json.dumps(value, default=str, ensure_ascii=False)
+
+
+def say(text: str) -> None:
+    """Tells the operator something. Standard output is for what other programs read."""
+    click.echo(text, err=True)
+
+
+@contextlib.contextmanager
+def reported() -> Iterator[None]:
+    """Raises `click.ClickException` for the errors that an operator can cause."""
+    try:
+        yield
+    except (JoinRefused, JoinUnavailable, TrustError, ConfigError, OSError) as error:
+        raise click.ClickException(str(error)) from error

@@ -1,0 +1,143 @@
+"""`souverix-controller init`: makes a new federation, with its root's controller on this host."""
+
+from __future__ import annotations
+
+import os
+import secrets
+from pathlib import Path
+from typing import Any, BinaryIO
+
+import click
+
+from controller.fleet.enrollment import tokens
+from controller.fleet.facts import timestamp
+from controller.fleet.twin.fields import check_id
+from controller.install.host import Installation, installation_options, reported, say
+from controller.pki.signing import Ed25519Signer
+from controller.replica.children import controller_id_of
+from controller.replica.genesis import make_genesis
+from controller.scheduling.steady_clock import utc_now, wall_clock_ms
+from federation.errors import InvalidWrite
+from souverix.agent.v1 import join_pb2
+from souverix.formats.backup.encryption import new_key
+from souverix.join.token import Token
+from souverix.settings.addresses import address_of
+from souverix.settings.options import option
+from souverix.trust.authority import Authority, new_root
+from souverix.trust.certificates import fingerprint
+from souverix.trust.files import write_authority, write_file
+from souverix.trust.identity import check_identity_name
+from souverix.trust.keys import SigningKey, new_tls_key, to_pem
+from souverix.v1 import enrollment_pb2
+
+#: Random bytes in a generated passphrase.
+PASSPHRASE_BYTES = 24
+
+
+@click.command("init", short_help="Make a new federation, with its root's controller on this host.")
+@click.argument("domain")
+@option("--trust-domain NAME", "DNS name of the federation, such as fleet.example.", required=True)
+@option("--admin NAME", "The first administrator, such as alice.", required=True)
+@option(
+    "--offline-dir DIR",
+    "New directory for the keys that belong on no host.",
+    type=click.Path(path_type=Path),
+    default="offline",
+)
+@option(
+    "--passphrase-file FILE",
+    "File whose first line encrypts the root keys. Default: a new passphrase is written into --offline-dir.",
+    type=click.File("rb"),
+)
+@installation_options
+def init_command(
+    domain: str,
+    trust_domain: str,
+    admin: str,
+    offline_dir: Path,
+    passphrase_file: BinaryIO | None,
+    **options: Any,
+) -> None:
+    """Make a new federation, whose root is DOMAIN, and start its controller on this host.
+
+    It prints a token, with which the first administrator gets a certificate within 24 hours. Afterwards, move the
+    directory `offline` to media without a network.
+
+    \b
+    souverix-controller init global --trust-domain fleet.example --host hq.fleet.example --admin alice > alice.token
+    """
+    installation = Installation(domain, **options)
+    with reported():
+        check_identity_name(admin)
+        now, key = utc_now(), new_tls_key()
+        root, root_key = new_root(new_tls_key(), trust_domain, domain, now), SigningKey.generate()
+        _check_id_fits(domain)
+        certificate = root.issue_authority(key.public_key(), domain, now)
+        authority = Authority(key, (certificate, root.certificate))
+        generated = secrets.token_urlsafe(PASSPHRASE_BYTES).encode()
+        passphrase = passphrase_file.readline().rstrip(b"\r\n") if passphrase_file else generated
+        backup_identity, backup_key = new_key()
+        offline = {"root-key.pem": to_pem(root_key, passphrase), "backup-key.txt": backup_identity}
+        if passphrase_file is None:
+            offline["passphrase"] = passphrase + b"\n"
+        root_pem = to_pem(root.key, passphrase)
+
+        if offline_dir.exists() and not installation.settings_file.exists():
+            raise click.ClickException(
+                f"{offline_dir} exists already; nothing was changed. If an interrupted `init` has left it, delete it"
+            )
+        installation.begin()
+        offline_dir.mkdir(mode=0o700, parents=True)
+        write_authority(offline_dir, root.certificates, root_pem)
+        for name, content in offline.items():
+            write_file(offline_dir / name, content, private=True)
+
+        signer, root_signer = Ed25519Signer.generate(), Ed25519Signer(root_key)
+        installation.write_keys(signer, authority)
+        token = _write_first_token(installation, admin, fingerprint(root.certificate))
+        genesis = make_genesis(root_signer, signer, controller_id_of(domain), domain)
+        trust = {
+            "root_public_key": root_signer.public_key.hex(),
+            "genesis": installation.write_public_file("genesis.bin", genesis.SerializeToString()),
+        }
+        installation.write_settings(backup_key, {"trust": trust})
+        click.echo(token.text)
+        installation.finish()
+        say(
+            f"{offline_dir.absolute()} has the root keys, and the key that opens backups: move it offline"
+        )
+        installation.start()
+    say(f"{admin} joins with the token: souverixctl auth join --token-file FILE")
+
+
+def _check_id_fits(domain: str) -> None:
+    try:
+        check_id(controller_id_of(domain), "the id of its controller")
+    except InvalidWrite as error:
+        raise click.BadParameter(str(error), param_hint="DOMAIN") from error
+
+
+def _write_first_token(installation: Installation, admin: str, root_fingerprint: str) -> Token:
+    """Leaves the record of a token for the controller to put into its log, and returns the token."""
+    secret, now_ms = os.urandom(tokens.SECRET_BYTES), wall_clock_ms()
+    record = tokens.Record(
+        spec=enrollment_pb2.JoinTokenSpec(
+            kind=enrollment_pb2.ENROLLMENT_KIND_USER,
+            name=admin,
+            expire_time=timestamp(now_ms + tokens.DEFAULT_LIFE_MS),
+            reason="the first administrator",
+        ),
+        secret_hash=tokens.hash_of(secret),
+        create_principal=f"controller:{controller_id_of(installation.domain)}",
+        create_time=timestamp(now_ms),
+    )
+    write_file(installation.data_dir / tokens.FIRST_FILE, record.SerializeToString(), private=True)
+    details = join_pb2.JoinTokenDetails(
+        kind=record.spec.kind,
+        name=admin,
+        path=[installation.domain],
+        root_sha256=bytes.fromhex(root_fingerprint),
+        addresses=[address_of(installation.host, installation.port)],
+        enrollment_addresses=[address_of(installation.host, installation.enrollment_port)],
+    )
+    return Token(tokens.format_token(installation.domain, tokens.FIRST_ID, secret), details)

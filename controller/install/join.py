@@ -1,0 +1,174 @@
+"""`souverix-controller join`: makes this host the controller of a new domain, with a token of its parent."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from pathlib import Path
+from typing import Any, BinaryIO, TextIO
+
+import click
+
+from controller.config.file import load_config
+from controller.install.host import PAUSE_S, Installation, installation_options, reported, say
+from controller.pki.credentials import read_credentials
+from controller.pki.signing import Ed25519Signer
+from controller.scheduling.steady_clock import utc_now
+from souverix.agent.v1 import join_pb2
+from souverix.join.child import MAX_ANSWER_BYTES, ask_parent, grant_in, request_text
+from souverix.join.errors import JoinRefused, JoinUnavailable
+from souverix.join.listener import Pinned, VerifiedController, answer_of, ask_issuer
+from souverix.join.pending_key import pending_key
+from souverix.join.token import Token, given_token, token_options
+from souverix.settings.options import option
+from souverix.trust.authority import Authority, new_request
+from souverix.trust.certificates import fingerprint, parse_der
+from souverix.trust.errors import TrustError
+from souverix.trust.files import write_file
+from souverix.trust.identity import check_identity_name
+from souverix.trust.keys import TlsKey
+from souverix.v1 import enrollment_pb2
+
+
+@click.command("join", short_help="Make this host a controller below another one, with a token.")
+@token_options
+@option(
+    "--admin NAME",
+    "A person who is fleet-admin here before any role has arrived. Needed to import a first bundle. May be repeated.",
+    "admins",
+    multiple=True,
+)
+@option(
+    "--request-out FILE",
+    "Do not dial the parent: write a request for `souverixctl pki admit`. It is as secret as the token.",
+    type=click.Path(path_type=Path, dir_okay=False),
+)
+@option("--answer FILE", "Do not dial the parent: read its answer.", type=click.File("rb"))
+@installation_options
+def join_command(
+    token: str,
+    token_file: TextIO | None,
+    admins: tuple[str, ...],
+    request_out: Path | None,
+    answer: BinaryIO | None,
+    **options: Any,
+) -> None:
+    """Make this host the controller of the new domain that TOKEN names, and start it.
+
+    The keys are made here, and never leave this host. The parent must prove its identity before it gets the token. If
+    the command was interrupted, repeat it.
+
+    \b
+    An administrator makes the token:
+      souverixctl create token global --child zone-1 --out zone-1.token
+    On the new host:
+      souverix-controller join --host zone-1.fleet.example --token-file zone-1.token
+    """
+    if request_out and answer:
+        raise click.UsageError("give either --request-out or --answer")
+    with reported():
+        given = given_token(token, token_file)
+        given.require(enrollment_pb2.ENROLLMENT_KIND_CONTROLLER)
+        for name in admins:
+            check_identity_name(name)
+        installation = Installation(given.details.name, **options)
+        if not _has_joined(installation, given):
+            installation.begin()
+            signer, key = _pending_keys(installation.unfinished)
+            request = join_pb2.JoinControllerRequest(
+                token=given.secret, request=new_request(key), signing_key=signer.public_key
+            )
+            if request_out is not None:
+                write_file(request_out, request_text(given, request).encode(), private=True)
+                say(f"carry {request_out} to the parent: souverixctl pki admit FILE --out ANSWER")
+                return
+            grant = grant_in(
+                answer.read(MAX_ANSWER_BYTES)
+                if answer is not None
+                else asyncio.run(ask_parent(given, request, installation.wait_s))
+            )
+            installation.write_keys(signer, _authority_in(grant, given, key))
+            _write_settings(installation, grant, admins, by_file=answer is not None)
+        installation.finish()
+        say(f"{installation.domain} has joined below {given.domain}: {installation.settings_file}")
+        if installation.start() and answer is None:
+            asyncio.run(wait_until_in_sync(given, installation.wait_s))
+            say(f"{installation.domain} is in sync with {given.domain}")
+
+
+def _has_joined(installation: Installation, token: Token) -> bool:
+    """Tells whether an earlier run has written the settings, for the same place in the same federation."""
+    if not installation.settings_file.exists():
+        return False
+    credentials = read_credentials(load_config(installation.settings_file))
+    return (
+        credentials is not None
+        and credentials.current.path == (*token.details.path, installation.domain)
+        and Pinned.by(token).fingerprint in map(fingerprint, credentials.current.roots)
+    )
+
+
+def _pending_keys(directory: Path) -> tuple[Ed25519Signer, TlsKey]:
+    """Returns the signing key and the key of the authority. A repeated join must present the same ones."""
+    path = directory / "signing-key.pem"
+    if not path.exists():
+        write_file(path, Ed25519Signer.generate().pem, private=True)
+    return Ed25519Signer.load(path), pending_key(directory)
+
+
+def _authority_in(grant: join_pb2.ChildGrant, token: Token, key: TlsKey) -> Authority:
+    """Returns the new authority, if it is the one that the token has promised. Raises `JoinRefused`."""
+    try:
+        *chain, root = map(parse_der, grant.certificates)
+        authority = Authority.opened(key, chain, Pinned.by(token).of([root]), utc_now())
+    except TrustError as error:
+        raise JoinRefused(
+            f"the answer does not fit the request of this host, or a clock is wrong: {error}"
+        ) from error
+    if authority.path != (*token.details.path, token.details.name):
+        raise JoinRefused(f"the answer is for {' > '.join(authority.path)}, and the token is not")
+    return authority
+
+
+def _write_settings(
+    installation: Installation,
+    grant: join_pb2.ChildGrant,
+    admins: tuple[str, ...],
+    *,
+    by_file: bool,
+) -> None:
+    chain = grant.root_chain and installation.write_public_file("root-chain.bin", grant.root_chain)
+    installation.write_settings(
+        grant.backup_key,
+        {
+            "trust": {"root_public_key": grant.root_key.hex(), "root_chain": chain},
+            "parent": {
+                "controller": grant.parent,
+                "addresses": list(grant.parent_addresses),
+                # Only a first bundle needs it.
+                "public_key": grant.parent_key.hex() if by_file else "",
+            },
+            "access": {"admins": [f"user:{name}" for name in admins]},
+        },
+    )
+    if not grant.backup_key:
+        say("backups will lack the keys: set backup.encrypt_to, here and at the parent")
+
+
+async def wait_until_in_sync(token: Token, wait_s: float) -> None:
+    """Waits until the parent says that the child of a token is in sync. Raises `JoinRefused`, `JoinUnavailable`."""
+    deadline_s = time.monotonic() + wait_s
+
+    async def wait(verified: VerifiedController, stub: Any) -> bool:
+        request = join_pb2.GetChildLinkRequest(token=token.secret)
+        while not (await answer_of(verified.route, stub.GetChildLink, request)).in_sync:
+            if time.monotonic() > deadline_s:
+                return False
+            await asyncio.sleep(PAUSE_S)
+        return True
+
+    if not await ask_issuer(token, wait, wait_s):
+        raise JoinUnavailable(
+            f"{token.details.name} has joined and runs, but is not in sync with {token.domain} after {wait_s:g} s. It "
+            f"must reach {', '.join(token.details.addresses)}; `souverix-controller doctor` finds out why it does not"
+        )

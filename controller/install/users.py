@@ -1,0 +1,51 @@
+"""`souverix-controller issue-user`: a certificate for a person, where nobody can make a token."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import click
+
+from controller.config.file import load_config
+from controller.install.host import reported
+from controller.pki.credentials import read_credentials
+from controller.pki.key_store import KeyStore
+from controller.scheduling.steady_clock import utc_now
+from souverix.settings.options import option
+from souverix.trust.files import IDENTITY_FILE, write_identity, write_roots
+from souverix.trust.identity import Kind
+from souverix.trust.keys import new_tls_key, to_pem
+
+
+@click.command("issue-user", short_help="Issue a certificate for a person, without a token.")
+@click.argument("name")
+@option(
+    "--config FILE", "Settings of the controller.", type=click.Path(path_type=Path), required=True
+)
+@option(
+    "--out DIR", "For identity.pem and roots.pem.", type=click.Path(path_type=Path), required=True
+)
+def issue_user_command(name: str, config: Path, out: Path) -> None:
+    """Issue a certificate for the person NAME, with the authority in this controller's data_dir.
+
+    Use it if no administrator has a valid certificate, and so nobody can make a token. It grants no role, and the audit
+    log does not have it.
+
+    \b
+    souverix-controller issue-user alice --config /etc/souverix/global.toml --out alice
+    """
+    with reported():
+        settings, now, key = load_config(config), utc_now(), new_tls_key()
+        credentials = read_credentials(settings)
+        authority = KeyStore(settings.controller.data_dir).authority(now)
+        if authority is None or credentials is None:
+            raise click.ClickException(
+                f"{settings.controller.data_dir} has no authority: use `souverixctl pki issue user` with its directory"
+            )
+        if (out / IDENTITY_FILE).exists():
+            raise click.ClickException(f"{out / IDENTITY_FILE} exists already; nothing was changed")
+        leaf, own = authority.issue(key.public_key(), Kind.USER, name, now), credentials.current
+        out.mkdir(mode=0o700, parents=True, exist_ok=True)
+        write_roots(out, own.roots)
+        write_identity(out, to_pem(key), (leaf, *authority.intermediates))
+    click.echo(f"souverixctl --tls {out} --server-name {own.controller_name()} --server HOST:PORT")

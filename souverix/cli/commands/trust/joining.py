@@ -1,0 +1,116 @@
+"""The commands that call an enrollment listener with a token, and so need no credentials: `auth join`, `pki admit`."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any, TextIO
+
+import click
+
+from souverix.agent.v1 import join_pb2
+from souverix.cli import options
+from souverix.cli.commands.config import save_context
+from souverix.cli.commands.trust.authority_files import make_directory, require_new
+from souverix.cli.session import Session, Verb
+from souverix.client.contexts import ContextsFile
+from souverix.client.errors import BadInput
+from souverix.join.child import ask_parent, read_request
+from souverix.join.listener import Issued, VerifiedController, answer_of, ask_issuer, check_issued
+from souverix.join.pending_key import KEY_FILE, pending_key
+from souverix.join.token import Token, given_token, token_options
+from souverix.settings.options import option
+from souverix.trust.authority import new_request
+from souverix.trust.files import TrustFiles, write_file, write_identity, write_roots
+from souverix.trust.identity import Kind, check_identity_name
+from souverix.trust.keys import TlsKey, to_pem
+from souverix.v1 import enrollment_pb2
+
+#: How long a call is repeated while no replica answers, in seconds. It covers a start, and a fail-over.
+WAIT_S = 60.0
+
+
+@click.command(
+    "join", cls=Verb, short_help="Get your certificate with a token, and make a context."
+)
+@token_options
+def join(session: Session, token: str, token_file: TextIO | None) -> None:
+    """Get your certificate with a token, and make a context for the token's controller.
+
+    The private key is made here, and stays beside the file of contexts. The context is named like the token's domain,
+    unless --context names it. The first context becomes the default. If the command was interrupted, repeat it.
+
+    \b
+    souverixctl auth join --token-file alice.token
+    """
+    given = given_token(token, token_file)
+    given.require(enrollment_pb2.ENROLLMENT_KIND_USER)
+    name, contexts = session.context_name or given.domain, ContextsFile.read()
+    check_identity_name(name)
+    directory = contexts.path.resolve().parent / name
+    files = TrustFiles.in_directory(directory)
+    is_other_context = name in contexts.contexts and contexts.contexts[name].get("tls") != str(
+        directory
+    )
+    if is_other_context or _is_of_another(files, given):
+        raise BadInput(
+            f"the context {name} has other credentials; the token was not used",
+            "name a new context with --context",
+        )
+    make_directory(directory)
+    key = pending_key(directory)
+    issued = asyncio.run(_ask_for_certificate(given, key))
+    write_roots(directory, issued.roots)
+    write_identity(directory, to_pem(key), issued.certificates)
+    own = files.read()
+    fields = {"server": ",".join(given.details.addresses), "server_name": own.controller_name()}
+    save_context(name, {**fields, "tls": str(directory)})
+    (directory / KEY_FILE).unlink()
+    if session.output.is_table:
+        session.output.line(f"you are {own.identity.principal} in the context {name}")
+    else:
+        session.output.document({"context": name, "principal": own.identity.principal})
+
+
+def _is_of_another(files: TrustFiles, token: Token) -> bool:
+    """Tells whether there is the certificate of another person, or of another domain."""
+    if not files.certificate.exists():
+        return False
+    own = files.read()
+    return (own.identity.name, own.path) != (token.details.name, tuple(token.details.path))
+
+
+async def _ask_for_certificate(token: Token, key: TlsKey) -> Issued:
+    async def ask(verified: VerifiedController, stub: Any) -> Issued:
+        request = join_pb2.JoinUserRequest(token=token.secret, request=new_request(key))
+        issued = (await answer_of(verified.route, stub.JoinUser, request)).issued
+        name = token.details.name
+        return check_issued(issued, verified.roots, key, (Kind.USER,), verified.path, name)
+
+    return await ask_issuer(token, ask, WAIT_S)
+
+
+@click.command(
+    "admit", cls=Verb, short_help="Answer the request of a controller behind an air gap."
+)
+@click.argument("request", type=click.File(errors="replace"))
+@option(
+    "--out FILE", "New file for the answer, which is not secret.", type=options.FILE, required=True
+)
+def admit(session: Session, request: TextIO, out: Path) -> None:
+    """Send the REQUEST of `souverix-controller join --request-out` to the parent, and write its answer.
+
+    The request has the token, and the addresses of the parent's enrollment listeners. It is safe to send it again.
+
+    \b
+    souverixctl pki admit island-1.request --out island-1.answer
+    """
+    require_new(out.parent, out.name)
+    token, message = read_request(request)
+    write_file(out, asyncio.run(ask_parent(token, message, WAIT_S)), private=False, replace=False)
+    if session.output.is_table:
+        session.output.line(
+            f"{token.details.name} has joined below {token.domain}; carry {out} there"
+        )
+    else:
+        session.output.document({"domain": token.details.name, "answer": str(out)})

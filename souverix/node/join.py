@@ -1,0 +1,194 @@
+"""`souverix-node join`: gets this host's certificate with a token, completes its settings, and starts the agent."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import socket
+import stat
+import time
+from pathlib import Path
+from typing import Any, TextIO
+
+import click
+
+from souverix.join.errors import JoinUnavailable
+from souverix.join.listener import Pinned
+from souverix.join.service import SETTINGS_DIRECTORY, start_service
+from souverix.join.token import Token, given_token, token_options
+from souverix.node.errors import SettingsInvalid, StateDirUnusable, StateUnavailable
+from souverix.node.link.joining import enroll_into
+from souverix.node.settings import load_settings, split_addresses
+from souverix.node.status import problem_in
+from souverix.settings.options import option
+from souverix.settings.toml_file import read_toml
+from souverix.trust.certificates import fingerprint
+from souverix.trust.durable_files import write_durably
+from souverix.trust.files import TrustFiles
+from souverix.v1 import enrollment_pb2
+
+UNIT = "souverix-node"
+
+#: How long the started agent has to reach its controller, and the pause between two looks, in seconds.
+LINK_TIMEOUT_S = 60.0
+PAUSE_S = 0.5
+
+
+@click.command("join", short_help="Make this host a node, with a token.")
+@token_options
+@option("--node ID", "Id of this node. [the token's, or else the host's name]")
+@option(
+    "--controller HOST:PORT[,…]",
+    "Where the agent dials, such as a relay. [the addresses in the token]",
+    "controllers",
+    multiple=True,
+    callback=split_addresses,
+)
+@option(
+    "--enrollment HOST:PORT[,…]",
+    "Enrollment listeners, such as a relay's. [those in the token]",
+    multiple=True,
+    callback=split_addresses,
+)
+@option(
+    "--config FILE",
+    "Settings of the agent. What is missing there is added; the rest stays.",
+    type=click.Path(path_type=Path, dir_okay=False),
+    default=str(SETTINGS_DIRECTORY / "node.toml"),
+)
+@option(
+    "--state-dir DIR",
+    "The state directory of the agent.",
+    type=click.Path(path_type=Path, file_okay=False, resolve_path=True),
+    default="/var/lib/souverix-node",
+)
+@option("--replace", "Get a new certificate, although there is one.")
+@option("--no-start", "Do not start the service.")
+@option(
+    "--wait SECONDS",
+    "How long to wait for an answer and, if the token needs it, for approval.",
+    "wait_s",
+    type=click.FloatRange(min=0),
+    default=600.0,
+)
+def join(
+    token: str,
+    token_file: TextIO | None,
+    config: Path,
+    state_dir: Path,
+    replace: bool,
+    no_start: bool,
+    wait_s: float,
+    **options: Any,
+) -> None:
+    """Make this host a node of the domain that TOKEN names, and start its agent.
+
+    The private key is made here, and never leaves this host. The controller must prove its identity before it gets the
+    token. If the command was interrupted, repeat it.
+
+    \b
+    An administrator makes the token:
+      souverixctl create token zone-1 --node edge-7 --out edge-7.token
+    On the new host:
+      souverix-node join --token-file edge-7.token
+    """
+    given = given_token(token, token_file)
+    given.require(enrollment_pb2.ENROLLMENT_KIND_NODE)
+    missing = _missing_settings(config, given, state_dir, options)
+    settings = load_settings(config if config.exists() else None, missing)
+    files = settings.tls
+    if files is None or files != TrustFiles.in_directory(files.certificate.parent):
+        raise SettingsInvalid(f"{config}: tls must name a directory")
+    try:
+        state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+        config.parent.mkdir(parents=True, exist_ok=True)
+        if replace or not _has_joined(files, given, settings.node):
+            directory, pinned = files.certificate.parent, Pinned.by(given)
+            asyncio.run(
+                enroll_into(
+                    directory, settings.enrollment, given.secret, settings.node, pinned, wait_s
+                )
+            )
+        _add_settings(config, missing)
+    except OSError as error:
+        raise SettingsInvalid(f"{error.filename} cannot be written: {error.strerror}") from error
+    if no_start or not start_service(UNIT, config, restart=True):
+        click.echo(f"start the agent with: souverix-node run --config {config}")
+        return
+    _wait_until_linked(state_dir)
+    click.echo(f"{UNIT} runs, and has reached its controller")
+
+
+def _missing_settings(
+    config: Path, token: Token, state_dir: Path, options: dict[str, Any]
+) -> dict[str, Any]:
+    """Returns the settings that the file lacks. Raises SettingsInvalid if it contradicts an option, or the token."""
+    try:
+        present = read_toml(config) if config.exists() else {}
+    except ValueError as error:
+        raise SettingsInvalid(f"{config} {error}") from error
+    stated = {
+        "node": options["node"] or token.details.name,
+        "controllers": list(options["controllers"]),
+        "enrollment": list(options["enrollment"]),
+    }
+    for name, value in stated.items():
+        if value and present.get(name, value) != value:
+            raise SettingsInvalid(
+                f"{config} has {name} = {present[name]}, not {value}: remove that"
+            )
+    defaults = {
+        "node": socket.gethostname().partition(".")[0].lower(),
+        "controllers": list(token.details.addresses),
+        "enrollment": list(token.details.enrollment_addresses),
+        "state_dir": str(state_dir),
+        "tls": str(state_dir / "tls"),
+    }
+    return {
+        name: stated.get(name) or value for name, value in defaults.items() if name not in present
+    }
+
+
+def _has_joined(files: TrustFiles, token: Token, node: str) -> bool:
+    """Tells whether an earlier run has got the certificate. Raises SettingsInvalid if there is another one."""
+    if not files.certificate.exists():
+        return False
+    own, pinned = files.read(), Pinned.by(token)
+    is_same_federation = pinned.fingerprint in map(fingerprint, own.roots)
+    if not is_same_federation or (own.path, own.identity.name) != (pinned.path, node):
+        raise SettingsInvalid(
+            f"this host has joined as {own.identity}, and the token is for another node, domain or federation. Add "
+            "--replace to give that certificate up"
+        )
+    click.echo(f"{node} has its certificate already; --replace gets a new one")
+    return True
+
+
+def _add_settings(config: Path, missing: dict[str, Any]) -> None:
+    """Adds settings at the top of the file: further down they could become part of a section. Raises `OSError`."""
+    if missing:
+        lines = (
+            f"{name} = {json.dumps(value, ensure_ascii=False)}\n" for name, value in missing.items()
+        )
+        text = "# Written by souverix-node join.\n" + "".join(lines)
+        if config.exists():
+            text += "\n" + config.read_text("utf-8")
+        is_private = config.exists() and not config.stat().st_mode & stat.S_IROTH
+        write_durably(config, text.encode(), private=is_private)
+
+
+def _wait_until_linked(state_dir: Path) -> None:
+    """Raises JoinUnavailable."""
+    deadline_s = time.monotonic() + LINK_TIMEOUT_S
+    while True:
+        try:
+            problem = problem_in(state_dir)
+        except (StateDirUnusable, StateUnavailable) as error:
+            problem = str(error)
+        if not problem:
+            return
+        if time.monotonic() > deadline_s:
+            raise JoinUnavailable(
+                f"this host has joined, and {UNIT} is started, but: {problem}. See `souverix-node doctor`"
+            )
+        time.sleep(PAUSE_S)
