@@ -47,6 +47,7 @@ nav:
           - how-to/build-a-machine-image.md
           - how-to/run-in-containers.md
           - how-to/run-on-kubernetes.md
+          - how-to/add-a-controller.md
           - how-to/deploy-a-controller.md
           - how-to/run-replicas.md
           - how-to/run-an-agent.md

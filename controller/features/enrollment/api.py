@@ -13,7 +13,6 @@ from google.protobuf.message import Message
 
 from controller.auth.caller import Caller
 from controller.auth.roles import Role
-from controller.features.enrollment.addresses import addresses_of
 from controller.features.enrollment.children import DOMAIN_KINDS, check_can_delegate
 from controller.fleet.enrollment import enrollments, tokens
 from controller.fleet.enrollment.enrollments import OpenCounts
@@ -24,6 +23,7 @@ from controller.fleet.resource import ResourceKind
 from controller.fleet.twin.fields import check_id, check_text
 from controller.pki.issuing import Issuer
 from controller.replica.children import controller_id_of, why_taken
+from controller.replica.directory import ReplicaDirectory
 from controller.replica.node_rules import OPERATE, Permissions, check_autonomy
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
@@ -98,7 +98,7 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
         """Creates a token. The secret is generated here and not stored."""
         domain = check_id(request.domain or self._own_domain, "domain")
         spec = request.spec
-        _check_spec(spec)
+        check_spec(spec)
         if spec.kind == enrollment_pb2.ENROLLMENT_KIND_USER:
             # Its holder gets the roles of that name, whichever they are.
             action = "a token for a user"
@@ -106,6 +106,8 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
         elif spec.kind == enrollment_pb2.ENROLLMENT_KIND_CONTROLLER:
             # Before the call is forwarded: a controller above knows more domains than the parent does.
             self._check_is_free(spec.name)
+        addresses = await ReplicaDirectory(self._replica).addresses()
+        is_reachable = bool(addresses.controllers and addresses.enrollment)
         secret = os.urandom(tokens.SECRET_BYTES)
         token_id = generated_id(caller, request.request_id, 2 * tokens.ID_BYTES)
         subject = self.kind.subject(token_id)
@@ -115,8 +117,15 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
             nonlocal is_created
             now_ms = context.proposal.wall_ms
             self._check_quota(domain, now_ms)
-            if spec.kind not in enrollments.KINDS:
-                self._check_can_admit(context, spec)
+            if not is_reachable and spec.kind not in enrollments.KINDS:
+                raise WrongState(
+                    f"the controller of {domain} cannot say where it is reached: set "
+                    "listen.enrollment_address, and listen.host if it listens on all addresses",
+                    domain=domain,
+                )
+            if spec.kind == enrollment_pb2.ENROLLMENT_KIND_CONTROLLER and self._issuer is not None:
+                check_autonomy(context, OPERATE)
+                check_can_delegate(self._issuer, spec.name)
             record = tokens.Record(
                 spec=request.spec,
                 secret_hash=tokens.hash_of(secret),
@@ -131,15 +140,14 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
         if is_created and self._issuer is not None:
             reply.secret = tokens.format_token(domain, token_id, secret)
             reply.root_fingerprint = self._issuer.root_fingerprint()
-            addresses, enrollment_addresses = addresses_of(self._replica)
-            if addresses and enrollment_addresses:
+            if is_reachable:
                 details = join_pb2.JoinTokenDetails(
                     kind=spec.kind,
                     name=spec.node or spec.name,
                     path=self._issuer.authority().path,
                     root_sha256=bytes.fromhex(reply.root_fingerprint),
-                    addresses=addresses,
-                    enrollment_addresses=enrollment_addresses,
+                    addresses=addresses.controllers,
+                    enrollment_addresses=addresses.enrollment,
                 )
                 reply.full_token = Token(reply.secret, details).text
         return reply
@@ -175,18 +183,6 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
     def _check_is_free(self, child: str) -> None:
         if reason := why_taken(self._state, child, controller_id_of(child)):
             raise AlreadyExists(reason, subject=f"domains/{child}")
-
-    def _check_can_admit(self, context: WriteContext, spec: enrollment_pb2.JoinTokenSpec) -> None:
-        """Raises `WrongState` or `AuthorityError` if nobody could join with a token that must be a full one."""
-        if not all(addresses_of(self._replica)):
-            raise WrongState(
-                f"the controller of {self._own_domain} cannot say where it is reached: set "
-                "listen.enrollment_address, and listen.host if it listens on all addresses",
-                domain=self._own_domain,
-            )
-        if spec.kind == enrollment_pb2.ENROLLMENT_KIND_CONTROLLER and self._issuer is not None:
-            check_autonomy(context, OPERATE)
-            check_can_delegate(self._issuer, spec.name)
 
     def _check_quota(self, domain: str, now_ms: int) -> None:
         open_count = self._open_counts().open_tokens(domain, now_ms)
@@ -279,7 +275,8 @@ _SPECS: dict[int, tuple[Callable[[enrollment_pb2.JoinTokenSpec], None], tuple[st
 }
 
 
-def _check_spec(spec: enrollment_pb2.JoinTokenSpec) -> None:
+def check_spec(spec: enrollment_pb2.JoinTokenSpec) -> None:
+    """Raises `InvalidWrite` if the spec of a new token is not valid for its kind."""
     check_kind, fields = _SPECS.get(spec.kind, (None, ()))
     if check_kind is None:
         raise InvalidField("spec.kind", "is required")

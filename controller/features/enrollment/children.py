@@ -8,13 +8,13 @@ from functools import partial
 
 from cryptography import x509
 
-from controller.features.enrollment.addresses import addresses_of
 from controller.features.enrollment.renewal import key_in
 from controller.fleet.enrollment import tokens
 from controller.fleet.enrollment.errors import AuthorityNotHeld, EnrollmentRefused
 from controller.pki.issuing import Issuer
 from controller.pki.root_of_trust import read_root_chain
 from controller.replica.children import children_of, controller_id_of, why_taken
+from controller.replica.directory import ReplicaDirectory
 from controller.replica.replica import Replica
 from controller.replica.writes import write_audit
 from controller.sync.links import Links
@@ -79,7 +79,7 @@ class ChildAdmission:
         grant = join_pb2.ChildGrant(
             certificates=[certificate, *map(to_der, authority.certificates)],
             parent=config.controller.id,
-            parent_addresses=addresses_of(self._replica)[0],
+            parent_addresses=(await ReplicaDirectory(self._replica).addresses()).controllers,
             parent_key=self._replica.signer.public_key,
             root_key=bytes.fromhex(config.trust.root_public_key),
             root_chain=signing_key_pb2.RootChain(successions=root_chain).SerializeToString(),

@@ -14,8 +14,10 @@ from controller.app import running
 from controller.config.file import load_config
 from controller.config.upstream import SyncSection
 from controller.pki.signing import Ed25519Signer
+from controller.replica.children import children_of
 from federation.events.aspects import DOMAIN_SPEC
 from federation.events.identifiers import Key, Lane
+from federation.writes.domains import DomainDeclaration, declare_domain
 from souverix.trust.certificates import fingerprint, parse_pem
 from souverix.v1 import audit_pb2, authority_pb2, domain_pb2
 from tests.unit.controller.linked_federation import tree_in
@@ -154,3 +156,33 @@ async def test_a_child_is_declared_as_it_is_configured(tmp_path: Path) -> None:
         of_root = state.winner(Key("global", "domains/global", DOMAIN_SPEC))
         assert of_root is not None
         assert of_root.body().conflict_strategy == domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS
+
+
+async def test_a_configured_child_stays_one_without_its_section(tmp_path: Path) -> None:
+    """Also one that an earlier release has declared. One that was removed before the upgrade stays out."""
+    async with tree_in(tmp_path) as tree:
+        top = tree.add("global")
+        for domain in ("new", "kept", "removed"):
+            tree.add(domain, "global")
+        new, kept, removed = top.config.children
+        top.config = dataclasses.replace(top.config, children=())
+        await top.start()
+        await until(lambda: "global" in top.state.authority.records, "the genesis")
+        for child in (kept, removed):
+            declaration = DomainDeclaration(
+                child.domain,
+                domain_pb2.DomainSpec(parent="global"),
+                child.controller,
+                authority_pb2.AUTHORITY_LEVEL_LOCAL,
+                child.controller,
+                bytes.fromhex(child.public_key),
+            )
+            await top.replica.journal().submit(
+                lambda p, d=declaration: declare_domain(partial(p.write, principal="x"), d, (1,), 0)  # type: ignore[misc]
+            )
+        await top.stop()
+        without = top.config
+        top.config = dataclasses.replace(without, children=(new, kept))
+        await top.start()
+        expected = {"new-control": "new", "kept-control": "kept"}
+        await until(lambda: children_of(without, top.state) == expected, "both children as facts")

@@ -1,0 +1,223 @@
+"""A federation that is made by `init` and `join` alone, with real processes. The hosts have the DNS name localhost."""
+
+from __future__ import annotations
+
+import os
+import re
+import stat
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from souverix.trust.errors import KeyUnreadable
+from souverix.trust.keys import read_signing_key, read_tls_key
+from tests import forked_programs
+from tools.lab.processes import RunningProcess, free_port
+from tools.lab.waiting import wait_until
+
+PAGE = Path(__file__).parents[2] / "docs" / "start" / "production.md"
+
+Ran = subprocess.CompletedProcess[str]
+
+
+class Fleet:
+    """Hosts are directories. The test starts the programs that systemd would."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.processes: dict[str, RunningProcess] = {}
+        self.ports: dict[str, int] = {}
+
+    def run(self, module: str, *words: str | Path, code: int | None = 0) -> Ran:
+        environment = {
+            **os.environ,
+            "SOUVERIX_CONTEXTS": str(self.directory / "ctl" / "contexts.toml"),
+        }
+        ran = forked_programs.run([sys.executable, "-m", module, *words], environment)
+        assert code in (None, ran.returncode), ran.stdout + ran.stderr
+        return ran
+
+    def ctl(self, *words: str | Path, code: int | None = 0) -> Ran:
+        return self.run("souverix.cli.main", *words, code=code)
+
+    def install(self, host: str, *words: str | Path, code: int = 0) -> Ran:
+        """Runs `init` or `join` on a host."""
+        options: list[str | Path] = ["--host", "localhost"]
+        for option in ("--port", "--enrollment-port"):
+            port = self.ports.setdefault(host + option, free_port(self.ports.values()))
+            options += [option, str(port)]
+        for option in ("--config-dir", "--data-root", "--backup-dir"):
+            options += [option, self.directory / host / option.strip("-")]
+        return self.run("controller.main", *words, *options, code=code)
+
+    def settings(self, domain: str) -> Path:
+        return self.directory / domain / "config-dir" / f"{domain}.toml"
+
+    def start(self, name: str, module: str = "controller.main", config: Path | None = None) -> None:
+        command = [
+            sys.executable,
+            "-m",
+            module,
+            "run",
+            "--config",
+            str(config or self.settings(name)),
+        ]
+        self.processes[name] = forked_programs.start_process(self.directory, name, command)
+
+    def token(self, name: str, *words: str) -> Path:
+        """Creates a token, as soon as the domain's controller is linked."""
+        file = self.directory / f"{name}.token"
+        command = ("create", "token", *words, "--out", file)
+        wait_until(lambda: self.ctl(*command, code=None).returncode == 0, f"a token for {name}")
+        return file
+
+    def files(self, host: str) -> dict[Path, bytes]:
+        return {
+            path: path.read_bytes()
+            for path in (self.directory / host).rglob("*.*")
+            if path.is_file()
+        }
+
+
+@pytest.fixture(scope="module")
+def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
+    fleet = Fleet(tmp_path_factory.mktemp("fleet"))
+    init = ("init", "global", "--trust-domain", "fleet.example", "--admin", "alice")
+    token = fleet.install("global", *init, "--offline-dir", fleet.directory / "offline").stdout
+    try:
+        fleet.start("global")
+        fleet.ctl("auth", "join", token.strip())
+        yield fleet
+    finally:
+        for process in fleet.processes.values():
+            process.stop()
+
+
+def test_the_page_leads_to_the_first_node_in_six_commands() -> None:
+    """Every simple command counts, also in a pipe. Only installing the packages comes before."""
+    _, packages, federation, *_ = re.split(r"^## .*", PAGE.read_text(), flags=re.MULTILINE)
+    assert "souverix-controller " not in packages
+    steps, _, check = federation.partition("It worked if")
+    script = "".join(re.findall(r"^```sh\n(.*?)^```", steps, re.DOTALL | re.MULTILINE))
+    commands = re.split(r"\s*(?:[\n|;&`]|\$\()+\s*", script.replace("\\\n", "").strip())
+    assert len(commands) <= 6, commands
+    assert all(re.match(r"(ssh \S+ )?souverix", each) and "<<" not in each for each in commands)
+    assert "souverix-controller init" in commands[0]
+    assert "souverix-node join" in commands[-1]
+    assert "LIVE" in check
+
+
+def test_the_root_keys_are_encrypted_and_only_in_the_offline_directory(fleet: Fleet) -> None:
+    offline = fleet.directory / "offline"
+    passphrase = (offline / "passphrase").read_bytes().strip()
+    for name, read in {"ca-key.pem": read_tls_key, "root-key.pem": read_signing_key}.items():
+        read((offline / name).read_bytes(), passphrase)
+        with pytest.raises(KeyUnreadable):
+            read((offline / name).read_bytes())
+    keys = {p for p, content in fleet.files("global").items() if b"PRIVATE KEY" in content}
+    assert {path.name for path in keys if "backup-dir" not in path.parts} == {
+        "shared.json",
+        "identity.pem",
+    }
+    assert {stat.S_IMODE(path.stat().st_mode) for path in keys} == {0o600}
+
+
+def test_init_overwrites_nothing(fleet: Fleet) -> None:
+    init = (
+        "init",
+        "global",
+        "--trust-domain",
+        "fleet.example",
+        "--admin",
+        "alice",
+        "--offline-dir",
+    )
+    again = fleet.install("global", *init, fleet.directory / "offline-2", code=1)
+    assert "global.toml exists already" in again.stderr
+    other = fleet.install("other", *init, fleet.directory / "offline", code=1)
+    assert "offline exists already" in other.stderr
+    assert not again.stdout + other.stdout
+    assert not (fleet.directory / "other").exists()
+
+
+def test_a_region_a_zone_and_a_node_join_while_their_parents_run(fleet: Fleet) -> None:
+    region = fleet.token("region-a", "global", "--child", "region-a", "--level", "regional")
+    # The parent answers, but the host cannot finish.
+    blocker = (
+        fleet.directory / "region-a" / "data-root" / "region-a" / "unfinished" / "region-a.toml"
+    )
+    blocker.mkdir(parents=True)
+    fleet.install("region-a", "join", "--token-file", region, code=1)
+    assert "region-a" in fleet.ctl("get", "domains").stdout
+    blocker.rmdir()
+    fleet.install("region-a", "join", "--token-file", region)
+    before = fleet.files("region-a")
+    fleet.install("region-a", "join", "--token-file", region)
+    assert fleet.files("region-a") == before
+    thief = fleet.install("thief", "join", "--token-file", region, code=1)
+    assert "JOIN_TOKEN_USED" in thief.stderr
+    fleet.start("region-a")
+
+    fleet.install(
+        "zone-1", "join", "--token-file", fleet.token("zone-1", "region-a", "--child", "zone-1")
+    )
+    fleet.start("zone-1")
+    config = fleet.directory / "node.toml"
+    config.write_text('[labels]\nrack = "12"\n')
+    token = fleet.token("edge-7", "zone-1", "--node", "edge-7")
+    for _ in range(2):
+        join = ("join", "--token-file", token, "--config", config)
+        fleet.run("souverix.node.main", *join, "--state-dir", fleet.directory / "edge-7")
+    assert config.read_text().count("controllers") == 1
+    fleet.start("edge-7", "souverix.node.main", config)
+    wait_until(
+        lambda: "LIVE" in fleet.ctl("get", "nodes", "-l", "rack=12").stdout, "the node at the root"
+    )
+
+    # A region that is cut off still admits a zone, and a person gets a context of their own.
+    bob = fleet.token("bob", "region-a", "--user", "bob")
+    fleet.ctl("auth", "join", "--token-file", bob)
+    assert "user:bob" in fleet.ctl("--context", "region-a", "auth", "whoami").stdout
+    fleet.processes.pop("global").stop()
+    try:
+        as_alice = ("--context", "region-a", "--tls", str(fleet.directory / "ctl" / "global"))
+        zone = fleet.token("zone-2", "region-a", "--child", "zone-2", *as_alice)
+        fleet.install("zone-2", "join", "--token-file", zone)
+    finally:
+        fleet.start("global")
+    wait_until(
+        lambda: "zone-2" in fleet.ctl("get", "domains", code=None).stdout, "the zone at the root"
+    )
+
+
+def test_a_zone_joins_and_syncs_by_files_alone(fleet: Fleet) -> None:
+    stick = fleet.directory / "stick"
+    stick.mkdir()
+    token = fleet.token("island", "global", "--child", "island", "--level", "autonomous")
+    join = ("join", "--token-file", token)
+    fleet.install("island", *join, "--request-out", stick / "request")
+    fleet.ctl("pki", "admit", stick / "request", "--out", stick / "answer")
+    stranger = fleet.install("stranger", *join, "--answer", stick / "answer", code=1)
+    assert "does not fit the request of this host" in stranger.stderr
+    fleet.install("island", *join, "--answer", stick / "answer", "--admin", "ida")
+
+    settings = fleet.settings("island")
+    settings.write_text(
+        re.sub(r"addresses = .*", 'addresses = ["localhost:1"]', settings.read_text())
+    )
+    fleet.start("island")
+    fleet.run("controller.main", "issue-user", "ida", "--config", settings, "--out", stick / "ida")
+    fleet.run("controller.main", "health", "--config", settings, "--wait", "60")
+    at_island = (
+        *("--server", f"localhost:{fleet.ports['island--port']}", "--tls", stick / "ida"),
+        *("--server-name", "island.global.fleet.example"),
+    )
+    fleet.ctl("bundle", "export", "--to", "island-control", "--out", stick / "down")
+    fleet.ctl(*at_island, "bundle", "import", *(stick / "down").iterdir())
+    fleet.ctl(*at_island, "create", "node", "far-1", "--domain", "island")
+    fleet.ctl(*at_island, "bundle", "export", "--to", "global-control", "--out", stick / "up")
+    fleet.ctl("bundle", "import", *(stick / "up").iterdir())
+    assert "far-1" in fleet.ctl("get", "nodes").stdout

@@ -1,0 +1,239 @@
+"""Controllers and people that join with a token, and tokens for several machines; over real TLS."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from dataclasses import dataclass, field, replace
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+
+from controller.auth.client_identity import published_authorities
+from controller.config.file import load_config
+from controller.features.enrollment.api import check_spec
+from controller.pki.signing import Ed25519Signer
+from controller.replica.children import children_of
+from controller.scheduling.steady_clock import utc_now
+from federation.errors import InvalidWrite
+from souverix.agent.v1 import join_pb2
+from souverix.join.child import ask_parent, grant_in
+from souverix.join.errors import JoinRefused
+from souverix.join.token import Token, find_token
+from souverix.trust.authority import new_request
+from souverix.trust.certificates import identity_of, parse_der
+from souverix.trust.channels import ClientTls
+from souverix.trust.files import TrustFiles
+from souverix.trust.identity import Kind
+from souverix.trust.keys import TlsKey, new_tls_key
+from souverix.v1 import access_pb2, authority_pb2, domain_pb2, enrollment_pb2, options_pb2
+from tests.clock import Clock
+from tests.unit.controller.enrolling import DOMAIN, NODE, Enrolling, enrolling, laid_out
+from tests.unit.controller.single_controllers import refusal
+from tools.lab.channels import open_channel
+from tools.lab.stubs import Stub
+
+pytestmark = pytest.mark.usefixtures("outside")
+
+CONTROLLER = enrollment_pb2.ENROLLMENT_KIND_CONTROLLER
+USER = enrollment_pb2.ENROLLMENT_KIND_USER
+
+
+@pytest.fixture
+async def parent(tmp_path: Path) -> AsyncIterator[Enrolling]:
+    async with enrolling(laid_out(tmp_path / "federation")) as running:
+        yield running
+
+
+@dataclass
+class Child:
+    """The keys of a new host."""
+
+    key: TlsKey = field(default_factory=new_tls_key)
+    signer: Ed25519Signer = field(default_factory=Ed25519Signer.generate)
+
+    async def join(self, token: Token) -> join_pb2.ChildGrant:
+        request = join_pb2.JoinControllerRequest(
+            token=token.secret, request=new_request(self.key), signing_key=self.signer.public_key
+        )
+        return grant_in(await ask_parent(token, request, 0))
+
+
+def request_for(kind: Any, domain: str = "", **spec: Any) -> enrollment_pb2.CreateJoinTokenRequest:
+    return enrollment_pb2.CreateJoinTokenRequest(domain=domain, spec={"kind": kind, **spec})
+
+
+async def token_for(parent: Enrolling, kind: Any, **spec: Any) -> Token:
+    token = find_token((await parent.stub.CreateJoinToken(request_for(kind, **spec))).full_token)
+    assert token is not None
+    return token
+
+
+async def reason_of(call: Any) -> str:
+    return (await refusal(call))[1].reason
+
+
+def children(parent: Enrolling) -> dict[str, str]:
+    return children_of(parent.replica.config, parent.replica.state)
+
+
+async def test_a_child_is_a_fact_and_may_repeat_its_join_also_after_a_restart(
+    tmp_path: Path,
+) -> None:
+    federation, child = laid_out(tmp_path), Child()
+    async with enrolling(federation) as parent:
+        level = authority_pb2.AUTHORITY_LEVEL_REGIONAL
+        token = await token_for(parent, CONTROLLER, name="region-a", level=level)
+        grant, at_once = await asyncio.gather(child.join(token), child.join(token))
+        assert at_once == grant
+    async with enrolling(federation) as parent:
+        assert await child.join(token) == grant
+        state = parent.replica.state
+        assert not load_config(federation.config_path(DOMAIN)).children
+        assert children(parent) == {"region-a-control": "region-a"}
+        assert state.authority.records["region-a"].level == level
+        assert state.keys.domains_of_key("region-a-control", child.signer.key_id) == {"region-a"}
+        assert published_authorities(state, "region-a") == [parse_der(grant.certificates[0])]
+        assert list(grant.parent_addresses) == [federation.address(DOMAIN)]
+        [audited] = parent.audited("controller.joined")
+        assert audited.details["key_id"] == child.signer.key_id
+
+
+async def test_a_used_token_admits_no_other_keys(parent: Enrolling) -> None:
+    token, child = await token_for(parent, CONTROLLER, name="zone-1"), Child()
+    await child.join(token)
+    for other in (Child(), Child(key=child.key), Child(signer=child.signer)):
+        with pytest.raises(JoinRefused, match="JOIN_TOKEN_USED"):
+            await other.join(token)
+    await parent.stub.DeleteDomain(domain_pb2.DeleteDomainRequest(name="domains/zone-1"))
+    assert not children(parent)
+    with pytest.raises(JoinRefused, match="retired or deleted"):
+        await child.join(token)
+
+
+async def test_an_id_is_given_once(parent: Enrolling) -> None:
+    tokens = [await token_for(parent, CONTROLLER, name="zone-1") for _ in range(2)]
+    outcomes = await asyncio.gather(*(Child().join(t) for t in tokens), return_exceptions=True)
+    [refused] = [each for each in outcomes if isinstance(each, BaseException)]
+    assert "ENROLLMENT_NAME_TAKEN" in str(refused)
+    for name in ("zone-1", DOMAIN):
+        code, _, _ = await refusal(parent.stub.CreateJoinToken(request_for(CONTROLLER, name=name)))
+        assert code == grpc.StatusCode.ALREADY_EXISTS
+
+
+async def test_the_holder_of_a_token_cannot_choose_the_domain(parent: Enrolling) -> None:
+    token = await token_for(parent, CONTROLLER, name="zone-1")
+    token.details.name = "zone-2"
+    grant = await Child().join(token)
+    assert identity_of(parse_der(grant.certificates[0])).domain == "zone-1"
+
+
+async def test_an_expired_token_creates_nothing(parent: Enrolling) -> None:
+    soon = utc_now() + timedelta(minutes=1)
+    token = await token_for(parent, CONTROLLER, name="zone-1", expire_time=soon)
+    await Clock.running().advance(seconds=61)
+    with pytest.raises(JoinRefused, match="JOIN_TOKEN_EXPIRED"):
+        await Child().join(token)
+    assert "zone-1" not in parent.replica.state.authority.records
+
+
+async def test_a_token_goes_only_to_the_controller_that_it_names(parent: Enrolling) -> None:
+    token = await token_for(parent, CONTROLLER, name="zone-1")
+    for wrong in ({"root_sha256": bytes(32)}, {"path": ["above"]}):
+        details = join_pb2.JoinTokenDetails(**wrong)
+        details.MergeFrom(token.details)
+        details.root_sha256 = wrong.get("root_sha256", details.root_sha256)  # type: ignore[assignment]
+        with pytest.raises(JoinRefused, match="(?i)nothing was sent"):
+            await Child().join(replace(token, details=details))
+    await Child().join(token)
+
+
+async def test_a_token_of_another_kind_is_refused_and_stays_open(parent: Enrolling) -> None:
+    for_child = await token_for(parent, CONTROLLER, name="zone-1")
+    for_node = await token_for(parent, NODE)
+    with pytest.raises(JoinRefused, match="JOIN_TOKEN_OTHER_KIND"):
+        await Child().join(for_node)
+    as_user = join_pb2.JoinUserRequest(token=for_node.secret, request=new_request(new_tls_key()))
+    for call in (
+        parent.join.JoinUser(as_user),
+        parent.enroll(for_child.secret, "n", new_tls_key()),
+    ):
+        assert await reason_of(call) == "JOIN_TOKEN_OTHER_KIND"
+    await Child().join(for_child)
+    assert (await parent.enroll(for_node.secret, "n", new_tls_key())).HasField("issued")
+
+
+@pytest.mark.parametrize(
+    ("kind", "spec", "wrong"),
+    [
+        (CONTROLLER, {}, "name"),
+        (CONTROLLER, {"name": "z" * 60}, "name"),
+        (CONTROLLER, {"name": "z", "level": authority_pb2.AUTHORITY_LEVEL_GLOBAL}, "level"),
+        (CONTROLLER, {"name": "z", "needs_approval": True}, "needs_approval"),
+        (USER, {"name": "bob", "max_uses": 2}, "max_uses"),
+        (USER, {"name": "b ob"}, "name"),
+        (NODE, {"node": "n", "max_uses": 2}, "max_uses"),
+        (NODE, {"max_uses": 10_001}, "max_uses"),
+    ],
+)
+def test_a_spec_has_only_what_its_kind_can_have(
+    kind: Any, spec: dict[str, Any], wrong: str
+) -> None:
+    with pytest.raises(InvalidWrite, match=f"spec.{wrong}"):
+        check_spec(request_for(kind, **spec).spec)
+
+
+async def test_roles_limit_who_makes_which_token(parent: Enrolling) -> None:
+    await Child().join(await token_for(parent, CONTROLLER, name="zone-1"))
+    for domain, name in (("zone-1", "zoe"), (DOMAIN, "gail")):
+        spec = {"role": options_pb2.ROLE_DOMAIN_ADMIN, "members": [f"user:{name}"]}
+        await parent.stub.CreateRoleBinding(
+            access_pb2.CreateRoleBindingRequest(domain=domain, binding_id=name, spec=spec)
+        )
+    federation = parent.federation
+    for name, request in (
+        ("zoe", request_for(CONTROLLER, name="zone-2")),
+        ("zoe", request_for(CONTROLLER, DOMAIN, name="zone-2")),
+        ("gail", request_for(USER, DOMAIN, name="operator")),
+    ):
+        own = TrustFiles.in_directory(federation.certificates.leaf(DOMAIN, Kind.USER, name)).read()
+        tls = ClientTls.of(own, own.controller_name())
+        async with open_channel(federation.address(DOMAIN), (), tls) as channel:
+            code, _, _ = await refusal(Stub(channel).CreateJoinToken(request))
+        assert code == grpc.StatusCode.PERMISSION_DENIED, name
+
+
+async def test_a_person_gets_one_certificate_for_a_token(parent: Enrolling) -> None:
+    token, key = await token_for(parent, USER, name="bob"), new_tls_key()
+
+    def join(key: TlsKey) -> Any:
+        request = join_pb2.JoinUserRequest(token=token.secret, request=new_request(key))
+        return parent.join.JoinUser(request)
+
+    issued = (await join(key)).issued
+    leaf = parse_der(issued.certificates[0])
+    assert identity_of(leaf).principal == "user:bob"
+    assert leaf.not_valid_after_utc - utc_now() > timedelta(days=6)
+    assert (await join(key)).issued == issued
+    assert await reason_of(join(new_tls_key())) == "JOIN_TOKEN_USED"
+    assert len(parent.audited("certificate.enrolled")) == 1
+
+
+async def test_a_token_admits_its_number_of_machines(parent: Enrolling) -> None:
+    token = await parent.token(max_uses=3)
+    keys = {f"edge-{number}": new_tls_key() for number in range(5)}
+    first = await parent.enroll(token, "edge-0", keys["edge-0"])
+    assert await reason_of(parent.enroll(token, "edge-0", new_tls_key())) == "ENROLLMENT_NAME_TAKEN"
+    [listed] = (await parent.stub.ListJoinTokens(enrollment_pb2.ListJoinTokensRequest())).tokens
+    assert (listed.state, listed.use_count) == (enrollment_pb2.JOIN_TOKEN_STATE_OPEN, 1)
+
+    calls = (parent.enroll(token, node, key) for node, key in keys.items())
+    outcomes = await asyncio.gather(*calls, return_exceptions=True)
+    assert sum(isinstance(each, grpc.RpcError) for each in outcomes) == 2
+    assert outcomes[0] == first
+    assert await parent.enroll(token, "edge-0", keys["edge-0"]) == first
+    [listed] = (await parent.stub.ListJoinTokens(enrollment_pb2.ListJoinTokensRequest())).tokens
+    assert (listed.state, listed.use_count) == (enrollment_pb2.JOIN_TOKEN_STATE_USED, 3)

@@ -1,0 +1,72 @@
+"""The full token, and the files of a join over an air gap."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+
+import pytest
+
+from controller.scheduling.steady_clock import utc_now
+from souverix.agent.v1 import join_pb2
+from souverix.join.child import grant_in, read_request, request_text, signed
+from souverix.join.errors import JoinRefused
+from souverix.join.token import Token, find_token, given_token
+from souverix.trust.authority import new_root
+from souverix.trust.certificates import to_der
+from souverix.trust.keys import new_tls_key
+from souverix.v1 import enrollment_pb2
+
+TOKEN = Token(
+    f"zone-1.t1.{'5a' * 32}",
+    join_pb2.JoinTokenDetails(
+        kind=enrollment_pb2.ENROLLMENT_KIND_NODE,
+        name="edge-7",
+        path=["global", "zone-1"],
+        root_sha256=bytes(range(32)),
+        addresses=["zone-1.fleet.example:7443", "[2001:db8::1]:7443"],
+        enrollment_addresses=["zone-1.fleet.example:7444"],
+    ),
+)
+
+
+def test_a_token_is_found_in_its_file_and_not_shown_by_accident() -> None:
+    assert given_token("", io.StringIO(f"{TOKEN.secret}\n{'ab' * 32}\n{TOKEN.text}\r\n")) == TOKEN
+    assert "5a5a" not in repr(TOKEN)
+
+
+def test_no_cut_token_is_taken() -> None:
+    for length in range(len(TOKEN.text)):
+        with contextlib.suppress(JoinRefused):
+            assert find_token(TOKEN.text[:length]) is None
+
+
+def test_a_name_in_a_token_is_no_path() -> None:
+    details = join_pb2.JoinTokenDetails()
+    details.CopyFrom(TOKEN.details)
+    details.name = "../etc"
+    with pytest.raises(JoinRefused, match="damaged"):
+        find_token(Token(TOKEN.secret, details).text)
+
+
+def test_a_token_for_another_command_names_that_one() -> None:
+    with pytest.raises(JoinRefused, match="souverix-node join"):
+        TOKEN.require(enrollment_pb2.ENROLLMENT_KIND_CONTROLLER)
+
+
+def test_a_request_is_read_again_and_a_token_alone_is_none() -> None:
+    request = join_pb2.JoinControllerRequest(token=TOKEN.secret, signing_key=bytes(32))
+    assert read_request(io.StringIO(request_text(TOKEN, request))) == (TOKEN, request)
+    with pytest.raises(JoinRefused, match="no request"):
+        read_request(io.StringIO(TOKEN.text))
+
+
+def test_nothing_in_an_answer_can_be_changed_on_its_way() -> None:
+    parent = new_root(new_tls_key(), "fleet.example", "global", utc_now())
+    grant = join_pb2.ChildGrant(certificates=[b"", to_der(parent.certificate)], backup_key="ours")
+    answer = signed(grant, parent.key).SerializeToString()
+    assert grant_in(answer) == grant
+    forged = signed(grant, new_tls_key()).SerializeToString()
+    for changed in (answer.replace(b"ours", b"mine"), answer[:-1], forged, b""):
+        with pytest.raises(JoinRefused, match="not signed by the parent"):
+            grant_in(changed)
