@@ -19,7 +19,7 @@ from controller.replica.genesis import make_genesis
 from controller.scheduling.steady_clock import utc_now, wall_clock_ms
 from federation.errors import InvalidWrite
 from souverix.agent.v1 import join_pb2
-from souverix.formats.backup.encryption import new_key
+from souverix.formats.backup.keys import new_key
 from souverix.join.token import Token
 from souverix.settings.addresses import address_of
 from souverix.settings.options import option
