@@ -43,6 +43,9 @@ SERVICE_USER = "souverix"
 #: Pause between two questions while a command waits, in seconds.
 PAUSE_S = 0.5
 
+#: gRPC also listens on all IPv6 addresses for it.
+_ALL_ADDRESSES = "0.0.0.0"  # noqa: S104 every listener demands TLS
+
 _SETTINGS = """\
 # The controller of {domain}. All settings: /usr/share/doc/souverix-controller/reference/settings.md
 [controller]
@@ -104,7 +107,12 @@ installation_options = combined(
         type=_DIRECTORY,
         default="/var/lib/souverix",
     ),
-    option("--backup-dir DIR", "For backups.", type=_DIRECTORY, default="/var/backups/souverix"),
+    option(
+        "--backup-dir DIR",
+        "For backups. The unit must name another one in ReadWritePaths=, as it must another --data-root.",
+        type=_DIRECTORY,
+        default="/var/backups/souverix",
+    ),
     option("--no-start", "Do not start the service."),
     option(
         "--wait SECONDS",
@@ -209,7 +217,9 @@ class Installation:
         with contextlib.suppress(KeyError):  # Without the package, there is no such user.
             user = pwd.getpwnam(SERVICE_USER)
             if os.geteuid() == 0:
-                for path in (self.backup_dir, self.data_dir, *self.data_dir.rglob("*")):
+                is_in_use = any(self.backup_dir.iterdir())
+                directories = [self.data_dir] if is_in_use else [self.data_dir, self.backup_dir]
+                for path in (*directories, *self.data_dir.rglob("*")):
                     os.chown(path, user.pw_uid, user.pw_gid, follow_symlinks=False)
         shutil.rmtree(self.unfinished)
 
@@ -247,10 +257,6 @@ class Installation:
         # A host's own name often resolves to loopback there, and behind NAT it does not have the address that others
         # dial.
         return address_of(self.host if is_loopback(self.host) else _ALL_ADDRESSES, port)
-
-
-#: gRPC also listens on all IPv6 addresses for it.
-_ALL_ADDRESSES = "0.0.0.0"  # noqa: S104 every listener demands TLS
 
 
 def _toml(value: object) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
 import stat
@@ -12,11 +13,16 @@ from pathlib import Path
 
 import pytest
 
+from controller.install.join import wait_until_in_sync
+from souverix.join.token import given_token
 from souverix.trust.errors import KeyUnreadable
+from souverix.trust.identity import Kind
 from souverix.trust.keys import read_signing_key, read_tls_key
 from tests import forked_programs
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
 from tools.lab.processes import RunningProcess, free_port
-from tools.lab.waiting import wait_until
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 PAGE = Path(__file__).parents[2] / "docs" / "start" / "production.md"
 
@@ -221,3 +227,34 @@ def test_a_zone_joins_and_syncs_by_files_alone(fleet: Fleet) -> None:
     fleet.ctl(*at_island, "bundle", "export", "--to", "global-control", "--out", stick / "up")
     fleet.ctl("bundle", "import", *(stick / "up").iterdir())
     assert "far-1" in fleet.ctl("get", "nodes").stdout
+
+
+@pytest.mark.usefixtures("etcd_binary")
+def test_a_parent_that_was_set_up_by_hand_admits_a_child_after_a_fail_over(tmp_path: Path) -> None:
+    plan = DomainPlan("global", kind="global", level="global", replicas=2)
+    parent = LocalFederation(
+        tmp_path / "parent", [plan], secured=True, admins=["user:operator"], enrolling=["global"]
+    )
+    fleet = Fleet(tmp_path)
+    with parent:
+        parent.start_etcd("global")
+        first = parent.start_controller("global", 1)
+        parent.wait_for_authority("global")
+        parent.start_controller("global", 2)
+        operator = str(parent.certificates.leaf("global", Kind.USER, "operator"))
+        at_parent = ("--server", parent.server("global"), "--tls", operator)
+        wait_until(lambda: "r2" in fleet.ctl("get", "replicas", *at_parent).stdout, "the standby")
+        token = fleet.token("zone-1", "global", "--child", "zone-1", *at_parent)
+        first.stop()
+        parent.wait_for_master("global")
+        parent.start_controller("global", 1)
+        wait_until(lambda: parent.status("global", 1), "a standby at the token's first address")
+        fleet.install("zone-1", "join", "--token-file", token)
+        assert all(
+            each in fleet.settings("zone-1").read_text() for each in parent.addresses("global")
+        )
+        fleet.start("zone-1")
+        try:
+            asyncio.run(wait_until_in_sync(given_token(token.read_text(), None), DEADLINE_S))
+        finally:
+            fleet.processes["zone-1"].stop()
