@@ -82,7 +82,7 @@ def read(text: str) -> PresentedToken:
 
 def use_count(record: Record) -> int:
     """Returns how often a token was used."""
-    return record.use_count or bool(record.used_by)
+    return record.use_count or (1 if record.used_by else 0)
 
 
 def is_used_up(record: Record) -> bool:
