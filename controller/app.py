@@ -30,6 +30,7 @@ from controller.features import (
     policies,
     replicas,
     rollouts,
+    rotation,
     supply,
 )
 from controller.pki.credentials import load_signer, read_credentials, read_oidc
@@ -50,6 +51,7 @@ FEATURES: tuple[Feature, ...] = (
     peers.install,
     access.install,
     enrollment.install,
+    rotation.install,
     domains.install,
     nodes.install,
     lifecycle.install,

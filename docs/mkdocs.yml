@@ -100,6 +100,8 @@ nav:
           - how-to/renew-certificates.md
           - how-to/revoke-certificates.md
           - how-to/replace-authorities.md
+          - how-to/replace-the-root.md
+          - how-to/recover-from-a-theft.md
           - how-to/replace-signing-keys.md
           - how-to/revoke-a-controller.md
           - how-to/rotate-the-root-key.md

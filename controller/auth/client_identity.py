@@ -2,9 +2,8 @@
 
 TLS has already checked the chain up to the root. That does not show that the issuer may name members of this domain. So
 this module also requires that the certificate was issued by a known authority of the domain it names. The authorities
-of the own domain and of the domains above are known from the own certificate chain. All authorities are known from
-facts written by the controllers above them (aspect `certificate_authority`). While an authority is being replaced, the
-old and the new one are both known.
+are known from the log (`controller.fleet.trust`). Only for a domain of which the log has none, those in the own
+certificate chain count.
 
 Permissions are checked in `controller.auth.authorizer`.
 """
@@ -24,9 +23,9 @@ from cryptography import x509
 from controller.auth.active_calls import ActiveCalls, ClientRefused
 from controller.auth.identities import ClientIdentity, TokenIdentity, VerifiedIdentity
 from controller.fleet.revocation.targets import Issued
+from controller.fleet.trust import Withdrawn, chain_above, has_rotated, root_fact, trust_of
 from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import CERTIFICATE_AUTHORITY, RETIREMENT, REVOCATION
-from federation.events.identifiers import Key
 from federation.state.retirement import why_retired
 from federation.state.state import Applied, State
 from souverix.trust.certificates import (
@@ -34,15 +33,17 @@ from souverix.trust.certificates import (
     fingerprint,
     identity_of,
     issuer_among,
-    issuers_above,
+    key_hash_of,
     parse_der,
     parse_pem,
+    to_der,
     to_pem,
 )
 from souverix.trust.errors import CertificateRefused, Reason
 from souverix.trust.files import ReloadedCredentials
 from souverix.trust.identity import Kind
 from souverix.trust.lineage import lineage_of
+from souverix.v1.trust_pb2 import TrustBundle
 
 #: Bound of the cache of checked certificates: more than the connections of any controller. The cache is cleared when it
 #: is full.
@@ -111,6 +112,7 @@ class CertificateAuthenticator:
         now: Callable[[], datetime] = utc_now,
     ) -> None:
         self.credentials = credentials
+        self._own_domain = credentials.current.identity.domain
         self._state = state
         self._now = now
         self._verified: dict[bytes, ClientIdentity] = {}
@@ -191,20 +193,26 @@ class CertificateAuthenticator:
         if why := why_retired(self._state, domain):
             raise ClientRefused(grpc.StatusCode.UNAUTHENTICATED, Reason.DOMAIN_RETIRED.value, why)
 
-    def of_presented(self, der: bytes, recovery: timedelta = timedelta(0)) -> ClientIdentity:
+    def of_presented(
+        self,
+        der: bytes,
+        recovery: timedelta = timedelta(0),
+        withdrawn: x509.Certificate | None = None,
+    ) -> ClientIdentity:
         """Returns the client identity of a certificate that was sent in a request, not through TLS.
 
         Raises `ClientRefused`.
 
         The certificate may have expired up to `recovery` ago. It may also become valid up to `recovery` from now,
-        because a clock ran ahead when it was issued.
+        because a clock ran ahead when it was issued. It may be of the authority `withdrawn`, if the caller has other
+        proof.
         """
         try:
             certificate = parse_der(der)
             now = self._now()
             at = min(max(now, certificate.not_valid_before_utc), certificate.not_valid_after_utc)
             at = at if abs(at - now) <= recovery else now
-            client = self._client_of(certificate, to_pem([certificate]), at)
+            client = self._client_of(certificate, to_pem([certificate]), at, withdrawn)
         except CertificateRefused as error:
             raise _refused(error) from error
         return self._run_checks(client)
@@ -230,55 +238,108 @@ class CertificateAuthenticator:
 
     def authorities_of(self, domain: str) -> list[x509.Certificate]:
         """Returns the authorities that may issue certificates for members of a domain."""
-        known = [c for c in self.credentials.current.authorities if identity_of(c).domain == domain]
-        return known + self.published_authorities(domain)
+        own = [c for c in self.credentials.current.authorities if identity_of(c).domain == domain]
+        trust = trust_of(self._state, domain)
+        if trust is None:
+            return own
+        roots = trust.roots or [each for each in own if identity_of(each).is_root]
+        return [each for each in (*trust.certificates, *roots) if not trust.is_withdrawn(each)]
+
+    def withdrawn_issuer(self, der: bytes) -> Withdrawn | None:
+        """Returns the withdrawn authority that has issued a certificate. None if none has, or it is no certificate."""
+        with contextlib.suppress(CertificateRefused):
+            certificate = parse_der(der)
+            trust = trust_of(self._state, identity_of(certificate).domain)
+            for each in trust.withdrawn.values() if trust is not None else ():
+                if issuer_among(certificate, [each.certificate]):
+                    return each
+        return None
+
+    def trust_bundle(self) -> TrustBundle | None:
+        """Returns what the holders of this domain's certificates should have. None if nothing was ever rotated."""
+        own, domain = self.credentials.current, self._own_domain
+        if not has_rotated(self._state, domain):
+            return None
+        above = (each for each in own.certificates[1:] if each not in own.roots)
+        bundle = TrustBundle(authorities=map(to_der, above))
+        if (root := root_fact(self._state, domain)) is not None:
+            bundle.roots.extend(root.fact.roots)
+            bundle.successions.extend(root.fact.successions)
+        return bundle
 
     def published_authorities(self, domain: str) -> list[x509.Certificate]:
         """Returns the authorities of a domain that an authorised controller declared in the log."""
         return published_authorities(self._state, domain)
 
     def _client_of(
-        self, certificate: x509.Certificate, leaf: bytes, at: datetime
+        self,
+        certificate: x509.Certificate,
+        leaf: bytes,
+        at: datetime,
+        withdrawn: x509.Certificate | None = None,
     ) -> ClientIdentity:
         """Returns the identity of a certificate that is valid at `at`. Raises `CertificateRefused`."""
         identity = identity_of(certificate)
-        issuer = check_issued(certificate, self.authorities_of(identity.domain), at)
+        issuer = self._issuer_of(certificate, at, withdrawn)
         return ClientIdentity(
             identity,
             fingerprint(certificate),
             leaf,
             certificate.not_valid_before_utc,
             certificate.not_valid_after_utc,
-            tuple(self._issued_chain(certificate, issuer)),
+            # A withdrawn authority may be revoked as well. That must not stop its nodes from returning.
+            tuple(self._issued_chain(certificate, issuer))[: None if withdrawn is None else 1],
             lineage_of(certificate),
+            key_hash_of(issuer),
         )
+
+    def _issuer_of(
+        self, certificate: x509.Certificate, at: datetime, withdrawn: x509.Certificate | None
+    ) -> x509.Certificate:
+        """Returns the accepted authority that has issued a certificate. Raises `CertificateRefused`."""
+        identity = identity_of(certificate)
+        accepted = self.authorities_of(identity.domain) if withdrawn is None else [withdrawn]
+        record = self._state.authority.records.get(identity.domain)
+        if identity.kind is Kind.CONTROLLER and record and record.parent == self._own_domain:
+            # After a theft, a child needs its link to get the new authority. Its signing key proves its request.
+            accepted += self.published_authorities(identity.domain)
+        try:
+            return check_issued(certificate, accepted, at)
+        except CertificateRefused as error:
+            found = self.withdrawn_issuer(to_der(certificate))
+            if error.reason is not Reason.UNKNOWN_ISSUER or found is None:
+                raise
+            why = "withdrawn" if found.stolen_ms is None else "stolen"
+            raise CertificateRefused(
+                Reason.WITHDRAWN,
+                f"the authority of {identity.domain} that issued the certificate of {identity.principal} was {why}; "
+                "a machine gets another by `souverix-node recover`, and a person from an administrator",
+            ) from error
 
     def chain_of(self, client: ClientIdentity) -> list[x509.Certificate]:
         """Returns the client's certificate and the authorities up to the root, as far as they are known here."""
         leaf = parse_pem(client.leaf)[0]
         issuer = issuer_among(leaf, self.authorities_of(client.domain))
-        return [leaf, *self._authorities_above(leaf, issuer)]
+        return [leaf, *self._authorities_above(issuer)]
 
     def _issued_chain(
         self, certificate: x509.Certificate, issuer: x509.Certificate | None
     ) -> Iterator[Issued]:
         """Yields the certificates from the client's to the one below the root, each with its issuer's domain."""
-        for authority in self._authorities_above(certificate, issuer):
+        for authority in self._authorities_above(issuer):
             domain = identity_of(authority).domain
             yield Issued(domain, fingerprint(certificate), f"{certificate.serial_number:x}")
+            if authority is not issuer:
+                # The revocation of an authority also covers the certificates by which its key was signed again.
+                for earlier in lineage_of(certificate).renewed_from:
+                    yield Issued(domain, earlier.hex(), "")
             certificate = authority
 
-    def _authorities_above(
-        self, certificate: x509.Certificate, issuer: x509.Certificate | None
-    ) -> Iterator[x509.Certificate]:
-        # The own authorities are known even before the domain tree is. Those of domains below come from facts, together
-        # with the tree.
-        known = list(self.credentials.current.authorities)
-        for domain in self._state.authority.path_of(identity_of(certificate).domain) or ():
-            known += published_authorities(self._state, domain)
+    def _authorities_above(self, issuer: x509.Certificate | None) -> Iterator[x509.Certificate]:
         if issuer is not None:
             yield issuer
-            yield from issuers_above(issuer, known)
+            # The own authorities are known even before the domain tree is.
+            yield from chain_above(self._state, issuer, self.credentials.current.authorities)
 
     # Long-running calls.
 
@@ -340,13 +401,5 @@ def serving(identity: VerifiedIdentity | None = None) -> Iterator[None]:
 
 def published_authorities(state: State, domain: str) -> list[x509.Certificate]:
     """Returns the authorities of a domain, as declared above it. Leaves out certificates that name another domain."""
-    write = state.winner(Key(domain, f"domains/{domain}", CERTIFICATE_AUTHORITY))
-    if write is None:
-        return []
-    authorities = []
-    for der in write.body().certificates:
-        with contextlib.suppress(CertificateRefused):
-            certificate = parse_der(der)
-            if identity_of(certificate).domain == domain:
-                authorities.append(certificate)
-    return authorities
+    trust = trust_of(state, domain)
+    return [] if trust is None else list(trust.certificates)

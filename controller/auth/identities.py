@@ -26,6 +26,8 @@ class ClientIdentity:
     issued_chain: tuple[Issued, ...] = ()
     #: The earlier certificates that this one was renewed from, as far as it names them.
     lineage: Lineage | None = None
+    #: SHA-256 of the key that signed the certificate.
+    issuer_key: bytes = b""
     #: Certificates name no groups.
     groups: ClassVar[tuple[str, ...]] = ()
 

@@ -142,8 +142,8 @@ class TrustSection:
     signing_key: Path | None = None
     #: The signed genesis record. Only for the root's controller.
     genesis: str = ""
-    #: PEM file with the certificates of the own domain's authority, newest first. Only for the root's controller: other
-    #: authorities are declared by the controller above them. Empty: only the own certificate chain counts.
+    #: PEM file with the certificates of the own domain's authority. Only for the root's controller. It is read
+    #: until the log has that authority. Empty: until then, the own certificate chain counts.
     certificate_authority: str = ""
     #: PEM file with the X25519 key to which bundles for this controller are encrypted. Replicas share it. Empty:
     #: bundles are not encrypted.
@@ -222,8 +222,8 @@ class ChildSection:
     )
     #: Authority level of the domain.
     level: Annotated[str, one_of("regional", "local", "autonomous")] = "local"
-    #: PEM file with the certificates of the child's authority, newest first. Empty: certificates of that domain are not
-    #: accepted here.
+    #: PEM file with the certificates of the child's authority. It is read until the log has that authority. Empty:
+    #: until then, certificates of that domain are not accepted here.
     certificate_authority: str = ""
     #: Id of the controller that is master-of-record for the domain. Empty: the child's controller.
     master_of_record: str = ""

@@ -18,7 +18,7 @@ from controller.config.file import listeners_of
 from controller.config.named_files import named_files
 from controller.config.sections import ConfigError, ControllerConfig, LogSection
 from controller.features.peers.bootstrap import load_genesis
-from controller.pki.authority_files import authority_files, position_of, read_authorities
+from controller.pki.authority_files import position_of, read_authorities, unpublished_files
 from controller.pki.root_of_trust import check_roots
 from controller.readmodel.store.connections import StoreError
 from controller.readmodel.store.inspection import read_stored_state
@@ -131,7 +131,7 @@ def _compare_with_log(config: ControllerConfig, replica: Replica) -> Iterator[Fi
         except StoreError as error:
             yield Finding(Step.SETTINGS, Outcome.UNTESTED, f"not compared with the log: {error}")
     check_roots(state, config)
-    for file in authority_files(config):
+    for file in unpublished_files(config, state):
         credentials = replica.credentials
         position = position_of(file.domain, own_domain, credentials, state) if credentials else None
         read_authorities(file, position)

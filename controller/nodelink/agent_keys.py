@@ -21,12 +21,19 @@ from souverix.internal.v1 import facts_pb2
 from souverix.trust.errors import NameInvalid
 from souverix.trust.identity import Identity
 from souverix.v1 import audit_pb2, reconnect_pb2, supply_chain_pb2
+from souverix.v1.trust_pb2 import HeldTrust
 
 
 def pinned_key(facts: Facts, domain: str, node: str) -> bytes:
     """Returns the pinned key, or b"" if there is none."""
     pinned = _pinned(facts, domain, node)
     return pinned.public_key if pinned is not None else b""
+
+
+def is_pinned_before(facts: Facts, domain: str, node: str, at_ms: int) -> bool:
+    """Returns whether the key was pinned, and last bound to a certificate, before a time."""
+    pinned = _pinned(facts, domain, node)
+    return pinned is not None and pinned.time.ToMilliseconds() < at_ms
 
 
 def is_bound_to_certificate(facts: Facts, revocations: Revocations, domain: str, node: str) -> bool:
@@ -116,9 +123,17 @@ def _pinned(facts: Facts, domain: str, node: str) -> reconnect_pb2.AgentKey | No
     return found
 
 
-def is_recorded(facts: Facts, domain: str, node: str, certificate_owner: ClientIdentity) -> bool:
-    """Returns whether a certificate is the last recorded one of the node's agent."""
-    return _fingerprint(facts, domain, node) == certificate_owner.fingerprint
+def is_recorded(
+    facts: Facts, domain: str, node: str, certificate_owner: ClientIdentity, held: HeldTrust | None
+) -> bool:
+    """Returns whether a certificate, roots and authorities are the last recorded ones of the node's agent."""
+    chain = TRUST_CHAIN.read(facts, domain, f"nodes/{node}")
+    return (
+        chain is not None
+        and chain.fingerprint == certificate_owner.fingerprint
+        and chain.issuer_key == certificate_owner.issuer_key
+        and (chain.held if chain.HasField("held") else None) == held
+    )
 
 
 def draft_trust_chain(
@@ -127,24 +142,23 @@ def draft_trust_chain(
     node: str,
     certificate_owner: ClientIdentity,
     certificates: Sequence[x509.Certificate],
+    held: HeldTrust | None = None,
 ) -> None:
     """Records a validated certificate chain, leaf first, unless it is recorded. Each new certificate is a rotation."""
-    before = _fingerprint(proposal, domain, node)
-    if before == certificate_owner.fingerprint:
+    if is_recorded(proposal, domain, node, certificate_owner, held):
         return
+    before = TRUST_CHAIN.read(proposal, domain, f"nodes/{node}") or facts_pb2.TrustChain()
+    is_same = before.fingerprint == certificate_owner.fingerprint
     chain = facts_pb2.TrustChain(
         certificates=[_message(each) for each in certificates],
-        validate_time=timestamp(proposal.wall_ms),
+        validate_time=before.validate_time if is_same else timestamp(proposal.wall_ms),
         fingerprint=certificate_owner.fingerprint,
-        rotated_from=before,
+        rotated_from=before.rotated_from if is_same else before.fingerprint,
+        issuer_key=certificate_owner.issuer_key,
+        held=held,
     )
     principal = f"controller:{proposal.identity.controller}"
     proposal.write(domain, f"nodes/{node}", TRUST_CHAIN, chain, principal=principal)
-
-
-def _fingerprint(facts: Facts, domain: str, node: str) -> str:
-    chain = TRUST_CHAIN.read(facts, domain, f"nodes/{node}")
-    return chain.fingerprint if chain is not None else ""
 
 
 def _message(certificate: x509.Certificate) -> supply_chain_pb2.Certificate:

@@ -15,6 +15,7 @@ from controller.nodelink.session_states import Session
 from souverix.agent.v1 import nodelink_pb2
 from souverix.transport.flow import Flow, new_reassembler
 from souverix.transport.path import PathEstimate
+from souverix.v1.trust_pb2 import HeldTrust, TrustBundle
 
 #: Frames that may wait for a slow agent: a window of commands, their cancels, and acknowledgements. Above this the link
 #: ends. Nothing is lost, because everything is sent again over the next link.
@@ -110,6 +111,9 @@ class Link:
         self.takes_timing = False
         #: Whether the agent can be told the addresses of the replicas.
         self.takes_replicas = False
+        #: The agent's roots and authorities when it connected; None if it takes no others. And what it was told last.
+        self.held_trust: HeldTrust | None = None
+        self.told_trust: TrustBundle | None = None
         #: Time without a frame after which the link counts as dead, on a fast path.
         self.silence_limit_s = timing.node_silence_s
         #: Until then the link is not dead, because the agent may still keep to an earlier, slower timing.

@@ -34,6 +34,7 @@ from controller.nodelink.replays import Replays
 from controller.nodelink.reports import report_pacer
 from controller.nodelink.staging import SuspendedReplays
 from controller.nodelink.suspended_fragments import SuspendedFragments
+from controller.nodelink.trust_updates import TrustUpdates
 from controller.replica.blobs import BlobStore
 from controller.replica.journal import Journal
 from controller.replica.node_rules import OPERATE
@@ -91,6 +92,7 @@ class LinkManager:
         self.report_pacer = report_pacer()
         self.attestation = AttestationScheduler(replica, self.links, self.verifier, self.budgets)
         self.drift_corrector = DriftCorrector(replica, self.links)
+        self.trust_updates = TrustUpdates(self.links, authenticator)
         self.journal: Journal | None = None
         self._tasks: set[asyncio.Task[None]] = set()
 

@@ -1,7 +1,7 @@
 """Reads the certificate authorities (trust anchors) of domains from the files that the configuration names.
 
-These are the authorities of the children's domains and, at the root, that of the root's own domain. A file may hold an
-authority and its successor.
+These are the authorities of the children's domains and, at the root, that of the root's own domain. A file only begins
+the fact in the log.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from cryptography import x509
 
 from controller.auth.client_identity import published_authorities
 from controller.config.sections import ConfigError, ControllerConfig
+from controller.fleet.trust import MAX_AUTHORITIES, MAX_WITHDRAWN, trust_of
 from controller.scheduling.steady_clock import utc_now
 from federation.state.state import State
 from souverix.trust.bounded_files import read_bounded
@@ -22,6 +23,8 @@ from souverix.trust.certificates import (
     MAX_PEM_BYTES,
     identity_of,
     issuers_above,
+    key_hash_of,
+    parse_der,
     parse_pem,
     path_of,
     to_der,
@@ -29,9 +32,6 @@ from souverix.trust.certificates import (
 )
 from souverix.trust.errors import CertificateRefused, Reason, TrustError
 from souverix.trust.files import ReloadedCredentials
-
-#: Authorities that one domain may have at once. Two are needed during a replacement; the rest is reserve.
-MAX_AUTHORITIES = 4
 
 
 class AuthorityFile(NamedTuple):
@@ -59,6 +59,26 @@ def authority_files(config: ControllerConfig) -> Iterator[AuthorityFile]:
     for child in config.children:
         if child.certificate_authority:
             yield AuthorityFile(child.domain, Path(child.certificate_authority))
+
+
+def unpublished_files(config: ControllerConfig, state: State) -> Iterator[AuthorityFile]:
+    """Yields the files of the domains of which the log has no authority. All others need not exist any more."""
+    return (file for file in authority_files(config) if trust_of(state, file.domain) is None)
+
+
+def differs_from_log(file: AuthorityFile, state: State) -> bool:
+    """Tells whether a file holds an authority that the log has never had. One that was replaced since is no news."""
+    trust = trust_of(state, file.domain)
+    if trust is None:
+        return False
+    try:
+        in_file = {key_hash_of(parse_der(each)) for each in read_authorities(file, None)}
+    except ConfigError:
+        return False
+    has_forgotten = len(trust.withdrawn) >= MAX_WITHDRAWN
+    return not (
+        has_forgotten or in_file <= {*map(key_hash_of, trust.certificates), *trust.withdrawn}
+    )
 
 
 def position_of(

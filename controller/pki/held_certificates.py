@@ -73,15 +73,11 @@ class HeldCertificates:
     def _authorities_below(
         self, authenticator: CertificateAuthenticator
     ) -> Iterator[HeldCertificate]:
-        files = {child.domain: child.certificate_authority for child in self._config.children}
         for domain in self._children().values():
             if published := authenticator.published_authorities(domain):
-                file = files.get(domain)
                 yield _authority(
                     max(published, key=lambda each: each.not_valid_after_utc),
-                    f"souverixctl pki inspect {shlex.quote(file)}"
-                    if file
-                    else f"souverixctl describe domain {domain}",
+                    f"souverixctl get rotation {domain}",
                 )
 
 

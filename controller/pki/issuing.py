@@ -21,6 +21,7 @@ from souverix.trust.certificates import (
     fingerprint,
     identity_of,
     ip_addresses_of,
+    parse_der,
     to_der,
 )
 from souverix.trust.errors import CertificateRefused, FilesUnusable, KeyUnreadable, NameInvalid
@@ -82,8 +83,18 @@ class Issuer:
         return self._files.directory
 
     def root_fingerprint(self) -> str:
-        """Returns the fingerprint of the root certificate. Raises `AuthorityNotHeld`."""
-        return fingerprint(self.authority().certificates[-1])
+        """Returns the fingerprint of the root by which a newcomer trusts this controller. Raises `AuthorityNotHeld`.
+
+        While the root is replaced, this is the old one: a newcomer comes from it to both, and can follow a rollback.
+        """
+        root, bundle = self.authority().certificates[-1], self._authenticator.trust_bundle()
+        if (
+            bundle is not None
+            and bundle.successions
+            and bundle.successions[-1].previous in bundle.roots
+        ):
+            root = parse_der(bundle.successions[-1].previous)
+        return fingerprint(root)
 
     def issue(
         self,
@@ -173,9 +184,8 @@ class Issuer:
             check_issued(leaf, self._authenticator.authorities_of(self.own_domain), self.now())
         except CertificateRefused as error:
             raise AuthorityNotHeld(
-                f"{self._directory} holds an authority of {self.own_domain} that issued no certificate of this "
-                "controller, and is not stated: the controller above states it first (certificate_authority of its "
-                "[[children]]; at the root, trust.certificate_authority)",
+                f"{self._directory} holds an authority of {self.own_domain} that the log does not accept; "
+                f"`souverixctl get rotation {self.own_domain}` shows those that it does",
                 domain=self.own_domain,
             ) from error
 

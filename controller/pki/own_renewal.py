@@ -19,8 +19,8 @@ from souverix.trust.keys import new_tls_key, to_pem
 
 _log = logging.getLogger(__name__)
 
-#: Seconds between checks whether the renewal is due. A third of the lifetime is left then.
-CHECK_INTERVAL_S = 10.0
+#: Seconds between checks whether the renewal is due. A rotation waits for this.
+CHECK_INTERVAL_S = 2.0
 
 
 class OwnRenewal:
@@ -60,6 +60,9 @@ class OwnRenewal:
         self._issuer.check_published()
         key = new_tls_key()
         certificates = self._issuer.issue_own(key.public_key())
+        roots, root = self._credentials.current.roots, self._issuer.authority().certificates[-1]
+        if root not in roots:  # This replica was down while the root was replaced.
+            self._store.write_roots((*roots, root))
         self._store.write_identity(to_pem(key), certificates)
         _log.info(
             "renewed the controller's certificate",

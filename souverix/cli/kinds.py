@@ -41,6 +41,7 @@ MODULES = {
     "revocation/revocations": "trust.certificates",
     "role-binding/role-bindings": "trust.access",
     "rollout/rollouts": "fleet.rollouts",
+    "rotation": "trust.rotation",
     "sbom/sboms": "fleet.components",
     "stream/streams": "federation.peers",
     "supply-policy/supply-policies": "fleet.artifacts",

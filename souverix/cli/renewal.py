@@ -1,4 +1,4 @@
-"""Renews the user's certificate in the directory of a context.
+"""Renews the user's certificate in the directory of a context, and follows rotations of authorities and roots.
 
 A file beside the certificate says when to look at it again, so that most runs read no certificate. It is also the lock
 that lets only one run renew.
@@ -51,6 +51,50 @@ def renew(context: Context) -> Credentials:
         return _renew(context, TrustFiles.in_directory(Path(context.tls)).read())
 
 
+def follow_rotations(context: Context, note: Callable[[str], None]) -> bool:
+    """Takes new roots and authorities, and renews if another authority issues now. A failure is only a note.
+
+    Returns whether the files have changed.
+    """
+    from souverix.trust.errors import TrustError
+    from souverix.trust.files import TrustFiles
+
+    if not context.tls:
+        return False
+    files = TrustFiles.in_directory(Path(context.tls))
+    try:
+        with _locked(Path(context.tls), wait=True):
+            own = files.read()
+            try:
+                _follow(context, own)
+            except ClientError as error:
+                note(f"the certificate of {own.identity.principal} does not follow yet: {error}")
+            return files.read() != own
+    except (ClientError, TrustError) as error:
+        note(f"the certificate in {context.tls} cannot follow: {error}")
+        return False
+
+
+def _follow(context: Context, own: Credentials) -> None:
+    """Stores what the controller sends, and then tells it so. Raises `ClientError`, `TrustError`."""
+    from souverix.trust.files import TrustFiles
+    from souverix.trust.succession import adopted, held_by, must_renew, write_credentials
+    from souverix.v1.rotation_pb2 import GetTrustBundleRequest
+
+    with suppress(BadInput):  # Roots and chains also come from other controllers.
+        context = _context_of_issuer(context, own)
+    for _ in range(2):
+        with Client(context) as client:
+            bundle = client.call(GetTrustBundleRequest(held=held_by(own))).bundle
+        after = adopted(own, bundle)
+        write_credentials(TrustFiles.in_directory(Path(context.tls)), own, after)
+        if must_renew(after, bundle):
+            after = _renew(context, after)
+        if after == own:
+            return
+        own = after
+
+
 def _look(context: Context, directory: Path, note: Callable[[str], None]) -> None:
     # Not at the top: these imports take longer than many commands.
     from souverix.trust.authority import RENEWABLE_AT, renewal_time
@@ -75,13 +119,18 @@ def _look(context: Context, directory: Path, note: Callable[[str], None]) -> Non
     try:
         with _locked(directory, wait=False) as stamp:
             own = files.read()  # Another run may have renewed it meanwhile.
+            leaf = own.leaf
             due_in_s = (renewal_time(own.leaf, RENEWABLE_AT) - now).total_seconds()
             retry_in_s = (own.leaf.not_valid_after_utc - now).total_seconds() / 8
             stamp.truncate(0)
             stamp.write(
                 str(time.time() + min(due_in_s if due_in_s > 0 else retry_in_s, LOOK_INTERVAL_S))
             )
-            if due_in_s <= 0:
+            with suppress(
+                ClientError
+            ):  # The command itself says what is wrong with the controller.
+                _follow(replace(context, retry_for_s=0), own)
+            if due_in_s <= 0 and (own := files.read()).leaf == leaf:
                 _renew(context, own)
     except BlockingIOError:
         return  # Another run renews it. The present certificate stays valid.

@@ -53,6 +53,11 @@ class Session:
         renew_if_due(context, self.output.note)
         return Connection(context, self.output.note)
 
+    def reconnect(self) -> None:
+        """Makes the next call connect again, with the certificate as it is then."""
+        if "connection" in self.__dict__:
+            self.__dict__.pop("connection").close()
+
     @property
     def context(self) -> Context:
         """Where to connect, and as whom. Raises BadInput."""

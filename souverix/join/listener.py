@@ -39,6 +39,8 @@ from souverix.trust.channels import ClientTls
 from souverix.trust.errors import TrustError
 from souverix.trust.identity import Kind, dns_name_of
 from souverix.trust.keys import TlsKey
+from souverix.trust.succession import MAX_SUCCESSIONS, Succession, successors
+from souverix.v1.trust_pb2 import TrustBundle
 
 RETRY_S = 2.0
 """Pause, in seconds, between two rounds through the addresses if none answers."""
@@ -84,11 +86,19 @@ class Pinned:
         """What a token says of its controller."""
         return cls(fingerprint=token.details.root_sha256.hex(), path=tuple(token.details.path))
 
-    def of(self, offered: Sequence[x509.Certificate]) -> tuple[x509.Certificate, ...]:
-        """The trusted roots among those that the server sent. Raises JoinRefused."""
-        if self.roots:
+    def of(
+        self, offered: Sequence[x509.Certificate], successions: Sequence[Succession] = ()
+    ) -> tuple[x509.Certificate, ...]:
+        """The trusted roots among those that the server sent, also those that have followed a pinned one.
+
+        Raises JoinRefused, CertificateRefused.
+        """
+        if self.roots and not successions:
             return self.roots
-        found = tuple(root for root in offered if fingerprint(root) == self.fingerprint)
+        known = (*offered, *(parse_der(each.previous) for each in successions[-MAX_SUCCESSIONS:]))
+        pinned = self.roots or [root for root in known if fingerprint(root) == self.fingerprint]
+        reached = successors(pinned, successions)
+        found = tuple(root for root in offered if root in reached) or self.roots
         if not found:
             presented = ", ".join(fingerprint(root) for root in offered) or "none"
             raise JoinRefused(
@@ -108,6 +118,8 @@ class VerifiedController:
     path: tuple[str, ...]
     #: How it is reached.
     route: Route
+    #: What the holders of its domain's certificates should trust and present.
+    bundle: TrustBundle
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,7 +180,7 @@ async def _verify(
         only = ClientTls(to_pem([presented]), next(iter(dns_names_of(presented)), None))
         async with _stub(route, only) as stub:
             reply = await answer_of(route, stub.GetTrustAnchors, join_pb2.GetTrustAnchorsRequest())
-        roots = pinned.of([parse_der(root) for root in reply.roots])
+        roots = pinned.of([parse_der(root) for root in reply.roots], reply.successions)
         chain = verify_chain([parse_der(c) for c in reply.certificates], roots, now)
     except TrustError as error:
         raise JoinRefused(f"{route} is not trusted: {error}") from error
@@ -183,7 +195,12 @@ async def _verify(
             f"{route} is the controller of {' > '.join(chain.path)}, not of {' > '.join(pinned.path)}; nothing was sent"
         )
     name = dns_name_of(chain.path, peer.trust_domain)
-    return VerifiedController(ClientTls(to_pem(roots), name), roots, chain.path, route)
+    bundle = TrustBundle(
+        roots=reply.roots if reply.successions else (),
+        successions=reply.successions,
+        authorities=reply.certificates[1:],
+    )
+    return VerifiedController(ClientTls(to_pem(roots), name), roots, chain.path, route, bundle)
 
 
 def check_issued(

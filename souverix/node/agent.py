@@ -20,7 +20,7 @@ from souverix.node.errors import CommandRefused, DiskUnwritable, SequenceReset
 from souverix.node.host.inventory import Host
 from souverix.node.link import effects
 from souverix.node.link.authentication import Authenticator
-from souverix.node.link.certificates import sign_key_binding
+from souverix.node.link.certificates import AgentCertificate, sign_key_binding
 from souverix.node.link.connection import Connection, Dialler, new_dialler
 from souverix.node.link.dialling import DialPlan
 from souverix.node.link.fences import fence_text
@@ -62,6 +62,7 @@ from souverix.trust.agent_proofs import (
     signed_frame_message,
 )
 from souverix.trust.files import Credentials
+from souverix.trust.succession import held_by
 from souverix.v1 import node_pb2, reconnect_pb2, replica_pb2
 
 T = TypeVar("T")
@@ -92,6 +93,7 @@ class Agent:
         linked: Callable[[str], None] = lambda address: None,
         plan: DialPlan | None = None,
         learn: Callable[[replica_pb2.ReplicaAddresses], None] | None = None,
+        certificate: AgentCertificate | None = None,
     ) -> None:
         """`credentials` returns the node's certificate and roots. Without them, the agent trusts whoever answers.
 
@@ -99,7 +101,8 @@ class Agent:
         node's public key for secret values; None if it has none. `refused` is called if a controller does not accept
         the node's identity. `restart` stops this agent, and starts it again; None if that is not possible. `linked` is
         called with the address at which the controller has welcomed the node. `plan` replaces the addresses of the
-        settings. `learn` is called with the addresses of the controller's replicas.
+        settings. `learn` is called with the addresses of the controller's replicas. With `certificate`, the agent
+        follows rotations of authorities and roots.
         """
         node = settings.node
         self._credentials = credentials
@@ -107,6 +110,7 @@ class Agent:
         self._restart_process = restart
         self._on_linked = linked
         self._learn = learn
+        self._certificate = certificate
         self._settings = settings
         self._clock = clock
         self._log = EventLog(node)
@@ -276,6 +280,8 @@ class Agent:
                     self._try_write(self._identity.count_refused_frame)
                 if effect.was_established:
                     self._reporter.events.outage_began(effect.detail)
+                elif self._certificate is not None and effect.may_be_refusal:
+                    self._certificate.is_in_doubt.set()
                 log = self._log.warning if effect.was_established or is_refused else self._log.info
                 log(
                     "link_lost" if effect.was_established else "dial_failed",
@@ -298,6 +304,8 @@ class Agent:
                     self._learn(frame.welcome.replicas)
             case "replicas" if self._learn is not None:
                 self._learn(frame.replicas)
+            case "trust" if self._certificate is not None:
+                self._certificate.follow(frame.trust)
             case "custody_offer":
                 self._replay = Replay.for_relay_store(self._backlog, self._identity)
                 self._log.info("store_and_forward_offered", waiting=self._backlog.waiting)
@@ -429,12 +437,16 @@ class Agent:
         )
         if self._settings.connect_interval_s:
             hello.connect_interval.CopyFrom(duration(self._settings.connect_interval_s))
+        if self._certificate is not None:
+            hello.trust.CopyFrom(held_by(self._certificate.current()))
         if self._authenticator is not None:
             self._authenticator.complete(hello)
         return hello
 
     def _on_welcome(self, welcome: nodelink_pb2.Welcome) -> None:
         self._welcome = welcome
+        if self._certificate is not None:
+            self._certificate.is_in_doubt.clear()
         durable = welcome.reports_acknowledged
         if not self._backlog.acknowledged <= durable <= self._backlog.numbered:
             expected = f"{self._backlog.acknowledged} to {self._backlog.numbered}"

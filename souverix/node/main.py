@@ -399,17 +399,29 @@ def enroll(
     type=click.FloatRange(min=0),
     default=DEFAULT_TIMEOUT_S,
 )
-def recover(config: Path | None, timeout_s: float, **options: Any) -> None:
-    """Replace a certificate that expired while this machine was offline.
+@option(
+    "--state-dir DIR", "The agent's state directory, with the key that its controller has pinned."
+)
+@option(
+    "--root-fingerprint HEX",
+    "After a theft of the root: SHA-256 of the new one, which is then trusted in place of the old.",
+    default="",
+)
+def recover(config: Path | None, timeout_s: float, root_fingerprint: str, **options: Any) -> None:
+    """Replace a certificate that expired, or whose authority or root was replaced, while this machine was offline.
 
-    The old key proves the identity. This works for 90 days after the expiry, unless the controller is set otherwise.
+    The old key proves the identity; if the authority is withdrawn, the agent's key must do so, too. This works for 90
+    days after the expiry, unless the controller is set otherwise.
     `run --enrollment` does this by itself.
 
     \b
       souverix-node recover --controller 192.0.2.7:7444 --tls tls
     """
     settings, directory = _certificate_settings(config, options)
-    asyncio.run(recover_in(directory, AddressBook(settings).enrollment, timeout_s))
+    if root_fingerprint:
+        root_fingerprint = pinned_roots(directory, root_fingerprint, None).fingerprint
+    addresses = AddressBook(settings).enrollment
+    asyncio.run(recover_in(directory, addresses, timeout_s, settings.state_dir, root_fingerprint))
 
 
 def _certificate_settings(config: Path | None, options: dict[str, Any]) -> tuple[Settings, Path]:

@@ -26,6 +26,7 @@ from souverix.node.link.visits import Renew, keep_pause
 from souverix.node.logs import EventLog
 from souverix.node.settings import Settings
 from souverix.node.storage.addresses import AddressBook
+from souverix.node.storage.identity import Identity
 from souverix.node.storage.node_secrets import NodeSecrets
 from souverix.node.storage.statedir import StateDir, open_when_writable
 from souverix.node.telemetry import start_telemetry
@@ -95,6 +96,7 @@ async def run_node(settings: Settings, settings_file: Path | None = None) -> Non
                         book.enrollment,
                         CHANCE,
                         refused.set,
+                        Identity(state.database, node).sign,
                     )
                     renew = renewer.prepare_pause
                     tasks.create_task(renewer.run(stop))
@@ -175,6 +177,7 @@ def host_agent(
         uplink.prefer,
         plan,
         learn,
+        certificate,
     )
 
 

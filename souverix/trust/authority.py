@@ -21,6 +21,7 @@ from souverix.trust.certificates import (
     MAX_CERTIFICATE_BYTES,
     check_time,
     dns_names_of,
+    extension_of,
     fingerprint,
     identity_of,
     ip_addresses_of,
@@ -183,12 +184,13 @@ class Authority:
         life: timedelta = AUTHORITY_LIFETIME,
         also_names: Sequence[str] = (),
         may_delegate: bool = True,
+        renewed_from: x509.Certificate | None = None,
     ) -> x509.Certificate:
         """Issues the certificate of the authority of a domain below this one.
 
         A root also issues that of its own domain. The new authority may name servers only below the domain's own DNS
-        name and below `also_names`. Without `may_delegate` it can have no authorities below it. Raises `NameInvalid`,
-        `CertificateRefused`.
+        name and below `also_names`. Without `may_delegate` it can have no authorities below it. `renewed_from` is an
+        earlier certificate for the same key. Raises `NameInvalid`, `CertificateRefused`.
         """
         own = self.identity
         identity = authority_of(own.trust_domain, domain)
@@ -201,8 +203,24 @@ class Authority:
             x509.BasicConstraints(True, None if may_delegate else 0),
             x509.NameConstraints([x509.DNSName(name) for name in permitted], None),
         ]
+        if renewed_from is not None:
+            extensions.append(lineage_extension(renewed_from, at - BACKDATED))
         valid = (at - BACKDATED, self._end(at, life))
         return _signed(self.key, self.certificate.subject, identity, public_key, valid, extensions)
+
+    def issue_successor(
+        self, public_key: object, like: x509.Certificate, at: datetime
+    ) -> x509.Certificate:
+        """Issues an authority's certificate with the domain and limits of another. Raises like `issue_authority`."""
+        constraints = extension_of(like, x509.BasicConstraints)
+        return self.issue_authority(
+            public_key,
+            identity_of(like).domain,
+            at,
+            also_names=(permitted_dns_names(like) or ())[1:],
+            may_delegate=constraints is None or constraints.path_length != 0,
+            renewed_from=like if public_key == like.public_key() else None,
+        )
 
     def _end(self, at: datetime, life: timedelta) -> datetime:
         """When a certificate of this lifetime expires, which is issued at `at`. Raises `CertificateRefused`."""

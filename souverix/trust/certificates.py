@@ -19,7 +19,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from souverix.trust.errors import CertificateRefused, NameInvalid, Reason
 from souverix.trust.identity import ROOT_NAME, Identity, Kind
-from souverix.trust.keys import is_tls_key
+from souverix.trust.keys import is_tls_key, public_key_hash
 
 #: Longest PEM that is parsed, in bytes: enough for the longest chain, with comments.
 MAX_PEM_BYTES = 128 * 1024
@@ -99,6 +99,16 @@ def to_der(certificate: x509.Certificate) -> bytes:
 def fingerprint(certificate: x509.Certificate) -> str:
     """SHA-256 of the certificate, as 64 hexadecimal digits."""
     return certificate.fingerprint(hashes.SHA256()).hex()
+
+
+def has_tls_key(certificate: x509.Certificate) -> bool:
+    """Whether the certificate is for an ECDSA P-256 key."""
+    return is_tls_key(_public_key(certificate))
+
+
+def key_hash_of(certificate: x509.Certificate) -> bytes:
+    """SHA-256 of the certificate's key, which stays the same when an authority is signed again."""
+    return public_key_hash(certificate.public_key())  # type: ignore[arg-type]  # all public keys serialise alike
 
 
 def identity_of(certificate: x509.Certificate) -> Identity:
@@ -296,7 +306,7 @@ def _check_sound(certificate: x509.Certificate) -> None:
 
 
 def _signed(certificate: x509.Certificate, authority: x509.Certificate) -> bool:
-    if certificate.issuer != authority.subject or not is_tls_key(_public_key(authority)):
+    if certificate.issuer != authority.subject or not has_tls_key(authority):
         return False
     try:
         certificate.verify_directly_issued_by(authority)
@@ -351,7 +361,7 @@ def _check_leaf(certificate: x509.Certificate, identity: Identity) -> None:
         )
     if usages is None or ExtendedKeyUsageOID.CLIENT_AUTH not in usages:
         raise CertificateRefused(Reason.NOT_A_LEAF, f"{identity} is not meant for clients of TLS")
-    if not is_tls_key(_public_key(certificate)):
+    if not has_tls_key(certificate):
         raise CertificateRefused(Reason.KEY_UNFIT, f"{identity} has no ECDSA P-256 key")
 
 

@@ -23,6 +23,7 @@ NONCE_BYTES = 32
 MAX_RECOVERY: Final = timedelta(days=730)
 
 _LABEL = b"souverix certificate renewal 1\0"
+_PINNED_KEY_LABEL = b"souverix recovery by pinned key 1\0"
 
 
 def sign(key: TlsKey, nonce: bytes, request: bytes) -> bytes:
@@ -35,6 +36,11 @@ def is_proven(
 ) -> bool:
     """Whether a proof was made with the key of a certificate."""
     return is_signed_by_tls_key(certificate.public_key(), _signed(nonce, request), signature)
+
+
+def pinned_key_message(nonce: bytes, request: bytes) -> bytes:
+    """What an agent signs with its pinned key, to recover a certificate whose authority is withdrawn."""
+    return _PINNED_KEY_LABEL + bytes([len(nonce)]) + nonce + request
 
 
 def _signed(nonce: bytes, request: bytes) -> bytes:

@@ -1,85 +1,65 @@
-"""The root of certificates and every authority replaced in a running federation, by the ceremony of
-docs/how-to/replace-authorities.md and the command line: nothing is restarted, no write is refused, no node is lost, and
-what came before counts nowhere.
+"""Both authorities and the root are replaced in a running federation, by the commands of the documentation. Writes go
+on, a master fails, one node is behind a relay, and one is away.
 """
 
 from __future__ import annotations
 
-import os
 import threading
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from functools import partial
 from pathlib import Path
 
-import grpc
 import pytest
 
-from souverix.trust.certificates import fingerprint, issuer_among, parse_pem
-from souverix.trust.channels import ClientTls
-from souverix.trust.files import AUTHORITY_FILE, AUTHORITY_KEY_FILE, IDENTITY_FILE, ROOTS_FILE
+from souverix.client import Refused
+from souverix.trust.files import TrustFiles, read_roots, write_authority
 from souverix.trust.identity import Kind
-from souverix.v1 import audit_pb2, connectivity_pb2, controller_pb2, node_pb2
+from souverix.trust.keys import to_pem
+from souverix.v1 import connectivity_pb2, node_pb2, policy_pb2
 from tests.e2e.ctl import Ctl
 from tools.lab.certificates import TRUST_DOMAIN
-from tools.lab.channels import served_certificate
-from tools.lab.clients import Clients, reason_of
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
-from tools.lab.waiting import DEADLINE_S, wait_until
+from tools.lab.rotation import Operator
+from tools.lab.waiting import wait_until
 
 ROOT, ZONE = "global", "edge-zone-a1"
 TREE = [
     DomainPlan(ROOT, kind="global", level="global", log="sqlite"),
-    DomainPlan(ZONE, ROOT, log="sqlite"),
+    DomainPlan(ZONE, ROOT, replicas=2),
 ]
-NODE, RELAYED, RELAY, OPERATOR = "n1", "n2", "relay-1", "operator"
-QUICK = ("--report-interval", "0.5")
-LIVE = connectivity_pb2.CONNECTIVITY_MODE_LIVE
+AWAY, RELAYED, RELAY = "n1", "n2", "relay-1"
+HOLDERS = {AWAY: Kind.NODE, RELAYED: Kind.NODE, RELAY: Kind.RELAY}
 
 
-@pytest.fixture(scope="module")
-def federation(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalFederation]:
+@pytest.fixture
+def federation(tmp_path: Path) -> Iterator[LocalFederation]:
     running = LocalFederation(
-        tmp_path_factory.mktemp("federation"),
+        tmp_path / "federation",
         TREE,
         secured=True,
-        admins=[f"user:{OPERATOR}"],
+        admins=["user:operator"],
         enrolling=[ROOT, ZONE],
     )
     with running:
         running.start_all()
-        running.start_relay(ZONE, RELAY, *QUICK)
-        running.start_agent(ZONE, NODE, *QUICK)
-        running.start_agent(ZONE, RELAYED, *QUICK, server=running.relay_address(RELAY))
+        running.start_relay(ZONE, RELAY)
+        running.start_agent(ZONE, AWAY)
+        running.start_agent(ZONE, RELAYED, server=running.relay_address(RELAY))
         yield running
 
 
-def as_operator(federation: LocalFederation, domain: str) -> Clients:
-    """With the certificate of the moment."""
-    return Clients(federation.address(domain), federation.certificates.client_tls(domain, OPERATOR))
-
-
-def are_live(federation: LocalFederation) -> bool:
-    with as_operator(federation, ZONE) as zone:
-        for node in (NODE, RELAYED):
-            request = node_pb2.GetNodeRequest(name=f"nodes/{node}")
-            try:
-                twin = zone.stub.GetNode(request, timeout=DEADLINE_S).node
-            except grpc.RpcError as error:
-                if error.code() is grpc.StatusCode.NOT_FOUND:
-                    return False
-                raise
-            if twin.connectivity.link.mode != LIVE:
-                return False
-    return True
+def are_live(operator: Operator) -> bool:
+    nodes = operator.call(node_pb2.ListNodesRequest(domain=ZONE), ZONE).nodes
+    modes = [node.connectivity.link.mode for node in nodes]
+    return modes == [connectivity_pb2.CONNECTIVITY_MODE_LIVE] * len(HOLDERS)
 
 
 @dataclass
 class Writer:
-    """Creates policies at the zone without a pause, on a connection of each moment's certificate."""
+    """Creates policies at the zone, each on a new connection with the certificate of the moment."""
 
-    federation: LocalFederation
+    operator: Operator
     written: list[str] = field(default_factory=list)
     failures: list[str] = field(default_factory=list)
 
@@ -94,194 +74,79 @@ class Writer:
         self._thread.join()
 
     def _write(self) -> None:
-        while not self._done.wait(0.05):
+        while not self._done.wait(0.2):
             name = f"load-{len(self.written)}"
+            request = policy_pb2.CreatePolicyRequest(domain=ZONE, policy_id=name, request_id=name)
+            request.spec.version = "1"
             try:
-                with as_operator(self.federation, ZONE) as zone:
-                    zone.create_policy(ZONE, name, "1")
-            except grpc.RpcError as error:
-                self.failures.append(f"{name}: {error.code()} {error.details()}")
+                self.operator.call(request, ZONE)
+            except Refused as error:
+                self.failures.append(f"{name}: {error}")
                 return
             self.written.append(name)
-
-
-def replaced(path: Path, data: bytes) -> None:
-    """Puts a file in place as a whole, as `cp new tmp && mv tmp file` does."""
-    staged = path.with_suffix(".new")
-    staged.write_bytes(data)
-    staged.chmod(path.stat().st_mode & 0o777)
-    os.replace(staged, path)
-
-
-def stated(federation: LocalFederation, authority: Path) -> bool:
-    """Tells whether the root's audit log says that an authority is known now."""
-    mine = fingerprint(parse_pem((authority / AUTHORITY_FILE).read_bytes())[0])
-    with as_operator(federation, ROOT) as root:
-        request = audit_pb2.ListAuditEntriesRequest(domain=ROOT, page_size=200)
-        entries = root.stub.ListAuditEntries(request, timeout=DEADLINE_S).entries
-    said = [
-        entry.record.details["fingerprints"].split()
-        for entry in entries
-        if entry.record.action == "certificate_authority.stated"
-    ]
-    return any(mine in fingerprints for fingerprints in said)
-
-
-def reads(federation: LocalFederation) -> dict[str, int]:
-    """How often agents and relay have read their files again."""
-    return {
-        name: federation.processes[f"agent/{name}"]
-        .log_path.read_text()
-        .count("certificate_renewed")
-        for name in (NODE, RELAYED, RELAY)
-    }
-
-
-def have_read(federation: LocalFederation, before: dict[str, int]) -> bool:
-    """Tells whether each has read them since."""
-    return all(count > before[name] for name, count in reads(federation).items())
-
-
-def goes_by(federation: LocalFederation, name: str, certificate: Path) -> bool:
-    """Tells whether an agent has linked since it read this certificate: it is tried on
-    another connection before the stream is left for it.
-    """
-    until = parse_pem(certificate.read_bytes())[0].not_valid_after_utc.isoformat()
-    log = federation.processes[f"agent/{name}"].log_path.read_text()
-    _, read, since = log.partition(f"certificate_renewed node={name} valid_until={until}")
-    return bool(read) and f" linked node={name} " in since
-
-
-def shows(federation: LocalFederation, domain: str, authority: Path) -> bool:
-    """Tells whether a controller's certificate is of an authority."""
-    issuers = parse_pem((authority / AUTHORITY_FILE).read_bytes())
-    return issuer_among(served_certificate(federation.address(domain)), issuers) is not None
 
 
 def test_root_and_authorities_are_replaced_under_load(
     federation: LocalFederation, tmp_path: Path
 ) -> None:
-    wait_until(lambda: are_live(federation), "both nodes live")
-    with Writer(federation) as writer:
-        wait_until(lambda: len(writer.written) > 5 or writer.failures, "writes under way")
-        successors = founded(tmp_path)
-        trust_both_roots(federation, tmp_path / "root")
-        state_both(federation, successors)
-        before = federation.certificates.client_tls(ZONE, OPERATOR)
-        take_over(federation, successors)
-        wait_until(lambda: are_live(federation), "both nodes live by new certificates")
-        forget(federation, successors)
-        wait_until(lambda: refused(federation, before), "the old certificate refused")
-        count = len(writer.written)
-        wait_until(lambda: len(writer.written) > count + 5 or writer.failures, "writes go on")
-    assert not writer.failures
-    with as_operator(federation, ROOT) as top:
-        top.wait_for_policy(ZONE, writer.written[-1], "1")
-        assert all(top.policy(ZONE, name) is not None for name in writer.written)
-    wait_until(lambda: are_live(federation), "both nodes live at the end")
-    # Streams are left for new certificates, and by slow machines for silence; nobody was ever refused.
-    for name in (NODE, RELAYED, RELAY):
-        log = federation.processes[f"agent/{name}"].log_path.read_text()
-        assert "LINK_END_IDENTITY" not in log, name
-        assert "CERTIFICATE_" not in log, name
-
-
-def founded(directory: Path) -> dict[str, Path]:
-    """A new root on an offline machine, and the authorities below it."""
-    ctl = Ctl("")
-    passphrase = directory / "passphrase"
+    operator, certificates = Operator(federation, ROOT), federation.certificates
+    ctl = Ctl(federation.address(ROOT), SOUVERIX_TLS=str(operator.directory))
+    offline, successor, passphrase = (tmp_path / name for name in ("offline", "next", "passphrase"))
+    offline.mkdir()
+    write_authority(offline, certificates.root.certificates, to_pem(certificates.root.key))
     passphrase.write_text("a passphrase for the new root\n")
-    root, told = directory / "root", ("--passphrase-file", str(passphrase))
-    ctl("pki", "init", "--trust-domain", TRUST_DOMAIN, *told, "--out", str(root))
-    found = {domain: directory / f"ca-{domain}" for domain in (ROOT, ZONE)}
-    top, zone = map(str, found.values())
-    ctl("pki", "issue-ca", ROOT, "--authority", str(root), *told, "--out", top)
-    ctl("pki", "issue-ca", ZONE, "--authority", top, "--out", zone)
-    return found
+    wait_until(lambda: are_live(operator), "all nodes live")
+    federation.processes[f"agent/{AWAY}"].stop()
 
+    def step(name: str, domain: str, *options: str, code: int = 0) -> str:
+        return ctl("pki", "rotation", name, domain, *options, code=code).out
 
-def trust_both_roots(federation: LocalFederation, root: Path) -> None:
-    """The new root beside the old one on every machine; until all have read it, nothing else is done."""
-    before = reads(federation)
-    fresh = (root / ROOTS_FILE).read_bytes()
-    for roots in (federation.directory / "certificates").glob(f"*/{ROOTS_FILE}"):
-        replaced(roots, roots.read_bytes() + fresh)
-    wait_until(partial(have_read, federation, before), "the new root read by all")
+    def has_followed(domain: str) -> bool:
+        """The zone's own user, by whom the lab asks for the master, follows on another machine."""
+        Operator(federation, ZONE).follow()
+        listed = operator.status(domain).stragglers.listed
+        return all(each.domain != ZONE or each.principal.startswith("node:") for each in listed)
 
+    with Writer(operator) as writer:
+        step("start", ZONE)
+        step("switch", ZONE)
+        master = federation.wait_for_master(ZONE)
+        federation.processes[f"{ZONE}/r{master}"].stop()
+        wait_until(lambda: has_followed(ZONE), "the zone's user")
+        step("finish", ZONE, "--wait-timeout", "0s", code=7)
+        step("finish", ZONE, "--skip-offline")
 
-def state_both(federation: LocalFederation, successors: dict[str, Path]) -> None:
-    for domain, successor in successors.items():
-        known = federation.certificates.authority_file(domain)
-        replaced(known, (successor / AUTHORITY_FILE).read_bytes() + known.read_bytes())
-    for domain, successor in successors.items():
-        wait_until(partial(stated, federation, successor), f"the new authority of {domain} stated")
+        step("start", ROOT, "--authority", str(offline))
+        step("switch", ROOT)
+        step("finish", ROOT)
 
+        init = ("--trust-domain", TRUST_DOMAIN, "--passphrase-file", str(passphrase))
+        ctl("pki", "init", *init, "--out", str(successor))
+        new_root = ("--new-root", str(successor), "--new-root-passphrase-file", str(passphrase))
+        step("start", ROOT, "--authority", str(offline), *new_root)
+        for name in ("switch", "finish"):
+            wait_until(lambda: has_followed(ROOT), "the zone's user")
+            step(name, ROOT, "--skip-offline")
 
-def take_over(federation: LocalFederation, successors: dict[str, Path]) -> None:
-    """Controllers renew by what is put into their directories; others are given new certificates."""
-    certificates = federation.certificates
-    for domain, successor in successors.items():
-        for name in (AUTHORITY_KEY_FILE, AUTHORITY_FILE):
-            replaced(certificates.authority(domain) / name, (successor / name).read_bytes())
-    for domain, successor in successors.items():
-        what = f"the controller of {domain} renewed by its new authority"
-        wait_until(partial(shows, federation, domain, successor), what)
-    for domain, kind, name, more in (
-        (ZONE, Kind.RELAY, RELAY, ("--ip", "127.0.0.1")),
-        (ZONE, Kind.NODE, NODE, ()),
-        (ZONE, Kind.NODE, RELAYED, ()),
-        (ZONE, Kind.USER, OPERATOR, ()),
-        (ROOT, Kind.USER, OPERATOR, ()),
-    ):
-        directory = certificates.leaf(domain, kind, name)
-        authority = str(successors[domain])
-        Ctl("")(
-            *("pki", "issue", str(kind), name, "--authority", authority, *more),
-            *("--replace", "--out", str(directory)),
+        # The replica that was down for most of it takes over, and the node returns to that one.
+        federation.start_controller(ZONE, master)
+        federation.processes[f"{ZONE}/r{3 - master}"].stop()
+        enrollment = federation.enrollment_address(ZONE, master)
+        federation.start_agent(ZONE, AWAY, "--enrollment", enrollment)
+        wait_until(lambda: are_live(operator), "all nodes live again")
+    assert not writer.failures
+
+    def listed_at_the_root() -> int:
+        return len(
+            operator.call(policy_pb2.ListPoliciesRequest(domain=ZONE, page_size=1000)).policies
         )
-        assert len(parse_pem((directory / ROOTS_FILE).read_bytes())) == 2
-    for kind, name in ((Kind.RELAY, RELAY), (Kind.NODE, NODE), (Kind.NODE, RELAYED)):
-        file = certificates.leaf(ZONE, kind, name) / IDENTITY_FILE
+
+    wait_until(lambda: listed_at_the_root() == len(writer.written), "all writes at the root")
+    assert "FINISHED" in ctl("get", "rotation", ROOT).out
+    for name, kind in HOLDERS.items():
+        files = TrustFiles.in_directory(certificates.leaf(ZONE, kind, name))
         wait_until(
-            partial(goes_by, federation, name, file), f"{name} linked by its new certificate"
+            lambda files=files: files.read().roots == read_roots(successor / "roots.pem"),  # type: ignore[misc]
+            f"only the new root at {name}",
         )
-
-
-def forget(federation: LocalFederation, successors: dict[str, Path]) -> None:
-    """First the old authorities, then the old root."""
-    for domain, successor in successors.items():
-        known = federation.certificates.authority_file(domain)
-        replaced(known, (successor / AUTHORITY_FILE).read_bytes())
-    for domain in successors:
-        wait_until(partial(is_left_out, federation, domain), f"{domain} stated anew")
-    fresh = (successors[ROOT] / ROOTS_FILE).read_bytes()
-    for roots in (federation.directory / "certificates").glob(f"*/{ROOTS_FILE}"):
-        replaced(roots, fresh)
-
-
-def is_left_out(federation: LocalFederation, domain: str) -> bool:
-    """Tells whether a domain has one authority again, by what was stated of it last."""
-    with as_operator(federation, ROOT) as root:
-        request = audit_pb2.ListAuditEntriesRequest(domain=ROOT, page_size=200)
-        entries = root.stub.ListAuditEntries(request, timeout=DEADLINE_S).entries
-    counts = [
-        len(entry.record.details["fingerprints"].split())
-        for entry in entries
-        if entry.record.action == "certificate_authority.stated"
-        and entry.record.resource == f"domains/{domain}"
-    ]
-    return counts.count(1) == 2
-
-
-def refused(federation: LocalFederation, before: ClientTls) -> bool:
-    """Tells whether a certificate of the old authority is refused, by who trusts the new root itself."""
-    roots = (federation.certificates.leaf(ZONE, Kind.USER, OPERATOR) / ROOTS_FILE).read_bytes()
-    tls = ClientTls(roots, before.server_name, before.key_pem, before.chain_pem)
-    with Clients(federation.address(ZONE), tls) as clients:
-        try:
-            clients.stub.GetStatus(controller_pb2.GetStatusRequest(), timeout=5)
-        except grpc.RpcError as error:
-            if error.code() is grpc.StatusCode.UNAVAILABLE:
-                return True
-            return reason_of(error) == "CERTIFICATE_ISSUER_UNKNOWN"
-    return False
+        assert not set(files.read().authorities) & set(certificates.issuer(ZONE).certificates)

@@ -1,12 +1,10 @@
-"""Benchmark: all certificates of a federation are replaced while clients write; then streams are ended by
-revocations.
+"""Benchmark: streams are ended by revocations; then all authorities and the root are replaced while clients write.
 
 Global, region and zone use mutual TLS and roles. The zone has two nodes, one of them behind a relay. At each level,
 an operator creates policies at a constant rate.
 
-The root and all authorities get successors, which are trusted in addition. Then controllers, nodes, relay and
-operators get new certificates. At the end, the old root and authorities are removed, and the run ends when their
-certificates are refused everywhere. The benchmark fails if a write is refused, or does not arrive at the root. The
+The authority of each level is replaced, and then the root. Controllers, nodes, relay and operators follow.
+The benchmark fails if a write is refused, or does not arrive at the root. The
 baseline is the same load without a rotation.
 
 The time until a stream ends is measured for revocations at the stream's own controller, above it, and below it.
@@ -18,21 +16,18 @@ import asyncio
 import statistics
 import tempfile
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import AsyncExitStack
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import grpc
 
-from souverix.trust.certificates import issuer_among, parse_pem
-from souverix.trust.channels import ClientTls
-from souverix.trust.files import AUTHORITY_FILE
-from souverix.trust.identity import Kind
+from souverix.trust.files import TrustFiles
 from souverix.v1 import (
     access_pb2,
     connectivity_pb2,
-    controller_pb2,
     domain_pb2,
     node_pb2,
     options_pb2,
@@ -41,14 +36,15 @@ from souverix.v1 import (
 )
 from tools.benchmarks.constant_load import Load
 from tools.benchmarks.report import percentile, report, rounded, say
-from tools.lab.channels import open_channel, served_certificate
+from tools.lab.channels import open_channel
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
+from tools.lab.rotation import FINISH, SWITCH, Operator
 from tools.lab.stubs import Stub
 from tools.lab.waiting import until
 
 #: Number of runs. Each takes about half a minute, and so does its baseline: agents check their files every five
-#: seconds, and controllers check their authority every ten.
+#: seconds. A person gets six certificates in a row, and needs one in each run.
 RUNS = 3
 
 #: Revocations of each kind: at the stream's controller, above it, and below it.
@@ -60,7 +56,7 @@ TIMEOUT_S = 60.0
 ROOT, REGION, ZONE = "global", "region-a", "edge-zone-a1"
 LEVELS = (ROOT, REGION, ZONE)
 RELAY, NODES = "relay-1", ("edge-7", "edge-8")
-OPERATOR, PROBE = "operator", "probe"
+OPERATOR = "operator"
 
 TREE = [
     DomainPlan(ROOT),
@@ -91,9 +87,12 @@ def run() -> dict[str, Any]:
 
 async def _measure(federation: LocalFederation) -> dict[str, Any]:
     await until(lambda: _are_live(federation), "the nodes live")
+    # First, because the authorities that issue these users' certificates are withdrawn afterwards.
+    ended_ms = await _revocations(federation)
+    operators = [Operator(federation, domain, OPERATOR) for domain in LEVELS]
     busy, idle, took_s, writes = [], [], [], 0
     for number in range(RUNS):
-        rotating = await _one_run(federation, f"rotated-{number}", _rotate)
+        rotating = await _one_run(federation, f"rotated-{number}", partial(_rotate, operators))
         took_s.append(rotating.lasted_s)
 
         async def pause(_: LocalFederation, __: Load, lasts_s: float = rotating.lasted_s) -> None:
@@ -108,7 +107,6 @@ async def _measure(federation: LocalFederation) -> dict[str, Any]:
             f"{took_s[-1]:.1f} s until all certificates were in use"
         )
     await until(lambda: _are_live(federation), "the nodes live after all")
-    ended_ms = await _revocations(federation)
     return report(
         "rotation",
         "ms",
@@ -143,99 +141,25 @@ async def _one_run(
     return load
 
 
-async def _rotate(federation: LocalFederation, load: Load) -> None:
-    """Replaces the root, the authorities and all their certificates, and waits until the old ones are refused."""
-    certificates = federation.certificates
-    told = _counts(federation, _REREAD)
-    await asyncio.to_thread(certificates.found_successors)
-    before = {domain: certificates.client_tls(domain, OPERATOR) for domain in LEVELS}
-    await until(lambda: _have_grown(federation, _REREAD, told), "the new root trusted")
-    probes = await asyncio.to_thread(_probes, federation)
-    await until(lambda: _are_taken(federation, probes), "the new authorities known everywhere")
+async def _rotate(operators: list[Operator], _: LocalFederation, load: Load) -> None:
+    """Replaces all authorities from the lowest up, and then the root. The first operator is that of the root."""
+    loop, top = asyncio.get_running_loop(), operators[0]
 
-    told = _counts(federation, _IN_USE)
-    await asyncio.to_thread(certificates.succeed)
-    authenticator = [(ZONE, Kind.RELAY, RELAY), *((ZONE, Kind.NODE, node) for node in NODES)]
-    authenticator += [(domain, Kind.USER, OPERATOR) for domain in LEVELS]
-    for bearer in authenticator:
-        await asyncio.to_thread(certificates.issue, *bearer)
-    await load.renew()
-    await until(lambda: _controllers_show_new(federation), "the controllers' new certificates")
-    await until(lambda: _have_grown(federation, _IN_USE, told), "every new certificate in use")
+    def follow() -> None:
+        before = [TrustFiles.in_directory(each.directory).read() for each in operators]
+        for operator in operators:
+            operator.follow()
+        if before != [TrustFiles.in_directory(each.directory).read() for each in operators]:
+            asyncio.run_coroutine_threadsafe(load.renew(), loop).result()
 
-    told = _counts(federation, _REREAD)
-    await asyncio.to_thread(certificates.forget_predecessors)
-    await until(lambda: _have_grown(federation, _REREAD, told), "the old root forgotten")
-    await until(lambda: _are_refused(federation, before), "old certificates refused")
-
-
-#: Processes that log when they have read their files again, and the log lines.
-_REREAD = {f"agent/{name}": "certificate_renewed" for name in (RELAY, *NODES)}
-
-#: Processes that log when they use a new certificate, and the log lines.
-_IN_USE = {
-    f"{REGION}/r1": "switched the parent link to the renewed certificate",
-    f"{ZONE}/r1": "switched the parent link to the renewed certificate",
-    f"agent/{RELAY}": "the certificate was renewed",
-    f"agent/{NODES[0]}": "certificate_renewed",
-    f"agent/{NODES[1]}": "certificate_renewed",
-}
-
-
-def _counts(federation: LocalFederation, words: Mapping[str, str]) -> dict[str, int]:
-    """Returns how often each process has logged its line."""
-    return {
-        name: federation.processes[name].log_path.read_text().count(said)
-        for name, said in words.items()
-    }
-
-
-async def _have_grown(
-    federation: LocalFederation, words: Mapping[str, str], before: Mapping[str, int]
-) -> bool:
-    counts = await asyncio.to_thread(_counts, federation, words)
-    return all(counts[name] > before[name] for name in words)
-
-
-def _probes(federation: LocalFederation) -> list[tuple[str, ClientTls]]:
-    """Returns a certificate of each new authority, for every controller that should accept it: all that know the
-    domain.
-    """
-    certificates = federation.certificates
-    for domain in LEVELS:
-        certificates.issue_by_successor(domain, Kind.USER, PROBE)
-    return [(at, certificates.client_tls(at, PROBE, of)) for at in LEVELS for of in LEVELS]
-
-
-async def _are_taken(federation: LocalFederation, probes: list[tuple[str, ClientTls]]) -> bool:
-    """Returns whether all controllers recognise the certificates. Permissions do not matter here."""
-    return all([await _is_taken(federation, at, tls) for at, tls in probes])
-
-
-async def _are_refused(federation: LocalFederation, before: Mapping[str, ClientTls]) -> bool:
-    return not any([await _is_taken(federation, at, tls) for at, tls in before.items()])
-
-
-async def _is_taken(federation: LocalFederation, at: str, tls: ClientTls) -> bool:
-    async with open_channel(federation.address(at), _OWN_CONNECTION, tls) as channel:
-        try:
-            await Stub(channel).GetStatus(controller_pb2.GetStatusRequest(), timeout=TIMEOUT_S)
-        except grpc.aio.AioRpcError as error:
-            refused = (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.UNAVAILABLE)
-            return error.code() not in refused
-    return True
-
-
-async def _controllers_show_new(federation: LocalFederation) -> bool:
-    """Returns whether each controller's listener uses a certificate of its new authority."""
-    for plan in TREE:
-        authority = parse_pem(
-            (federation.certificates.authority(plan.domain) / AUTHORITY_FILE).read_bytes()
-        )
-        shown = await asyncio.to_thread(served_certificate, federation.address(plan.domain))
-        if issuer_among(shown, authority) is None:
-            return False
-    return True
+    starts: list[tuple[str, Callable[[], None]]] = [
+        *((each, partial(top.start, each)) for each in reversed(LEVELS)),
+        (ROOT, top.start_root),
+    ]
+    for domain, start in starts:
+        await asyncio.to_thread(start)
+        for step in (SWITCH, FINISH):
+            await asyncio.to_thread(top.advance, domain, step, follow)
 
 
 async def _have_arrived(federation: LocalFederation, load: Load) -> bool:

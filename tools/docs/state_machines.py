@@ -8,6 +8,7 @@ from enum import Enum
 from typing import Any
 
 from controller.features.rollouts import progress
+from controller.features.rotation import phases as rotation
 from controller.fleet.attestation import states
 from controller.fleet.command import delivery
 from controller.fleet.connectivity import peer_links, spectrum
@@ -93,6 +94,13 @@ def machines() -> list[Machine]:
             "The enrollment of a machine with a valid token, as the controller that issues certificates records it.",
             enrollment.Stage.PENDING,
             enrollment.TRANSITIONS,
+        ),
+        Machine(
+            "Rotation of an authority",
+            "controller/features/rotation/phases.py",
+            "The replacement of a domain's certificate authority, or of the root of certificates.",
+            rotation.Phase.PREPARING,
+            rotation.TRANSITIONS,
         ),
         Machine(
             "Delivery of a command",

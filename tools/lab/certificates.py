@@ -1,7 +1,6 @@
 """The certificates of a local federation: a root, an authority for each domain, and leaves for all processes.
 
-It can also replace the root and all authorities, in the same steps as an operator. The directories have the layout of
-`souverixctl pki`. The roots' private keys are not stored, because they are not needed again.
+The directories have the layout of `souverixctl pki`. The root's private key is kept in memory only.
 """
 
 from __future__ import annotations
@@ -15,8 +14,6 @@ from souverix.trust.certificates import fingerprint
 from souverix.trust.certificates import to_pem as certificates_to_pem
 from souverix.trust.channels import ClientTls
 from souverix.trust.files import (
-    AUTHORITY_FILE,
-    AUTHORITY_KEY_FILE,
     ROOTS_FILE,
     TrustFiles,
     add_roots,
@@ -24,7 +21,6 @@ from souverix.trust.files import (
     write_authority,
     write_file,
     write_identity,
-    write_roots,
 )
 from souverix.trust.identity import Kind, dns_name_of
 from souverix.trust.keys import new_tls_key, to_pem
@@ -44,13 +40,14 @@ class LocalCertificates:
 
     def __init__(self, directory: Path, domains: Sequence[tuple[str, str]]) -> None:
         self._directory = directory
-        self._domains = domains
-        self._authorities = _founded(domains, datetime.now(UTC) - AGE)
-        self._successors: dict[str, Authority] = {}
+        made_at = datetime.now(UTC) - AGE
+        self.root = new_root(new_tls_key(), TRUST_DOMAIN, domains[0][0], made_at)
+        self._authorities = _founded(self.root, domains, made_at)
         for domain, authority in self._authorities.items():
             self.authority(domain).mkdir(parents=True)
             write_authority(self.authority(domain), authority.certificates, to_pem(authority.key))
-            self._state(domain, authority)
+            known = certificates_to_pem(authority.intermediates)
+            write_file(self.authority_file(domain), known, private=False)
 
     def authority(self, domain: str) -> Path:
         """Directory of a domain's authority, for `souverixctl pki issue --authority`."""
@@ -63,7 +60,7 @@ class LocalCertificates:
     @property
     def root_fingerprint(self) -> str:
         """The root's fingerprint, which an installer needs."""
-        return fingerprint(next(iter(self._authorities.values())).certificates[-1])
+        return fingerprint(self.root.certificate)
 
     def authority_file(self, domain: str) -> Path:
         """File with the certificates of a domain's authority, for the configuration of its parent.
@@ -100,49 +97,6 @@ class LocalCertificates:
         write_identity(directory, to_pem(key), (certificate, *authority.intermediates))
         return directory
 
-    # Replacing the root and authorities. Each step must be in use everywhere before the next one.
-
-    def found_successors(self) -> None:
-        """Step 1: make a new root, and a new authority for each domain. The old and the new ones are both trusted."""
-        self._successors = _founded(self._domains, datetime.now(UTC))
-        for roots in self._directory.glob(f"*/{ROOTS_FILE}"):
-            add_roots(roots.parent, next(iter(self._successors.values())).certificates[-1:])
-        for domain, authority in self._successors.items():
-            self._state(domain, authority, self._authorities[domain])
-
-    def issue_by_successor(self, domain: str, kind: Kind, name: str) -> Path:
-        """Like `issue`, but by the new authority, to test whether it is already known."""
-        present, self._authorities = self._authorities, self._successors
-        try:
-            return self.issue(domain, kind, name)
-        finally:
-            self._authorities = present
-
-    def succeed(self) -> None:
-        """Step 2: from now on the new authorities issue certificates, also those that controllers use."""
-        self._authorities = self._successors
-        for domain, authority in self._authorities.items():
-            directory = self.authority(domain)
-            write_file(directory / AUTHORITY_KEY_FILE, to_pem(authority.key), private=True)
-            write_file(
-                directory / AUTHORITY_FILE,
-                certificates_to_pem(authority.intermediates),
-                private=False,
-            )
-
-    def forget_predecessors(self) -> None:
-        """Step 3: the old root and authorities are no longer trusted."""
-        for domain, authority in self._authorities.items():
-            self._state(domain, authority)
-        for roots in self._directory.glob(f"*/{ROOTS_FILE}"):
-            write_roots(roots.parent, next(iter(self._authorities.values())).certificates[-1:])
-
-    def _state(self, domain: str, *authorities: Authority) -> None:
-        known = certificates_to_pem(
-            certificate for authority in authorities for certificate in authority.intermediates
-        )
-        write_file(self.authority_file(domain), known, private=False)
-
     def client_tls(self, domain: str, user: str = "operator", of: str = "") -> ClientTls:
         """TLS settings of a user for the controller of a domain.
 
@@ -156,10 +110,10 @@ class LocalCertificates:
         return dns_name_of(self._authorities[domain].path, TRUST_DOMAIN)
 
 
-def _founded(domains: Sequence[tuple[str, str]], now: datetime) -> dict[str, Authority]:
-    """Makes a root, and an authority for each domain."""
-    root_domain = next(domain for domain, parent in domains if not parent)
-    root = new_root(new_tls_key(), TRUST_DOMAIN, root_domain, now)
+def _founded(
+    root: Authority, domains: Sequence[tuple[str, str]], now: datetime
+) -> dict[str, Authority]:
+    """Makes an authority for each domain."""
     authorities: dict[str, Authority] = {}
     for domain, parent in domains:
         above = authorities[parent] if parent else root

@@ -23,6 +23,7 @@ from controller.auth.client_identity import CertificateAuthenticator
 from controller.errors.exceptions import ServiceError
 from controller.features.enrollment.attempts import RANDOM_BYTES, Attempts, Nonces
 from controller.features.enrollment.children import ChildAdmission
+from controller.features.enrollment.pinned_key import check_pinned_key
 from controller.features.enrollment.renewal import Renewals, key_in
 from controller.features.enrollment.users import UserAdmission
 from controller.features.enrollment.wiping import Wipes
@@ -86,10 +87,14 @@ class JoinService(Part):
         self, request: join_pb2.GetTrustAnchorsRequest, caller: Caller
     ) -> join_pb2.GetTrustAnchorsResponse:
         """Returns the certificate chain and the roots, which are public."""
-        presented = self._authenticator.credentials.current
+        presented, bundle = (
+            self._authenticator.credentials.current,
+            self._authenticator.trust_bundle(),
+        )
         return join_pb2.GetTrustAnchorsResponse(
             certificates=[to_der(c) for c in presented.certificates if c not in presented.roots],
             roots=[to_der(c) for c in presented.roots],
+            successions=bundle.successions if bundle is not None else (),
         )
 
     async def enroll(
@@ -151,13 +156,16 @@ class JoinService(Part):
     async def recover_certificate(
         self, request: join_pb2.RecoverCertificateRequest, caller: Caller
     ) -> join_pb2.RecoverCertificateResponse:
-        """Renews an expired certificate. Raises `EnrollmentRefused` if it expired too long ago."""
+        """Renews a certificate that is refused at the other listener. Raises `EnrollmentRefused` if it expired too long
+        ago.
+        """
         with self._attempt(caller):
             self._nonces.check(request.nonce, wall_clock_ms())
             self._nonces.use(request.nonce, wall_clock_ms())
+            withdrawn = self._authenticator.withdrawn_issuer(request.certificate)
             try:
                 client = self._authenticator.of_presented(
-                    request.certificate, self._issuer.recovery
+                    request.certificate, self._issuer.recovery, withdrawn and withdrawn.certificate
                 )
             except ClientRefused as error:
                 if error.reason != Reason.EXPIRED.value:
@@ -167,6 +175,8 @@ class JoinService(Part):
                     f"{error}; a certificate is recovered within {self._issuer.recovery.days} days of its end, so have "
                     "a token made and enroll anew",
                 ) from error
+            if withdrawn is not None:
+                check_pinned_key(self._replica, client, request, withdrawn)
             issued = await self._renewals.issue(
                 client,
                 request.nonce,

@@ -107,9 +107,11 @@ class Wipes(Part):
 
     def _departing_node(self, facts: Facts, certificate: bytes) -> _DepartingNode:
         """Returns the node to which a revoked certificate belongs. Its domain must be decided here."""
+        # The node may have been away for long, also during a rotation. A thief must not confirm its wipe.
+        withdrawn = self._authenticator.withdrawn_issuer(certificate)
+        former = withdrawn.certificate if withdrawn and withdrawn.stolen_ms is None else None
         try:
-            # The node may have been away for long.
-            client = self._authenticator.of_presented(certificate, MAX_RECOVERY)
+            client = self._authenticator.of_presented(certificate, MAX_RECOVERY, former)
         except ClientRefused as refusal:
             if refusal.reason != Reason.REVOKED.value or refusal.client is None:
                 raise

@@ -16,7 +16,7 @@ from google.protobuf.message import DecodeError
 from controller.config.differences import is_left_over
 from controller.config.sections import ChildSection, ConfigError
 from controller.config.upstream import SyncSection
-from controller.features.access.trust_anchors import TrustAnchors
+from controller.features.access.trust_anchors import publish_missing
 from controller.pki.root_of_trust import is_genesis_waiting
 from controller.replica.children import refused_children
 from controller.replica.journal import Journal
@@ -53,13 +53,12 @@ class Bootstrap:
         self._replica = replica
 
     async def run(self, journal: Journal) -> None:
-        """Writes what is missing, then follows the files of the trust anchors. Raises `ConfigError`."""
-        authorities = TrustAnchors(self._replica)
-        await _write_missing(self._replica, journal, authorities)
-        await authorities.run(journal)
+        """Writes what is missing. Raises `ConfigError`."""
+        await _write_missing(self._replica, journal)
+        await asyncio.Event().wait()  # A task that returns ends the mastership.
 
 
-async def _write_missing(replica: Replica, journal: Journal, authorities: TrustAnchors) -> None:
+async def _write_missing(replica: Replica, journal: Journal) -> None:
     """Writes the genesis, the children's domains and the authorities if they are missing. Raises `ConfigError`."""
     config = replica.config
     principal = f"controller:{config.controller.id}"
@@ -80,7 +79,7 @@ async def _write_missing(replica: Replica, journal: Journal, authorities: TrustA
             await journal.submit(
                 partial(_write_child_fact, domain=child.domain, principal=principal)
             )
-    await authorities.publish_all(journal)
+    await publish_missing(replica, journal)
 
 
 def _lacks_child_fact(replica: Replica, child: ChildSection) -> bool:

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from controller.fleet.enrollment.errors import EnrollmentRefused
 from controller.fleet.facts import Facts, resource_name, timestamp
+from controller.fleet.trust import was_exposed
 from federation.events.aspects import JOIN_TOKEN
 from souverix.formatting import enum_field_name
 from souverix.internal.v1 import facts_pb2
@@ -134,6 +135,12 @@ def required_record(
             "JOIN_TOKEN_OTHER_KIND",
             f"the token is for a {kind}; it was not used",
             domain=own_domain,
+        )
+    if was_exposed(facts, own_domain, record.create_time.ToMilliseconds()):
+        raise EnrollmentRefused(
+            "JOIN_TOKEN_REVOKED",
+            "the token was made while an authority was stolen; ask for another once that rotation has finished",
+            subject=resource_name(presented.domain, presented.subject),
         )
     return record
 

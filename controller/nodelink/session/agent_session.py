@@ -45,6 +45,7 @@ from souverix.agent.v1 import nodelink_pb2
 from souverix.transport.flow import resumption_of
 from souverix.transport.fragments import FragmentError
 from souverix.trust.identity import Kind
+from souverix.trust.succession import bounded
 
 _log = logging.getLogger(__name__)
 
@@ -189,16 +190,19 @@ class AgentSession:
             )
             if key != hello.public_key:
                 await identification.refuse_key(home, key, certificate_owner)
+        held = bounded(hello.trust) if hello.HasField("trust") else None
         # The certificate by which the agent proved its identity is recorded if it is a new one.
         if (
             certificate_owner is not None
             and link_manager.authenticator is not None
-            and not is_recorded(facts, home.domain, hello.node, certificate_owner)
+            and not is_recorded(facts, home.domain, hello.node, certificate_owner, held)
         ):
             chain = link_manager.authenticator.chain_of(certificate_owner)
             await commit(
                 journal,
-                lambda p: draft_trust_chain(p, home.domain, hello.node, certificate_owner, chain),
+                lambda p: draft_trust_chain(
+                    p, home.domain, hello.node, certificate_owner, chain, held
+                ),
             )
         identification.check_unchanged(home)
         now_s = time.monotonic()
@@ -233,6 +237,7 @@ class AgentSession:
             link.flow.reassembler = link_manager.suspended_fragments.resume(hello.node)
             link.flow.start(hello.resumption.held)
         link.note_held(hello)
+        link.held_trust = held if self._sealer is not None else None
         link.connect_interval_s = connect_interval_s(hello)
         link_manager.links.add(link)
         reconnect = self._reconnect = Reconnect(
@@ -274,6 +279,7 @@ class AgentSession:
         link.on_answer = link_manager.connectivity.link_opened
         link_manager.attestation.link_opened(link)
         link_manager.drift_corrector.link_opened(link)
+        link_manager.trust_updates.link_opened(link)
 
     # Open link.
 

@@ -13,7 +13,6 @@ from typing import Any
 
 import grpc
 import grpc.aio
-from cryptography import x509
 
 from souverix.agent.v1 import nodelink_pb2
 from souverix.dial.dialer import Dialer
@@ -21,14 +20,15 @@ from souverix.dial.routes import Route
 from souverix.node.errors import SettingsInvalid
 from souverix.node.logs import EventLog
 from souverix.trust.agent_proofs import encryption_key_message
-from souverix.trust.certificates import parse_pem, to_der, to_pem, verify_chain
+from souverix.trust.certificates import parse_pem, to_der, verify_chain
 from souverix.trust.channels import ClientTls, ListenerTls
 from souverix.trust.errors import CertificateRefused, FilesUnusable, TrustError
-from souverix.trust.files import Credentials, ReloadedCredentials, TrustFiles, write_file
+from souverix.trust.files import Credentials, ReloadedCredentials, TrustFiles
 from souverix.trust.identity import Identity, Kind, nodes_name_of
-from souverix.trust.keys import TlsKey, sign_with_tls_key
-from souverix.trust.keys import to_pem as key_to_pem
+from souverix.trust.keys import sign_with_tls_key
+from souverix.trust.succession import adopted, must_renew, write_credentials
 from souverix.v1 import reconnect_pb2
+from souverix.v1.trust_pb2 import TrustBundle
 
 POLL_S = 5.0
 """How often the files are checked, in seconds: a renewed certificate is in use within this time."""
@@ -56,6 +56,10 @@ class AgentCertificate:
     def __init__(self, files: TrustFiles, log: EventLog) -> None:
         self.files = files
         self._log = log
+        #: Set while the controller issues with another authority than the one of this certificate.
+        self.is_outdated = asyncio.Event()
+        #: Set while dials fail. A rotation that this machine has missed may be the cause.
+        self.is_in_doubt = asyncio.Event()
         try:
             self._credentials = ReloadedCredentials(files)
             self.identity: Identity = self._credentials.current.identity
@@ -87,11 +91,11 @@ class AgentCertificate:
         return ListenerTls(self._credentials).credentials()
 
     async def renewed(self, used: ClientTls, route: Route) -> None:
-        """Returns once there is a certificate other than `used`, and the server at `route` has accepted it."""
+        """Returns once there is a certificate or a root other than `used`, and the server at `route` accepts them."""
         while True:
             await asyncio.sleep(POLL_S)
             credentials = self.current()
-            if credentials.chain_pem == used.chain_pem:
+            if (credentials.chain_pem, credentials.roots_pem) == (used.chain_pem, used.roots_pem):
                 continue
             fresh = ClientTls.of(credentials, used.server_name)
             if await _is_accepted(fresh, route):
@@ -110,11 +114,20 @@ class AgentCertificate:
             signature=sign_with_tls_key(credentials.key, message),
         )
 
-    def replace(self, key: TlsKey, certificates: Sequence[x509.Certificate]) -> None:
-        """Replaces key and chain in the file, both or neither. Raises FilesUnusable."""
-        pem = key_to_pem(key) + to_pem(certificates)
-        write_file(self.files.certificate, pem, private=True)
+    def replace(self, credentials: Credentials) -> None:
+        """Replaces the roots, and key and chain both or neither. Raises FilesUnusable."""
+        write_credentials(self.files, self.current(), credentials)
+        self.is_outdated.clear()
         self.current()
+
+    def follow(self, bundle: TrustBundle) -> None:
+        """Takes the roots and authorities that the controller has sent. Failures are logged."""
+        try:
+            self.replace(credentials := adopted(self.current(), bundle))
+            if must_renew(credentials, bundle):
+                self.is_outdated.set()
+        except TrustError as error:
+            self._log.error("trust_update_failed", cause=error)
 
     @property
     def is_replaceable(self) -> bool:

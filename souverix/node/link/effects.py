@@ -39,6 +39,12 @@ class LinkClosed:
     detail: str
     was_established: bool
 
+    @property
+    def may_be_refusal(self) -> bool:
+        """Whether a certificate, ours or the other side's, may be the cause. TLS gives no reason."""
+        is_refused = self.detail.startswith("LINK_END_IDENTITY")
+        return is_refused or self.trigger in (Trigger.STREAM_ENDED, Trigger.NOT_AUTHENTIC)
+
 
 Effect = Dial | StoreFence | FrameAccepted | LinkClosed
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
@@ -29,6 +30,8 @@ from souverix.join.listener import (
 )
 from souverix.join.pending_key import KEY_FILE, pending_key
 from souverix.node.errors import SettingsInvalid
+from souverix.node.storage.identity import Identity
+from souverix.node.storage.statedir import open_to_read
 from souverix.trust import files
 from souverix.trust.authority import new_request
 from souverix.trust.certificates import (
@@ -37,9 +40,14 @@ from souverix.trust.certificates import (
 from souverix.trust.identity import Kind
 from souverix.trust.keys import TlsKey, new_tls_key, public_key_hash
 from souverix.trust.keys import to_pem as key_to_pem
-from souverix.trust.renewal import sign
+from souverix.trust.renewal import pinned_key_message, sign
+from souverix.trust.succession import must_renew, write_credentials
+from souverix.v1.trust_pb2 import TrustBundle
 
 T = TypeVar("T")
+
+Sign = Callable[[bytes], bytes]
+"""Signs a message with the agent's key, which its controller has pinned."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,9 +61,10 @@ async def _ask_own_controller(
     addresses: Sequence[str],
     own: files.Credentials,
     question: Callable[[VerifiedController, Any], Awaitable[T]],
+    root_fingerprint: str = "",
 ) -> T:
     """Like `ask_controller`, for a machine that has a certificate."""
-    pinned = Pinned(roots=own.roots, path=own.path)
+    pinned = Pinned(() if root_fingerprint else own.roots, root_fingerprint, own.path)
     return await ask_controller(addresses, own.identity.domain, pinned, question)
 
 
@@ -84,8 +93,27 @@ async def enroll(
     return await ask_controller(addresses, token.partition(".")[0], pinned, ask)
 
 
-async def recover(addresses: Sequence[str], old: files.Credentials, key: TlsKey) -> Issued:
-    """Has an expired certificate issued again, for a new key. Raises JoinRefused, JoinUnavailable."""
+async def trust_bundle(addresses: Sequence[str], own: files.Credentials) -> TrustBundle:
+    """Returns what this machine should trust and present. Raises JoinRefused, JoinUnavailable."""
+
+    async def take(verified: VerifiedController, stub: Any) -> TrustBundle:
+        return verified.bundle
+
+    return await _ask_own_controller(addresses, own, take)
+
+
+async def recover(
+    addresses: Sequence[str],
+    old: files.Credentials,
+    key: TlsKey,
+    sign_as_agent: Sign | None = None,
+    root_fingerprint: str = "",
+) -> Issued:
+    """Has a certificate issued again, for a new key. It may have expired, or its authority may be withdrawn.
+
+    The latter needs `sign_as_agent`. `root_fingerprint` names a root to trust in place of the old ones. Raises
+    JoinRefused, JoinUnavailable.
+    """
 
     async def ask(verified: VerifiedController, stub: Any) -> Issued:
         route, identity = verified.route, old.identity
@@ -97,12 +125,16 @@ async def recover(addresses: Sequence[str], old: files.Credentials, key: TlsKey)
             nonce=challenge.nonce,
             signature=sign(old.key, challenge.nonce, request),
         )
+        if sign_as_agent is not None and must_renew(old, verified.bundle):
+            call_request.agent_signature = sign_as_agent(
+                pinned_key_message(challenge.nonce, request)
+            )
         answer = await answer_of(route, stub.RecoverCertificate, call_request)
         return check_issued(
             answer.issued, verified.roots, key, (identity.kind,), verified.path, identity.name
         )
 
-    return await _ask_own_controller(addresses, old, ask)
+    return await _ask_own_controller(addresses, old, ask, root_fingerprint)
 
 
 async def wipe_order(addresses: Sequence[str], old: files.Credentials) -> str:
@@ -201,12 +233,33 @@ async def enroll_into(
     )
 
 
-async def recover_in(directory: Path, addresses: Sequence[str], timeout_s: float) -> None:
-    """Has the certificate in a directory issued again. Raises JoinRefused, JoinUnavailable, TrustError."""
-    old = files.TrustFiles.in_directory(directory).read()
+async def recover_in(
+    directory: Path,
+    addresses: Sequence[str],
+    timeout_s: float,
+    state_dir: str = "",
+    root_fingerprint: str = "",
+) -> None:
+    """Does `recover` for the certificate in a directory, also while the agent runs.
+
+    Raises JoinRefused, JoinUnavailable, TrustError; SettingsInvalid or StateDirUnusable if the agent's key is needed.
+    """
+
+    def sign_as_agent(message: bytes) -> bytes:
+        if not state_dir:
+            raise SettingsInvalid(
+                "the authority was replaced, so the agent's key must sign: add --state-dir DIR"
+            )
+        with closing(open_to_read(Path(state_dir))) as database:
+            return Identity(database, old.identity.name).sign(message)
+
+    paths = files.TrustFiles.in_directory(directory)
+    old = paths.read()
     key, deadline_s = new_tls_key(), time.monotonic() + timeout_s
-    issued = await first_answer(deadline_s, lambda: recover(addresses, old, key))
-    _write(directory, key, issued)
+    issued = await first_answer(
+        deadline_s, lambda: recover(addresses, old, key, sign_as_agent, root_fingerprint)
+    )
+    write_credentials(paths, old, files.Credentials(key, issued.certificates, issued.roots))
     until = issued.certificates[0].not_valid_after_utc
     click.echo(
         f"the certificate of {old.identity.principal} is good until {until:%Y-%m-%d %H:%M} UTC"

@@ -119,6 +119,7 @@ _ALWAYS = frozenset(
         "heartbeat_ack",
         "heartbeat_timing",
         "replicas",
+        "trust",
         "report_ack",
         "result_ack",
         "want_values",

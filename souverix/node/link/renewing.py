@@ -3,6 +3,9 @@
 If the certificate is not valid now, it is recovered at the enrollment listener. It may have expired, or it may start in
 the future because a clock was ahead when it was issued. This module only replaces the file. Other modules see the new
 certificate there, and change their streams.
+
+A rotation makes a certificate due at once. A machine that has missed one cannot connect. So while its dials fail, it
+asks the enrollment listener whether roots or authorities have changed.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ from souverix.join.errors import JoinRefused, JoinUnavailable
 from souverix.join.listener import CALL_TIMEOUT_S, OPTIONS, Issued, check_issued, refusal_text
 from souverix.node.clock import first_set
 from souverix.node.link.certificates import AgentCertificate
-from souverix.node.link.joining import recover
+from souverix.node.link.joining import Sign, recover, trust_bundle
 from souverix.node.logs import EventLog
 from souverix.trust.authority import RENEWABLE_AT, new_request, renewal_time
 from souverix.trust.certificates import to_der
@@ -43,6 +46,10 @@ MAX_PAUSE_S = 900.0
 MAX_RECOVERY_PAUSE_S = 120.0
 """Longest pause while the certificate is not valid. The node is locked out until it asks again."""
 
+INITIAL_DOUBT_S = 10.0
+"""Longest time for which dials fail before the enrollment listener is asked, in seconds. It doubles up to
+`MAX_PAUSE_S`. Most outages are fail-overs, and are over by then."""
+
 SPREAD = 0.25
 """Fraction of the remaining lifetime over which machines that were enrolled together spread their renewals."""
 
@@ -53,6 +60,7 @@ class Renewer:
 
     `to_server` returns the TLS settings for `addresses`. `enrollment` are the addresses of listeners where an expired
     certificate is recovered; without them, a person must do it. `refused` is called if a controller refuses.
+    `sign_as_agent` is needed to recover a certificate whose authority is withdrawn.
     """
 
     certificate: AgentCertificate
@@ -61,12 +69,39 @@ class Renewer:
     enrollment: Sequence[str]
     chance: Callable[[], float]
     refused: Callable[[], None] = lambda: None
+    sign_as_agent: Sign | None = None
 
     def __post_init__(self) -> None:
         self._log = EventLog(self.certificate.identity.name)
 
     async def run(self, stop: asyncio.Event) -> None:
         """Renews until `stop` is set."""
+        async with asyncio.TaskGroup() as tasks:
+            catching_up = tasks.create_task(self._catch_up())
+            await self._renew_when_due(stop)
+            await stop.wait()
+            catching_up.cancel()
+
+    async def _catch_up(self) -> None:
+        """Asks the enrollment listener for roots and authorities while dials fail, until cancelled."""
+        in_doubt, pause_s = self.certificate.is_in_doubt, INITIAL_DOUBT_S
+        while True:
+            if not in_doubt.is_set():
+                pause_s = INITIAL_DOUBT_S
+                await in_doubt.wait()
+            await asyncio.sleep(pause_s * (0.5 + self.chance() / 2))
+            pause_s = min(2 * pause_s, MAX_PAUSE_S)
+            if in_doubt.is_set() and self.enrollment:
+                try:
+                    bundle = await trust_bundle(self.enrollment, self.certificate.current())
+                except JoinUnavailable:
+                    continue  # The failed dials are logged, and say the same.
+                except JoinRefused as error:
+                    self._log.error("trust_update_failed", cause=error)
+                else:
+                    self.certificate.follow(bundle)
+
+    async def _renew_when_due(self, stop: asyncio.Event) -> None:
         if not self.certificate.is_replaceable:
             self._log.warning("renewal_failed", cause="certificate and key lie in two files")
             return
@@ -75,16 +110,16 @@ class Renewer:
             leaf = self.certificate.current().leaf
             due = renewal_time(leaf)
             due += (leaf.not_valid_after_utc - due) * part
-            wait_s = POLL_S
-            if datetime.now(UTC) >= due or _is_unusable(leaf):
+            wait_s, outdated = POLL_S, self.certificate.is_outdated
+            if datetime.now(UTC) >= due or _is_unusable(leaf) or outdated.is_set():
                 if await self.renew():
                     pause_s, part = INITIAL_PAUSE_S, self.chance() * SPREAD
                 else:
-                    if _is_unusable(leaf):
+                    if _is_unusable(leaf) or outdated.is_set():
                         pause_s = min(pause_s, MAX_RECOVERY_PAUSE_S)
                     wait_s = pause_s * (0.5 + self.chance() / 2)
                     pause_s = min(2 * pause_s, MAX_PAUSE_S)
-            await first_set(stop, timeout_s=wait_s)
+            await first_set(stop, *(() if outdated.is_set() else (outdated,)), timeout_s=wait_s)
 
     async def prepare_pause(self, pause_s: float) -> float:
         """For an agent that connects at intervals: renews now if the certificate would be due during a pause.
@@ -108,8 +143,9 @@ class Renewer:
         """Renews now, at the first address that answers. Returns whether it succeeded."""
         old, key = self.certificate.current(), new_tls_key()
         addresses, call = self.addresses, self._request_renewal
-        if _is_unusable(old.leaf):
-            addresses, call = self.enrollment, recover
+        is_refused = self.certificate.is_outdated.is_set() and self.certificate.is_in_doubt.is_set()
+        if _is_unusable(old.leaf) or (is_refused and self.enrollment):
+            addresses, call = self.enrollment, self._recover
             if not addresses:
                 self._log.error(
                     "certificate_invalid",
@@ -124,11 +160,14 @@ class Renewer:
                 self.refused()
             return False
         try:
-            self.certificate.replace(key, issued.certificates)
+            self.certificate.replace(Credentials(key, issued.certificates, issued.roots))
         except TrustError as error:
             self._log.error("renewal_failed", cause=error)
             return False
         return True
+
+    async def _recover(self, addresses: Sequence[str], old: Credentials, key: TlsKey) -> Issued:
+        return await recover(addresses, old, key, self.sign_as_agent)
 
     async def _request_renewal(
         self, addresses: Sequence[str], old: Credentials, key: TlsKey

@@ -32,6 +32,7 @@ from souverix.node.relay.store import VERSIONS, RelayStore
 from souverix.node.relay.who_am_i import who_am_i_handler
 from souverix.node.settings import Settings
 from souverix.node.storage.addresses import AddressBook
+from souverix.node.storage.identity import Identity
 from souverix.node.storage.statedir import StateDir, open_database, open_when_writable
 from souverix.node.telemetry import (
     CARRIED,
@@ -146,7 +147,10 @@ async def _run_parts(
             tasks.create_task(agent.run(stop))
             if certificate is not None:
                 to_server, enrollment = certificate.to_controller, book.enrollment
-                renewer = Renewer(certificate, to_server, controllers, enrollment, CHANCE)
+                sign = Identity(state.database, node).sign
+                renewer = Renewer(
+                    certificate, to_server, controllers, enrollment, CHANCE, sign_as_agent=sign
+                )
                 tasks.create_task(renewer.run(stop))
     finally:
         writing.cancel()

@@ -112,6 +112,8 @@ class Upstream:
                 self._log.info("upstream_lost", controller=self.plan.address, cause=cause)
             elif not stop.is_set():
                 self._log.info("upstream_dial_failed", controller=self.plan.address, cause=cause)
+                if self.certificate is not None and retry_after_s is None:
+                    self.certificate.is_in_doubt.set()
             now_s = self._now_s()
             steady = now_s - start_s >= STEADY_LINK_S
             self.plan.ended(self.plan.address, now_s, steady=steady, retry_after_s=retry_after_s)

@@ -12,7 +12,7 @@ from souverix.cli import completion, options, verbs
 from souverix.cli.editing import add_edit, add_label
 from souverix.cli.output.table import Minor, Wide
 from souverix.cli.output.times import format_time
-from souverix.cli.renewal import renew
+from souverix.cli.renewal import follow_rotations, renew
 from souverix.cli.requests import fill, send
 from souverix.cli.resources import Resource
 from souverix.cli.results import Columns, labels, present, scoped_id, show_table
@@ -163,11 +163,14 @@ def renew_certificate(session: Session) -> None:
     """Renew your certificate now, for example before you are away for some days.
 
     Every command does this by itself once a third of the certificate's lifetime is over. Before that, the controller
-    refuses.
+    refuses. If an authority or the root is being replaced, this takes the new one instead.
 
     \b
     souverixctl auth renew
     """
+    if follow_rotations(session.context, session.output.note):
+        session.output.line("your certificate has followed a rotation")
+        return
     own = renew(session.context)
     until = f"{own.leaf.not_valid_after_utc:%Y-%m-%d %H:%M} UTC"
     session.output.line(f"the certificate of {own.identity.principal} is valid until {until}")

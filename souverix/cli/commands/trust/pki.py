@@ -29,6 +29,7 @@ from souverix.cli.commands.trust.authority_files import (
 from souverix.cli.commands.trust.certificates import revoke
 from souverix.cli.commands.trust.enrollment import add_decisions
 from souverix.cli.commands.trust.root import group as root_group
+from souverix.cli.commands.trust.rotation import group as rotation_group
 from souverix.cli.errors import NotIntact
 from souverix.cli.options import FILE
 from souverix.cli.output.output import Output, styled
@@ -95,6 +96,7 @@ group = Verbs(
     commands=[
         revoke,
         root_group,
+        rotation_group,
         DeferredCommand(
             "admit",
             "souverix.cli.commands.trust.joining:admit",

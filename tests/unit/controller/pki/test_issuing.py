@@ -116,7 +116,7 @@ def test_a_replaced_authority_issues_for_machines_once_the_controllers_own_is_of
     region.keep(authority_below(region.tree.authorities["global"], REGION, region.now))
     assert region.issuer.has_replaced(old)
     assert region.issuer.has_replaced(region.held.current.leaf)
-    with pytest.raises(AuthorityNotHeld, match="is not stated"):
+    with pytest.raises(AuthorityNotHeld, match="the log does not accept"):
         region.issuer.issue(new_tls_key().public_key(), Kind.NODE, "n2")
     key = new_tls_key()
     own = region.issuer.issue_own(key.public_key())

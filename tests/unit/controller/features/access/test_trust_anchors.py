@@ -1,8 +1,7 @@
-"""Authorities stated as files say: read again while the controller runs, and never from what cannot be used."""
+"""A file begins the fact of a domain's authority. From then on, the log counts."""
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -12,12 +11,18 @@ from controller.app import running
 from controller.auth.client_identity import published_authorities
 from controller.config.file import load_config
 from controller.config.sections import ConfigError
-from controller.features.access.trust_anchors import TrustAnchors
-from controller.pki.authority_files import MAX_AUTHORITIES
+from controller.features.access.trust_anchors import publish_missing
+from controller.fleet.trust import MAX_AUTHORITIES
+from controller.pki.authority_files import (
+    AuthorityFile,
+    differs_from_log,
+    position_of,
+    read_authorities,
+)
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import utc_now
 from souverix.trust.authority import Authority
-from souverix.trust.certificates import parse_pem, to_pem
+from souverix.trust.certificates import to_pem
 from souverix.trust.files import read_authority, write_file
 from tests.certificates import authority_below
 from tools.lab.federation import LocalFederation
@@ -67,9 +72,7 @@ def serials(*authorities: Authority) -> list[str]:
 
 
 @pytest.fixture
-async def top(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Top]:
-    monkeypatch.setattr("controller.features.access.trust_anchors.POLL_INTERVAL_S", 0.05)
-    monkeypatch.setattr("controller.scheduling.work_queue.MAX_RETRY_S", 0.05)
+async def top(tmp_path: Path) -> AsyncIterator[Top]:
     federation = LocalFederation(tmp_path, PLANS, secured=True)
     federation.lay_out()
     async with running(load_config(federation.config_path(ROOT))) as replica:
@@ -78,30 +81,23 @@ async def top(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[
         yield found
 
 
-async def test_a_successor_is_stated_beside_the_authority_and_then_alone(top: Top) -> None:
-    old, new = top.authority(ZONE), top.successor(ZONE)
-    assert top.known(ZONE) == serials(old)
-    top.keep(ZONE, new, old)
-    await until(lambda: top.known(ZONE) == serials(new, old), "both stated")
-    top.keep(ZONE, new)
-    await until(lambda: top.known(ZONE) == serials(new), "the successor alone")
-
-
-async def test_root_and_authorities_may_all_have_successors_at_once(top: Top) -> None:
-    """A zone's new authority rests on the new one of the root's domain, and that on a new root."""
-    old = {domain: top.authority(domain) for domain in (ROOT, ZONE)}
-    top.certificates.found_successors()
-    await until(lambda: len(top.known(ROOT)) == len(top.known(ZONE)) == 2, "successors stated")
-    top.certificates.succeed()
-    for domain, before in old.items():
-        assert top.known(domain) == serials(top.authority(domain), before)
-
-
-async def test_what_cannot_be_used_leaves_what_was_stated(
-    top: Top, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_an_edited_file_changes_nothing_and_is_reported(top: Top) -> None:
     before, count = top.known(ZONE), top.statements()
-    path = top.certificates.authority_file(ZONE)
+    file, state = AuthorityFile(ZONE, top.certificates.authority_file(ZONE)), top.replica.state
+    assert before == serials(top.authority(ZONE))
+    assert not differs_from_log(file, state)
+    top.keep(ZONE, top.successor(ZONE), top.authority(ZONE))
+    await publish_missing(top.replica, top.replica.journal())
+    assert differs_from_log(file, state)
+    file.path.unlink()
+    await publish_missing(top.replica, top.replica.journal())
+    assert (top.known(ZONE), top.statements()) == (before, count)
+
+
+async def test_a_file_that_cannot_begin_the_fact_is_an_error_that_names_it(top: Top) -> None:
+    file = AuthorityFile(ZONE, top.certificates.authority_file(ZONE))
+    assert top.replica.credentials is not None
+    place = position_of(ZONE, ROOT, top.replica.credentials, top.replica.state)
     elsewhere = authority_below(top.authority(SIBLING), ZONE, top.now)
     many = [top.successor(ZONE) for _ in range(MAX_AUTHORITIES + 1)]
     for said, pem in (
@@ -110,31 +106,6 @@ async def test_what_cannot_be_used_leaves_what_was_stated(
         ("1 to 4 are expected", to_pem(each.certificate for each in many)),
         ("global > edge-zone-a2 > edge-zone-a1", to_pem(elsewhere.intermediates)),
     ):
-        caplog.clear()
-        write_file(path, pem, private=False)
-        await until(
-            lambda said=said: any(  # type: ignore[misc]
-                said in str(getattr(record, "error", "")) for record in caplog.records
-            ),
-            said,
-        )
-    path.unlink()
-    await until(lambda: "cannot be read" in str(caplog.records[-1].__dict__), "the file missed")
-    assert (top.known(ZONE), top.statements()) == (before, count)
-    top.keep(ZONE, top.successor(ZONE), top.authority(ZONE))
-    await until(lambda: len(top.known(ZONE)) == 2, "a file that can be used again")
-
-
-async def test_at_the_start_a_file_that_cannot_be_used_is_an_error_that_names_it(top: Top) -> None:
-    path = top.certificates.authority_file(ZONE)
-    path.write_text("nothing")
-    with pytest.raises(ConfigError, match=path.name):
-        await TrustAnchors(top.replica).publish_all(top.replica.journal())
-
-
-async def test_what_is_stated_already_is_not_stated_again(top: Top) -> None:
-    count = top.statements()
-    top.keep(ZONE, top.authority(ZONE))
-    await asyncio.wait_for(TrustAnchors(top.replica).publish_all(top.replica.journal()), 60)
-    assert top.statements() == count
-    assert len(parse_pem(top.certificates.authority_file(ZONE).read_bytes())) == 2
+        write_file(file.path, pem, private=False)
+        with pytest.raises(ConfigError, match=f"{file.path.name}.*{said}"):
+            read_authorities(file, place)

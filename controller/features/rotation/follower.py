@@ -1,0 +1,57 @@
+"""Keeps this replica's roots, and the authorities above its certificate, as the log has them."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+
+from controller.auth.client_identity import CertificateAuthenticator
+from controller.fleet.trust import chain_above, has_rotated, root_fact
+from controller.replica.replica import Replica
+from souverix.trust.durable_files import make_private_directory
+from souverix.trust.errors import TrustError
+from souverix.trust.files import Credentials
+from souverix.trust.succession import rechained, write_credentials
+
+_log = logging.getLogger(__name__)
+
+#: Seconds before the next attempt, if the key store could not be written.
+RETRY_S = 5.0
+
+
+class TrustFollower:
+    """Runs on master and standby. `controller.features.access.certificates` loads what it writes."""
+
+    def __init__(self, replica: Replica, authenticator: CertificateAuthenticator) -> None:
+        self._replica = replica
+        self._credentials = authenticator.credentials
+        self._changed = asyncio.Event()
+        authenticator.on_recheck.append(self._changed.set)
+
+    async def run(self) -> None:
+        """Follows the facts and the own certificate until cancelled."""
+        await self._replica.replayed()  # Before that, the facts are those of the past.
+        while True:
+            self._changed.clear()
+            try:
+                current = self._credentials.current
+                if (wanted := self._wanted(current)) != current:
+                    await asyncio.to_thread(self._write, current, wanted)
+            except (OSError, TrustError) as error:
+                _log.error("failed to store roots and authorities", extra={"error": str(error)})
+                await asyncio.sleep(RETRY_S)
+            else:
+                await self._changed.wait()
+
+    def _wanted(self, current: Credentials) -> Credentials:
+        state, domain = self._replica.state, self._replica.config.controller.domain
+        if not has_rotated(state, domain):
+            return current
+        root = root_fact(state, domain)
+        chain = chain_above(state, current.leaf, current.authorities)
+        return rechained(current, root.roots if root else current.roots, chain[:-1])
+
+    def _write(self, current: Credentials, wanted: Credentials) -> None:
+        store = self._replica.keys.store
+        make_private_directory(store.directory)
+        write_credentials(store.tls_files, current, wanted)

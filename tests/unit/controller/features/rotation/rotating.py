@@ -1,0 +1,138 @@
+"""Three controllers with mutual TLS in this process, which look at their files and keys without delay."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from controller.app import assemble
+from controller.config.file import load_config
+from controller.fleet.trust import trust_of
+from controller.nodelink.agent_keys import draft_pin, draft_trust_chain
+from controller.rpc.host import Host
+from federation.writes.proposal import Proposal
+from souverix.client import Refused
+from souverix.trust.certificates import to_der
+from souverix.trust.files import Credentials, TrustFiles
+from souverix.trust.identity import Kind
+from souverix.trust.keys import SigningKey
+from souverix.trust.succession import held_by
+from souverix.v1 import node_pb2, reconnect_pb2
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
+from tools.lab.rotation import Operator
+from tools.lab.waiting import until
+
+ROOT, REGION, ZONE = "global", "region-a", "edge-zone-a1"
+PLANS = [
+    DomainPlan(ROOT, kind="global", level="global", log="sqlite"),
+    DomainPlan(REGION, ROOT, kind="region", level="regional", log="sqlite"),
+    DomainPlan(ZONE, REGION, log="sqlite"),
+]
+_INTERVALS = (
+    "controller.features.access.certificates.POLL_INTERVAL_S",
+    "controller.features.rotation.people.WRITE_INTERVAL_S",
+    "controller.features.rotation.reconciler.SEARCH_INTERVAL_S",
+    "controller.pki.own_renewal.CHECK_INTERVAL_S",
+    "controller.scheduling.work_queue.RETRY_S",
+)
+
+
+class Tree:
+    """The controllers that run, by domain, and the operator of the root's domain."""
+
+    def __init__(self, federation: LocalFederation) -> None:
+        self.federation = federation
+        self.operator = Operator(federation, ROOT)
+        self.hosts: dict[str, Host] = {}
+        self._stacks: dict[str, contextlib.AsyncExitStack] = {}
+
+    async def start(self, domain: str) -> None:
+        stack = self._stacks[domain] = contextlib.AsyncExitStack()
+        config = load_config(self.federation.config_path(domain))
+        host = self.hosts[domain] = await stack.enter_async_context(assemble(config))
+        host.start()
+        await host.serving()
+        state = host.replica.state
+        below = [plan.domain for plan in PLANS if domain in (plan.domain, plan.parent)]
+        await until(lambda: all(trust_of(state, each) for each in below), "the authorities")
+        await until(lambda: host.replica.is_master, "the mastership")
+
+    async def stop(self, domain: str) -> None:
+        await self._stacks.pop(domain).aclose()
+        del self.hosts[domain]
+
+    def credentials(self, domain: str) -> Credentials:
+        """Those that a controller presents now."""
+        reloaded = self.hosts[domain].replica.credentials
+        assert reloaded is not None
+        return reloaded.current
+
+    async def stragglers(self, domain: str) -> dict[str, int]:
+        status = await asyncio.to_thread(self.operator.status, domain)
+        return {each.principal: each.state for each in status.stragglers.listed}
+
+    async def until_stragglers(self, domain: str, expected: Mapping[str, int]) -> None:
+        async def are_listed() -> bool:
+            return await self.stragglers(domain) == expected
+
+        await until(are_listed, f"the stragglers {expected}")
+
+    async def add_node(
+        self, domain: str, node: str, *, follows: bool = True
+    ) -> tuple[Credentials, SigningKey]:
+        """Records what a controller knows of a node that was connected once. Returns its certificate and its key."""
+        creation = node_pb2.CreateNodeRequest(domain=domain, node_id=node)
+        await asyncio.to_thread(self.operator.call, creation, domain)
+        directory = self.federation.certificates.leaf(domain, Kind.NODE, node)
+        own, key = TrustFiles.in_directory(directory).read(), SigningKey.generate()
+        host = self.hosts[domain]
+        assert host.authenticator is not None
+        owner = host.authenticator.of_presented(to_der(own.leaf))
+
+        def record(proposal: Proposal) -> None:
+            public_key, held = (
+                key.public_key().public_bytes_raw(),
+                held_by(own) if follows else None,
+            )
+            draft_pin(proposal, domain, node, public_key, reconnect_pb2.EncryptionKey(), owner)
+            draft_trust_chain(proposal, domain, node, owner, own.certificates, held)
+
+        await host.replica.journal().submit(record)
+        return own, key
+
+
+@contextlib.asynccontextmanager
+async def tree_in(directory: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Tree]:
+    """Runs all three. The root's file of its authority is also its list of trusted ones, as `setup` has made it."""
+    for interval in _INTERVALS:
+        monkeypatch.setattr(interval, 0.03)
+    domains = [plan.domain for plan in PLANS]
+    federation = LocalFederation(
+        directory, PLANS, secured=True, admins=["user:operator"], enrolling=domains
+    )
+    federation.lay_out()
+    certificates, config = federation.certificates, federation.config_path(ROOT)
+    files = (certificates.authority_file(ROOT), certificates.authority(ROOT) / "ca.pem")
+    config.write_text(config.read_text().replace(str(files[0]), str(files[1])))
+    tree = Tree(federation)
+    try:
+        for domain in domains:
+            await tree.start(domain)
+        await until(lambda: trust_of(tree.hosts[ROOT].replica.state, ZONE), "the zone at the root")
+        yield tree
+    finally:
+        for domain in reversed(list(tree.hosts)):
+            await tree.stop(domain)
+
+
+async def refusal(call: Callable[..., object], *arguments: Any, **fields: Any) -> Refused:
+    """Makes a blocking call that must be refused."""
+    with pytest.raises(Refused) as caught:
+        await asyncio.to_thread(call, *arguments, **fields)
+    return caught.value

@@ -1,0 +1,99 @@
+"""Whatever an operator does, in any order: a domain has an authority, and what is withdrawn never comes back."""
+
+from __future__ import annotations
+
+import contextlib
+from datetime import UTC, datetime
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from controller.features.rotation import phases
+from controller.features.rotation.phases import Phase, Step
+from controller.fleet.trust import MAX_AUTHORITIES, DomainTrust
+from federation.errors import WrongState
+from souverix.internal.v1.facts_pb2 import CertificateAuthority
+from souverix.trust.authority import Authority, new_root
+from souverix.trust.certificates import issuer_among, key_hash_of, to_der
+from souverix.trust.keys import new_tls_key
+from souverix.trust.succession import sign_succession, successors
+from souverix.v1.rotation_pb2 import NewRoot
+from tests.certificates import authority_below
+
+NOW = datetime.now(UTC)
+ACTIONS = [*Step, "authority", "stolen authority", "root", "stolen root", "sign"]
+
+
+def a_root() -> Authority:
+    return new_root(new_tls_key(), "fleet.example", "global", NOW)
+
+
+class RootDomain:
+    """The fact of the root's domain, and the keys of all its roots."""
+
+    def __init__(self) -> None:
+        self.roots = [a_root()]
+        first = to_der(authority_below(self.roots[0], "global", NOW).certificate)
+        self.trust = DomainTrust.of(CertificateAuthority(domain="global", certificates=[first]))
+
+    def do(self, action: Step | str) -> None:
+        trust, stolen_ms = self.trust, 1 if str(action).startswith("stolen") else None
+        present = trust.roots or (self.roots[0].certificate,)
+        signer = next(each for each in self.roots[::-1] if each.certificate in present)
+        if isinstance(action, Step):
+            fact = phases.advanced(trust, action, 2)
+        elif action == "sign":
+            fact = phases.signed(trust, authority_below(signer, "global", NOW).certificate)
+        elif action.endswith("authority"):
+            fact = phases.started(trust, "id", 2, stolen_ms)
+        else:
+            root, like = a_root(), trust.certificates[0]
+            new = NewRoot(
+                succession=sign_succession(signer, root.certificate),
+                authority=to_der(root.issue_successor(like.public_key(), like, NOW)),
+            )
+            fact = phases.started_for_root(trust, "id", 2, stolen_ms, present, new)
+            self.roots.append(root)
+        self.trust = DomainTrust.of(fact)
+
+
+@given(st.lists(st.sampled_from(ACTIONS), max_size=14))
+def test_no_order_of_steps_leaves_a_domain_without_an_authority(actions: list[Step | str]) -> None:
+    domain, has_lost_a_root = RootDomain(), False
+    for action in actions:
+        before = domain.trust
+        with contextlib.suppress(WrongState):
+            domain.do(action)
+            has_lost_a_root |= action == "stolen root"
+        trust = domain.trust
+        assert 0 < len(trust.certificates) <= MAX_AUTHORITIES
+        assert before.withdrawn.keys() <= trust.withdrawn.keys()
+        known = {*map(key_hash_of, (*trust.certificates, *trust.roots)), *trust.withdrawn}
+        assert set(map(key_hash_of, before.certificates)) <= known
+        if trust.roots:
+            assert issuer_among(trust.certificates[0], trust.roots)
+        if not trust.is_rotating:
+            assert not any(map(trust.is_withdrawn, (*trust.certificates, *trust.roots)))
+        if not has_lost_a_root:
+            first = [domain.roots[0].certificate]
+            assert set(trust.roots) <= successors(first, trust.fact.successions)
+
+
+def test_a_rollback_after_the_switch_withdraws_the_new_root_and_its_succession() -> None:
+    domain = RootDomain()
+    before = domain.trust.certificates
+    for action in ("root", Step.SWITCH, Step.ROLL_BACK, Step.FINISH):
+        domain.do(action)
+    old, new = (each.certificate for each in domain.roots)
+    trust = domain.trust
+    assert Phase(trust.rotation.phase) is Phase.ROLLED_BACK
+    assert (trust.certificates, trust.roots, list(trust.fact.successions)) == (before, (old,), [])
+    assert list(trust.withdrawn) == [key_hash_of(new)]
+
+
+def test_a_stolen_root_signs_no_succession() -> None:
+    domain = RootDomain()
+    for action in ("root", Step.SWITCH, Step.FINISH, "stolen root"):
+        domain.do(action)
+    assert not domain.trust.fact.successions
+    assert domain.trust.is_withdrawn(domain.roots[1].certificate)

@@ -1,0 +1,253 @@
+"""Authorities and the root are replaced in three running controllers, whose settings name files that never change."""
+
+from __future__ import annotations
+
+from asyncio import to_thread
+from collections.abc import AsyncIterator
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+
+from controller.features.rotation.reconciler import SPARE
+from controller.fleet.trust import trust_of
+from souverix.client import Refused
+from souverix.join.errors import JoinRefused
+from souverix.join.listener import Pinned
+from souverix.node.link.joining import enroll, recover
+from souverix.trust.certificates import fingerprint, key_hash_of
+from souverix.trust.files import Credentials, add_roots, write_identity
+from souverix.trust.identity import Kind
+from souverix.trust.keys import SigningKey, new_tls_key, to_pem
+from souverix.v1 import access_pb2, enrollment_pb2, options_pb2, rotation_pb2
+from souverix.v1.rotation_pb2 import ROTATION_STEP_ROLL_BACK as ROLL_BACK
+from souverix.v1.rotation_pb2 import STRAGGLER_STATE_MANUAL as MANUAL
+from souverix.v1.rotation_pb2 import STRAGGLER_STATE_OFFLINE as OFFLINE
+from souverix.v1.rotation_pb2 import STRAGGLER_STATE_UNKNOWN as UNKNOWN
+from souverix.v1.rotation_pb2 import AdvanceRotationRequest, StartRotationRequest
+from tests.unit.controller.features.rotation.rotating import (
+    REGION,
+    ROOT,
+    ZONE,
+    Tree,
+    refusal,
+    tree_in,
+)
+from tools.lab.rotation import FINISH, SWITCH, Operator
+from tools.lab.waiting import until
+
+pytestmark = pytest.mark.usefixtures("outside")
+
+WHO_AM_I = access_pb2.WhoAmIRequest()
+WITHDRAWN = "CERTIFICATE_AUTHORITY_WITHDRAWN"
+
+
+@pytest.fixture
+async def tree(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Tree]:
+    async with tree_in(tmp_path, monkeypatch) as running:
+        yield running
+
+
+def keys_above(credentials: Credentials) -> list[bytes]:
+    return [key_hash_of(each) for each in credentials.authorities]
+
+
+async def until_refused(person: Operator, at: str) -> None:
+    def is_refused() -> bool:
+        try:
+            person.call(WHO_AM_I, at)
+        except Refused as error:
+            return error.reason == WITHDRAWN
+        return False
+
+    await until(lambda: to_thread(is_refused), f"the old certificate refused at {at}")
+
+
+async def recovered(tree: Tree, own: Credentials, agent_key: SigningKey | None) -> Credentials:
+    key, addresses = new_tls_key(), [tree.federation.enrollment_address(own.identity.domain)]
+    issued = await recover(addresses, own, key, agent_key.sign if agent_key else None)
+    return Credentials(key, issued.certificates, issued.roots)
+
+
+async def test_a_parent_and_its_child_rotate_at_once_and_the_old_authority_counts_nowhere(
+    tree: Tree,
+) -> None:
+    operator, before = tree.operator, keys_above(tree.credentials(ZONE))
+    thief = Operator(tree.federation, ROOT, "never-seen")
+    for domain in (REGION, ROOT):
+        await to_thread(operator.start, domain)
+    for domain in (ROOT, REGION):
+        await to_thread(operator.advance, domain, SWITCH)
+    for domain in (REGION, ROOT):
+        await to_thread(operator.advance, domain, FINISH)
+    zone, region, top, root = keys_above(tree.credentials(ZONE))
+    assert (zone, root) == (before[0], before[3])
+    assert not {region, top} & set(before)
+    for domain in (ROOT, REGION, ZONE):
+        await until_refused(thief, domain)
+        await to_thread(operator.call, WHO_AM_I, domain)
+    await tree.until_stragglers(ROOT, {})
+    entries = tree.hosts[REGION].replica.keys.store.shared.entries
+    assert len([name for name in entries if name.startswith(SPARE)]) == 1
+
+
+async def test_a_restart_in_each_phase_loses_nothing(tree: Tree) -> None:
+    async def restart() -> None:
+        for domain in (ZONE, REGION):
+            await tree.stop(domain)
+        for domain in (REGION, ZONE):
+            await tree.start(domain)
+
+    local, before = Operator(tree.federation, REGION), keys_above(tree.credentials(ZONE))
+    await to_thread(local.start, ZONE)
+    await restart()
+    await to_thread(local.advance, ZONE, SWITCH)
+    await restart()
+    await to_thread(local.advance, ZONE, FINISH)
+    await restart()
+    await until(lambda: tree.hosts[ZONE].links.parent, "the link by the new authority")
+    assert keys_above(tree.credentials(ZONE))[0] != before[0]
+
+
+async def test_a_cut_off_zone_is_unknown_and_an_earlier_agent_is_named(tree: Tree) -> None:
+    operator = tree.operator
+    away, agent_key = await tree.add_node(REGION, "away")
+    await tree.add_node(REGION, "earlier", follows=False)
+    token = enrollment_pb2.CreateJoinTokenRequest(domain=REGION)
+    token.spec.kind = enrollment_pb2.ENROLLMENT_KIND_NODE
+    early = await to_thread(operator.call, token, REGION)
+    await tree.stop(ZONE)
+    await to_thread(operator.start_root)
+    await to_thread(operator.follow)
+    nodes = {"node:away": OFFLINE, "node:earlier": MANUAL}
+    await tree.until_stragglers(ROOT, {f"controller:{ZONE}-control": UNKNOWN, **nodes})
+    switch = AdvanceRotationRequest(domain=ROOT, step=SWITCH, skip_offline=True)
+    assert (await refusal(operator.call, switch)).reason == "ROTATION_NOT_READY"
+
+    await tree.start(ZONE)
+    await tree.until_stragglers(ROOT, nodes)
+    await to_thread(operator.advance, ROOT, SWITCH, force=True)
+    await until(
+        lambda: operator.root.certificate in tree.credentials(ROOT).authorities, "the switch"
+    )
+    await to_thread(operator.follow)
+    await tree.until_stragglers(ROOT, nodes)
+    await to_thread(operator.advance, ROOT, FINISH, force=True)
+    only = (operator.root.certificate,)
+    for domain in (ROOT, REGION, ZONE):
+        await until(lambda d=domain: tree.credentials(d).roots == only, "the old root gone")  # type: ignore[misc]
+    audits = [item.write.body() for item in tree.hosts[ROOT].replica.state.audits]
+    assert any("node:earlier" in each.details["left_behind"] for each in audits)
+
+    assert (await recovered(tree, away, agent_key)).roots == only
+    addresses, pinned = [tree.federation.enrollment_address(REGION)], early.root_fingerprint
+    secret = ".".join(early.secret.split(".")[:3])
+    issued = await enroll(addresses, Pinned(fingerprint=pinned), secret, "new", new_tls_key())
+    assert getattr(issued, "roots", None) == only
+
+
+async def test_a_node_that_missed_two_rotations_returns_by_its_pinned_key_only(tree: Tree) -> None:
+    own, agent_key = await tree.add_node(ZONE, "away")
+    for _ in range(2):
+        await to_thread(tree.operator.start, ZONE)
+        await to_thread(tree.operator.advance, ZONE, SWITCH)
+        await to_thread(tree.operator.advance, ZONE, FINISH, skip_offline=True)
+    for key in (None, SigningKey.generate()):
+        with pytest.raises(JoinRefused, match="RECOVERY_NEEDS_PINNED_KEY"):
+            await recovered(tree, own, key)
+    returned = await recovered(tree, own, agent_key)
+    assert returned.authorities == tree.credentials(ZONE).authorities
+
+
+async def test_a_rollback_waits_for_those_who_have_switched(tree: Tree) -> None:
+    operator, bob = tree.operator, Operator(tree.federation, ZONE)
+    before = keys_above(tree.credentials(ZONE))
+    await to_thread(bob.follow)
+    await to_thread(operator.start, ZONE)
+    await to_thread(operator.advance, ZONE, SWITCH)
+    await tree.until_stragglers(ZONE, {"user:operator": MANUAL})
+    await to_thread(bob.follow)
+    await tree.until_stragglers(ZONE, {})
+    await to_thread(operator.call, AdvanceRotationRequest(domain=ZONE, step=ROLL_BACK))
+    await tree.until_stragglers(ZONE, {"user:operator": MANUAL})
+    await to_thread(operator.advance, ZONE, FINISH, bob.follow)
+    assert keys_above(tree.credentials(ZONE)) == before
+    await to_thread(bob.call, WHO_AM_I)
+    assert len((await to_thread(operator.status, ZONE)).withdrawn) == 1
+
+
+async def test_rights_in_one_zone_show_its_rotation_and_change_none(tree: Tree) -> None:
+    binding = access_pb2.CreateRoleBindingRequest(domain=ZONE, binding_id="bob", durable_at=ROOT)
+    binding.spec.role = options_pb2.ROLE_DOMAIN_ADMIN
+    binding.spec.members.append("user:bob")
+    await to_thread(tree.operator.call, binding, ZONE)
+    bob = Operator(tree.federation, ZONE, "bob")
+    assert (await to_thread(bob.status, ZONE)).certificates
+    for at in (ZONE, ROOT):
+        for request in (
+            StartRotationRequest(domain=ZONE),
+            AdvanceRotationRequest(domain=ZONE, step=ROLL_BACK),
+            rotation_pb2.GetRotationRequest(domain=REGION),
+        ):
+            assert (await refusal(bob.call, request, at)).reason == "ACCESS_DENIED"
+
+
+async def test_after_a_theft_the_old_authority_proves_nothing(tree: Tree) -> None:
+    operator, since = tree.operator, StartRotationRequest().stolen_time
+    honest, honest_key = await tree.add_node(ZONE, "honest")
+    since.GetCurrentTime()
+    planted, planted_key = await tree.add_node(ZONE, "planted")
+    thief = Operator(tree.federation, ZONE)
+    token = enrollment_pb2.CreateJoinTokenRequest(domain=ZONE)
+    token.spec.kind = enrollment_pb2.ENROLLMENT_KIND_NODE
+    made = await to_thread(thief.call, token)
+
+    await to_thread(operator.start, ZONE, stolen_time=since)
+    for domain in (ZONE, REGION):
+        await until_refused(thief, domain)
+    back = AdvanceRotationRequest(domain=ZONE, step=ROLL_BACK)
+    assert "no way back" in (await refusal(operator.call, back)).message
+    await to_thread(operator.advance, ZONE, SWITCH)
+    await tree.until_stragglers(
+        ZONE, {"node:honest": OFFLINE, "node:planted": MANUAL, "user:operator": MANUAL}
+    )
+    await to_thread(thief.follow)
+    await until_refused(thief, ZONE)
+    await to_thread(operator.advance, ZONE, FINISH)
+
+    with pytest.raises(JoinRefused, match="pinned after the authority was stolen"):
+        await recovered(tree, planted, planted_key)
+    key, stolen = new_tls_key(), tree.federation.certificates.issuer(ZONE)
+    relay = stolen.issue(key.public_key(), Kind.RELAY, "honest", datetime.now(UTC))
+    with pytest.raises(JoinRefused, match="not pinned for relay:honest"):
+        await recovered(
+            tree, Credentials(key, (relay, *stolen.intermediates), honest.roots), honest_key
+        )
+    addresses, pinned = [tree.federation.enrollment_address(ZONE)], Pinned(roots=honest.roots)
+    with pytest.raises(JoinRefused, match="JOIN_TOKEN_REVOKED"):
+        await enroll(addresses, pinned, ".".join(made.secret.split(".")[:3]), "n9", new_tls_key())
+    await recovered(tree, honest, honest_key)
+
+
+async def test_a_stolen_root_is_replaced_without_a_succession(tree: Tree) -> None:
+    operator, since = tree.operator, StartRotationRequest().stolen_time
+    own, agent_key = await tree.add_node(ZONE, "n1")
+    thief, key = Operator(tree.federation, ROOT, "mallory"), new_tls_key()
+    forged = operator.root.issue(key.public_key(), Kind.USER, "operator", datetime.now(UTC))
+    write_identity(thief.directory, to_pem(key), [forged])
+    since.GetCurrentTime()
+    start = StartRotationRequest(domain=ROOT, stolen_time=since)
+    assert (await refusal(operator.call, start)).reason == "ROTATION_LOCKS_CALLER_OUT"
+
+    await to_thread(operator.start_root, stolen_time=since)
+    await until_refused(thief, ZONE)
+    add_roots(operator.directory, [operator.root.certificate])
+    await to_thread(operator.advance, ROOT, SWITCH)
+    await to_thread(operator.advance, ROOT, FINISH)
+    with pytest.raises(JoinRefused, match="is not trusted"):
+        await recovered(tree, own, agent_key)
+    trust = trust_of(tree.hosts[ROOT].replica.state, ROOT)
+    assert trust is not None
+    addresses, pin = [tree.federation.enrollment_address(ZONE)], fingerprint(trust.roots[0])
+    issued = await recover(addresses, own, new_tls_key(), agent_key.sign, pin)
+    assert issued.roots == (operator.root.certificate,)

@@ -1,0 +1,117 @@
+"""A holder comes to a new root only by signatures from one that it trusts, and its files stay usable on the way."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+
+from souverix.trust import succession
+from souverix.trust.authority import Authority, new_root
+from souverix.trust.certificates import to_der
+from souverix.trust.files import Credentials, TrustFiles, write_file, write_identity, write_roots
+from souverix.trust.identity import Kind
+from souverix.trust.keys import new_tls_key
+from souverix.trust.succession import (
+    adopted,
+    follow,
+    held_by,
+    holds,
+    must_renew,
+    sign_succession,
+    write_credentials,
+)
+from souverix.v1.trust_pb2 import TrustBundle
+from tests.certificates import authority_below
+
+NOW = datetime.now(UTC)
+FIRST, SECOND, THIRD, STRANGER = (
+    new_root(new_tls_key(), "fleet.example", "global", NOW) for _ in range(4)
+)
+LINE = [sign_succession(FIRST, SECOND.certificate), sign_succession(SECOND, THIRD.certificate)]
+TOP = authority_below(FIRST, "global", NOW)
+ZONE = authority_below(TOP, "zone", NOW)
+
+
+def roots(*authorities: Authority) -> list[bytes]:
+    return [to_der(each.certificate) for each in authorities]
+
+
+def node() -> Credentials:
+    key = new_tls_key()
+    leaf = ZONE.issue(key.public_key(), Kind.NODE, "n1", NOW)
+    return Credentials(key, (leaf, *ZONE.intermediates), (FIRST.certificate,))
+
+
+def under(root: Authority) -> list[bytes]:
+    """The zone's chain after a root has signed the key of the top authority."""
+    top = root.issue_successor(TOP.key.public_key(), TOP.certificate, NOW)
+    return [to_der(ZONE.certificate), to_der(top)]
+
+
+def test_a_holder_that_missed_two_roots_comes_to_the_third() -> None:
+    bundle = TrustBundle(roots=roots(THIRD), successions=LINE)
+    assert follow([FIRST.certificate], bundle) == (THIRD.certificate,)
+
+
+def test_a_root_without_the_signature_of_a_trusted_one_is_not_taken() -> None:
+    forged = sign_succession(STRANGER, SECOND.certificate)
+    forged.previous = to_der(FIRST.certificate)
+    swapped = sign_succession(FIRST, STRANGER.certificate)
+    swapped.next = to_der(SECOND.certificate)
+    for successions in ([], [forged], [swapped], LINE[1:]):
+        bundle = TrustBundle(roots=roots(SECOND, THIRD), successions=successions)
+        assert follow([FIRST.certificate], bundle) == (FIRST.certificate,)
+
+
+def test_a_succession_does_not_lead_back() -> None:
+    bundle = TrustBundle(roots=roots(FIRST), successions=LINE)
+    assert follow([SECOND.certificate], bundle) == (SECOND.certificate,)
+
+
+def test_a_new_root_changes_the_chain_and_not_the_certificate() -> None:
+    before = node()
+    bundle = TrustBundle(roots=roots(THIRD), successions=LINE, authorities=under(THIRD))
+    after = adopted(before, bundle)
+    assert after.verified(NOW).certificates[-1] == THIRD.certificate
+    assert (after.leaf, after.roots) == (before.leaf, (THIRD.certificate,))
+    assert not must_renew(after, bundle)
+    assert holds(held_by(after), bundle)
+    assert not holds(held_by(before), bundle)
+
+
+def test_a_chain_to_a_root_that_cannot_be_followed_changes_nothing() -> None:
+    before = node()
+    assert (
+        adopted(before, TrustBundle(roots=roots(STRANGER), authorities=under(STRANGER))) == before
+    )
+
+
+def test_a_holder_of_a_replaced_authority_keeps_its_root_until_it_has_renewed() -> None:
+    zone = authority_below(authority_below(SECOND, "global", NOW), "zone", NOW)
+    bundle = TrustBundle(
+        roots=roots(SECOND), successions=LINE, authorities=map(to_der, zone.intermediates)
+    )
+    after = adopted(node(), bundle)
+    assert after.roots == (SECOND.certificate, FIRST.certificate)
+    assert must_renew(after, bundle)
+
+
+def test_the_files_can_be_read_after_each_write(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    before, files = node(), TrustFiles.in_directory(tmp_path)
+    write_roots(tmp_path, before.roots)
+    write_identity(tmp_path, before.key_pem, before.certificates)
+    read = []
+
+    def write_and_read(path: Path, data: bytes, *, private: bool) -> None:
+        write_file(path, data, private=private)
+        read.append(files.read())
+
+    monkeypatch.setattr(succession, "write_file", write_and_read)
+    bundle = TrustBundle(roots=roots(THIRD), successions=LINE, authorities=under(THIRD))
+    write_credentials(files, before, adopted(before, bundle))
+    assert len(read) == 3
+    assert read[-1] == adopted(before, bundle)

@@ -1,0 +1,102 @@
+"""An operator who replaces authorities and the root in a local federation, by the calls that `souverixctl` makes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import UTC, datetime
+from typing import Any, TypeVar
+
+from souverix.cli.renewal import follow_rotations
+from souverix.client import Client, Context, Refused
+from souverix.client.client import Unary
+from souverix.trust.authority import new_root, requested_key
+from souverix.trust.certificates import parse_der, to_der
+from souverix.trust.identity import Kind
+from souverix.trust.keys import new_tls_key
+from souverix.trust.succession import sign_succession
+from souverix.v1 import rotation_pb2
+from tools.lab.certificates import TRUST_DOMAIN
+from tools.lab.federation import LocalFederation
+from tools.lab.waiting import DEADLINE_S, wait_until
+
+Reply = TypeVar("Reply")
+
+SWITCH, FINISH = rotation_pb2.ROTATION_STEP_SWITCH, rotation_pb2.ROTATION_STEP_FINISH
+
+
+class Operator:
+    """A user of one domain, with the certificate of the moment. All methods block, and raise `Refused`."""
+
+    def __init__(self, federation: LocalFederation, domain: str, name: str = "operator") -> None:
+        self.domain = domain
+        self.directory = federation.certificates.leaf(domain, Kind.USER, name)
+        self._federation = federation
+        #: The root that signs. It is replaced when its successor is made.
+        self.root = federation.certificates.root
+
+    def call(self, request: Unary[Reply], at: str = "") -> Reply:
+        """Calls the controller of a domain, by default the own one."""
+        with Client(self._context(at or self.domain)) as client:
+            return client.call(request)
+
+    def follow(self) -> None:
+        """Takes new roots and authorities, and renews the certificate if needed."""
+        follow_rotations(self._context(self.domain), lambda note: None)
+
+    def status(self, domain: str) -> rotation_pb2.Rotation:
+        """Returns the status of a domain's rotation."""
+        return self.call(rotation_pb2.GetRotationRequest(domain=domain)).rotation
+
+    def start(self, domain: str, **fields: Any) -> None:
+        """Begins the rotation of an authority. For the root's domain, also signs the new one."""
+        self.call(rotation_pb2.StartRotationRequest(domain=domain, **fields))
+        if not self._federation.plan(domain).parent:
+            self.sign(domain)
+
+    def sign(self, domain: str) -> None:
+        """Signs the new authority of the root's domain."""
+        request = wait_until(lambda: self.status(domain).request, "the controller's request")
+        like = parse_der(self.status(domain).certificates[0])
+        signed = self.root.issue_successor(requested_key(request), like, datetime.now(UTC))
+        self.call(rotation_pb2.SignRotationRequest(domain=domain, certificate=to_der(signed)))
+
+    def start_root(self, **fields: Any) -> None:
+        """Makes a new root, and begins the rotation to it."""
+        domain, now = self.root.identity.domain, datetime.now(UTC)
+        successor = new_root(new_tls_key(), TRUST_DOMAIN, domain, now)
+        like = parse_der(self.status(domain).certificates[0])
+        new = rotation_pb2.NewRoot(
+            succession=sign_succession(self.root, successor.certificate),
+            authority=to_der(successor.issue_successor(like.public_key(), like, now)),
+        )
+        self.call(rotation_pb2.StartRotationRequest(domain=domain, new_root=new, **fields))
+        self.root = successor
+
+    def advance(
+        self,
+        domain: str,
+        step: rotation_pb2.RotationStep,
+        meanwhile: Callable[[], None] | None = None,
+        **fields: Any,
+    ) -> None:
+        """Makes a step as soon as it locks nobody out. Before each attempt, calls `meanwhile`, or else `follow`."""
+
+        def attempt() -> bool:
+            (meanwhile or self.follow)()
+            try:
+                self.call(rotation_pb2.AdvanceRotationRequest(domain=domain, step=step, **fields))
+            except Refused as error:
+                if error.reason != "ROTATION_NOT_READY":
+                    raise
+                return False
+            return True
+
+        wait_until(attempt, f"the next phase of the rotation of {domain}")
+
+    def _context(self, domain: str) -> Context:
+        return Context(
+            server=self._federation.server(domain),
+            tls=str(self.directory),
+            server_name=self._federation.certificates.server_name(domain),
+            retry_for_s=DEADLINE_S,
+        )
