@@ -253,6 +253,12 @@ for deferred in (
         "Write settings, status, the result of `doctor`, logs and versions to one file, without secrets.",
     ),
     DeferredCommand(
+        "move-log",
+        "controller.features.replicas.command_line:move_log_command",
+        "Move the log from SQLite, or from the controller's own single etcd, to an etcd that"
+        " replicas can share.",
+    ),
+    DeferredCommand(
         "restore",
         "controller.features.backup.command_line:restore_command",
         "Restore a backup that `souverixctl backup create` or the schedule made.",

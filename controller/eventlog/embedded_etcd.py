@@ -1,7 +1,7 @@
 """Runs a local etcd process for a controller without configured etcd endpoints.
 
 This module starts, checks, restarts and stops etcd. etcd listens only on loopback and only with TLS, and it dies with
-the controller.
+the controller. As a member of the replicas' cluster (`membership.py`), it also listens for the other members.
 
 etcd must write snapshots often: it keeps all requests since the last one in memory, and ours may have 1 MiB each. Old
 revisions, most of them of the log's head, are compacted by their number.
@@ -29,6 +29,7 @@ from controller.eventlog.etcd.access import Access, TlsFiles
 from controller.eventlog.etcd.client import Etcd
 from controller.eventlog.etcd.connection import RetryBackoff
 from controller.eventlog.etcd.errors import EtcdError
+from controller.eventlog.membership import ClusterMember
 from controller.scheduling.steady_clock import utc_now
 from souverix.trust.authority import MAX_LEAF_LIFETIME, ServerNames, new_root
 from souverix.trust.certificates import to_pem
@@ -40,6 +41,8 @@ from souverix.trust.keys import to_pem as key_to_pem
 
 START_TIMEOUT_S = 30.0
 """Time limit for etcd to become healthy. After a crash, it needs seconds to replay a large log."""
+MEMBER_START_TIMEOUT_S = 200.0
+"""The same for a member of a cluster, which waits for the majority, and may have to receive the whole store."""
 START_ATTEMPTS = 3
 """Number of attempts to start, each with other ports."""
 HEALTH_PAUSE_S = 0.05
@@ -55,7 +58,7 @@ SNAPSHOT_COUNT = 2_000
 """Requests between two snapshots. etcd keeps these and 5,000 more in memory."""
 RETAINED_FILES = 2
 """Number of old write-ahead log files (64 MB each) and snapshots that etcd keeps beside those in use. A restart after a
-crash reads only those in use. More would serve members that lag behind, and there are none.
+crash reads only those in use. Members that lag behind get a snapshot.
 """
 RETAINED_REVISIONS = 10_000
 """Number of revisions that a watch may lag behind before it must read pages instead."""
@@ -67,6 +70,11 @@ OUTPUT_TAIL_LINES = 5
 """Number of lines of etcd's output that an error quotes."""
 _TRUST_DOMAIN = "embedded.internal"
 """This name is used only in the certificates of the embedded etcd."""
+_MEMBER_ENVIRONMENT = {
+    "NO_PROXY": "*",
+    # A member may connect from another address than the one at which it is reached.
+    "ETCD_EXPERIMENTAL_PEER_SKIP_CLIENT_SAN_VERIFICATION": "true",
+}
 
 _log = logging.getLogger(__name__)
 
@@ -85,8 +93,9 @@ def find_etcd(binary: str) -> str:
 class EmbeddedEtcd:
     """A supervised local etcd with its data in `directory`."""
 
-    def __init__(self, binary: str, directory: Path) -> None:
+    def __init__(self, binary: str, directory: Path, member: ClusterMember | None = None) -> None:
         self._binary = binary
+        self._member = member
         self._directory = directory
         self._output_path = directory / "etcd.log"
         self._tls: TlsFiles | None = None
@@ -123,8 +132,11 @@ class EmbeddedEtcd:
             raise LogUnavailable(f"embedded etcd cannot run in {self._directory}; {refusal}")
         self._directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         try:
-            self._tls = make_certificates(self._directory / "tls")
-        except FilesUnusable as error:
+            tls, member = self._directory / "tls", self._member
+            self._tls = (
+                member.membership.issue(member.address, tls) if member else make_certificates(tls)
+            )
+        except (FilesUnusable, OSError) as error:
             raise LogRefused(f"failed to create certificates for embedded etcd: {error}") from error
         for attempt in range(1, START_ATTEMPTS + 1):
             self._client_port, self._peer_port = _free_ports()
@@ -140,6 +152,9 @@ class EmbeddedEtcd:
                 await self.close()
                 raise
         self._supervisor = asyncio.create_task(self._supervise(program), name="embedded etcd")
+        if member is not None and member.membership.founding_token:
+            # If the data is lost, the member must not found the cluster a second time.
+            replace(member.membership, founding_token="").write(self._directory)
         _log.info(
             "no etcd endpoints configured; started embedded etcd at 127.0.0.1:%d, data in %s",
             self._client_port,
@@ -198,7 +213,7 @@ class EmbeddedEtcd:
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
-                env=_environment(),
+                env=_environment() | (_MEMBER_ENVIRONMENT if self._member else {}),
             )
         return self._process
 
@@ -206,15 +221,18 @@ class EmbeddedEtcd:
         client = f"https://127.0.0.1:{self._client_port}"
         peer = f"https://127.0.0.1:{self._peer_port}"
         tls = self._directory / "tls"
-        return [
-            program,
+        alone = [
             "--name=embedded",
-            f"--data-dir={self._directory / 'data'}",
-            f"--listen-client-urls={client}",
-            f"--advertise-client-urls={client}",
             f"--listen-peer-urls={peer}",
             f"--initial-advertise-peer-urls={peer}",
             f"--initial-cluster=embedded={peer}",
+        ]
+        return [
+            program,
+            *(self._member.flags() if self._member else alone),
+            f"--data-dir={self._directory / 'data'}",
+            f"--listen-client-urls={client}",
+            f"--advertise-client-urls={client}",
             f"--cert-file={tls / 'cert.pem'}",
             f"--key-file={tls / 'key.pem'}",
             f"--trusted-ca-file={tls / 'ca.pem'}",
@@ -236,9 +254,10 @@ class EmbeddedEtcd:
     async def _until_healthy(self, process: asyncio.subprocess.Process) -> None:
         healthy = asyncio.create_task(self._poll_health())
         ended = asyncio.create_task(process.wait())
+        timeout_s = MEMBER_START_TIMEOUT_S if self._member else START_TIMEOUT_S
         try:
             await asyncio.wait(
-                {healthy, ended}, timeout=START_TIMEOUT_S, return_when=asyncio.FIRST_COMPLETED
+                {healthy, ended}, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED
             )
             if not healthy.done():
                 raise LogUnavailable(
@@ -255,7 +274,8 @@ class EmbeddedEtcd:
             with suppress(EtcdError):
                 # The version is checked when the log is opened.
                 async with Etcd(replace(self.access, accept_lossy_versions=True)) as etcd:
-                    if (await etcd.status()).leader:
+                    status = await etcd.status()
+                    if status.leader and not status.isLearner:
                         return
             await asyncio.sleep(HEALTH_PAUSE_S)
 

@@ -14,8 +14,12 @@ class Layout:
 
     def __init__(self, prefix: str) -> None:
         self.prefix = prefix
-        #: Bound to the master's lease; its create_revision is the fencing token.
+        #: Bound to the master's lease; its create_revision, added to the base, is the fencing token.
         self.mastership = f"{prefix}/mastership".encode()
+        #: The last fencing token of the store from which the log has moved here; absent if it has not.
+        self.token_base = f"{prefix}/token-base".encode()
+        #: Names the store from which a log is being copied here.
+        self.incoming = f"{prefix}/incoming".encode()
         #: Where the log ends.
         self.head = f"{prefix}/head".encode()
         #: Where etcd's part of the log begins; absent if that is the first commit.

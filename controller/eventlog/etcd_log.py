@@ -42,6 +42,7 @@ from controller.eventlog.etcd.errors import (
     SpaceExceeded,
 )
 from controller.eventlog.etcd.errors import OutcomeUnknown as AnswerLost
+from controller.eventlog.etcd_import import EtcdImport
 from controller.eventlog.etcd_layout import Layout, as_log_errors
 from controller.eventlog.etcd_mastership import campaign
 from controller.eventlog.etcd_reader import CommitReader
@@ -93,6 +94,9 @@ class EtcdLog:
         self._layout = Layout(prefix.rstrip("/"))
         self._reader = CommitReader(self._etcd, self._layout)
         self.replicas = EtcdReplicas(self._etcd, self._layout)
+        self.importer = EtcdImport(self._etcd, self._layout)
+        #: Agents refuse a token below one that they have seen, also in the store from which the log has moved here.
+        self._token_base = 0
 
     @property
     def identity(self) -> str:
@@ -117,7 +121,14 @@ class EtcdLog:
             await self._etcd.open()
             present = await self._etcd.range(key)
             if present.kvs:
+                base = (await self._etcd.range(self._layout.token_base)).kvs
+                self._token_base = int(base[0].value) if base else 0
                 return decode_head(present.kvs[0].value)
+            if (await self._etcd.range(self._layout.incoming)).kvs:
+                raise LogUnavailable(
+                    f"a log is being moved to {self._layout.prefix}; if that was interrupted, run "
+                    "`souverix-controller move-log` again"
+                )
             orphans = await self._etcd.range(commits, prefix_end(commits), limit=1)
             start = await self._etcd.range(self._layout.start)
             if orphans.kvs or start.kvs:
@@ -129,10 +140,9 @@ class EtcdLog:
             written = [put(key, encoded_head)]
             if head.next_offset:
                 written.append(put(self._layout.start, encoded_head))
-            reply = await self._etcd.txn([created_at(key, 0)], written, [get(key)])
-        if reply.succeeded:
-            return decode_head(encoded_head)
-        return decode_head(reply.responses[0].response_range.kvs[0].value)
+            free = [created_at(key, 0), created_at(self._layout.incoming, 0)]
+            reply = await self._etcd.txn(free, written)
+        return decode_head(encoded_head) if reply.succeeded else await self.create(head)
 
     async def close(self) -> None:
         """Implements Log.close."""
@@ -157,14 +167,14 @@ class EtcdLog:
         key = self._layout.commit(expected.next_offset)
         stored = encode_commit(expected.hash, commit)
         compare = [
-            created_at(self._layout.mastership, mastership.token),
+            self._holds(mastership),
             value_is(self._layout.head, encode_head(expected)),
         ]
         success = [put(key, stored), put(self._layout.head, encode_head(appended))]
         failure = [get(key), get(self._layout.mastership), get(self._layout.head)]
         reply = await self._propose_until_answered(compare, success, failure)
         if not reply.succeeded:
-            _check_refusal(reply, mastership, expected, stored)
+            self._check_refusal(reply, mastership, expected, stored)
         self._reader.appended(expected.next_offset, len(commit))
         return appended
 
@@ -259,7 +269,7 @@ class EtcdLog:
         key, encoded_head = self._layout.start, encode_head(start)
         untrimmed = expected.next_offset == 0
         compare = [
-            created_at(self._layout.mastership, mastership.token),
+            self._holds(mastership),
             created_at(key, 0) if untrimmed else value_is(key, encode_head(expected)),
         ]
         dropped = delete_range(self._layout.commits, self._layout.commit(start.next_offset))
@@ -272,7 +282,7 @@ class EtcdLog:
         kvs, master = (response.response_range.kvs for response in reply.responses)
         if kvs and kvs[0].value == encoded_head:
             return
-        _check_mastership(master, mastership)
+        self._check_mastership(master, mastership)
         start_offset = decode_head(kvs[0].value).next_offset if kvs else 0
         raise HeadMoved(f"the log starts at {start_offset}, not at {expected.next_offset}")
 
@@ -334,18 +344,25 @@ class EtcdLog:
         master = self._layout.mastership
         with as_log_errors():
             reply = await self._etcd.txn(
-                [created_at(master, mastership.token)],
+                [self._holds(mastership)],
                 [put(self._layout.records + name.encode(), record)],
                 [get(master)],
             )
         if not reply.succeeded:
-            _check_mastership(reply.responses[0].response_range.kvs, mastership)
+            self._check_mastership(reply.responses[0].response_range.kvs, mastership)
 
     async def get_record(self, name: str) -> bytes:
         """Implements Log.get_record."""
         with as_log_errors():
             reply = await self._etcd.range(self._layout.records + name.encode())
         return reply.kvs[0].value if reply.kvs else b""
+
+    async def records(self) -> dict[str, bytes]:
+        """Implements StoredLog.records."""
+        prefix = self._layout.records
+        with as_log_errors():
+            reply = await self._etcd.range(prefix, prefix_end(prefix))
+        return {kv.key[len(prefix) :].decode(): kv.value for kv in reply.kvs}
 
     def follow(self, first_offset: int) -> AsyncGenerator[list[CommitAt], None]:
         """Implements Log.follow."""
@@ -354,7 +371,7 @@ class EtcdLog:
     async def campaign(self, candidate: str, ttl_s: float) -> MastershipLease:
         """Implements Log.campaign."""
         with as_log_errors():
-            return await campaign(self._etcd, self._layout.mastership, candidate, ttl_s)
+            return await campaign(self._etcd, self._layout.mastership, candidate, ttl_s, self._token_base)
 
     async def current_master(self) -> str | None:
         """Implements Log.current_master."""
@@ -362,24 +379,26 @@ class EtcdLog:
             reply = await self._etcd.range(self._layout.mastership)
         return reply.kvs[0].value.decode() if reply.kvs else None
 
+    def _holds(self, mastership: Mastership) -> pb.Compare:
+        # Revision 0 would be the condition that nobody is master.
+        return created_at(self._layout.mastership, (mastership.token - self._token_base) or -1)
 
-def _check_refusal(
-    reply: pb.TxnResponse, mastership: Mastership, expected: Head, stored: bytes
-) -> None:
-    """Return if the commit is stored because an earlier attempt succeeded. Otherwise raise the reason."""
-    kvs, master, head = (response.response_range.kvs for response in reply.responses)
-    if kvs and kvs[0].value == stored:
-        return
-    _check_mastership(master, mastership)
-    if not head:
-        raise LogCorrupt("the log's head is gone")
-    actual = decode_head(head[0].value)
-    if actual.nonce != expected.nonce:
-        raise LogCorrupt("this is another log than the one opened: its nonce differs")
-    raise HeadMoved(f"the log ends at {actual.next_offset}, not at {expected.next_offset}")
+    def _check_refusal(
+        self, reply: pb.TxnResponse, mastership: Mastership, expected: Head, stored: bytes
+    ) -> None:
+        """Return if the commit is stored because an earlier attempt succeeded. Otherwise raise the reason."""
+        kvs, master, head = (response.response_range.kvs for response in reply.responses)
+        if kvs and kvs[0].value == stored:
+            return
+        self._check_mastership(master, mastership)
+        if not head:
+            raise LogCorrupt("the log's head is gone")
+        actual = decode_head(head[0].value)
+        if actual.nonce != expected.nonce:
+            raise LogCorrupt("this is another log than the one opened: its nonce differs")
+        raise HeadMoved(f"the log ends at {actual.next_offset}, not at {expected.next_offset}")
 
-
-def _check_mastership(master: Sequence[pb.KeyValue], mastership: Mastership) -> None:
-    if not master or master[0].create_revision != mastership.token:
-        holder = f"{master[0].value.decode()} is" if master else "nobody is"
-        raise Fenced(f"mastership {mastership.token} has ended; {holder} master now")
+    def _check_mastership(self, master: Sequence[pb.KeyValue], mastership: Mastership) -> None:
+        if not master or self._token_base + master[0].create_revision != mastership.token:
+            holder = f"{master[0].value.decode()} is" if master else "nobody is"
+            raise Fenced(f"mastership {mastership.token} has ended; {holder} master now")

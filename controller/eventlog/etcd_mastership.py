@@ -44,14 +44,19 @@ class EtcdMastershipLease:
         await _revoke(self._lease)
 
 
-async def campaign(etcd: Etcd, key: bytes, candidate: str, ttl_s: float) -> EtcdMastershipLease:
-    """Wait until `key` belongs to this candidate. Raises EtcdRefused; outages only cause a wait."""
+async def campaign(
+    etcd: Etcd, key: bytes, candidate: str, ttl_s: float, token_base: int = 0
+) -> EtcdMastershipLease:
+    """Wait until `key` belongs to this candidate. Raises EtcdRefused; outages only cause a wait.
+
+    The fencing token is the key's create_revision plus `token_base`.
+    """
     backoff = RetryBackoff()
     while True:
         try:
             present = await etcd.range(key)
             if not present.kvs:
-                elected = await _try_to_acquire(etcd, key, candidate, ttl_s)
+                elected = await _try_to_acquire(etcd, key, candidate, ttl_s, token_base)
                 if elected is not None:
                     return elected
             else:
@@ -65,7 +70,7 @@ async def campaign(etcd: Etcd, key: bytes, candidate: str, ttl_s: float) -> Etcd
 
 
 async def _try_to_acquire(
-    etcd: Etcd, key: bytes, candidate: str, ttl_s: float
+    etcd: Etcd, key: bytes, candidate: str, ttl_s: float, token_base: int
 ) -> EtcdMastershipLease | None:
     lease = await etcd.grant(math.ceil(ttl_s))
     try:
@@ -77,7 +82,7 @@ async def _try_to_acquire(
         await _revoke(lease)
         return None
     lease.keep_alive()
-    return EtcdMastershipLease(lease, Mastership(token))
+    return EtcdMastershipLease(lease, Mastership(token_base + token))
 
 
 async def _claim(etcd: Etcd, key: bytes, candidate: str, lease: Lease) -> int | None:

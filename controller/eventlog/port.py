@@ -201,5 +201,8 @@ class StoredLog(Log, Protocol):
     async def note_archived(self, replica: str, offset: int) -> None:
         """Publish that this replica has archived the log up to `offset`. Raises LogUnavailable, LogRefused."""
 
+    async def records(self) -> dict[str, bytes]:
+        """Return all records beside the log, by name. Raises LogUnavailable."""
+
     async def archived(self) -> dict[str, int]:
         """Return the offset up to which each replica has archived the log, as reported. Raises LogUnavailable."""

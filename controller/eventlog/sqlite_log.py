@@ -216,6 +216,11 @@ class SqliteLog:
         row = await self._run(lambda: self._connection.execute(query, (name,)).fetchone())
         return row[0] if row else b""
 
+    async def records(self) -> dict[str, bytes]:
+        """Implements StoredLog.records."""
+        query = "SELECT name, record FROM records"
+        return dict(await self._run(lambda: self._connection.execute(query).fetchall()))
+
     async def follow(self, first_offset: int) -> AsyncGenerator[list[CommitAt], None]:
         """Implements Log.follow."""
         chain = Chain(first_offset)

@@ -5,18 +5,24 @@ from __future__ import annotations
 import contextlib
 import logging
 import uuid
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 from controller.config.sections import ConfigError, ControllerConfig
 from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.eventlog.archive.directory import ArchiveDirectory
 from controller.eventlog.embedded_etcd import EmbeddedEtcd, find_etcd
+from controller.eventlog.errors import LogRefused
 from controller.eventlog.etcd.access import Access, Password, TlsFiles
 from controller.eventlog.etcd_layout import as_log_errors
 from controller.eventlog.etcd_log import EtcdLog
+from controller.eventlog.membership import ClusterMember, Membership
 from controller.eventlog.port import StoredLog
 from controller.eventlog.sqlite_log import SqliteLog
+from controller.readmodel.store.connections import Connections
+from controller.replica.local_log import MEMBER, OWN_ETCD, SQLITE, MovedLog, is_shared
+from souverix.dial.proxies import ip_of, split
+from souverix.settings.addresses import host_of
 from souverix.trust.durable_files import make_private_directory
 
 _log = logging.getLogger(__name__)
@@ -24,7 +30,19 @@ _log = logging.getLogger(__name__)
 
 @contextlib.asynccontextmanager
 async def open_log(config: ControllerConfig) -> AsyncIterator[ArchivedLog]:
-    """Opens the configured log and archive. Without endpoints, starts an embedded etcd. Raises `ConfigError`."""
+    """Opens the configured log and archive. Raises what `open_store` raises."""
+    async with open_store(config) as store:
+        max_gib = config.history.max_gib
+        limit_bytes = int(max_gib * 1024**3) if max_gib is not None else None
+        yield ArchivedLog(store, ArchiveDirectory(config.archive_directory), limit_bytes)
+
+
+@contextlib.asynccontextmanager
+async def open_store(config: ControllerConfig) -> AsyncIterator[StoredLog]:
+    """Yields the configured store. Without endpoints, starts an embedded etcd.
+
+    Raises `ConfigError`, also if the log has moved away from that store, and `LogError`.
+    """
     directory = config.controller.data_dir
     try:
         _make_private(directory)
@@ -32,20 +50,73 @@ async def open_log(config: ControllerConfig) -> AsyncIterator[ArchivedLog]:
         raise ConfigError(
             f"controller.data_dir {directory} cannot be made: {error.strerror}"
         ) from error
+    if not is_shared(config) and (moved := MovedLog.read(directory)) is not None:
+        raise ConfigError(
+            f"the log has moved to {moved.prefix} in the etcd cluster {moved.target_identity}, but [log] names a store "
+            "on this host. Correct [log], or run `souverix-controller move-log` again if it was interrupted. To "
+            f"restore a backup into such a store, move {directory} away"
+        )
     async with contextlib.AsyncExitStack() as stack:
         log: StoredLog
         if config.log.kind == "sqlite":
-            log = SqliteLog(directory / "log.sqlite", uuid.uuid4().hex)
+            log = SqliteLog(directory / SQLITE, uuid.uuid4().hex)
         elif config.log.endpoints:
             log = EtcdLog(_access(config), config.log.prefix)
         else:
-            embedded = EmbeddedEtcd(config.log.etcd_binary, directory / "etcd")
+            member = _member_of(config)
+            own = directory / (MEMBER if member else OWN_ETCD)
+            embedded = EmbeddedEtcd(config.log.etcd_binary, own, member)
             await stack.enter_async_context(embedded)
-            log = EtcdLog(embedded.access, config.log.prefix, own_directory=directory / "etcd")
+            log = EtcdLog(embedded.access, config.log.prefix, own_directory=own)
         stack.push_async_callback(log.close)
-        max_gib = config.history.max_gib
-        limit_bytes = int(max_gib * 1024**3) if max_gib is not None else None
-        yield ArchivedLog(log, ArchiveDirectory(config.archive_directory), limit_bytes)
+        yield log
+
+
+@contextlib.contextmanager
+def locked(data_dir: Path) -> Iterator[None]:
+    """Excludes a running controller, and other commands that change its data. Raises `StoreInUse`, `OSError`."""
+    data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+    lock = Connections(data_dir / "store.sqlite")
+    lock.lock()
+    try:
+        yield
+    finally:
+        lock.unlock()
+
+
+def found_cluster(config: ControllerConfig) -> None:
+    """Makes this replica the first member of a new cluster, if its settings ask for one and it has none.
+
+    Raises `OSError`, `LogRefused`.
+    """
+    if config.log.member_address and membership_of(config) is None:
+        Membership.of_new_cluster().write(config.controller.data_dir / MEMBER)
+
+
+def membership_of(config: ControllerConfig) -> Membership | None:
+    """Returns the cluster to which this replica belongs, or None. Raises `OSError`, `LogRefused`."""
+    directory = config.controller.data_dir / MEMBER
+    try:
+        return Membership.read(directory)
+    except (ValueError, TypeError) as error:
+        raise LogRefused(f"the membership in {directory} is unreadable: {error}") from error
+
+
+def _member_of(config: ControllerConfig) -> ClusterMember | None:
+    """Raises `ConfigError` if the settings name a cluster to which this replica does not belong."""
+    if not config.log.member_address:
+        return None
+    membership = membership_of(config)
+    if membership is None:
+        raise ConfigError(
+            f"log.member_address is set, but {config.controller.data_dir} belongs to no cluster. The first replica "
+            "begins one with `souverix-controller move-log` or `restore`, and the others `join` it"
+        )
+    ip = ip_of(split(config.listen.address)[0])
+    # etcd binds only IP addresses, and takes this wildcard for both families.
+    is_wildcard = ip is None or ip.is_unspecified
+    host = "0.0.0.0" if is_wildcard else host_of(config.listen.address)  # noqa: S104
+    return ClusterMember(config.controller.replica, config.log.member_address, host, membership)
 
 
 def check_log_settings(config: ControllerConfig) -> None:

@@ -16,6 +16,7 @@ from controller.config.sections import ControllerConfig
 from controller.eventlog.errors import LogError, LogLost
 from controller.eventlog.port import Head, Log
 from controller.eventlog.witness import Continuity, Witness, WitnessFile, check_continuity, is_lost
+from controller.replica.local_log import is_shared, local_logs
 from federation.state.state import State
 from souverix.trust.durable_files import write_durably
 
@@ -40,6 +41,18 @@ async def open_and_check(
     rather than begin again with an empty fleet, in which revoked certificates work.
     """
     witness = await asyncio.to_thread(file.load)
+    data_dir = config.controller.data_dir
+    if (
+        witness is not None
+        and is_shared(config)
+        and config.log.abandon != witness.log_id
+        and (left := local_logs(data_dir))
+        and await is_lost(witness, log)
+    ):
+        raise LogLost(
+            f"[log] names an etcd that does not have the log {witness.log_id}, and {data_dir / left[0]} is still there. "
+            f"Run `souverix-controller move-log`. To give that log up, start with --abandon-log {witness.log_id}"
+        )
     if (
         witness is not None
         and config.parent is None

@@ -20,9 +20,9 @@ from controller.eventlog.archive.segment import MAX_FILE_BYTES as MAX_SEGMENT_BY
 from controller.eventlog.errors import LogCorrupt, Trimmed
 from controller.eventlog.port import Head
 from controller.features.backup.making import MAX_FILE_BYTES
-from controller.readmodel.store.connections import Connections, StoreInUse
+from controller.readmodel.store.connections import StoreInUse
 from controller.replica.blobs import MAX_CHUNK_BYTES, BlobStore
-from controller.replica.configured_log import open_log
+from controller.replica.configured_log import found_cluster, locked, open_log
 from controller.replica.continuity import IncarnationFile, witness_in
 from controller.replica.owners import set_adopted
 from souverix.formats.backup.layout import (
@@ -88,6 +88,7 @@ async def restore(
         )
     head = Head(backup.commits, backup.log_hash, backup.log_nonce)
     with _exclusive_lock(identity.data_dir):
+        found_cluster(config)
         async with open_log(config) as log:
             existing_head = await log.store.create(head)
             if existing_head != head:
@@ -188,16 +189,11 @@ class _Restore:
 @contextmanager
 def _exclusive_lock(data_dir: Path) -> Iterator[None]:
     """Excludes a running controller, and a second restore. Raises `RestoreRefused`."""
-    data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
-    lock = Connections(data_dir / "store.sqlite")
     try:
-        lock.lock()
+        with locked(data_dir):
+            yield
     except StoreInUse as error:
         raise RestoreRefused(f"{data_dir} is in use: stop its controller first") from error
-    try:
-        yield
-    finally:
-        lock.unlock()
 
 
 async def _check_continues(
