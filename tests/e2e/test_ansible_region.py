@@ -1,4 +1,4 @@
-"""The Ansible role: it takes five hosts with systemd and SSH to a region with an etcd of three members."""
+"""The Ansible role: it takes hosts with systemd and SSH to a region, and lets that grow to three controllers."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def inventory(controllers: dict[str, str] = CONTROLLERS) -> str:
     return json.dumps({**groups, "all": {"vars": variables}})
 
 
-def test_empty_hosts_become_a_region(operator: Machine, tmp_path: Path) -> None:
+def test_empty_hosts_become_a_region_that_grows(operator: Machine, tmp_path: Path) -> None:
     directory = tmp_path / "operator" / "deploy" / "ansible"
     (directory / "hosts.yml").write_text(inventory())
 
@@ -73,17 +73,16 @@ def test_empty_hosts_become_a_region(operator: Machine, tmp_path: Path) -> None:
     def refusal(hosts: str) -> str:
         return run(f"! ansible-playbook -i {hosts} region.yml")
 
-    # From one controller to three, the log would begin empty.
-    first, settings = CONTROLLERS["control-1"], "/etc/souverix/region-a.toml"
-    (directory / "single.toml").write_text('[log]\nkind = "sqlite"\n')
-    run(f"ssh {first} 'mkdir /etc/souverix; cat > {settings}' < single.toml")
-    assert "log.kind would change to etcd on control-1" in refusal("hosts.yml")
-    for address in CONTROLLERS.values():
-        run(f"ssh {address} test ! -e /usr/bin/souverix-controller")
-    run(f"ssh {first} rm -r /etc/souverix")
-
-    run("ansible-playbook -i hosts.yml region.yml")
+    first = CONTROLLERS["control-1"]
+    (directory / "one.yml").write_text(inventory({"control-1": first}))
+    run("ansible-playbook -i one.yml region.yml")
     run("souverixctl pki issue user admin --authority fleet/region-a/ca --out admin")
+    run(f"souverixctl --tls admin --server {first}:7443 create policy region-a/before --target-version 1")
+
+    assert "control-1 has the log of the region" in refusal("hosts.yml --limit control-2,control-3")
+    run("ansible-playbook -i hosts.yml region.yml")
+    for address in CONTROLLERS.values():
+        assert "before" in run(f"souverixctl --tls admin --server {address}:7443 get policies")
     servers = ",".join(f"{address}:7443" for address in CONTROLLERS.values())
     read = f"souverixctl --tls admin --server {servers} get nodes"
     live = re.compile(r"^(\S+) .* LIVE ", re.MULTILINE)
@@ -97,7 +96,6 @@ def test_empty_hosts_become_a_region(operator: Machine, tmp_path: Path) -> None:
 
     assert "Restart=on-failure" in run(f"ssh {first} systemctl show --property=Restart etcd")
 
-    (directory / "one.yml").write_text(inventory({"control-1": first}))
     assert "log.kind would change to sqlite on control-1" in refusal("one.yml")
 
     # All controllers restart, but never all at once.

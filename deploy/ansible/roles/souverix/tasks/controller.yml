@@ -34,6 +34,12 @@
       --authority /etc/souverix/ca --ip {{ souverix_address }} --out /etc/souverix/tls
     creates: /etc/souverix/tls/identity.pem
 
+# If it fails, no other replica may start: it would begin an empty log.
+- name: Move the log of a region that grows
+  ansible.builtin.import_tasks: move_log.yml
+  when: souverix_has_etcd and inventory_hostname in souverix_sqlite_hosts
+  any_errors_fatal: true
+
 - name: Configure the controller
   ansible.builtin.template:
     src: controller.toml.j2
@@ -41,6 +47,16 @@
     mode: "0644"
     validate: souverix-controller check --config %s
   notify: Restart the controller
+
+- name: Start the controllers that have the log
+  ansible.builtin.systemd:
+    name: souverix-controller@{{ souverix_domain }}
+    state: started
+  when: inventory_hostname in souverix_started_hosts
+
+- name: Equip new replicas
+  ansible.builtin.import_tasks: equip.yml
+  when: souverix_started_hosts | length > 0 and inventory_hostname not in souverix_started_hosts
 
 - name: Start the controller
   ansible.builtin.systemd:

@@ -1,8 +1,13 @@
-# A log of another kind begins empty: the region would lose its nodes, roles and revocations. One controller has SQLite,
-# and several have etcd. New hosts cannot notice the loss, so all controllers are asked, also those outside of --limit.
-- name: Read the settings that the controllers have now
-  ansible.builtin.command:
-    cmd: cat /etc/souverix/{{ souverix_domain }}.toml
+# One controller has SQLite, and several have etcd. The log can move from the first to the second. On any other change,
+# it would begin empty: the region would lose its nodes, roles and revocations. New hosts cannot notice the loss, so all
+# controllers are asked, also those outside of --limit.
+- name: Look for the logs that the controllers have now
+  ansible.builtin.shell:
+    cmd: |
+      test -e {{ souverix_data_dir }}/log.sqlite && echo sqlite
+      test -e {{ souverix_data_dir }}/witness.json && echo started
+      test -e /etc/souverix/{{ souverix_domain }}.toml || exit 1
+      grep -Eq '^[^#]*\bkind\s*=\s*.sqlite' /etc/souverix/{{ souverix_domain }}.toml || echo etcd
   delegate_to: "{{ item }}"
   loop: "{{ groups.souverix_controllers }}"
   register: souverix_present
@@ -11,27 +16,35 @@
   check_mode: false
   ignore_unreachable: true
 
-- name: Refuse to change the kind of the log
+- name: Refuse to go back to SQLite
   ansible.builtin.assert:
-    that: souverix_changing | length == 0
+    that: not souverix_wants_sqlite or souverix_changing | length == 0
     quiet: true
     fail_msg: >-
-      log.kind would change to {{ souverix_wants_sqlite | ternary('sqlite', 'etcd') }} on
-      {{ souverix_changing | join(', ') }}, and the region would begin again with an empty log. No host was changed.
-      Keep the number of controllers (one, or several) and log.kind as they were. This playbook cannot move a log.
+      log.kind would change to sqlite on {{ souverix_changing | join(', ') }}, and the region would begin again with an
+      empty log. No host was changed. Keep several controllers, and log.kind as it was.
   any_errors_fatal: true
   vars:
-    souverix_sqlite: "(?m)^[^#\\n]*\\bkind\\s*=\\s*.sqlite"
     souverix_wants_sqlite: >-
-      {{ groups.souverix_controllers | length == 1 and
-         lookup('ansible.builtin.file', souverix_settings) is search(souverix_sqlite) }}
-    souverix_changing: >-
-      {{ (souverix_configured | rejectattr('stdout', 'search', souverix_sqlite) if souverix_wants_sqlite
-          else souverix_configured | selectattr('stdout', 'search', souverix_sqlite)) | map(attribute='item') | list }}
+      {{ not souverix_has_etcd and lookup('ansible.builtin.file', souverix_settings) is search(souverix_sqlite) }}
+    souverix_changing: "{{ souverix_answers | selectattr('stdout', 'search', 'etcd') | map(attribute='item') | list }}"
+
+- name: Refuse to leave a log in SQLite behind
+  ansible.builtin.assert:
+    that: >-
+      souverix_sqlite_hosts | length == 0 or
+      (souverix_has_etcd and souverix_sqlite_hosts == groups.souverix_controllers[:1] and
+       souverix_sqlite_hosts[0] in ansible_play_hosts) or
+      (not souverix_has_etcd and lookup('ansible.builtin.file', souverix_settings) is search(souverix_sqlite))
+    quiet: true
+    fail_msg: >-
+      {{ souverix_sqlite_hosts | join(', ') }} has the log of the region in SQLite. No host was changed. It moves to etcd
+      only if there are several controllers, and this host is the first of them and part of the run.
+  any_errors_fatal: true
 
 - name: Refuse to begin a log while a controller may have one
   ansible.builtin.assert:
-    that: souverix_configured | length > 0 or souverix_silent | length == 0
+    that: souverix_answers | selectattr('rc', 'eq', 0) | list | length > 0 or souverix_silent | length == 0
     quiet: true
     fail_msg: >-
       {{ souverix_silent | join(', ') }} cannot be reached, and may have the log of the region. No host was changed.

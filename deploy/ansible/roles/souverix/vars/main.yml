@@ -11,8 +11,14 @@ souverix_servers: "{{ souverix_controller_addresses | product([':7443']) | map('
 # The settings of the controllers, on the machine of the operator.
 souverix_settings: "{{ souverix_fleet }}/{{ souverix_domain }}/{{ souverix_domain }}.toml"
 
-# The answers of those controllers that have settings already.
-souverix_configured: "{{ souverix_present.results | selectattr('rc', 'defined') | selectattr('rc', 'eq', 0) | list }}"
+souverix_data_dir: >-
+  {{ lookup('ansible.builtin.file', souverix_settings) | regex_findall('(?m)^data_dir *= *.(/[^" ]*)') | first }}
+souverix_sqlite: "(?m)^[^#\\n]*\\bkind\\s*=\\s*.sqlite"
+
+# What the controllers had before this run: their answers, those with a log in SQLite, and those that have served a log.
+souverix_answers: "{{ souverix_present.results | selectattr('rc', 'defined') | list }}"
+souverix_sqlite_hosts: "{{ souverix_answers | selectattr('stdout', 'search', 'sqlite') | map(attribute='item') | list }}"
+souverix_started_hosts: "{{ souverix_answers | selectattr('stdout', 'search', 'sqlite|started') | map(attribute='item') | list }}"
 
 # Waits until the controller of a host serves. It first reads its log, which can take minutes.
 souverix_serves: runuser -u souverix -- souverix-controller health --config /etc/souverix/{{ souverix_domain }}.toml --wait 600

@@ -1,0 +1,22 @@
+# etcd has only the newer part of the log. A backup brings the archive, the blobs and the payloads.
+- name: Give a new replica the data of the others
+  ansible.builtin.shell:
+    cmd: |
+      set -e
+      install --directory --mode=700 --owner=souverix --group=souverix /var/lib/souverix
+      directory=$(runuser -u souverix -- mktemp --directory --tmpdir=/var/lib/souverix)
+      trap 'rm -r "$directory"' EXIT
+      cd "$directory"
+      runuser -u souverix -- sh -ec '
+        export HOME=$PWD
+        souverixctl pki issue user ansible --life 1h --authority /etc/souverix/ca --out tls
+        key=$(souverixctl backup new-key key)
+        souverixctl --tls tls --server {{ souverix_servers | join(',') }} backup create --encrypt-to "$key" --out backup
+        souverix-controller restore backup --key-file key --config /etc/souverix/{{ souverix_domain }}.toml'
+  register: souverix_equipped
+  until: souverix_equipped.rc == 0
+  retries: 5
+  delay: 5
+  changed_when: true
+  # A controller sends one backup at a time.
+  throttle: 1
