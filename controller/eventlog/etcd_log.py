@@ -371,7 +371,9 @@ class EtcdLog:
     async def campaign(self, candidate: str, ttl_s: float) -> MastershipLease:
         """Implements Log.campaign."""
         with as_log_errors():
-            return await campaign(self._etcd, self._layout.mastership, candidate, ttl_s, self._token_base)
+            return await campaign(
+                self._etcd, self._layout.mastership, candidate, ttl_s, self._token_base
+            )
 
     async def current_master(self) -> str | None:
         """Implements Log.current_master."""

@@ -170,16 +170,19 @@ class Installation:
 
     def write_keys(self, signer: Ed25519Signer, authority: Authority) -> None:
         """Stores the keys, with a certificate for this replica."""
-        key = new_tls_key()
-        # Others ask for the name of the domain. No authority may name the host's own DNS name.
-        servers = ServerNames(ip=[self.host] if is_ip_address(self.host) else [])
-        name = controller_id_of(self.domain)
-        leaf = authority.issue(key.public_key(), Kind.CONTROLLER, name, utc_now(), servers=servers)
         shutil.rmtree(self.data_dir / KEY_DIRECTORY, ignore_errors=True)
         store = KeyStore(self.data_dir)
         store.begin(signer, {AUTHORITY: authority_pem(authority)})
-        store.write_identity(to_pem(key), (leaf, *authority.intermediates))
+        self.write_certificate(store, authority, controller_id_of(self.domain))
         store.write_roots(authority.certificates[-1:])
+
+    def write_certificate(self, store: KeyStore, authority: Authority, name: str) -> None:
+        """Issues and stores the certificate of this replica. `name` is the id of its controller."""
+        key = new_tls_key()
+        # Others ask for the name of the domain. No authority may name the host's own DNS name.
+        servers = ServerNames(ip=[self.host] if is_ip_address(self.host) else [])
+        leaf = authority.issue(key.public_key(), Kind.CONTROLLER, name, utc_now(), servers=servers)
+        store.write_identity(to_pem(key), (leaf, *authority.intermediates))
 
     def write_public_file(self, name: str, content: bytes) -> str:
         """Writes a file beside the settings, and returns its path."""
@@ -195,8 +198,8 @@ class Installation:
             "quoted_domain": self.domain,
             "data_dir": self.data_dir,
             "host": self.host,
-            "address": self._bound(self.port),
-            "enrollment_address": self._bound(self.enrollment_port),
+            "address": self.bound(self.port),
+            "enrollment_address": self.bound(self.enrollment_port),
             "backup_dir": self.backup_dir,
             "backup_key": backup_key,
         }
@@ -214,13 +217,9 @@ class Installation:
         if not self.unfinished.exists():
             return
         self.settings_file.chmod(0o644)
-        with contextlib.suppress(KeyError):  # Without the package, there is no such user.
-            user = pwd.getpwnam(SERVICE_USER)
-            if os.geteuid() == 0:
-                is_in_use = any(self.backup_dir.iterdir())
-                directories = [self.data_dir] if is_in_use else [self.data_dir, self.backup_dir]
-                for path in (*directories, *self.data_dir.rglob("*")):
-                    os.chown(path, user.pw_uid, user.pw_gid, follow_symlinks=False)
+        if not any(self.backup_dir.iterdir()):
+            give_to_service(self.backup_dir)
+        give_to_service(self.data_dir, *self.data_dir.rglob("*"))
         shutil.rmtree(self.unfinished)
 
     def start(self) -> bool:
@@ -242,7 +241,7 @@ class Installation:
         async def ask_nothing(*_: object) -> None:
             """The listener has proved its identity by now."""
 
-        address = self._bound(self.enrollment_port).replace(_ALL_ADDRESSES, "127.0.0.1")
+        address = self.bound(self.enrollment_port).replace(_ALL_ADDRESSES, "127.0.0.1")
         pinned = Pinned(roots=read_roots(KeyStore(self.data_dir).tls_files.roots))
         deadline_s = time.monotonic() + self.wait_s
         while True:
@@ -253,10 +252,20 @@ class Installation:
                     raise
             await asyncio.sleep(PAUSE_S)
 
-    def _bound(self, port: int) -> str:
+    def bound(self, port: int) -> str:
+        """Returns the address that a listener with this port binds."""
         # A host's own name often resolves to loopback there, and behind NAT it does not have the address that others
         # dial.
         return address_of(self.host if is_loopback(self.host) else _ALL_ADDRESSES, port)
+
+
+def give_to_service(*paths: Path) -> None:
+    """Makes the service's user the owner of files, if we are root. Raises `OSError`."""
+    with contextlib.suppress(KeyError):  # Without the package, there is no such user.
+        user = pwd.getpwnam(SERVICE_USER)
+        if os.geteuid() == 0:
+            for path in paths:
+                os.chown(path, user.pw_uid, user.pw_gid, follow_symlinks=False)
 
 
 def _toml(value: object) -> str:

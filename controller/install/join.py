@@ -11,6 +11,7 @@ import click
 
 from controller.config.file import load_config
 from controller.install.host import PAUSE_S, Installation, installation_options, reported, say
+from controller.install.replica import join_as_replica
 from controller.pki.credentials import read_credentials
 from controller.pki.signing import Ed25519Signer
 from controller.scheduling.steady_clock import utc_now
@@ -44,6 +45,12 @@ from souverix.v1 import enrollment_pb2
     type=click.Path(path_type=Path, dir_okay=False),
 )
 @option("--answer FILE", "Do not dial the parent: read its answer.", type=click.File("rb"))
+@option(
+    "--member-port PORT",
+    "For a replica: where the other members of the replicas' etcd reach it.",
+    type=click.IntRange(1, 65535),
+    default=7445,
+)
 @installation_options
 def join_command(
     token: str,
@@ -51,12 +58,16 @@ def join_command(
     admins: tuple[str, ...],
     request_out: Path | None,
     answer: BinaryIO | None,
+    member_port: int,
     **options: Any,
 ) -> None:
     """Make this host the controller of the new domain that TOKEN names, and start it.
 
     The keys are made here, and never leave this host. The parent must prove its identity before it gets the token. If
     the command was interrupted, repeat it.
+
+    With a token for a replica, this host becomes a further replica of the token's controller. It gets the settings, the
+    keys and the data of that controller.
 
     \b
     An administrator makes the token:
@@ -68,6 +79,12 @@ def join_command(
         raise click.UsageError("give either --request-out or --answer")
     with reported():
         given = given_token(token, token_file)
+        if given.details.kind == enrollment_pb2.ENROLLMENT_KIND_REPLICA:
+            if admins:
+                raise click.UsageError("a replica has the administrators of its controller")
+            installation = Installation(given.domain, **options)
+            join_as_replica(given, installation, member_port, request_out, answer)
+            return
         given.require(enrollment_pb2.ENROLLMENT_KIND_CONTROLLER)
         for name in admins:
             check_identity_name(name)

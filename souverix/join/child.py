@@ -17,6 +17,10 @@ from souverix.join.token import MAX_FILE_CHARACTERS, Token, find_token
 from souverix.trust.certificates import parse_der
 from souverix.trust.errors import TrustError
 from souverix.trust.keys import TlsKey
+from souverix.v1 import enrollment_pb2
+
+#: What a file of `souverix-controller join --request-out` has.
+Request = join_pb2.JoinControllerRequest | join_pb2.JoinReplicaRequest
 
 #: What the signed bytes begin with, so that the signature counts for nothing else.
 CONTEXT = b"souverix child grant v1\0"
@@ -62,18 +66,23 @@ async def ask_parent(token: Token, request: join_pb2.JoinControllerRequest, wait
     return await ask_issuer(token, ask, wait_s)
 
 
-def request_text(token: Token, request: join_pb2.JoinControllerRequest) -> str:
+def request_text(token: Token, request: Request) -> str:
     """Returns the content of a request's file. It has the token, and so is secret."""
     return f"{token.text}\n{base64.b64encode(request.SerializeToString()).decode()}\n"
 
 
-def read_request(file: TextIO) -> tuple[Token, join_pb2.JoinControllerRequest]:
+def read_request(file: TextIO) -> tuple[Token, Request]:
     """Reads what `request_text` has returned. Raises `JoinRefused`."""
     first, _, second = file.read(2 * MAX_FILE_CHARACTERS).partition("\n")
     try:
-        request = join_pb2.JoinControllerRequest.FromString(base64.b64decode(second))
-        if (token := find_token(first)) is not None and request.token == token.secret:
-            return token, request
+        if (token := find_token(first)) is not None:
+            is_replica = token.details.kind == enrollment_pb2.ENROLLMENT_KIND_REPLICA
+            request = (
+                join_pb2.JoinReplicaRequest() if is_replica else join_pb2.JoinControllerRequest()
+            )
+            request.ParseFromString(base64.b64decode(second))
+            if request.token == token.secret:
+                return token, request
     except (ValueError, DecodeError):
         pass
     raise JoinRefused("the file is no request that `souverix-controller join --request-out` wrote")

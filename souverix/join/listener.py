@@ -245,12 +245,16 @@ async def answer_of(route: Route, method: Any, request: Message) -> Any:
     try:
         return await method(request, timeout=CALL_TIMEOUT_S)
     except grpc.aio.AioRpcError as error:
-        text = f"{route}: {refusal_text(error)}"
-        if error.code() in _RETRYABLE_CODES:
-            raise JoinUnavailable(text) from error
-        if isinstance(request, join_pb2.GetTrustAnchorsRequest):
-            text += f"; {_WRONG_PORT}"
-        raise JoinRefused(text) from error
+        is_first = isinstance(request, join_pb2.GetTrustAnchorsRequest)
+        raise failure_of(route, error, f"; {_WRONG_PORT}" if is_first else "") from error
+
+
+def failure_of(
+    route: Route, error: grpc.aio.AioRpcError, advice: str = ""
+) -> JoinRefused | JoinUnavailable:
+    """What a failed call means for its caller. `advice` is added to a refusal."""
+    text = f"{route}: {refusal_text(error)}"
+    return JoinUnavailable(text) if error.code() in _RETRYABLE_CODES else JoinRefused(text + advice)
 
 
 def refusal_text(error: grpc.aio.AioRpcError) -> str:

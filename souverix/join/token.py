@@ -31,6 +31,7 @@ COMMANDS = {
     enrollment_pb2.ENROLLMENT_KIND_NODE: "souverix-node join",
     enrollment_pb2.ENROLLMENT_KIND_RELAY: "souverix-node enroll",
     enrollment_pb2.ENROLLMENT_KIND_CONTROLLER: "souverix-controller join",
+    enrollment_pb2.ENROLLMENT_KIND_REPLICA: "souverix-controller join",
     enrollment_pb2.ENROLLMENT_KIND_USER: "souverixctl auth join",
 }
 

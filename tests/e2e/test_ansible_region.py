@@ -77,7 +77,9 @@ def test_empty_hosts_become_a_region_that_grows(operator: Machine, tmp_path: Pat
     (directory / "one.yml").write_text(inventory({"control-1": first}))
     run("ansible-playbook -i one.yml region.yml")
     run("souverixctl pki issue user admin --authority fleet/region-a/ca --out admin")
-    run(f"souverixctl --tls admin --server {first}:7443 create policy region-a/before --target-version 1")
+    run(
+        f"souverixctl --tls admin --server {first}:7443 create policy region-a/before --target-version 1"
+    )
 
     assert "control-1 has the log of the region" in refusal("hosts.yml --limit control-2,control-3")
     run("ansible-playbook -i hosts.yml region.yml")

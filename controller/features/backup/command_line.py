@@ -100,6 +100,10 @@ def _print_restored(restored: Restored, config: ControllerConfig, path: Path) ->
         click.echo(
             "restored; the controller will fetch from its peers what it wrote after the backup"
         )
+    if config.log.member_address:
+        click.echo(
+            "this replica is the first member of a new etcd cluster. Do not restore the others: let them join"
+        )
     for each in restored.kept:
         click.echo(f"  {each.setting}: {each.path} was there, and is kept")
     for each in restored.missing:

@@ -10,7 +10,7 @@ import asyncio
 import hashlib
 import logging
 import time
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing, closing, suppress
 from dataclasses import dataclass
 from importlib import metadata
@@ -40,6 +40,9 @@ _log = logging.getLogger(__name__)
 #: Largest file that a configuration may name, in bytes. Those with keys, certificates or passwords are far smaller.
 MAX_FILE_BYTES = 4 * 1024 * 1024
 
+#: How the settings begin whose files a new replica does not get: its key store takes their place.
+_NOT_FOR_REPLICAS = ("tls.", "authority.", "trust.signing_key", "keys.identity")
+
 
 @dataclass(frozen=True, slots=True)
 class BackupSources:
@@ -53,10 +56,18 @@ class BackupSources:
 
 
 class BackupMaker:
-    """One backup. `begin` says what it will hold, `pieces` yields the file."""
+    """One backup. `begin` says what it will hold, `pieces` yields the file.
+
+    With `replica_files`, the recipient is a new replica. It gets these files, and the controller's secrets.
+    """
 
     def __init__(
-        self, sources: BackupSources, recipient: bytes | None = None, *, with_payloads: bool = True
+        self,
+        sources: BackupSources,
+        recipient: bytes | None = None,
+        *,
+        with_payloads: bool = True,
+        replica_files: Mapping[str, bytes] | None = None,
     ) -> None:
         self._sources = sources
         self._log = sources.replica.log
@@ -69,7 +80,8 @@ class BackupMaker:
         self.key = EncryptionKey.generate() if self._recipient else None
         self._with_payloads = with_payloads
         self._head = Head(0, b"", b"")
-        self._files: dict[str, bytes] = {}
+        self._is_for_replica = replica_files is not None
+        self._files = dict(replica_files or {})
         self._digests: list[str] = []
         self._payloads: dict[str, int] = {}
         self._writer: BackupWriter | None = None
@@ -168,9 +180,10 @@ class BackupMaker:
         if sources.configuration is not None:
             files.insert(0, NamedFile("configuration", sources.configuration, False))
         for setting, path, is_secret in files:
-            if not path.exists():
+            is_replaced = self._is_for_replica and setting.startswith(_NOT_FOR_REPLICAS)
+            if is_replaced or setting in self._files or not path.exists():
                 continue
-            if is_secret and not self._has_secrets:
+            if is_secret and not (self._has_secrets or self._is_for_replica):
                 reason = f"{path} is secret, and leaves this host only encrypted for the key in backup.encrypt_to"
                 omissions.append(BackupOmission(subject=setting, reason=reason))
             else:

@@ -16,6 +16,7 @@ from pathlib import Path
 from controller.config.named_files import KEY_DIRECTORY, NamedFile, named_files
 from controller.config.sections import ControllerConfig
 from controller.eventlog.archive.archived_log import ArchivedLog
+from controller.eventlog.archive.directory import ArchiveDirectory
 from controller.eventlog.archive.segment import MAX_FILE_BYTES as MAX_SEGMENT_BYTES
 from controller.eventlog.errors import LogCorrupt, Trimmed
 from controller.eventlog.port import Head
@@ -94,7 +95,7 @@ async def restore(
             if existing_head != head:
                 await _check_continues(log, existing_head, head, config)
             destinations = named_files(config) if files is None else files
-            restored = await _Restore(config, log, destinations).run(reader, progress)
+            restored = await _Restore(config, destinations).run(reader, progress)
             restored.later_commits = existing_head.next_offset - head.next_offset
             await log.open(head.nonce)
             if head.next_offset and (not log.segments or log.segments[0].first):
@@ -107,6 +108,14 @@ async def restore(
             file.store(max(file.load(), backup.incarnation + 1))
         _forget_other_log(identity.data_dir, head)
     return restored
+
+
+async def restore_content(reader: BackupReader, config: ControllerConfig) -> None:
+    """Gives a new replica of a running log the archive, the blobs and the payloads of a backup that was verified.
+
+    Raises `LogError`, `BlobStoreError`, `PayloadError`, `OSError`.
+    """
+    await _Restore(config, ()).run(reader, lambda size_bytes: None)
 
 
 def _forget_other_log(data_dir: Path, restored: Head) -> None:
@@ -123,11 +132,9 @@ def _forget_other_log(data_dir: Path, restored: Head) -> None:
 class _Restore:
     """Writes the members of a backup to where the configuration says."""
 
-    def __init__(
-        self, config: ControllerConfig, log: ArchivedLog, files: Iterable[NamedFile]
-    ) -> None:
+    def __init__(self, config: ControllerConfig, files: Iterable[NamedFile]) -> None:
         data_dir = config.controller.data_dir
-        self._log = log
+        self._archive = ArchiveDirectory(config.archive_directory)
         self._blobs = BlobStore(config.blob_directory)
         self._payloads = PayloadStore(data_dir / "payloads", 0)
         self._files_by_setting = {each.setting: each for each in files}
@@ -150,7 +157,7 @@ class _Restore:
     async def _put(self, member: Member) -> None:
         name = member.name
         if name.startswith(LOG):
-            await asyncio.to_thread(self._log.directory.add, member.content(MAX_SEGMENT_BYTES))
+            await asyncio.to_thread(self._archive.add, member.content(MAX_SEGMENT_BYTES))
         elif name == OWNERS:
             await self._blobs.owners.load(member.content(MAX_OWNERS_BYTES))
             await asyncio.to_thread(self._set_adopted, True)

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from controller.features.backup.making import BackupSources
 from controller.features.enrollment.api import EnrollmentMethods, JoinTokenMethods
 from controller.features.enrollment.children import ChildAdmission
 from controller.features.enrollment.join import JoinService
 from controller.features.enrollment.listener import EnrollmentListener
 from controller.features.enrollment.renewal import Renewals, RenewalService
+from controller.features.enrollment.replicas import ReplicaAdmission
 from controller.features.enrollment.user_renewal import UserRenewal
 from controller.features.enrollment.users import UserAdmission
 from controller.features.enrollment.waiting import WaitingCounter
@@ -27,8 +29,10 @@ def install(host: Host) -> None:
             children = ChildAdmission(replica, issuer, host.links)
             users = UserAdmission(replica, issuer, authenticator)
             host.run_on_master(users)
+            sources = BackupSources(replica, host.blobs, host.payloads.store, host.config_file)
+            replicas = ReplicaAdmission(sources, issuer)
             join = JoinService(
-                replica, issuer, authenticator, renewals, waiting.get, children, users
+                replica, issuer, authenticator, renewals, waiting.get, children, users, replicas
             )
             listener = EnrollmentListener(replica, authenticator.credentials, join)
             host.run_always(listener)

@@ -14,6 +14,7 @@ from google.protobuf.message import Message
 from controller.auth.caller import Caller
 from controller.auth.roles import Role
 from controller.features.enrollment.children import DOMAIN_KINDS, check_can_delegate
+from controller.features.enrollment.replicas import shared_etcd_of
 from controller.fleet.enrollment import enrollments, tokens
 from controller.fleet.enrollment.enrollments import OpenCounts
 from controller.fleet.enrollment.errors import AuthorityNotHeld, QueueFull
@@ -103,6 +104,10 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
             # Its holder gets the roles of that name, whichever they are.
             action = "a token for a user"
             self._replica.authorizer.require(Role.FLEET_ADMIN, action, caller, domain)
+        elif spec.kind == enrollment_pb2.ENROLLMENT_KIND_REPLICA:
+            # Its holder gets the keys of the controller.
+            action = "a token for a replica"
+            self._replica.authorizer.require(Role.FLEET_ADMIN, action, caller, domain)
         elif spec.kind == enrollment_pb2.ENROLLMENT_KIND_CONTROLLER:
             # Before the call is forwarded: a controller above knows more domains than the parent does.
             self._check_is_free(spec.name)
@@ -123,7 +128,9 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
                     "listen.enrollment_address, and listen.host if it listens on all addresses",
                     domain=domain,
                 )
-            if spec.kind == enrollment_pb2.ENROLLMENT_KIND_CONTROLLER and self._issuer is not None:
+            if spec.kind == enrollment_pb2.ENROLLMENT_KIND_REPLICA:
+            shared_etcd_of(self._replica)
+        if spec.kind == enrollment_pb2.ENROLLMENT_KIND_CONTROLLER and self._issuer is not None:
                 check_autonomy(context, OPERATE)
                 check_can_delegate(self._issuer, spec.name)
             record = tokens.Record(
@@ -264,6 +271,10 @@ def _check_user(spec: enrollment_pb2.JoinTokenSpec) -> None:
         raise InvalidField("spec.name", str(error)) from error
 
 
+def _check_replica(spec: enrollment_pb2.JoinTokenSpec) -> None:
+    check_id(spec.name, "spec.name")
+
+
 _MACHINES = (_check_machines, ("node", "needs_approval", "max_uses"))
 
 #: For each kind of token: its check, and the fields that only some kinds have.
@@ -272,6 +283,7 @@ _SPECS: dict[int, tuple[Callable[[enrollment_pb2.JoinTokenSpec], None], tuple[st
     enrollment_pb2.ENROLLMENT_KIND_RELAY: _MACHINES,
     enrollment_pb2.ENROLLMENT_KIND_CONTROLLER: (_check_child, ("name", "level")),
     enrollment_pb2.ENROLLMENT_KIND_USER: (_check_user, ("name",)),
+    enrollment_pb2.ENROLLMENT_KIND_REPLICA: (_check_replica, ("name",)),
 }
 
 

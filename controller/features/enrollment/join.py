@@ -9,7 +9,7 @@ import contextlib
 import hashlib
 import os
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from functools import partial
 
 import grpc
@@ -25,6 +25,7 @@ from controller.features.enrollment.attempts import RANDOM_BYTES, Attempts, Nonc
 from controller.features.enrollment.children import ChildAdmission
 from controller.features.enrollment.pinned_key import check_pinned_key
 from controller.features.enrollment.renewal import Renewals, key_in
+from controller.features.enrollment.replicas import ReplicaAdmission
 from controller.features.enrollment.users import UserAdmission
 from controller.features.enrollment.wiping import Wipes
 from controller.fleet.enrollment import enrollments, tokens
@@ -71,10 +72,12 @@ class JoinService(Part):
         waiting: Callable[[], OpenCounts],
         children: ChildAdmission,
         users: UserAdmission,
+        replicas: ReplicaAdmission,
     ) -> None:
         super().__init__(replica)
         self._children = children
         self._users = users
+        self._replicas = replicas
         self._renewals = renewals
         self._issuer = issuer
         self._authenticator = authenticator
@@ -135,6 +138,15 @@ class JoinService(Part):
         """Tells a new child whether it is in sync."""
         with self._attempt(caller):
             return join_pb2.GetChildLinkResponse(in_sync=self._children.is_in_sync(request.token))
+
+    async def join_replica(
+        self, request: join_pb2.JoinReplicaRequest, caller: Caller
+    ) -> AsyncIterator[join_pb2.JoinReplicaResponse]:
+        """Makes a host a replica of this controller."""
+        with self._attempt(caller):
+            async with contextlib.aclosing(self._replicas.admit(request, caller.source)) as replies:
+                async for reply in replies:
+                    yield reply
 
     async def join_user(
         self, request: join_pb2.JoinUserRequest, caller: Caller

@@ -42,8 +42,8 @@ def move_log_command(path: Path, member_port: int | None, etcd_binary: str | Non
     """Move the log from SQLite, or from the controller's own single etcd, to an etcd that replicas can share.
 
     Stop the controller first. Give --member-port, or write the endpoints of your etcd into [log]. The copy is verified,
-    and the old log cannot be served afterwards. A prefix that holds another log is refused. Repeat the command if it was
-    interrupted.
+    and the old log cannot be served afterwards. A prefix that holds another log is refused. Repeat the command if it
+    was interrupted.
 
     \b
     souverix-controller move-log --config /etc/souverix/zone-1.toml --member-port 7445

@@ -19,6 +19,9 @@ FILES, LOG, BLOBS, PAYLOADS = "files/", "log/", "blobs/", "payloads/"
 #: The member with the replica's configuration file.
 CONFIGURATION = f"{FILES}configuration"
 
+#: Among the files of a backup for a new replica: its membership in the replicas' own etcd cluster.
+MEMBERSHIP = "log.membership"
+
 #: The member that says which domains own the blobs and payloads. Backups of earlier releases have none.
 OWNERS = "owners"
 

@@ -31,7 +31,7 @@ KEY_DIGITS = 16
 
 
 #: The options that name the holder of a token, and its kind.
-_NAMING_OPTIONS = {"child": "CONTROLLER", "user": "USER"}
+_NAMING_OPTIONS = {"child": "CONTROLLER", "replica": "REPLICA", "user": "USER"}
 
 
 TOKENS = Resource(
@@ -104,6 +104,10 @@ def _holder(spec: enrollment_pb2.JoinTokenSpec) -> str:
     "With --child: regional for a region, autonomous for a zone that syncs only by files. Default: local.",
     type=click.Choice(["regional", "local", "autonomous"]),
 )
+@option(
+    "--replica ID",
+    "The token is for a further replica of DOMAIN's controller, which gets all its keys. It needs the role fleet-admin.",
+)
 @option("--user NAME", "The token is for this person. It needs the role fleet-admin.")
 @option(
     "--valid-for DURATION",
@@ -131,6 +135,7 @@ def create_token(session: Session, out: Path | None, **given: Any) -> None:
     souverixctl create token zone-1 --node edge-7 --out edge-7.token
     souverixctl create token zone-1 --uses 50 --valid-for 2h
     souverixctl create token global --child region-a --level regional
+    souverixctl create token zone-1 --replica r2
     souverixctl create token global --user bob
     """
     if out is not None:

@@ -11,6 +11,7 @@ import click
 from souverix.agent.v1 import join_pb2
 from souverix.cli import options
 from souverix.cli.commands.config import save_context
+from souverix.cli.commands.federation.bundle import new_file
 from souverix.cli.commands.trust.authority_files import make_directory, require_new
 from souverix.cli.session import Session, Verb
 from souverix.client.contexts import ContextsFile
@@ -18,6 +19,7 @@ from souverix.client.errors import BadInput
 from souverix.join.child import ask_parent, read_request
 from souverix.join.listener import Issued, VerifiedController, answer_of, ask_issuer, check_issued
 from souverix.join.pending_key import KEY_FILE, pending_key
+from souverix.join.replica import ask_master
 from souverix.join.token import Token, given_token, token_options
 from souverix.settings.options import option
 from souverix.trust.authority import new_request
@@ -100,17 +102,27 @@ async def _ask_for_certificate(token: Token, key: TlsKey) -> Issued:
 def admit(session: Session, request: TextIO, out: Path) -> None:
     """Send the REQUEST of `souverix-controller join --request-out` to the parent, and write its answer.
 
-    The request has the token, and the addresses of the parent's enrollment listeners. It is safe to send it again.
+    The request has the token, and the addresses of the parent's enrollment listeners. It is safe to send it again. The
+    request of a replica goes to its own controller, whose answer is a backup that only the new host can open.
 
     \b
     souverixctl pki admit island-1.request --out island-1.answer
     """
     require_new(out.parent, out.name)
     token, message = read_request(request)
-    write_file(out, asyncio.run(ask_parent(token, message, WAIT_S)), private=False, replace=False)
-    if session.output.is_table:
-        session.output.line(
-            f"{token.details.name} has joined below {token.domain}; carry {out} there"
+    name = token.details.name
+    if isinstance(message, join_pb2.JoinReplicaRequest):
+        with new_file(out) as file:
+            asyncio.run(ask_master(token, message, file, WAIT_S))
+        done, who = (
+            f"replica {name} of {token.domain} is admitted",
+            {"domain": token.domain, "replica": name},
         )
     else:
-        session.output.document({"domain": token.details.name, "answer": str(out)})
+        answer = asyncio.run(ask_parent(token, message, WAIT_S))
+        write_file(out, answer, private=False, replace=False)
+        done, who = f"{name} has joined below {token.domain}", {"domain": name}
+    if session.output.is_table:
+        session.output.line(f"{done}; carry {out} there")
+    else:
+        session.output.document({**who, "answer": str(out)})

@@ -1,0 +1,192 @@
+"""Admits another replica of this controller: it gets a backup with all keys, and a place in the directory."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+
+import grpc
+
+from controller.errors.exceptions import ServiceError
+from controller.eventlog.archive.archived_log import ArchivedLog
+from controller.eventlog.etcd_replicas import EtcdReplicas
+from controller.eventlog.membership import Membership
+from controller.features.backup.making import BackupMaker, BackupSources
+from controller.fleet.enrollment import tokens
+from controller.fleet.enrollment.errors import EnrollmentRefused
+from controller.fleet.facts import Facts
+from controller.pki.issuing import Issuer
+from controller.replica.configured_log import membership_of
+from controller.replica.directory import ReplicaDirectory
+from controller.replica.local_log import is_shared
+from controller.replica.replica import Replica
+from controller.replica.writes import write_audit
+from controller.scheduling.steady_clock import wall_clock_ms
+from federation.errors import InvalidField, WrongState
+from federation.events.aspects import JOIN_TOKEN
+from federation.writes.proposal import Proposal
+from souverix.agent.v1 import join_pb2
+from souverix.dial.learning import MAX_REPLICAS
+from souverix.formats.backup.keys import is_recipient
+from souverix.formats.backup.layout import MEMBERSHIP
+from souverix.settings.addresses import address_of, is_host
+from souverix.v1 import audit_pb2, enrollment_pb2, replica_pb2
+
+#: Most bytes of the backup in one message: within the limit of the enrollment listener.
+DATA_BYTES = 60 * 1024
+
+#: When a replica that must wait for another one should ask again.
+RETRY_MS = 2_000
+
+_KIND = enrollment_pb2.ENROLLMENT_KIND_REPLICA
+
+
+def shared_etcd_of(replica: Replica) -> EtcdReplicas:
+    """Returns the etcd that a further replica would use. Raises `WrongState` if there is none."""
+    etcd = ReplicaDirectory(replica).etcd
+    if etcd is None or not is_shared(replica.config):
+        raise WrongState(
+            f"only one replica can have the log of {replica.config.controller.id}: first run `souverix-controller "
+            "move-log` on its host",
+            domain=replica.config.controller.domain,
+        )
+    return etcd
+
+
+class ReplicaAdmission:
+    """Admits replicas at one replica."""
+
+    def __init__(self, sources: BackupSources, issuer: Issuer) -> None:
+        self._sources = sources
+        self._replica = sources.replica
+        self._issuer = issuer
+        self._own_domain = sources.replica.config.controller.domain
+        #: One at a time: each reads the whole log, and etcd takes one learner.
+        self._admitting = asyncio.Lock()
+
+    async def admit(
+        self, request: join_pb2.JoinReplicaRequest, source: str
+    ) -> AsyncGenerator[join_pb2.JoinReplicaResponse, None]:
+        """Yields the backup. Raises `EnrollmentRefused`, `InvalidField`, `WrongState`, `ServiceError`, `LogError`."""
+        replica, journal = self._replica, self._replica.journal()
+        record, is_repeat = self._redeem(replica.state, request)
+        newcomer, etcd = self._newcomer(request, record.spec.name), shared_etcd_of(replica)
+        if self._admitting.locked():
+            raise _busy("another replica is joining")
+        async with self._admitting:
+            await self._check_place(etcd, newcomer, is_repeat=is_repeat)
+            # Registered first: a used token whose replica is not there has been deleted.
+            await etcd.put(newcomer.id, newcomer.SerializeToString())
+            await journal.submit(lambda proposal: self._use(proposal, request, newcomer, source))
+            if isinstance(replica.log, ArchivedLog):
+                # The store keeps what follows the backup, until the newcomer has archived it.
+                await replica.log.note_archived(newcomer.id)
+            files = {"keys.shared": await replica.keys.export(journal, self._issuer.authority())}
+            if replica.credentials is not None:
+                files["keys.roots"] = replica.credentials.current.roots_pem
+            if newcomer.member_address:
+                files[MEMBERSHIP] = await self._add_member(etcd, newcomer.member_address)
+            backup = BackupMaker(self._sources, request.recipient_public_key, replica_files=files)
+            await backup.begin()
+            async with aclosing(backup.pieces()) as pieces:
+                async for piece in pieces:
+                    for offset in range(0, len(piece), DATA_BYTES):
+                        yield join_pb2.JoinReplicaResponse(data=piece[offset : offset + DATA_BYTES])
+
+    def _redeem(
+        self, facts: Facts, request: join_pb2.JoinReplicaRequest
+    ) -> tuple[tokens.Record, bool]:
+        """Raises `EnrollmentRefused`. A repeat gets the present keys, so it ends with the token's life."""
+        presented, now_ms = tokens.read(request.token), wall_clock_ms()
+        request_hash = hashlib.sha256(request.SerializeToString(deterministic=True)).digest()
+        record, is_repeat = tokens.redeem(
+            facts, presented, self._own_domain, _KIND, request_hash, now_ms
+        )
+        if record.revoked or now_ms >= record.spec.expire_time.ToMilliseconds():
+            raise tokens.used_up(record, presented)
+        return record, is_repeat
+
+    def _newcomer(self, request: join_pb2.JoinReplicaRequest, name: str) -> replica_pb2.Replica:
+        """Raises `InvalidField`."""
+        if not is_recipient(request.recipient_public_key):
+            raise InvalidField("recipient_public_key", "is no X25519 key")
+        if not is_host(request.host):
+            raise InvalidField("host", "is no DNS name or IP address")
+        ports = (request.port, request.enrollment_port, request.member_port)
+        if len({port for port in ports if 0 < port < 65536}) < len(ports):
+            raise InvalidField("port", "and the other ports must be valid, and differ")
+        address, enrollment, member = (address_of(request.host, port) for port in ports)
+        return replica_pb2.Replica(
+            id=name,
+            address=address,
+            enrollment_address=enrollment,
+            member_address=member if self._replica.config.log.member_address else "",
+        )
+
+    async def _check_place(
+        self, etcd: EtcdReplicas, newcomer: replica_pb2.Replica, *, is_repeat: bool
+    ) -> None:
+        """Raises `EnrollmentRefused` if its name or an address is taken, and `ServiceError` if it must wait."""
+        replicas = await ReplicaDirectory(self._replica).read()
+        if is_repeat and newcomer.id not in replicas:
+            raise EnrollmentRefused(
+                "JOIN_TOKEN_USED", f"the token has admitted {newcomer.id}, which is deleted now"
+            )
+        members = await etcd.members() if newcomer.member_address else {}
+        wanted = {newcomer.address, newcomer.member_address} - {""}
+        for each in replicas.values():
+            member = members.get(each.member_address)
+            # A member that has started cannot begin again with an empty disk.
+            is_live = each.id == self._replica.config.controller.replica or (member and member.name)
+            if each == newcomer and not is_live:
+                continue
+            if each.id == newcomer.id or wanted & {each.address, each.member_address}:
+                raise EnrollmentRefused(
+                    "ENROLLMENT_NAME_TAKEN",
+                    f"replica {each.id} at {each.address} has this id or address; if it is gone for good, run "
+                    f"`souverixctl delete replica {each.id}`",
+                )
+            if member is not None and member.isLearner:
+                raise _busy(f"replica {each.id} has not caught up yet; start it, or delete it")
+        if len(replicas.keys() | {newcomer.id}) > MAX_REPLICAS:
+            raise WrongState(f"a controller has at most {MAX_REPLICAS} replicas; delete one")
+
+    def _use(
+        self,
+        proposal: Proposal,
+        request: join_pb2.JoinReplicaRequest,
+        newcomer: replica_pb2.Replica,
+        source: str,
+    ) -> None:
+        """Drafts the use of the token. A repeat is audited, too: each time, the keys leave this host."""
+        presented = tokens.read(request.token)
+        principal, (record, is_repeat) = f"token:{presented.id}", self._redeem(proposal, request)
+        if not is_repeat:
+            proposal.write(
+                self._own_domain, presented.subject, JOIN_TOKEN, record, principal=principal
+            )
+        audit = audit_pb2.AuditRecord(
+            principal=principal,
+            action="replica.joined",
+            resource=f"controllers/{self._replica.config.controller.id}",
+            source=source,
+            outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
+            details={"replica": newcomer.id, "address": newcomer.address},
+        )
+        write_audit(proposal, audit, domain=self._own_domain)
+
+    async def _add_member(self, etcd: EtcdReplicas, address: str) -> bytes:
+        """Returns the membership of the new member."""
+        own = await asyncio.to_thread(membership_of, self._replica.config)
+        assert own is not None  # noqa: S101 this replica's etcd runs by it
+        await etcd.add_learner(address)
+        peers = [each for each in await etcd.members() if each != address]
+        return Membership(own.authority, peers).to_json()
+
+
+def _busy(message: str) -> ServiceError:
+    return ServiceError(
+        grpc.StatusCode.RESOURCE_EXHAUSTED, "REPLICA_JOINING", message, retry_after_ms=RETRY_MS
+    )
