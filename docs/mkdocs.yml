@@ -49,6 +49,7 @@ nav:
           - how-to/run-on-kubernetes.md
           - how-to/add-a-controller.md
           - how-to/deploy-a-controller.md
+          - how-to/add-replicas.md
           - how-to/run-replicas.md
           - how-to/run-an-agent.md
           - how-to/connect-at-intervals.md

@@ -50,8 +50,9 @@ async def open_and_check(
         and await is_lost(witness, log)
     ):
         raise LogLost(
-            f"[log] names an etcd that does not have the log {witness.log_id}, and {data_dir / left[0]} is still there. "
-            f"Run `souverix-controller move-log`. To give that log up, start with --abandon-log {witness.log_id}"
+            f"[log] names an etcd that does not have the log {witness.log_id}, and {data_dir / left[0]} is still "
+            f"there. Run `souverix-controller move-log`. To give that log up, start with --abandon-log "
+            f"{witness.log_id}"
         )
     if (
         witness is not None

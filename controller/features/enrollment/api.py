@@ -129,8 +129,8 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
                     domain=domain,
                 )
             if spec.kind == enrollment_pb2.ENROLLMENT_KIND_REPLICA:
-            shared_etcd_of(self._replica)
-        if spec.kind == enrollment_pb2.ENROLLMENT_KIND_CONTROLLER and self._issuer is not None:
+                shared_etcd_of(self._replica)
+            if spec.kind == enrollment_pb2.ENROLLMENT_KIND_CONTROLLER and self._issuer is not None:
                 check_autonomy(context, OPERATE)
                 check_can_delegate(self._issuer, spec.name)
             record = tokens.Record(

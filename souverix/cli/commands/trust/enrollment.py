@@ -106,7 +106,7 @@ def _holder(spec: enrollment_pb2.JoinTokenSpec) -> str:
 )
 @option(
     "--replica ID",
-    "The token is for a further replica of DOMAIN's controller, which gets all its keys. It needs the role fleet-admin.",
+    "The token is for a further replica of DOMAIN's controller, with all its keys. It needs the role fleet-admin.",
 )
 @option("--user NAME", "The token is for this person. It needs the role fleet-admin.")
 @option(

@@ -1,0 +1,210 @@
+"""A log moves from a store of its host to a real etcd. At no moment can both be served."""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+from uuid import uuid4
+
+import pytest
+
+from controller.config.sections import ConfigError, ControllerConfig, LogSection
+from controller.eventlog.errors import Fenced, LogError, LogLost, LogRefused
+from controller.eventlog.etcd.access import Access
+from controller.eventlog.etcd.client import Etcd, delete_range, prefix_end
+from controller.eventlog.etcd_import import BATCH_COMMITS, EtcdImport
+from controller.eventlog.port import MAX_COMMIT_BYTES, Head, Mastership
+from controller.eventlog.witness import Continuity, Witness
+from controller.features.replicas import moving
+from controller.readmodel.store.connections import StoreInUse
+from controller.replica.configured_log import locked, open_log, open_store
+from controller.replica.continuity import open_and_check, witness_in
+from controller.replica.local_log import MovedLog
+from tests.contract.log_steps import append_all, read_all
+from tests.etcd_process import EtcdProcess
+from tests.processes import ProcessStarter
+from tests.unit.controller.harness import config_of
+
+COMMITS = [b"%d" % number for number in range(2 * BATCH_COMMITS + 10)]
+
+
+class Interrupted(Exception):
+    """Ends a move."""
+
+
+def interrupt(*_: object) -> None:
+    raise Interrupted
+
+
+@pytest.fixture(scope="module")
+def etcd(etcd_binary: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdProcess]:
+    directory = tmp_path_factory.mktemp("etcd")
+    starter = ProcessStarter(directory)
+    process = EtcdProcess(starter, etcd_binary, directory / "data")
+    process.start()
+    yield process
+    starter.stop_all()
+
+
+@pytest.fixture
+def old(tmp_path: Path) -> ControllerConfig:
+    return config_of("c", "global", tmp_path / "data", bytes(32), log=LogSection(kind="sqlite"))
+
+
+@pytest.fixture
+def new(old: ControllerConfig, etcd: EtcdProcess) -> ControllerConfig:
+    return with_log(old, kind="etcd", endpoints=(etcd.endpoint,), prefix=f"/{uuid4()}")
+
+
+def with_log(config: ControllerConfig, **settings: Any) -> ControllerConfig:
+    return dataclasses.replace(config, log=dataclasses.replace(config.log, **settings))
+
+
+async def serve(config: ControllerConfig, commits: list[bytes]) -> tuple[Head, Mastership]:
+    """Opens a log as a replica does, and appends to it."""
+    witness = witness_in(config.controller.data_dir)
+    async with open_log(config) as log:
+        head, continuity = await open_and_check(witness, log, config)
+        assert continuity is Continuity.SAME
+        lease = await log.campaign("r1", 30)
+        head = await append_all(log, lease.mastership, head, commits)
+        await log.put_record(lease.mastership, "webhook", b"%d" % head.next_offset)
+        witness.store(Witness(log.identity, head))
+        await lease.release()
+        return head, lease.mastership
+
+
+async def move(config: ControllerConfig) -> None:
+    await moving.move_log(config, lambda commits: None)
+
+
+async def commits_in(config: ControllerConfig) -> list[bytes]:
+    async with open_store(config) as store:
+        await store.open(os.urandom(16))
+        return [commit for _, commit in await read_all(store, MAX_COMMIT_BYTES)]
+
+
+@pytest.mark.parametrize("kind", ["sqlite", "etcd"])
+async def test_the_log_goes_on_as_the_same_one(
+    old: ControllerConfig, new: ControllerConfig, etcd_binary: Path, kind: str
+) -> None:
+    new = with_log(new, etcd_binary=str(etcd_binary))
+    old = with_log(new, kind=kind, endpoints=())
+    commits = [*COMMITS, bytes(MAX_COMMIT_BYTES), bytes(MAX_COMMIT_BYTES)]
+    head, before = await serve(old, commits)
+    with pytest.raises(LogLost, match="move-log"):
+        await serve(new, [])
+    await move(new)
+    async with open_store(new) as store:
+        assert await store.open(bytes(16)) == head
+        assert await store.records() == {"webhook": b"%d" % len(commits)}
+        for stale in range(before.token, before.token + 3):
+            with pytest.raises(Fenced):
+                await store.append(Mastership(stale), head, b"late")
+    _, after = await serve(new, [b"later"])
+    assert after.token > before.token
+    await move(new)
+    assert await commits_in(new) == [*commits, b"later"]
+    with pytest.raises(ConfigError, match="the log has moved"):
+        await serve(old, [])
+
+
+async def test_a_trimmed_log_moves_from_its_start(
+    old: ControllerConfig, new: ControllerConfig
+) -> None:
+    start, _ = await serve(old, COMMITS[:5])
+    head, _ = await serve(old, COMMITS[5:9])
+    async with open_store(old) as store:
+        await store.open(bytes(16))
+        await store.trim((await store.campaign("r1", 30)).mastership, await store.start(), start)
+    await move(new)
+    async with open_store(new) as store:
+        assert (await store.open(bytes(16)), await store.start()) == (head, start)
+        assert await store.read(5, MAX_COMMIT_BYTES) == list(enumerate(COMMITS))[5:9]
+
+
+@pytest.mark.parametrize(
+    ("owner", "step", "can_be_served"),
+    [
+        (MovedLog, "write", "old"),
+        (EtcdImport, "publish", "neither"),
+        (moving, "_put_away", "new"),
+    ],
+)
+async def test_an_interrupted_move_leaves_one_log_at_most_and_is_repeated(
+    old: ControllerConfig, new: ControllerConfig, owner: object, step: str, can_be_served: str
+) -> None:
+    await serve(old, COMMITS)
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(Interrupted):  # noqa: PT012
+        patch.setattr(owner, step, interrupt)
+        await move(new)
+    for name, config in {"old": old, "new": new}.items():
+        if name == can_be_served:
+            assert await commits_in(config) == COMMITS
+        else:
+            with pytest.raises((ConfigError, LogError), match="move"):
+                await commits_in(config)
+    await move(new)
+    await serve(new, [b"later"])
+    assert await commits_in(new) == [*COMMITS, b"later"]
+
+
+async def test_the_old_log_may_go_on_after_half_a_copy(
+    old: ControllerConfig, new: ControllerConfig
+) -> None:
+    await serve(old, COMMITS)
+    with pytest.raises(Interrupted):
+        await moving.move_log(new, interrupt)
+    await serve(old, [b"meanwhile"])
+    await move(new)
+    assert await commits_in(new) == [*COMMITS, b"meanwhile"]
+
+
+@pytest.mark.parametrize("is_complete", [True, False])
+async def test_a_prefix_with_another_log_is_refused(
+    old: ControllerConfig, new: ControllerConfig, tmp_path: Path, is_complete: bool
+) -> None:
+    other = config_of("d", "global", tmp_path / "other", bytes(32), log=old.log)
+    other_moved = dataclasses.replace(other, log=new.log)
+    await serve(other, [b"other"])
+    with pytest.raises(Interrupted):
+        await moving.move_log(other_moved, interrupt)
+    if is_complete:
+        await move(other_moved)
+    await serve(old, COMMITS[:3])
+    with pytest.raises(LogRefused, match="holds another log"):
+        await move(new)
+    await serve(old, [b"goes on"])
+    await move(other_moved)
+    assert await commits_in(other_moved) == [b"other"]
+
+
+async def test_an_old_log_does_not_move_a_second_time(
+    old: ControllerConfig, new: ControllerConfig, etcd: EtcdProcess
+) -> None:
+    await serve(old, COMMITS[:3])
+    await move(new)
+    await serve(new, [b"only in etcd"])
+    data_dir = old.controller.data_dir
+    (data_dir / "log.sqlite.moved").rename(data_dir / "log.sqlite")
+    with pytest.raises(LogRefused, match="already"):
+        await move(with_log(new, prefix="/elsewhere"))
+    prefix = new.log.prefix.encode()
+    async with Etcd(Access([etcd.endpoint])) as client:
+        await client.txn([], [delete_range(prefix, prefix_end(prefix))])
+    with pytest.raises(LogRefused, match="restore a backup"):
+        await move(new)
+    (data_dir / "log-moved.json").unlink()
+    with pytest.raises(LogRefused, match="not the log that this replica has served last"):
+        await move(new)
+
+
+async def test_the_log_of_a_running_controller_stays(
+    old: ControllerConfig, new: ControllerConfig
+) -> None:
+    await serve(old, COMMITS[:3])
+    with locked(old.controller.data_dir), pytest.raises(StoreInUse):
+        await move(new)

@@ -1,0 +1,50 @@
+"""A child learns the addresses of its parent's replicas."""
+
+from __future__ import annotations
+
+import dataclasses
+from pathlib import Path
+
+from controller.config.sections import ListenSection
+from controller.sync.parent_addresses import RECORD
+from souverix.v1.replica_pb2 import ReplicaAddresses
+from tests.processes import free_port
+from tests.unit.controller.linked_federation import PlayedChild, tree_in
+from tools.lab.waiting import until
+
+
+async def test_a_restarted_child_finds_a_replica_that_it_has_learned(tmp_path: Path) -> None:
+    async with tree_in(tmp_path) as tree:
+        top, zone = tree.add("global"), tree.add("zone", "global")
+        await tree.start()
+        first, second = top.address, f"127.0.0.1:{free_port()}"
+        top.links.advertise(ReplicaAddresses(controllers=[first, second]))
+        await until(lambda: zone.links.parent_addresses.current == [first, second])
+        await zone.idle()
+        assert second.encode() in await zone.log.get_record(RECORD)
+        await zone.stop()
+        await top.stop()
+        top.config = dataclasses.replace(top.config, listen=ListenSection(second))
+        await tree.start()
+        await until(zone.session_up)
+        assert zone.links.peers()[0].address == second
+
+
+async def test_a_child_of_an_earlier_release_is_not_told(tmp_path: Path) -> None:
+    async with tree_in(tmp_path) as tree:
+        top = tree.add("global")
+        tree.add("zone", "global")
+        await top.start()
+        await until(lambda: "zone" in top.state.authority.records)
+        earlier = PlayedChild(top, "zone-control", "zone")
+        await earlier.begin()
+        top.links.advertise(ReplicaAddresses(controllers=["127.0.0.1:1"]))
+        top.links.children["zone-control"].close(0, "done")
+        kinds = []
+        while "goodbye" not in kinds:
+            kinds.append((await earlier.call.read()).frame.WhichOneof("kind"))
+        assert "replicas" not in kinds
+
+        later = PlayedChild(top, "zone-control", "zone")
+        await later.begin(takes_replicas=True)
+        assert (await later.receive("replicas")).controllers == ["127.0.0.1:1"]
