@@ -138,6 +138,8 @@ class EmbeddedEtcd:
             )
         except (FilesUnusable, OSError) as error:
             raise LogRefused(f"failed to create certificates for embedded etcd: {error}") from error
+        if member is not None:
+            _log.info("waiting for a majority of etcd's members", extra={"member": member.address})
         for attempt in range(1, START_ATTEMPTS + 1):
             self._client_port, self._peer_port = _free_ports()
             try:
