@@ -114,7 +114,10 @@ class EtcdLog:
         return await self.create(Head(0, EMPTY_HASH, fresh_nonce))
 
     async def create(self, head: Head) -> Head:
-        """Implements StoredLog.create. Raises `LogCorrupt` if the prefix holds commits but no head."""
+        """Implements StoredLog.create.
+
+        Raises `LogCorrupt` if the prefix holds commits but no head, and `LogUnavailable` while a log moves there.
+        """
         encoded_head = encode_head(head)
         key, commits = self._layout.head, self._layout.commits
         with as_log_errors():

@@ -18,6 +18,7 @@ from controller.config.file import load_config
 from controller.config.named_files import KEY_DIRECTORY, named_files
 from controller.config.sections import ControllerConfig
 from controller.eventlog.errors import LogError
+from controller.eventlog.local_log import MEMBER
 from controller.eventlog.membership import FILE as MEMBERSHIP_FILE
 from controller.features.backup.making import MAX_FILE_BYTES
 from controller.features.backup.restoring import restore_content
@@ -26,7 +27,6 @@ from controller.pki.credentials import read_credentials
 from controller.pki.key_store import KeyStore
 from controller.replica.blobs import BlobStoreError
 from controller.replica.configured_log import open_store
-from controller.replica.local_log import MEMBER
 from controller.scheduling.steady_clock import utc_now
 from souverix.agent.v1 import join_pb2
 from souverix.formats.backup.layout import FILES, MEMBERSHIP, BackupRefused
@@ -57,7 +57,10 @@ def join_as_replica(
     request_out: Path | None,
     answer: BinaryIO | None,
 ) -> None:
-    """Installs and starts the replica that a token names, or only writes its request. Raises what `reported` takes."""
+    """Installs and starts the replica that a token names, or only writes its request.
+
+    Raises `JoinRefused`, and the other errors that `reported` takes.
+    """
     if not _has_joined(installation, token):
         installation.begin()
         key = _pending_key(installation.unfinished)

@@ -16,11 +16,11 @@ from controller.eventlog.errors import LogRefused
 from controller.eventlog.etcd.access import Access, Password, TlsFiles
 from controller.eventlog.etcd_layout import as_log_errors
 from controller.eventlog.etcd_log import EtcdLog
+from controller.eventlog.local_log import MEMBER, OWN_ETCD, SQLITE, MovedLog, is_shared
 from controller.eventlog.membership import ClusterMember, Membership
 from controller.eventlog.port import StoredLog
 from controller.eventlog.sqlite_log import SqliteLog
 from controller.readmodel.store.connections import Connections
-from controller.replica.local_log import MEMBER, OWN_ETCD, SQLITE, MovedLog, is_shared
 from souverix.dial.proxies import ip_of, split
 from souverix.settings.addresses import host_of
 from souverix.trust.durable_files import make_private_directory

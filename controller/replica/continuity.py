@@ -14,9 +14,9 @@ from pathlib import Path
 
 from controller.config.sections import ControllerConfig
 from controller.eventlog.errors import LogError, LogLost
+from controller.eventlog.local_log import is_shared, local_logs
 from controller.eventlog.port import Head, Log
 from controller.eventlog.witness import Continuity, Witness, WitnessFile, check_continuity, is_lost
-from controller.replica.local_log import is_shared, local_logs
 from federation.state.state import State
 from souverix.trust.durable_files import write_durably
 

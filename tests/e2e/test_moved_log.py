@@ -16,13 +16,13 @@ from controller.eventlog.errors import Fenced, LogError, LogLost, LogRefused
 from controller.eventlog.etcd.access import Access
 from controller.eventlog.etcd.client import Etcd, delete_range, prefix_end
 from controller.eventlog.etcd_import import BATCH_COMMITS, EtcdImport
+from controller.eventlog.local_log import MovedLog
 from controller.eventlog.port import MAX_COMMIT_BYTES, Head, Mastership
 from controller.eventlog.witness import Continuity, Witness
 from controller.features.replicas import moving
 from controller.readmodel.store.connections import StoreInUse
 from controller.replica.configured_log import locked, open_log, open_store
 from controller.replica.continuity import open_and_check, witness_in
-from controller.replica.local_log import MovedLog
 from tests.contract.log_steps import append_all, read_all
 from tests.etcd_process import EtcdProcess
 from tests.processes import ProcessStarter

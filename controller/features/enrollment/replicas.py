@@ -12,6 +12,7 @@ import grpc
 from controller.errors.exceptions import ServiceError
 from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.eventlog.etcd_replicas import EtcdReplicas
+from controller.eventlog.local_log import is_shared
 from controller.eventlog.membership import Membership
 from controller.features.backup.making import BackupMaker, BackupSources
 from controller.fleet.enrollment import tokens
@@ -20,7 +21,6 @@ from controller.fleet.facts import Facts
 from controller.pki.issuing import Issuer
 from controller.replica.configured_log import membership_of
 from controller.replica.directory import ReplicaDirectory
-from controller.replica.local_log import is_shared
 from controller.replica.replica import Replica
 from controller.replica.writes import write_audit
 from controller.scheduling.steady_clock import wall_clock_ms

@@ -21,11 +21,11 @@ from controller.config.sections import ControllerConfig
 from controller.eventlog.encoding import encode_head
 from controller.eventlog.errors import LogRefused, Trimmed
 from controller.eventlog.etcd_log import EtcdLog
+from controller.eventlog.local_log import SQLITE, MovedLog, is_shared, local_logs
 from controller.eventlog.port import Head, StoredLog
 from controller.eventlog.witness import Continuity, Witness, check_continuity
 from controller.replica.configured_log import found_cluster, locked, open_store
 from controller.replica.continuity import witness_in
-from controller.replica.local_log import SQLITE, MovedLog, is_shared, local_logs
 from souverix.trust.durable_files import sync_directory
 
 #: Added to the name of the old store.
