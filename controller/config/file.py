@@ -13,6 +13,7 @@ from controller.config.sections import (
     DomainConnectivitySection,
     DomainLifecycleSection,
 )
+from souverix.dial.proxies import ip_of, join, split
 from souverix.formats.backup.keys import parse_recipient
 from souverix.settings.addresses import host_of, is_loopback, is_private_url, shared_ports
 from souverix.settings.declaration import from_table
@@ -102,9 +103,19 @@ def listeners_of(config: ControllerConfig) -> dict[str, str]:
             for name, each in asdict(config.listen).items()
             if "address" in name
         },
+        "log.member_address": config.log.member_address and member_listener(config),
         "telemetry.prometheus_address": config.telemetry.prometheus_address,
     }
     return {setting: address for setting, address in addresses.items() if address}
+
+
+def member_listener(config: ControllerConfig) -> str:
+    """Returns the address that the replica's member of etcd binds: the host of `listen.address`, if that is possible."""
+    host = split(config.listen.address)[0]
+    # etcd binds only IP addresses, and takes this wildcard for both families.
+    if (ip := ip_of(host)) is None or ip.is_unspecified:
+        host = "127.0.0.1" if is_loopback(host) else "0.0.0.0"  # noqa: S104 it demands TLS
+    return join(host, split(config.log.member_address)[1])
 
 
 def _repeated(

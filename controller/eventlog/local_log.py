@@ -53,12 +53,12 @@ class MovedLog:
 
     @classmethod
     def read(cls, data_dir: Path) -> MovedLog | None:
-        """Returns None if no log has moved. Raises `OSError`, `LogCorrupt`."""
+        """Returns None if no log has moved. Raises `LogCorrupt`."""
         try:
             return cls(**json.loads((data_dir / MOVED_FILE).read_bytes()))
-        except FileNotFoundError:
+        except (FileNotFoundError, NotADirectoryError):
             return None
-        except (ValueError, TypeError) as error:
+        except (OSError, ValueError, TypeError) as error:
             raise LogCorrupt(f"{data_dir / MOVED_FILE} is unreadable: {error}") from error
 
     def write(self, data_dir: Path) -> None:

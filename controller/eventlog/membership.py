@@ -102,8 +102,8 @@ class ClusterMember:
     name: str
     #: HOST:PORT at which the others reach it.
     address: str
-    #: The IP address that it binds, as in a URL.
-    listen_host: str
+    #: The IP address and the port that it binds.
+    listener: str
     membership: Membership
 
     def flags(self) -> list[str]:
@@ -113,7 +113,7 @@ class ClusterMember:
         peers = [f"peer.{i}=https://{each}" for i, each in enumerate(self.membership.peers)]
         return [
             f"--name={self.name}",
-            f"--listen-peer-urls=https://{self.listen_host}:{split(self.address)[1]}",
+            f"--listen-peer-urls=https://{self.listener}",
             f"--initial-advertise-peer-urls={own}",
             f"--initial-cluster={','.join([f'{self.name}={own}', *peers])}",
             f"--initial-cluster-token={token}" if token else "--initial-cluster-state=existing",

@@ -8,6 +8,7 @@ import uuid
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
+from controller.config.file import member_listener
 from controller.config.sections import ConfigError, ControllerConfig
 from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.eventlog.archive.directory import ArchiveDirectory
@@ -21,8 +22,6 @@ from controller.eventlog.membership import ClusterMember, Membership
 from controller.eventlog.port import StoredLog
 from controller.eventlog.sqlite_log import SqliteLog
 from controller.readmodel.store.connections import Connections
-from souverix.dial.proxies import ip_of, split
-from souverix.settings.addresses import host_of
 from souverix.trust.durable_files import make_private_directory
 
 _log = logging.getLogger(__name__)
@@ -50,12 +49,7 @@ async def open_store(config: ControllerConfig) -> AsyncIterator[StoredLog]:
         raise ConfigError(
             f"controller.data_dir {directory} cannot be made: {error.strerror}"
         ) from error
-    if not is_shared(config) and (moved := MovedLog.read(directory)) is not None:
-        raise ConfigError(
-            f"the log has moved to {moved.prefix} in the etcd cluster {moved.target_identity}, but [log] names a store "
-            "on this host. Correct [log], or run `souverix-controller move-log` again if it was interrupted. To "
-            f"restore a backup into such a store, move {directory} away"
-        )
+    _refuse_moved(config)
     async with contextlib.AsyncExitStack() as stack:
         log: StoredLog
         if config.log.kind == "sqlite":
@@ -112,18 +106,28 @@ def _member_of(config: ControllerConfig) -> ClusterMember | None:
             f"log.member_address is set, but {config.controller.data_dir} belongs to no cluster. The first replica "
             "begins one with `souverix-controller move-log` or `restore`, and the others `join` it"
         )
-    ip = ip_of(split(config.listen.address)[0])
-    # etcd binds only IP addresses, and takes this wildcard for both families.
-    is_wildcard = ip is None or ip.is_unspecified
-    host = "0.0.0.0" if is_wildcard else host_of(config.listen.address)  # noqa: S104
-    return ClusterMember(config.controller.replica, config.log.member_address, host, membership)
+    name, address = config.controller.replica, config.log.member_address
+    return ClusterMember(name, address, member_listener(config), membership)
+
+
+def _refuse_moved(config: ControllerConfig) -> None:
+    """Raises `ConfigError` if the settings name a store from which the log has moved away."""
+    directory = config.controller.data_dir
+    if not is_shared(config) and (moved := MovedLog.read(directory)) is not None:
+        raise ConfigError(
+            f"the log has moved to {moved.prefix} in the etcd cluster {moved.target_identity}, but [log] names a store "
+            "on this host. Correct [log], or run `souverix-controller move-log` again if it was interrupted. To "
+            f"restore a backup into such a store, move {directory} away"
+        )
 
 
 def check_log_settings(config: ControllerConfig) -> None:
     """Loads what opening the log needs, and opens nothing. Raises `ConfigError`, `LogRefused`."""
+    _refuse_moved(config)
     if config.log.kind == "sqlite":
         return
     if not config.log.endpoints:
+        _member_of(config)
         find_etcd(config.log.etcd_binary)
         return
     access = _access(config)

@@ -16,6 +16,7 @@ import click
 from souverix.join.token import MAX_FILE_CHARACTERS, find_token
 from souverix.node.errors import SettingsInvalid, StateDirUnusable, StateUnavailable, with_exit_code
 from souverix.node.join import join
+from souverix.node.link.addresses import AddressBook
 from souverix.node.link.joining import enroll_into, pinned_roots, recover_in
 from souverix.node.link.link_status import LinkStatus
 from souverix.node.logs import set_up_logs
@@ -33,7 +34,6 @@ from souverix.node.settings import (
     split_addresses,
 )
 from souverix.node.status import lines, link_status, problem_in, read_status
-from souverix.node.storage.addresses import AddressBook
 from souverix.node.version import AGENT_VERSION
 from souverix.node.work.event_socket import DEFAULT_SOCKET, SEVERITIES, send_event
 from souverix.settings.commands import DeferredCommand, DeferringGroup

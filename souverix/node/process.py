@@ -16,6 +16,7 @@ from souverix.node.agent import Agent
 from souverix.node.clock import Clock
 from souverix.node.errors import SettingsInvalid
 from souverix.node.host.linux_host import LinuxHost
+from souverix.node.link.addresses import AddressBook
 from souverix.node.link.certificates import AgentCertificate, certificate_of
 from souverix.node.link.connection import new_dialler
 from souverix.node.link.dialling import DialPlan
@@ -25,7 +26,6 @@ from souverix.node.link.uplink import Uplink
 from souverix.node.link.visits import Renew, keep_pause
 from souverix.node.logs import EventLog
 from souverix.node.settings import Settings
-from souverix.node.storage.addresses import AddressBook
 from souverix.node.storage.identity import Identity
 from souverix.node.storage.node_secrets import NodeSecrets
 from souverix.node.storage.statedir import StateDir, open_when_writable

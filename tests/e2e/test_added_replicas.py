@@ -9,9 +9,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from tests.e2e.joined_fleet import Fleet
 
-from souverix.node.storage.addresses import FILE
+from souverix.node.link.addresses import FILE
+from tests.e2e.joined_fleet import Fleet
 from tools.lab.processes import free_port
 from tools.lab.waiting import wait_until
 
@@ -119,9 +119,10 @@ def test_a_controller_grows_to_three_replicas_and_loses_its_first(fleet: Fleet) 
     for name in ("direct", "global"):
         fleet.processes[name].kill()
     fleet.start("direct", AGENT, directory / "direct.toml")
+    fleet.ctl("config", "set-context", "global", "--server", ",".join(others))
 
     def ctl(*words: str | Path, code: int | None = 0) -> str:
-        return fleet.ctl("--server", ",".join(others), *words, code=code).stdout
+        return fleet.ctl(*words, code=code).stdout
 
     wait_until(lambda: re.search(r"r[23] +yes", ctl("get", "replicas", code=None)), "a master")
     for node in ("direct", "behind"):

@@ -12,8 +12,8 @@ from souverix.diagnosis.steps import Answer, Destination
 from souverix.diagnosis.walk import as_warnings, link_role, walk
 from souverix.node.diagnosis.check import Installation, Loaded, load, warnings_about
 from souverix.node.errors import OperatorActionRequired, StateUnavailable
+from souverix.node.link.addresses import AddressBook
 from souverix.node.status import is_running, link_status
-from souverix.node.storage.addresses import AddressBook
 from souverix.trust.channels import ClientTls
 from souverix.trust.errors import FilesUnusable
 

@@ -17,6 +17,7 @@ from souverix.agent.v1 import nodelink_pb2_grpc, renewal_pb2_grpc
 from souverix.dial.limits import LISTENER_OPTIONS
 from souverix.node.clock import Clock, timestamp
 from souverix.node.errors import AddressUnavailable
+from souverix.node.link.addresses import AddressBook
 from souverix.node.link.certificates import AgentCertificate, certificate_of
 from souverix.node.link.dialling import DialPlan
 from souverix.node.link.link import MAX_MESSAGE_BYTES
@@ -31,7 +32,6 @@ from souverix.node.relay.server import RelayRenewal, RelayServer
 from souverix.node.relay.store import VERSIONS, RelayStore
 from souverix.node.relay.who_am_i import who_am_i_handler
 from souverix.node.settings import Settings
-from souverix.node.storage.addresses import AddressBook
 from souverix.node.storage.identity import Identity
 from souverix.node.storage.statedir import StateDir, open_database, open_when_writable
 from souverix.node.telemetry import (

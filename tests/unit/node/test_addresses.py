@@ -9,9 +9,9 @@ import pytest
 
 from souverix.dial.learning import MAX_REPLICAS
 from souverix.dial.routes import Route
+from souverix.node.link.addresses import FILE, AddressBook
 from souverix.node.link.dialling import DialPlan
 from souverix.node.settings import Settings
-from souverix.node.storage.addresses import FILE, AddressBook
 from souverix.trust.files import TrustFiles
 from souverix.v1.replica_pb2 import ReplicaAddresses
 
