@@ -154,7 +154,9 @@ class Installation:
         return self.data_dir / "unfinished"
 
     def begin(self) -> None:
-        """Makes the directories. Raises `click.ClickException` if another controller has left files in them."""
+        """Makes the directories. Raises `click.ClickException` if another controller has left files in them, and
+        `click.UsageError`.
+        """
         if self.port == self.enrollment_port:
             raise click.UsageError("--port and --enrollment-port must differ")
         if self.settings_file.exists():
@@ -223,7 +225,10 @@ class Installation:
         shutil.rmtree(self.unfinished)
 
     def start(self) -> bool:
-        """Starts the service, and waits until it answers. Returns False if the operator must start the controller."""
+        """Starts the service, and waits until it answers. Returns False if the operator must start the controller.
+
+        Raises `click.ClickException` if it does not answer.
+        """
         unit = f"souverix-controller@{self.domain}"
         if self.no_start or not start_service(unit, self.settings_file):
             say(f"start it with: souverix-controller run --config {self.settings_file}")

@@ -107,7 +107,7 @@ def init_command(
             f"{offline_dir.absolute()} has the root keys, and the key that opens backups: move it offline"
         )
         installation.start()
-    say(f"{admin} joins with the token: souverixctl auth join --token-file FILE")
+    say(f"{admin} joins with the token: souverixctl auth join --from-file FILE")
 
 
 def _check_id_fits(domain: str) -> None:

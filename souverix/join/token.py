@@ -97,7 +97,7 @@ def find_token(text: str) -> Token | None:
 def given_token(text: str, file: TextIO | None) -> Token:
     """Returns the token that `token_options` have taken. Raises `JoinRefused`, `click.UsageError`."""
     if bool(text) == (file is not None):
-        raise click.UsageError("give either TOKEN or --token-file")
+        raise click.UsageError("give either TOKEN or its file")
     token = find_token(file.read(MAX_FILE_CHARACTERS) if file is not None else text)
     if token is None:
         raise JoinRefused(

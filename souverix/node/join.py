@@ -16,10 +16,10 @@ from souverix.join.errors import JoinUnavailable
 from souverix.join.listener import Pinned
 from souverix.join.service import SETTINGS_DIRECTORY, start_service
 from souverix.join.token import Token, given_token, token_options
-from souverix.node.errors import SettingsInvalid, StateDirUnusable, StateUnavailable
+from souverix.node.errors import SettingsInvalid
 from souverix.node.link.joining import enroll_into
 from souverix.node.settings import load_settings, split_addresses
-from souverix.node.status import problem_in
+from souverix.node.status import link_status
 from souverix.settings.options import option
 from souverix.settings.toml_file import read_toml
 from souverix.trust.certificates import fingerprint
@@ -180,15 +180,9 @@ def _add_settings(config: Path, missing: dict[str, Any]) -> None:
 def _wait_until_linked(state_dir: Path) -> None:
     """Raises JoinUnavailable."""
     deadline_s = time.monotonic() + LINK_TIMEOUT_S
-    while True:
-        try:
-            problem = problem_in(state_dir)
-        except (StateDirUnusable, StateUnavailable) as error:
-            problem = str(error)
-        if not problem:
-            return
+    while not (link := link_status(state_dir)).is_in_order:
         if time.monotonic() > deadline_s:
             raise JoinUnavailable(
-                f"this host has joined, and {UNIT} is started, but: {problem}. See `souverix-node doctor`"
+                f"this host has joined, and {UNIT} is started, but: {link.message}. See `souverix-node doctor`"
             )
         time.sleep(PAUSE_S)

@@ -453,7 +453,7 @@ def _token(text: str | None, file: Path | None) -> tuple[str, str]:
         raise SettingsInvalid(f"{file} cannot be read: {error}") from error
     if full := find_token(text):
         return full.secret, full.details.root_sha256.hex()
-    secret, root_fingerprint, *_ = *text.split(), "", ""
+    secret, root_fingerprint = [*text.split(), "", ""][:2]
     return secret, root_fingerprint
 
 

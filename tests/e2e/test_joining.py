@@ -120,7 +120,7 @@ def test_a_region_a_zone_and_a_node_join_while_their_parents_run(fleet: Fleet) -
 
     # A region that is cut off still admits a zone, and a person gets a context of their own.
     bob = fleet.token("bob", "region-a", "--user", "bob")
-    fleet.ctl("auth", "join", "--token-file", bob)
+    fleet.ctl("auth", "join", "--from-file", bob)
     assert "user:bob" in fleet.ctl("--context", "region-a", "auth", "whoami").stdout
     fleet.processes.pop("global").stop()
     try:

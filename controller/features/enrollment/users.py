@@ -45,7 +45,7 @@ class UserAdmission:
     async def admit(
         self, request: join_pb2.JoinUserRequest, source: str
     ) -> join_pb2.IssuedCertificate:
-        """Returns the certificate for a token. Raises `EnrollmentRefused`, journal errors."""
+        """Returns the certificate for a token. Raises `EnrollmentRefused`, `JournalClosed`."""
         if self._is_first_token_due:
             raise JournalClosed("the new federation is not in the log yet")
         presented, key = tokens.read(request.token), key_in(request.request)

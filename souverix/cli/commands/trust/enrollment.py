@@ -118,7 +118,7 @@ def _holder(spec: enrollment_pb2.JoinTokenSpec) -> str:
 )
 @option(
     "--out FILE",
-    "Write the token to a new file that only you can read, for --token-file. Default: it is shown.",
+    "Write the token to a new file that only you can read. Default: it is shown.",
     type=options.FILE,
 )
 @options.reason_option

@@ -20,7 +20,7 @@ from souverix.join.child import ask_parent, read_request
 from souverix.join.listener import Issued, VerifiedController, answer_of, ask_issuer, check_issued
 from souverix.join.pending_key import KEY_FILE, pending_key
 from souverix.join.replica import ask_master
-from souverix.join.token import Token, given_token, token_options
+from souverix.join.token import Token, given_token
 from souverix.settings.options import option
 from souverix.trust.authority import new_request
 from souverix.trust.files import TrustFiles, write_file, write_identity, write_roots
@@ -35,17 +35,22 @@ WAIT_S = 60.0
 @click.command(
     "join", cls=Verb, short_help="Get your certificate with a token, and make a context."
 )
-@token_options
-def join(session: Session, token: str, token_file: TextIO | None) -> None:
+@click.argument("token", default="")
+@option(
+    "--from-file FILE",
+    "File with the token, or - for standard input. Others on this machine can see a TOKEN on the command line.",
+    type=click.File(errors="replace"),
+)
+def join(session: Session, token: str, from_file: TextIO | None) -> None:
     """Get your certificate with a token, and make a context for the token's controller.
 
     The private key is made here, and stays beside the file of contexts. The context is named like the token's domain,
     unless --context names it. The first context becomes the default. If the command was interrupted, repeat it.
 
     \b
-    souverixctl auth join --token-file alice.token
+    souverixctl auth join --from-file alice.token
     """
-    given = given_token(token, token_file)
+    given = given_token(token, from_file)
     given.require(enrollment_pb2.ENROLLMENT_KIND_USER)
     name, contexts = session.context_name or given.domain, ContextsFile.read()
     check_identity_name(name)

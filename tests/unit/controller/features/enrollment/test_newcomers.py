@@ -73,7 +73,7 @@ async def token_for(parent: Enrolling, kind: Any, **spec: Any) -> Token:
 
 
 async def reason_of(call: Any) -> str:
-    return (await refusal(call))[1].reason
+    return str((await refusal(call))[1].reason)
 
 
 def children(parent: Enrolling) -> dict[str, str]:
