@@ -62,8 +62,10 @@ BACKGROUND_SLICE = 2
 #: How many nodes get their observed fields in the time in which one is read.
 OBSERVED_PER_READ = 16
 
-#: After a pass over this many reports, further ones wait for the next tick. In a burst, most are replaced until then.
+#: After a pass over this many reports, further ones gather for this many seconds. In a burst, most are replaced
+#: until then.
 BURST_REPORTS = 200
+BURST_PAUSE_S = 2.0
 
 #: Rows handled in one slice when most nodes share a comparison. This takes slightly more than a millisecond.
 MAX_COMPARED_AT_ONCE = 512
@@ -77,7 +79,7 @@ PROBES = 64
 #: Longest time that an answer waits for pending nodes. The answer tells how many are left.
 MAX_WAIT_S = 0.25
 
-#: Longest pause between two passes, in seconds. Each checks for expired waivers.
+#: Longest pause between two passes outside a burst, in seconds. Each checks for expired waivers.
 TICK_S = 1.0
 
 #: Is told of rows that were brought up to date, and what may have changed for their nodes.
@@ -137,7 +139,9 @@ class LiveColumns:
         self._wake.set()
         while True:
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._wake.wait(), TICK_S)
+                await asyncio.wait_for(
+                    self._wake.wait(), BURST_PAUSE_S if self._is_in_burst else TICK_S
+                )
             self._wake.clear()
             self._is_in_burst = len(self._observed) >= BURST_REPORTS
             self.columns.mark_ended(self._now_ms())

@@ -54,13 +54,9 @@ def format_age(time: Timestamp, now: datetime | None = None) -> str:
 def format_due(time: Timestamp, now: datetime | None = None) -> str:
     """Returns how long it is until something is expected, such as "in 4m"; "now" once that time has come."""
     left_s = time.seconds - (now or datetime.now(UTC)).timestamp()
-    return (
-        f"in {format_whole_duration(left_s)}"
-        if left_s >= 60
-        else "in < 1m"
-        if left_s > 0
-        else "now"
-    )
+    if left_s >= 60:
+        return f"in {format_whole_duration(left_s)}"
+    return "in < 1m" if left_s > 0 else "now"
 
 
 def parse_time(text: str) -> Timestamp | None:

@@ -194,9 +194,8 @@ class Flow(Generic[Out, In]):
         fragment = Fragment(part.digest, part.total_bytes, part.offset, part.data)
         if is_last != (fragment.offset + len(fragment.data) == fragment.total_bytes):
             raise FragmentError("a frame must come with its last fragment, and with no other")
-        if (
-            fragment.offset or not is_last
-        ):  # A relay can add an only fragment to any unsigned frame.
+        # A relay can add an only fragment to any unsigned frame.
+        if fragment.offset or not is_last:
             self.moved_s = now_s
         return self.reassembler.add(fragment) or b""
 

@@ -138,9 +138,8 @@ class _PacedUpload:
         while data := os.pread(self._file.fileno(), size_bytes, offset):
             if offset - began >= round_bytes:
                 try:
-                    _held_bytes(
-                        self._session, self._digest
-                    )  # The question waits behind the pieces.
+                    # The question waits behind the pieces.
+                    _held_bytes(self._session, self._digest)
                 except Refused:
                     return
                 if not (is_first and self._round_bytes):
