@@ -65,7 +65,7 @@ class HeldCertificates:
             leaf.not_valid_before_utc,
             leaf.not_valid_after_utc,
             inspect,
-            "" if self._renewal is None else self._renewal.problem,
+            "" if self._renewal is None else self._renewal.obstacle(),
         )
         for certificate in credentials.current.authorities:
             yield _authority(certificate, inspect)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 
 from controller.fleet.enrollment.errors import AuthorityNotHeld
 from controller.pki.issuing import Issuer
@@ -32,6 +33,16 @@ class OwnRenewal:
         self._store = store
         #: Why the last attempt failed. Empty: it did not fail.
         self.problem = ""
+
+    def obstacle(self) -> str:
+        """Returns why the certificate cannot be renewed, even before that is due, or an empty text."""
+        keys = self._store.directory
+        directory = keys if keys.exists() else keys.parent
+        if not os.access(directory, os.W_OK):
+            return (
+                f"{directory} cannot be written by this process; give it to the controller's user"
+            )
+        return self.problem
 
     async def run(self) -> None:
         """Checks and renews until cancelled."""

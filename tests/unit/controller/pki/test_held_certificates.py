@@ -11,6 +11,7 @@ from pathlib import Path
 
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.config.sections import (
+    AuthoritySection,
     ControllerConfig,
     ControllerSection,
     TlsSection,
@@ -20,6 +21,9 @@ from controller.features.attention.feed import AttentionFeed
 from controller.features.attention.probes.credentials import CERTIFICATE_ENDING
 from controller.fleet.attention.signals import HeldCertificate, Signals
 from controller.pki.held_certificates import HeldCertificates
+from controller.pki.issuing import Issuer
+from controller.pki.key_store import KeyStore
+from controller.pki.own_renewal import OwnRenewal
 from controller.scheduling.steady_clock import utc_now
 from souverix.trust.certificates import to_pem
 from souverix.trust.files import ReloadedCredentials, TrustFiles
@@ -31,7 +35,9 @@ from tests.unit.controller.single_controllers import root_served
 DOMAIN = "edge-zone-a1"
 
 
-def held_by(files: TrustFiles) -> tuple[HeldCertificates, CertificateAuthenticator]:
+def held_by(
+    files: TrustFiles, data_dir: Path | None = None
+) -> tuple[HeldCertificates, CertificateAuthenticator]:
     directory = files.certificate.parent
     config = ControllerConfig(
         ControllerSection(f"{DOMAIN}-control", DOMAIN, directory),
@@ -39,7 +45,12 @@ def held_by(files: TrustFiles) -> tuple[HeldCertificates, CertificateAuthenticat
         tls=TlsSection(str(directory)),
     )
     authenticator = CertificateAuthenticator(ReloadedCredentials(files), root_controller().state)
-    return HeldCertificates(config, authenticator, None, dict), authenticator
+    renewal = None
+    if data_dir is not None:
+        store = KeyStore(data_dir)
+        issuer = Issuer(AuthoritySection(), DOMAIN, authenticator, store)
+        renewal = OwnRenewal(issuer, authenticator.credentials, store)
+    return HeldCertificates(config, authenticator, renewal, dict), authenticator
 
 
 def test_without_tls_there_are_none(certificate_tree: CertificateTree) -> None:
@@ -69,6 +80,15 @@ async def test_the_own_certificate_its_authorities_and_those_of_who_is_linked_ar
     }  # fmt: skip
     assert found["nodes/n1"].not_after - utc_now() > timedelta(hours=8)
     assert "nodes/n1" not in {each.subject for each in held.current()}
+
+
+def test_a_directory_that_cannot_be_written_is_told_of_before_the_certificate_is_due(
+    certificate_tree: CertificateTree, tmp_path: Path
+) -> None:
+    files = certificate_tree.controller(DOMAIN)
+    assert held_by(files, tmp_path)[0].current()[0].problem == ""
+    own = held_by(files, tmp_path / "gone")[0].current()[0]
+    assert f"{tmp_path / 'gone'} cannot be written" in own.problem
 
 
 async def test_a_certificate_that_ends_is_an_item_of_attention(
