@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from controller import app
+from controller.config.differences import differences
 from controller.config.file import listeners_of
 from controller.config.named_files import named_files
 from controller.config.sections import ConfigError, ControllerConfig, LogSection
@@ -117,36 +118,50 @@ def _in_scratch(config: ControllerConfig, scratch: Path) -> ControllerConfig:
 
 def _compare_with_log(config: ControllerConfig, replica: Replica) -> Iterator[Finding]:
     """Does what the start does once it knows the log, by the replica's stored copy of it. Raises `ConfigError`."""
-    data_dir, own_domain, state = (
-        config.controller.data_dir,
-        config.controller.domain,
-        replica.state,
-    )
-    if witness_in(data_dir).load() is None:
-        if config.trust.genesis and not config.log.endpoints:
-            load_genesis(replica)
-    else:
+    data_dir, state = config.controller.data_dir, replica.state
+    has_run = witness_in(data_dir).load() is not None
+    # A replica that has never run may find the log of others.
+    is_known = not has_run and not config.log.endpoints
+    if has_run:
         try:
             read_stored_state(data_dir / "store.sqlite", state)
+            is_known = True
         except StoreError as error:
             yield Finding(Step.SETTINGS, Outcome.UNTESTED, f"not compared with the log: {error}")
     check_roots(state, config)
+    try:
+        _load_first_facts(replica)
+    except ConfigError as error:
+        if is_known:
+            raise
+        yield _warning(str(error), "correct it, unless the log has its content already")
+    for message in (
+        *refused_children(config, state).values(),
+        *(each.message for each in differences(config, state)),
+    ):
+        yield _warning(*message.rsplit("; ", 1))
+
+
+def _load_first_facts(replica: Replica) -> None:
+    """Loads the files whose content the master would write to the log. Raises `ConfigError`."""
+    config, state, credentials = replica.config, replica.state, replica.credentials
+    own_domain = config.controller.domain
+    if config.trust.genesis and own_domain not in state.authority.records:
+        load_genesis(replica)
     for file in unpublished_files(config, state):
-        credentials = replica.credentials
         position = position_of(file.domain, own_domain, credentials, state) if credentials else None
         read_authorities(file, position)
-    for refusal in refused_children(config, state).values():
-        message, _, cure = refusal.partition("; ")
-        yield Finding(Step.SETTINGS, Outcome.WARNING, message, cure)
 
 
 def _later_failures(config: ControllerConfig) -> Iterator[Finding]:
     for file in named_files(config):
         if not file.is_optional and not os.path.exists(file.path):
-            message = f"{file.setting}: {file.path} is missing; this start does not need it"
-            yield Finding(
-                Step.SETTINGS, Outcome.WARNING, message, "put it back, or correct the path"
+            yield _warning(
+                f"{file.setting}: {file.path} is missing", "put it back, or correct the setting"
             )
     if config.backup.directory and (problem := why_unwritable(Path(config.backup.directory))):
-        message = f"backup.directory: {problem}"
-        yield Finding(Step.SETTINGS, Outcome.WARNING, message, "give the directory to that user")
+        yield _warning(f"backup.directory: {problem}", "give the directory to that user")
+
+
+def _warning(message: str, cure: str = "") -> Finding:
+    return Finding(Step.SETTINGS, Outcome.WARNING, message, cure)

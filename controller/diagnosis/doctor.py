@@ -143,8 +143,9 @@ def _test_parent(
 ) -> list[Finding]:
     peers = found.peers.peers if found.peers else ()
     link = next((each for each in peers if each.role == controller_pb2.PEER_ROLE_PARENT), None)
-    # The master may be linked to a replica whose address it has learned.
-    addresses = dict.fromkeys(filter(None, (*parent.addresses, link.address if link else "")))
+    # The master has also learned addresses. It names that of its link, or else all.
+    dialled = link.address.split(",") if link and link.address else []
+    addresses = dict.fromkeys((*parent.addresses, *dialled))
     cure = f"let this controller join at {parent.controller}, or correct [parent]"
     destination = Destination(
         name="parent",

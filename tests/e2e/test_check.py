@@ -93,6 +93,8 @@ def test_it_changes_nothing_and_compares_with_the_log(federation: LocalFederatio
     before = files_in(federation.directory)
     unchanged = controller(federation)
     assert (unchanged.returncode, unchanged.stderr) == (0, "")
+    edited = controller(federation, 'mode = "continuous"', 'mode = "manual"')
+    assert (edited.returncode, "warning: sync of zone-1 is manual" in edited.stderr) == (0, True)
     assert files_in(federation.directory) == before
 
 

@@ -22,6 +22,7 @@ from tools.lab.certificates import LocalCertificates
 from tools.lab.federation import LocalFederation
 from tools.lab.http_proxy import HttpProxy
 from tools.lab.layout import DomainPlan
+from tools.lab.link_proxy import LinkProxy
 from tools.lab.waiting import wait_until
 
 ROOT, ZONE = "global", "zone-1"
@@ -219,6 +220,12 @@ def test_a_node_behind_a_relay_learns_that_the_relay_is_cut_off(site: Site) -> N
     file.write_text("".join(f"{name} = {json.dumps(each)}\n" for name, each in settings.items()))
     own = report_of(run(NODE, "doctor", "--json", "--config", file))
     assert {outcome for _, outcome in outcomes(own)} == {"ok"}, own
+
+
+def test_a_far_link_is_not_taken_for_a_fault(site: Site) -> None:
+    with LinkProxy(site.address) as link:
+        link.delay(0.4)
+        assert {outcome for _, outcome in outcomes(site.node(link.endpoint))} == {"ok"}
 
 
 def test_a_node_between_two_visits_is_in_order(site: Site) -> None:

@@ -117,6 +117,13 @@ def test_a_region_a_zone_and_a_node_join_while_their_parents_run(fleet: Fleet) -
     wait_until(
         lambda: "LIVE" in fleet.ctl("get", "nodes", "-l", "rack=12").stdout, "the node at the root"
     )
+    for module, *options in (
+        ("controller.main", "--config", fleet.settings("global")),
+        ("controller.main", "--config", fleet.settings("zone-1")),
+        ("souverix.node.main", "--config", config),
+        ("souverix.cli.main",),
+    ):
+        assert "warning" not in fleet.run(module, "doctor", *options).stdout
 
     # A region that is cut off still admits a zone, and a person gets a context of their own.
     bob = fleet.token("bob", "region-a", "--user", "bob")

@@ -92,7 +92,7 @@ def _destination(context: Context) -> Destination:
         tls=tls,
         renewal="sign in at your provider again"
         if context.token_file
-        else "ask an administrator for a new certificate",
+        else "get a new certificate: ask a fleet-admin for a token, and give it to `souverixctl auth join`",
         check_role=_check_role,
         metadata=context.metadata(),
     )
