@@ -119,12 +119,13 @@ def _in_scratch(config: ControllerConfig, scratch: Path) -> ControllerConfig:
 def _compare_with_log(config: ControllerConfig, replica: Replica) -> Iterator[Finding]:
     """Does what the start does once it knows the log, by the replica's stored copy of it. Raises `ConfigError`."""
     data_dir, state = config.controller.data_dir, replica.state
-    has_run = witness_in(data_dir).load() is not None
+    store = data_dir / "store.sqlite"
+    has_run = store.exists() or witness_in(data_dir).load() is not None
     # A replica that has never run may find the log of others.
     is_known = not has_run and not config.log.endpoints
     if has_run:
         try:
-            read_stored_state(data_dir / "store.sqlite", state)
+            read_stored_state(store, state)
             is_known = True
         except StoreError as error:
             yield Finding(Step.SETTINGS, Outcome.UNTESTED, f"not compared with the log: {error}")

@@ -94,7 +94,9 @@ def test_it_changes_nothing_and_compares_with_the_log(federation: LocalFederatio
     unchanged = controller(federation)
     assert (unchanged.returncode, unchanged.stderr) == (0, "")
     edited = controller(federation, 'mode = "continuous"', 'mode = "manual"')
-    assert (edited.returncode, "warning: sync of zone-1 is manual" in edited.stderr) == (0, True)
+    assert (edited.returncode, "warning: sync of zone-1 is manual" in edited.stderr) == (0, True), (
+        edited
+    )
     assert files_in(federation.directory) == before
 
 

@@ -123,7 +123,7 @@ def test_a_region_a_zone_and_a_node_join_while_their_parents_run(fleet: Fleet) -
         ("souverix.node.main", "--config", config),
         ("souverix.cli.main",),
     ):
-        assert "warning" not in fleet.run(module, "doctor", *options).stdout
+        assert "warning" not in fleet.run(str(module), "doctor", *map(str, options)).stdout
 
     # A region that is cut off still admits a zone, and a person gets a context of their own.
     bob = fleet.token("bob", "region-a", "--user", "bob")
