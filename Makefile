@@ -128,11 +128,12 @@ constraints: setup $(DOCS_INSTALLED) ## update constraints.txt with the versions
 	{ sed -n 1p constraints.txt; $(BIN)/pip freeze --exclude-editable; } > constraints.new
 	mv constraints.new constraints.txt
 
-packages: setup $(TOOLS) ## build the Debian packages into build/packages; needs debhelper and help2man
+packages: setup $(TOOLS) ## build the Debian packages, and the agent also for arm64 and as RPMs, into build/packages
 	$(BIN)/python -m tools.packages
 
 # Podman's own format knows no health checks.
-image: packages ## build the container image souverix: make image ENGINE=podman BASE=debian:bookworm-slim
+image: setup $(TOOLS) ## build the container image souverix: make image ENGINE=podman BASE=debian:bookworm-slim
+	$(BIN)/python -m tools.packages --native
 	BUILDAH_FORMAT=docker $(ENGINE) build --file deploy/container/Containerfile --build-arg BASE=$(BASE) --tag souverix build/packages
 
 clean: ## delete everything that make has created

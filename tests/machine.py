@@ -1,8 +1,8 @@
 """A machine of its own for tests that install software or start services, made from namespaces of this one.
 
-It has the files of this machine. Its changes to them are kept in memory, and are gone when it ends, like its processes
-and mounts. It runs a real systemd, and has the network of this machine, or one that several machines share. All this
-needs root permissions.
+It has the files of this machine, or another root. Its changes to them are kept in memory, and are gone when it ends,
+like its processes and mounts. It runs a real systemd, and has the network of this machine, or one that several machines
+share. All this needs root permissions.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ mount --make-rprivate /
 mount -t tmpfs tmpfs /srv
 cd /srv
 mkdir changes work root
-mount -t overlay overlay -o lowerdir=/,upperdir=changes,workdir=work root
+mount -t overlay overlay -o "lowerdir=$ROOT",upperdir=changes,workdir=work root
 cd root
 
 mount -t proc proc proc
@@ -103,7 +103,10 @@ class Network:
 class Machine:
     """A machine with Debian packages that are installed when it starts. It shares one directory with this machine."""
 
-    def __init__(self, shared: Path, *packages: str, network: Network | None = None) -> None:
+    def __init__(
+        self, shared: Path, *packages: str, network: Network | None = None, root: Path = Path("/")
+    ) -> None:
+        self._root = root
         self._shared = shared
         self._packages = packages
         self._network = network
@@ -122,6 +125,7 @@ class Machine:
                 ],
                 env={
                     **os.environ,
+                    "ROOT": str(self._root),
                     "SHARED": str(self._shared),
                     "NETWORK": f"/proc/self/fd/{network}" if network else "",
                 },

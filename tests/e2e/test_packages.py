@@ -1,25 +1,28 @@
-"""The Debian packages on a machine with a real dpkg and systemd: installed, upgraded, taken back and purged."""
+"""The packages on machines with a real dpkg, rpm and systemd: installed, run, upgraded, taken back and removed."""
 
 from __future__ import annotations
 
 import json
+import platform
 import shutil
 import subprocess
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
+from tests.conftest import find_program
 from tests.machine import Machine
 from tests.processes import free_port
-from tests.remote_hosts import built_packages
+from tests.remote_hosts import BUILT, built_packages
 from tools.lab.waiting import wait_until
 
 NAMES = ("souverix-console", "souverix-controller", "souverix-node", "souverixctl")
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("outside"), pytest.mark.timeout(1200)]
 
-MAX_AGENT_KB = 60_000
+MAX_AGENT_KB = 100_000
 
 SERVICES = ("souverix-controller@zone", "souverix-node")
 CHECK = ("souverix-node", "status", "--check", "--state-dir", "/var/lib/souverix-node")
@@ -45,6 +48,35 @@ enrollment = "open"
 """
 AGENT = f'node = "edge-7"\ncontrollers = ["{ADDRESS}"]\n'
 
+#: Until decision 132, an environment had only libraries, and ran on the host's Python.
+USE_PYTHON_OF_HOST = """
+set -e
+echo "py3clean -p souverix-node" >> "$0/DEBIAN/prerm"
+cd "$0/opt/souverix/node"
+mv lib/python3.11/site-packages .
+rm -r lib share ssl
+find . -name __pycache__ -prune -exec rm -r {} +
+mkdir -p lib/python3.11
+mv site-packages lib/python3.11
+ln -sf /usr/bin/python3 bin/python
+echo "home = /usr/bin" >> pyvenv.cfg
+"""
+
+#: Fails if a compiled module lacks a library, or if Python does not use the host's authorities and time zones.
+CHECK_PYTHON = """
+import importlib, pathlib, site, ssl, sys, zoneinfo
+
+for file in pathlib.Path(sys.prefix).glob("lib/*/lib-dynload/*.so"):
+    importlib.import_module(file.name.partition(".")[0])
+zoneinfo.ZoneInfo("Europe/Paris")
+assert not site.ENABLE_USER_SITE
+of_host = ssl.create_default_context(cafile=sys.argv[1]).get_ca_certs()
+assert ssl.create_default_context().get_ca_certs() == of_host != []
+assert next(pathlib.Path(sys.prefix).glob("lib/*/site-packages/grpc/**/roots.pem")).samefile(sys.argv[1])
+"""
+DEBIAN_CA = "/etc/ssl/certs/ca-certificates.crt"
+RED_HAT_CA = "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem"
+
 
 @pytest.fixture(scope="module")
 def shared(outside: None, tmp_path_factory: pytest.TempPathFactory) -> Path:
@@ -68,18 +100,29 @@ def make_older(package: Path, target: Path) -> None:
     control.write_text(text.replace(version, "0.0.1"))
     name = package.name.partition("_")[0]
     content.joinpath("usr", "share", "doc", name, "removed-later").touch()
+    if name == "souverix-node":
+        subprocess.run(["sh", "-c", USE_PYTHON_OF_HOST, content], check=True)
     subprocess.run(["dpkg-deb", "--build", "-Znone", content, target], check=True)
     shutil.rmtree(content)
 
 
+@contextmanager
+def booted(shared: Path, *packages: str, root: Path = Path("/")) -> Iterator[Machine]:
+    with pytest.MonkeyPatch.context() as environment:
+        # Commands in the machine inherit these. The first two would run this project's programs instead of the
+        # installed ones.
+        environment.setenv("PATH", "/usr/sbin:/usr/bin:/sbin:/bin")
+        for name in ("PYTHONPATH", "SSL_CERT_DIR", "SSL_CERT_FILE"):
+            environment.delenv(name, raising=False)
+        with Machine(shared, *packages, root=root) as machine:
+            # In images for containers, it keeps packages from restarting services.
+            machine.run("rm", "--force", "/usr/sbin/policy-rc.d")
+            yield machine
+
+
 @pytest.fixture
-def machine(shared: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Machine]:
-    # Commands in the machine inherit both. They would run this project's programs instead of the installed ones.
-    monkeypatch.setenv("PATH", "/usr/sbin:/usr/bin:/sbin:/bin")
-    monkeypatch.delenv("PYTHONPATH", raising=False)
-    with Machine(shared, "libjemalloc2") as machine:
-        # In images for containers, it keeps packages from restarting services.
-        machine.run("rm", "--force", "/usr/sbin/policy-rc.d")
+def machine(shared: Path) -> Iterator[Machine]:
+    with booted(shared, "libjemalloc2") as machine:
         yield machine
 
 
@@ -149,11 +192,11 @@ def test_packages_are_installed_upgraded_taken_back_and_purged(
     units = machine.run("sh", "-c", "ls /lib/systemd/system/souverix-*.service").split()
     # Debian's etcd is not installed here.
     machine.run("systemd-analyze", "verify", *(unit for unit in units if "etcd" not in unit))
-    assert int(machine.run("du", "-sk", "/opt/souverix/node").split()[0]) <= MAX_AGENT_KB
     start_fleet(machine)
     wait_until(lambda: is_in_order(machine), "the agent has reached its controller")
 
     change_version(machine, [shared / f"{name}.deb" for name in NAMES])
+    assert int(machine.run("du", "-sk", "/opt/souverix/node").split()[0]) <= MAX_AGENT_KB
     assert "0.0.1" not in machine.run("dpkg-query", "--show", "souverix*")
     assert machine.call("ls", "/usr/share/doc/souverix-node/removed-later").returncode != 0
 
@@ -168,6 +211,86 @@ def test_packages_are_installed_upgraded_taken_back_and_purged(
     assert machine.run("ls", "/etc/souverix").split() == [
         "genesis.bin", "root.pem", "zone.pem", "zone.toml",
     ]  # fmt: skip
+
+
+def dependencies(packages: list[Path]) -> set[str]:
+    """The names of the packages of Debian that these depend on; of alternatives, the first."""
+    fields = [
+        subprocess.check_output(["dpkg-deb", "--field", each, "Depends"]) for each in packages
+    ]
+    return {each.split()[0] for each in b",".join(fields).decode().split(",")} - {*NAMES}
+
+
+@pytest.mark.parametrize(("release", "suite"), [("12", "bookworm"), ("13", "trixie")])
+def test_packages_run_in_a_debian_that_has_only_what_they_depend_on(
+    shared: Path, tmp_path: Path, release: str, suite: str
+) -> None:
+    packages = [shared / f"{name}.deb" for name in NAMES]
+    root = tmp_path / "root"
+    options = ("--quiet", "--variant=essential", f"--include={','.join(dependencies(packages))}")
+    subprocess.run([find_program("mmdebstrap"), *options, suite, root], check=True)
+    with booted(shared, root=root) as machine:
+        install(machine, packages)
+        assert machine.run("cat", "/etc/debian_version").startswith(f"{release}.")
+        assert machine.run("find", "/usr/bin", "-name", "python*") == ""
+        for environment in ("controller", "ctl", "node"):
+            machine.run(f"/opt/souverix/{environment}/bin/python", "-c", CHECK_PYTHON, DEBIAN_CA)
+        machine.run("souverix-console", "--help")
+        start_fleet(machine)
+        wait_until(lambda: is_in_order(machine), "the agent has reached its controller")
+        assert "edge-7" in ctl(machine, "get", "nodes")
+    shutil.rmtree(root)
+
+
+@pytest.fixture
+def other_agents(shared: Path) -> Iterator[Machine]:
+    """A machine with a controller, an emulator, and the agent's other packages."""
+    if platform.machine() != "x86_64" or not BUILT.joinpath("rpm").exists():
+        pytest.skip("needs x86-64, and all packages of `make packages`")
+    shutil.copy(next(BUILT.glob("rpm/*.x86_64.rpm")), shared / "agent.rpm")
+    shutil.copy(next(BUILT.glob("arm64/*.deb")), shared / "agent.arm64")
+    with booted(shared, "libjemalloc2", "libstdc++6-arm64-cross", "qemu-user") as machine:
+        install(machine, [shared / "souverix-controller.deb", shared / "souverixctl.deb"])
+        yield machine
+
+
+def test_the_agent_runs_from_its_rpm_and_on_arm64(other_agents: Machine, shared: Path) -> None:
+    machine = other_agents
+    # Its dependencies have Red Hat's names.
+    machine.run("rpm", "--install", "--nodeps", shared / "agent.rpm")
+    files = machine.run("rpm", "--query", "--list", "souverix-node").splitlines()
+    assert {Path(file).parts[1] for file in files} == {"etc", "usr"}
+    machine.run("dpkg-deb", "--extract", shared / "agent.arm64", "/srv/arm64")
+    # As on RHCOS.
+    machine.run("install", "-D", "--mode=644", DEBIAN_CA, RED_HAT_CA)
+    machine.run("rm", "--recursive", "/var/lib/dpkg")
+    machine.run("mount", "--bind", "--read-only", "/usr", "/usr")
+
+    machine.run("/usr/lib/souverix/bin/python", "-c", CHECK_PYTHON, RED_HAT_CA)
+    start_fleet(machine)
+    wait_until(lambda: is_in_order(machine), "the agent has reached its controller")
+    machine.run("systemd-analyze", "verify", "souverix-updates.service")
+
+    programs = "/srv/arm64/opt/souverix/node/bin"
+    emulated = ("qemu-aarch64", "-L", "/usr/aarch64-linux-gnu", f"{programs}/python")
+    machine.write("/srv/arm64.toml", AGENT.replace("edge-7", "arm-1"))
+    agent = (
+        f"{programs}/souverix-node",
+        "run",
+        "--config=/srv/arm64.toml",
+        "--state-dir=/srv/state",
+    )
+    machine.run("systemd-run", *emulated, *agent)
+    wait_until(
+        lambda: machine.call(*CHECK[:-1], "/srv/state").returncode == 0,
+        "the emulated agent has reached its controller",
+        timeout_s=120,
+    )
+
+    machine.run("umount", "--lazy", "/usr")
+    machine.run("rpm", "--erase", "souverix-node")
+    assert machine.call("systemctl", "is-active", "souverix-node").returncode != 0
+    assert machine.call("ls", "/usr/lib/souverix").returncode != 0
 
 
 def test_lintian_finds_nothing(shared: Path) -> None:

@@ -1,0 +1,54 @@
+# The agent for Red Hat's systems. deploy/debian declares what it contains: tools/packages/rpm.py puts those files into
+# the directory `contents`.
+
+# The files are stripped and compiled already.
+%global __os_install_post %{nil}
+%global debug_package %{nil}
+%global _build_id_links none
+%global _binary_payload w9.zstdio
+%global _rpmfilename %%{NAME}-%%{VERSION}-%%{RELEASE}.%%{ARCH}.rpm
+
+Name: souverix-node
+Version: %{version}
+Release: 1
+Summary: Agent of a node in a Souverix fleet
+License: LicenseRef-All-rights-reserved
+# The libraries in this package are not for other packages.
+AutoReqProv: no
+# souverix-enroll.service needs OnSuccess=.
+Requires: ca-certificates, glibc >= 2.28, libgcc, libstdc++, systemd >= 249, tzdata
+
+%description
+The agent reports the state of this host to the controller of its domain, and
+carries out its commands. It continues while no controller can be reached.
+
+This package also contains the relay, which carries the agents of a site over
+one connection.
+
+%install
+cp --archive --link %{contents}/. %{buildroot}
+
+%post
+systemd-sysusers souverix-node.conf || :
+
+%preun
+if [ "$1" = 0 ] && [ -d /run/systemd/system ]; then
+    systemctl disable --now souverix-enroll souverix-node souverix-relay souverix-updates || :
+fi
+
+%postun
+# An upgrade does not restart souverix-updates, because it may be what installs this package.
+if [ -d /run/systemd/system ]; then
+    systemctl daemon-reload || :
+    [ "$1" = 0 ] || systemctl try-restart souverix-node souverix-relay || :
+fi
+
+%files
+%dir /etc/souverix
+%config(noreplace) /etc/souverix/*
+/usr/bin/*
+/usr/lib/souverix
+/usr/lib/systemd/system/*
+/usr/lib/sysusers.d/*
+%doc /usr/share/doc/souverix-node
+/usr/share/man/man1/*

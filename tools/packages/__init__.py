@@ -1,0 +1,1 @@
+"""Builds the packages that are installed on hosts: `make packages`."""

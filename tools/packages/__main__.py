@@ -1,0 +1,134 @@
+"""Builds the packages into build/packages.
+
+The Debian packages for this machine's architecture are directly in it. For other architectures, only the agent is
+built, into a directory such as `arm64`. The agent's RPMs are in `rpm`.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import platform
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime
+from email.utils import format_datetime
+from pathlib import Path, PurePosixPath
+
+from tools.docs.pages import write_pages
+from tools.packages.environments import PROJECT, ROOT, Environment, environments
+from tools.packages.interpreter import Architecture, architectures, install_interpreter
+from tools.packages.rpm import build_rpm
+
+OUT = ROOT / "build" / "packages"
+
+#: What debhelper builds from, for this machine's architecture.
+SOURCE = OUT / "source"
+
+CHANGELOG = """\
+souverix ({version}) unstable; urgency=medium
+
+  * Built from this version of the project.
+
+ -- Souverix maintainers <maintainers@souverix.org>  {date}
+"""
+
+
+def main() -> None:
+    """Builds the packages."""
+    parser = argparse.ArgumentParser(prog="python -m tools.packages", description=__doc__)
+    parser.add_argument("--native", action="store_true", help="only this machine's Debian packages")
+    is_all = not parser.parse_args().native
+    (native,) = [each for each in architectures() if each.machine == platform.machine()]
+    foreign = [each for each in architectures() if is_all and each != native]
+    _check_tools(foreign)
+    shutil.rmtree(OUT, ignore_errors=True)
+    SOURCE.mkdir(parents=True)
+    built_s = subprocess.check_output(["git", "log", "-1", "--format=%ct"], cwd=ROOT, text=True)
+    os.environ["SOURCE_DATE_EPOCH"] = built_s.strip()
+    built = datetime.fromtimestamp(int(built_s), UTC)
+    # Packages of a later commit are newer, also between two releases.
+    version = f"{PROJECT['version']}+git{built:%Y%m%d%H%M%S}"
+
+    _add_packaging(CHANGELOG.format(version=version, date=format_datetime(built)))
+    sources = {each.name: shutil.copytree(SOURCE, OUT / each.name / "source") for each in foreign}
+    sources[native.name] = SOURCE
+    agent = environments()["node"]
+    wanted = [(each, native, SOURCE) for each in environments().values()]
+    _build_environments(native, [*wanted, *((agent, each, sources[each.name]) for each in foreign)])
+
+    _build_debs(SOURCE)
+    for each in foreign:
+        # Only programs that run on this machine can make their manual pages.
+        shutil.copy(SOURCE / "debian" / "souverix-node.1", sources[each.name] / "debian")
+        _build_debs(sources[each.name], f"--host-arch={each.name}", "--build-profiles=cross")
+    if is_all:
+        for each in (native, *foreign):
+            debian_files = sources[each.name] / "debian" / "souverix-node"
+            build_rpm(debian_files, agent, each, version, OUT / "rpm")
+
+
+def _check_tools(foreign: Iterable[Architecture]) -> None:
+    """Exits with advice if a program is missing."""
+    tools = {"dpkg-buildpackage": "dpkg-dev", "dh": "debhelper", "help2man": "help2man"}
+    for each in foreign:
+        system = f"{each.machine}-linux-gnu"
+        tools |= {"rpmbuild": "rpm", f"{system}-strip": f"binutils-{system.replace('_', '-')}"}
+    if missing := [package for tool, package in tools.items() if not shutil.which(tool)]:
+        sys.exit(f"packages: run apt-get install --no-install-recommends {' '.join(missing)}")
+    if not shutil.which("micromamba"):
+        sys.exit("packages: install micromamba, which downloads the interpreter")
+
+
+def _build_environments(
+    native: Architecture, wanted: Iterable[tuple[Environment, Architecture, Path]]
+) -> None:
+    """Builds each environment for its architecture, below its directory."""
+    wheels = [_wheel(directory) for directory in (ROOT / "client", ROOT)]
+    # It runs pip and compiles, for all architectures.
+    builder = OUT / "python"
+    install_interpreter(native, builder, PurePosixPath(builder))
+    python = builder / "bin" / "python"
+    with ThreadPoolExecutor(os.cpu_count()) as threads:
+        jobs = []
+        for environment, architecture, root in wanted:
+            print(f"packages: {environment.name} for {architecture.name}", flush=True)
+            install_interpreter(architecture, environment.below(root), environment.prefix)
+            jobs.append(threads.submit(environment.install, root, architecture, wheels, python))
+        for job in jobs:
+            job.result()
+
+
+def _wheel(directory: Path) -> Path:
+    """Builds the distribution in a directory."""
+    before = set(OUT.glob("*.whl"))
+    hatchling = [sys.executable, "-P", "-m", "hatchling"]
+    subprocess.run(
+        [*hatchling, "build", "--target=wheel", f"--directory={OUT}"], cwd=directory, check=True
+    )
+    (wheel,) = set(OUT.glob("*.whl")) - before
+    return wheel
+
+
+def _add_packaging(changelog: str) -> None:
+    """Adds debian/, and what debian/*.install and debian/*.docs take besides the environments."""
+    shutil.copytree(ROOT / "deploy" / "debian", SOURCE / "debian", symlinks=True)
+    SOURCE.joinpath("debian", "changelog").write_text(changelog)
+    shutil.copytree(
+        ROOT / "deploy", SOURCE / "deploy", ignore=shutil.ignore_patterns("__pycache__")
+    )
+    write_pages(SOURCE / "docs")
+
+
+def _build_debs(source: Path, *options: str) -> None:
+    """Builds the Debian packages into the directory above `source`."""
+    # Cleaning would delete the bytecode. Nothing is compiled, so a cross build needs no libraries.
+    always = ("--build=binary", "--no-sign", "--no-pre-clean", "--no-check-builddeps")
+    subprocess.run(["dpkg-buildpackage", *always, *options], cwd=source, check=True)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,116 @@
+"""The Python environments in /opt/souverix, as `deploy/debian/environments.toml` declares them.
+
+pip runs here, with the configuration of whoever builds, and not in debian/rules: debhelper hides the home directory.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+import tomllib
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path, PurePosixPath
+from zipfile import ZipFile
+
+from tools.packages.interpreter import HOST_CA, LIBRARY, Architecture
+
+ROOT = Path(__file__).resolve().parents[2]
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+
+#: Wheels may need up to glibc 2.28, as debian/rules and the RPM's spec say.
+WHEEL_TAGS = ("manylinux2014", *(f"manylinux_2_{minor}" for minor in range(17, 29)))
+
+#: Lists of certificate authorities that libraries bring. The host's list replaces them.
+BUNDLED_CA = ("certifi/cacert.pem", "grpc/_cython/_credentials/roots.pem")
+
+LAUNCHER = """\
+#!{prefix}/bin/python
+from {module} import {function}
+
+{function}()
+"""
+
+
+@dataclass(frozen=True)
+class Environment:
+    """Programs, with the packages of this project and the libraries that they import."""
+
+    name: str
+    programs: Sequence[str]
+    packages: Sequence[str]
+    libraries: Sequence[str]
+
+    @property
+    def prefix(self) -> PurePosixPath:
+        """Where the Debian packages install it."""
+        return PurePosixPath("/opt/souverix", self.name)
+
+    def below(self, root: Path) -> Path:
+        """Returns its directory within a package's files."""
+        return root / self.prefix.relative_to("/")
+
+    def install(
+        self, root: Path, architecture: Architecture, wheels: Sequence[Path], python: Path
+    ) -> None:
+        """Adds libraries and programs to the interpreter below `root`, and compiles them.
+
+        `python` is an interpreter of the same version that runs on this machine.
+        """
+        tree = self.below(root)
+        site = tree / LIBRARY / "site-packages"
+        self._install_libraries(site, architecture, python)
+        for wheel in wheels:
+            self._unpack(wheel, site)
+        for bundle in (site / name for name in BUNDLED_CA):
+            if bundle.exists():
+                bundle.unlink()
+                bundle.symlink_to(os.path.relpath(tree / HOST_CA, bundle.parent))
+        for program in self.programs:
+            module, _, function = PROJECT["scripts"][program].partition(":")
+            file = tree / "bin" / program
+            file.write_text(LAUNCHER.format(prefix=self.prefix, module=module, function=function))
+            file.chmod(0o755)
+        # Bytecode that depends on the times of files would be stale where ostree sets them to zero.
+        options = ("-q", "-f", "--invalidation-mode=unchecked-hash", "-s", root, "-p", "/")
+        subprocess.run([python, "-I", "-m", "compileall", *options, tree / LIBRARY], check=True)
+
+    def _install_libraries(self, site: Path, architecture: Architecture, python: Path) -> None:
+        subprocess.run(
+            [
+                *(sys.executable, "-P", "-m", "pip", f"--python={python}", "install", "--quiet"),
+                *("--disable-pip-version-check", "--no-compile", "--root-user-action=ignore"),
+                *(f"--platform={tag}_{architecture.machine}" for tag in reversed(WHEEL_TAGS)),
+                *("--only-binary=:all:", f"--constraint={ROOT / 'constraints.txt'}"),
+                *(f"--target={site}", *self.libraries),
+            ],
+            check=True,
+        )
+        # Programs and tests of libraries.
+        for directory in (site / "bin", *site.rglob("tests")):
+            shutil.rmtree(directory, ignore_errors=True)
+        for file in site.rglob("*"):
+            if file.is_file():
+                file.chmod(0o644)  # some wheels have executable texts
+
+    def _unpack(self, wheel: Path, site: Path) -> None:
+        """Unpacks its packages from a wheel, and what tells their version."""
+        with ZipFile(wheel) as archive:
+            for member in archive.infolist():
+                path = PurePosixPath(member.filename)
+                if path.name == "METADATA" or self._contains(path):
+                    file = Path(archive.extract(member, site))
+                    file.chmod(member.external_attr >> 16)  # updaters are executable
+
+    def _contains(self, file: PurePosixPath) -> bool:
+        """Whether a file is within one of its packages, or directly in a package around one."""
+        folders = [PurePosixPath(*package.split(".")) for package in self.packages]
+        return any(file.is_relative_to(each) or file.parent == each.parent for each in folders)
+
+
+def environments() -> dict[str, Environment]:
+    """Returns all, by their names."""
+    tables = tomllib.loads((ROOT / "deploy" / "debian" / "environments.toml").read_text())
+    return {name: Environment(name, **table) for name, table in tables.items()}

@@ -1,0 +1,95 @@
+"""The Python that the packages bring, as `deploy/debian/interpreter.toml` pins it (decision 132)."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+import sys
+import tempfile
+import tomllib
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path, PurePosixPath
+
+PINS = Path(__file__).resolve().parents[2] / "deploy" / "debian" / "interpreter.toml"
+
+VERSION = "3.11"
+LIBRARY = PurePosixPath("lib", f"python{VERSION}")
+
+#: The certificate authorities that the host trusts, within an environment.
+HOST_CA = PurePosixPath("ssl", "cert.pem")
+
+#: OpenSSL and zoneinfo look for these within the environment.
+HOST_FILES = {
+    HOST_CA: "/etc/ssl/certs/ca-certificates.crt",
+    PurePosixPath("ssl", "certs"): "/etc/ssl/certs",
+    PurePosixPath("share", "zoneinfo"): "/usr/share/zoneinfo",
+}
+
+#: Parts of the standard library that are left out.
+UNUSED = (
+    # For developers.
+    *("config-3.*", "distutils", "ensurepip", "lib2to3", "pydoc_data", "venv", "*.orig"),
+    *("test", "_test*", "_ctypes_test.*", "_xx*", "xx*", "_sysconfigdata_*conda*"),
+    # They need libraries that are not pinned.
+    *("idlelib", "tkinter", "_tkinter.*", "turtle.py", "turtledemo", "curses", "_curses*"),
+    *("readline.*", "dbm", "crypt.py", "_crypt.*", "nis.*", "_uuid.*"),
+    # Made later.
+    *("__pycache__", "site-packages"),
+)
+
+
+@dataclass(frozen=True)
+class Architecture:
+    """A kind of processor, and its builds of the interpreter."""
+
+    #: Its name in Debian, in conda, and in RPM and wheels.
+    name: str
+    platform: str
+    machine: str
+    #: The SHA-256 of each conda package, by NAME=VERSION=BUILD.
+    builds: Mapping[str, str]
+
+
+def architectures() -> list[Architecture]:
+    """Returns those for which an interpreter is pinned."""
+    return [Architecture(name, **table) for name, table in tomllib.loads(PINS.read_text()).items()]
+
+
+def install_interpreter(architecture: Architecture, tree: Path, prefix: PurePosixPath) -> None:
+    """Puts the interpreter into `tree`, which is installed as `prefix`. Exits if a download is not the pinned one."""
+    with tempfile.TemporaryDirectory() as scratch:
+        source = Path(scratch, "python")
+        subprocess.run(
+            [
+                *("micromamba", "create", "--quiet", "--yes", "--no-deps", "--no-pyc"),
+                *("--skip-run-link-scripts", "--override-channels", "--channel=conda-forge"),
+                *(f"--platform={architecture.platform}", f"--prefix={source}"),
+                *(f"--relocate-prefix={prefix}", *architecture.builds),
+            ],
+            stdout=subprocess.DEVNULL,
+            check=True,
+        )
+        for build, sha256 in architecture.builds.items():
+            name = build.replace("=", "-")
+            record = json.loads(source.joinpath("conda-meta", f"{name}.json").read_text())
+            if record["sha256"] != sha256:
+                sys.exit(f"packages: {name} has the SHA-256 {record['sha256']}, not that in {PINS}")
+            # SQLite is in the public domain, and has no such file.
+            if (licenses := Path(record["extracted_package_dir"], "info", "licenses")).exists():
+                shutil.copytree(licenses, tree / "share" / "licenses" / name)
+
+        shutil.copytree(source / LIBRARY, tree / LIBRARY, ignore=shutil.ignore_patterns(*UNUSED))
+        for library in source.glob("lib/*.so*"):
+            if not library.name.startswith("libpython"):  # the program is linked statically
+                shutil.copy(library, tree / "lib", follow_symlinks=False)
+        tree.joinpath("bin").mkdir()
+        shutil.copy(source / "bin" / f"python{VERSION}", tree / "bin" / "python")
+
+    shutil.copy(PINS, tree / "share")
+    # Without it, libraries in the user's ~/.local would come before those of the environment.
+    tree.joinpath("pyvenv.cfg").write_text("include-system-site-packages = false\n")
+    for link, target in HOST_FILES.items():
+        tree.joinpath(link).parent.mkdir(exist_ok=True)
+        tree.joinpath(link).symlink_to(target)
