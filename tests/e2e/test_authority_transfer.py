@@ -193,6 +193,16 @@ def test_after_a_forced_transfer_late_writes_lose_to_the_newer_term_and_stand_al
 
 
 def test_a_cut_off_old_master_refuses_writes_and_names_the_new_one(levels: Levels) -> None:
+    change = domain_pb2.ChangeAuthorityRequest(domain=ZONE, autonomy={"can_operate_isolated": True})
+    changed = levels.region.stub.ChangeAuthority(change, timeout=DEADLINE_S, metadata=PRINCIPAL)
+    get = domain_pb2.GetDomainRequest(name=f"domains/{ZONE}")
+    wait_until(
+        lambda: (
+            levels.zone.stub.GetDomain(get, timeout=DEADLINE_S).domain.authority.etag
+            == changed.domain.authority.etag
+        ),
+        "the zone has lost its autonomy",
+    )
     levels.link.cut()
     wait_until(lambda: _is_cut(levels), "the zone sees the cut")
     with pytest.raises(grpc.RpcError) as refused:

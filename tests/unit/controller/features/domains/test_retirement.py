@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
+import itertools
 import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -10,6 +12,7 @@ from typing import Any
 
 import grpc
 import pytest
+from google.protobuf import message_factory
 
 from controller.errors.exceptions import AccessDenied
 from controller.fleet.facts import timestamp
@@ -30,6 +33,7 @@ from souverix.v1 import (
     policy_pb2,
     rollout_pb2,
 )
+from tests.isolation.neighbours import METHODS
 from tests.unit.controller.harness import Controller, as_caller
 from tests.unit.controller.linked_federation import Tree, tree_in
 from tests.unit.controller.rpc.cut_off_zone import ADMIN, FLEET_ADMIN, ZONE, cut_off_zone
@@ -264,3 +268,32 @@ async def test_a_domain_with_nodes_of_another_controller_needs_force(tmp_path: P
             await retire(root, "cluster")
         await retire(root, "cluster", force=True)
         assert await nodes(root) == []
+
+
+async def test_no_method_fails_over_what_was_retired(tree: Tree) -> None:
+    top = tree["global"]
+    await close_zone(tree)
+    before = timestamp(wall_clock_ms())
+    await top.clock.advance(seconds=1)
+    await retire(top, "zone")
+    names = ("domains/zone", "nodes/n1", "controllers/zone-control", "domains/zone/policies/base")
+    for name, as_of in itertools.product(names, (None, before)):
+        fields = {"domain": "zone", "node": "n1", "controller": "zone-control", "reason": "why"}
+        fields |= dict.fromkeys(("name", "root", "vertex", "from", "to"), name)
+        for method in METHODS.values():
+            if method.client_streaming or method.server_streaming:
+                continue
+            request = message_factory.GetMessageClass(method.input_type)()
+            for field in method.input_type.fields:
+                if (
+                    field.name in fields
+                    and field.type == field.TYPE_STRING
+                    and not field.is_repeated
+                ):
+                    setattr(request, field.name, fields[field.name])
+                elif field.name == "as_of_time" and as_of is not None:
+                    request.as_of_time.CopyFrom(as_of)
+            (answer,) = await asyncio.gather(
+                getattr(top.stub, method.name)(request), return_exceptions=True
+            )
+            assert "StatusCode.INTERNAL" not in str(answer), (method.name, request)
