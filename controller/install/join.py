@@ -137,7 +137,8 @@ def _authority_in(grant: join_pb2.ChildGrant, token: Token, key: TlsKey) -> Auth
     """Returns the new authority, if it is the one that the token has promised. Raises `JoinRefused`."""
     try:
         *chain, root = map(parse_der, grant.certificates)
-        authority = Authority.opened(key, chain, Pinned.by(token).of([root]), utc_now())
+        roots = Pinned.by(token).of([root], grant.successions)
+        authority = Authority.opened(key, chain, roots, utc_now())
     except TrustError as error:
         raise JoinRefused(
             f"the answer does not fit the request of this host, or a clock is wrong: {error}"

@@ -6,6 +6,7 @@ the fact in the log.
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
@@ -13,14 +14,16 @@ from typing import NamedTuple
 from cryptography import x509
 
 from controller.auth.client_identity import published_authorities
+from controller.config.differences import Difference
 from controller.config.sections import ConfigError, ControllerConfig
-from controller.fleet.trust import MAX_AUTHORITIES, MAX_WITHDRAWN, trust_of
+from controller.fleet.trust import CACHE_SIZE, MAX_AUTHORITIES, MAX_WITHDRAWN, trust_of
 from controller.scheduling.steady_clock import utc_now
 from federation.state.state import State
 from souverix.trust.bounded_files import read_bounded
 from souverix.trust.certificates import (
     MAX_CHAIN,
     MAX_PEM_BYTES,
+    has_tls_key,
     identity_of,
     issuers_above,
     key_hash_of,
@@ -31,7 +34,7 @@ from souverix.trust.certificates import (
     verify_authorities,
 )
 from souverix.trust.errors import CertificateRefused, Reason, TrustError
-from souverix.trust.files import ReloadedCredentials
+from souverix.trust.files import ReloadedCredentials, stamp_of
 
 
 class AuthorityFile(NamedTuple):
@@ -66,19 +69,31 @@ def unpublished_files(config: ControllerConfig, state: State) -> Iterator[Author
     return (file for file in authority_files(config) if trust_of(state, file.domain) is None)
 
 
-def differs_from_log(file: AuthorityFile, state: State) -> bool:
-    """Tells whether a file holds an authority that the log has never had. One that was replaced since is no news."""
-    trust = trust_of(state, file.domain)
-    if trust is None:
-        return False
+def authority_differences(config: ControllerConfig, state: State) -> Iterator[Difference]:
+    """Yields the files with an authority that the log has never had. One that was replaced since is no news."""
+    for file in authority_files(config):
+        trust = trust_of(state, file.domain)
+        if trust is None or len(trust.withdrawn) >= MAX_WITHDRAWN:
+            continue
+        known = {*map(key_hash_of, trust.certificates), *trust.withdrawn}
+        if not _keys_in(file, stamp_of(file.path)) <= known:
+            is_own = file.domain == config.controller.domain
+            yield Difference(
+                f"{'trust' if is_own else f'children[{file.domain}]'}.certificate_authority",
+                f"{file.path} has an authority of {file.domain} that the log does not have; the log counts: remove "
+                "the setting, and replace authorities with `souverixctl pki rotation`",
+                f"souverixctl get rotation {file.domain}",
+            )
+
+
+@functools.lru_cache(maxsize=CACHE_SIZE)
+def _keys_in(file: AuthorityFile, _stamp: object) -> frozenset[bytes]:
+    """Returns the hashes of the keys in a file; none if it cannot be used, because it need not exist any more."""
     try:
-        in_file = {key_hash_of(parse_der(each)) for each in read_authorities(file, None)}
+        certificates = map(parse_der, read_authorities(file, None))
     except ConfigError:
-        return False
-    has_forgotten = len(trust.withdrawn) >= MAX_WITHDRAWN
-    return not (
-        has_forgotten or in_file <= {*map(key_hash_of, trust.certificates), *trust.withdrawn}
-    )
+        return frozenset()
+    return frozenset(map(key_hash_of, filter(has_tls_key, certificates)))
 
 
 def position_of(

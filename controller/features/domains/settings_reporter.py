@@ -6,6 +6,7 @@ import asyncio
 import logging
 
 from controller.config.differences import Difference, differences
+from controller.pki.authority_files import authority_differences
 from controller.replica.replica import Replica
 from federation.events.aspects import DOMAIN_SPEC
 from federation.state.state import Applied
@@ -32,7 +33,8 @@ class SettingsReporter:
             self._report()
 
     def _report(self) -> None:
-        found = differences(self._replica.config, self._replica.state)
+        config, state = self._replica.config, self._replica.state
+        found = [*differences(config, state), *authority_differences(config, state)]
         for each in found:
             if each not in self._logged:
                 fields = {"setting": each.setting, "reason": each.message}

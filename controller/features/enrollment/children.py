@@ -11,6 +11,7 @@ from cryptography import x509
 from controller.features.enrollment.renewal import key_in
 from controller.fleet.enrollment import tokens
 from controller.fleet.enrollment.errors import AuthorityNotHeld, EnrollmentRefused
+from controller.fleet.trust import root_fact
 from controller.pki.issuing import Issuer
 from controller.pki.root_of_trust import read_root_chain
 from controller.replica.children import children_of, controller_id_of, why_taken
@@ -76,6 +77,7 @@ class ChildAdmission:
         certificate = (await self._replica.journal().submit(decide)).value
         config, authority = self._replica.config, self._issuer.authority()
         root_chain = await asyncio.to_thread(read_root_chain, config.trust)
+        root = root_fact(self._replica.state, self._own_domain)
         grant = join_pb2.ChildGrant(
             certificates=[certificate, *map(to_der, authority.certificates)],
             parent=config.controller.id,
@@ -84,6 +86,7 @@ class ChildAdmission:
             root_key=bytes.fromhex(config.trust.root_public_key),
             root_chain=signing_key_pb2.RootChain(successions=root_chain).SerializeToString(),
             backup_key=config.backup.encrypt_to,
+            successions=root.fact.successions if root is not None else (),
         )
         return signed(grant, authority.key)
 

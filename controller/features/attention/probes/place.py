@@ -9,6 +9,7 @@ from controller.features.attention.conditions import AttentionKind, Condition
 from controller.features.attention.probe import ProbeContext, probe
 from controller.fleet.attention.rules import Severity
 from controller.fleet.attention.signals import RetirementNotice
+from controller.pki.authority_files import authority_differences
 from federation.state.retirement import retirement_of
 from souverix.v1 import attention_pb2
 
@@ -25,7 +26,8 @@ SETTINGS_DIFFER = AttentionKind(
 @probe()
 def probe_settings(context: ProbeContext) -> Iterator[Condition]:
     """Yields the settings of this replica that differ from the log."""
-    for each in differences(context.replica.config, context.replica.state):
+    config, state = context.replica.config, context.replica.state
+    for each in (*differences(config, state), *authority_differences(config, state)):
         if each.needs_attention:
             yield Condition(
                 SETTINGS_DIFFER,

@@ -15,7 +15,7 @@ from controller.features.access.trust_anchors import publish_missing
 from controller.fleet.trust import MAX_AUTHORITIES
 from controller.pki.authority_files import (
     AuthorityFile,
-    differs_from_log,
+    authority_differences,
     position_of,
     read_authorities,
 )
@@ -85,10 +85,11 @@ async def test_an_edited_file_changes_nothing_and_is_reported(top: Top) -> None:
     before, count = top.known(ZONE), top.statements()
     file, state = AuthorityFile(ZONE, top.certificates.authority_file(ZONE)), top.replica.state
     assert before == serials(top.authority(ZONE))
-    assert not differs_from_log(file, state)
+    assert not list(authority_differences(top.replica.config, state))
     top.keep(ZONE, top.successor(ZONE), top.authority(ZONE))
     await publish_missing(top.replica, top.replica.journal())
-    assert differs_from_log(file, state)
+    settings = [each.setting for each in authority_differences(top.replica.config, state)]
+    assert settings == [f"children[{ZONE}].certificate_authority"]
     file.path.unlink()
     await publish_missing(top.replica, top.replica.journal())
     assert (top.known(ZONE), top.statements()) == (before, count)

@@ -11,6 +11,7 @@ import pytest
 
 from controller.features.rotation.reconciler import SPARE
 from controller.fleet.trust import trust_of
+from controller.pki.authority_files import authority_differences
 from souverix.client import Refused
 from souverix.join.errors import JoinRefused
 from souverix.join.listener import Pinned
@@ -87,6 +88,8 @@ async def test_a_parent_and_its_child_rotate_at_once_and_the_old_authority_count
         await until_refused(thief, domain)
         await to_thread(operator.call, WHO_AM_I, domain)
     await tree.until_stragglers(ROOT, {})
+    for host in tree.hosts.values():
+        assert not list(authority_differences(host.config, host.replica.state))
     entries = tree.hosts[REGION].replica.keys.store.shared.entries
     assert len([name for name in entries if name.startswith(SPARE)]) == 1
 
