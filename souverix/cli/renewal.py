@@ -29,6 +29,9 @@ STAMP_FILE = ".next-renewal"
 #: Longest time between two looks, in seconds. A renewal that fails delays at most one command in this time.
 LOOK_INTERVAL_S = 3600.0
 
+#: How long a look waits for news of rotations, in seconds. The command that is delayed has not asked for them.
+FOLLOW_TIMEOUT_S = 5.0
+
 
 def renew_if_due(context: Context, note: Callable[[str], None]) -> None:
     """Renews the certificate once a third of its lifetime is over. A failure is only a note, in the last third."""
@@ -129,7 +132,7 @@ def _look(context: Context, directory: Path, note: Callable[[str], None]) -> Non
             with suppress(
                 ClientError
             ):  # The command itself says what is wrong with the controller.
-                _follow(replace(context, retry_for_s=0), own)
+                _follow(replace(context, retry_for_s=0, timeout_s=FOLLOW_TIMEOUT_S), own)
             if due_in_s <= 0 and (own := files.read()).leaf == leaf:
                 _renew(context, own)
     except BlockingIOError:

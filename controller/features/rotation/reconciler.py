@@ -178,7 +178,10 @@ class RotationReconciler(Reconciler[str]):
         along = [trust for trust in trust_along(self.state, self._domain) if trust.rotation.id]
         report, reported = TrustReport(), key.read(self.state)
         for trust in along:
-            progress = report.rotations.add(id=trust.rotation.id, phase=trust.rotation.phase)
+            rotation = trust.rotation
+            progress = report.rotations.add(
+                id=rotation.id, phase=rotation.phase, signed=rotation.signed
+            )
             if not (trust.is_rotating and trust.certificates):
                 continue
             is_own = trust.fact.domain == self._domain

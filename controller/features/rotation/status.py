@@ -30,8 +30,12 @@ def report_key(domain: str) -> Key[TrustReport]:
 def progress_of(facts: Facts, domain: str, trust: DomainTrust) -> RotationProgress | None:
     """Returns what a domain's controller has reported on the present phase of a rotation, or None."""
     report, rotation = report_key(domain).read(facts), trust.rotation
-    reported = report.rotations if report is not None else ()
-    return next((r for r in reported if (r.id, r.phase) == (rotation.id, rotation.phase)), None)
+    for each in report.rotations if report is not None else ():
+        # The domain's own controller gets its certificate with the switch. That saves an air gap one round trip.
+        knows_successor = each.signed == rotation.signed or domain == trust.fact.domain
+        if knows_successor and (each.id, each.phase) == (rotation.id, rotation.phase):
+            return each
+    return None
 
 
 def request_of(facts: Facts, trust: DomainTrust) -> bytes:

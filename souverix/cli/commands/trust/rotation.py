@@ -373,6 +373,9 @@ def _show(session: Session, rotation: Rotation) -> None:
 def _show_stragglers(session: Session, rotation: Rotation) -> None:
     listed, count = rotation.stragglers.listed, rotation.stragglers.count
     columns = columns_of("domain", "principal", "state", "reason")
-    show_table(session, columns, listed, "everybody has followed")
+    # After the end, only controllers report. The audit log names those who were left behind.
+    is_running = rotation.state.phase in _NEXT_STEPS
+    empty = "everybody has followed" if is_running else "all controllers know that it has ended"
+    show_table(session, columns, listed, empty)
     if count > len(listed):
         session.output.note(f"{counted(count - len(listed), 'other')} not listed")

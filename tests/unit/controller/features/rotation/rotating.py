@@ -77,6 +77,9 @@ class Tree:
         status = await asyncio.to_thread(self.operator.status, domain)
         return {each.principal: each.state for each in status.stragglers.listed}
 
+    async def lists_only(self, domain: str, principal: str) -> bool:
+        return list(await self.stragglers(domain)) == [principal]
+
     async def until_stragglers(self, domain: str, expected: Mapping[str, int]) -> None:
         async def are_listed() -> bool:
             return await self.stragglers(domain) == expected

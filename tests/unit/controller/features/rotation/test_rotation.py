@@ -149,6 +149,18 @@ async def test_a_cut_off_zone_is_unknown_and_an_earlier_agent_is_named(tree: Tre
     assert getattr(issued, "roots", None) == only
 
 
+async def test_the_switch_waits_for_a_zone_that_was_cut_off_before_the_signature(
+    tree: Tree,
+) -> None:
+    await to_thread(tree.operator.call, StartRotationRequest(domain=ROOT))
+    await tree.until_stragglers(ROOT, {f"ca:{ROOT}": MANUAL})
+    await tree.stop(ZONE)
+    await to_thread(tree.operator.sign, ROOT)
+    await until(lambda: tree.lists_only(ROOT, f"controller:{ZONE}-control"), "the zone alone")
+    switch = AdvanceRotationRequest(domain=ROOT, step=SWITCH)
+    assert (await refusal(tree.operator.call, switch)).reason == "ROTATION_NOT_READY"
+
+
 async def test_a_node_that_missed_two_rotations_returns_by_its_pinned_key_only(tree: Tree) -> None:
     own, agent_key = await tree.add_node(ZONE, "away")
     for _ in range(2):
@@ -163,7 +175,8 @@ async def test_a_node_that_missed_two_rotations_returns_by_its_pinned_key_only(t
 
 
 async def test_a_rollback_waits_for_those_who_have_switched(tree: Tree) -> None:
-    operator, bob = tree.operator, Operator(tree.federation, ZONE)
+    operator = tree.operator = Operator(tree.federation, REGION)
+    bob = Operator(tree.federation, ZONE)
     before = keys_above(tree.credentials(ZONE))
     await to_thread(bob.follow)
     await to_thread(operator.start, ZONE)
@@ -196,7 +209,8 @@ async def test_rights_in_one_zone_show_its_rotation_and_change_none(tree: Tree) 
 
 
 async def test_after_a_theft_the_old_authority_proves_nothing(tree: Tree) -> None:
-    operator, since = tree.operator, StartRotationRequest().stolen_time
+    operator = tree.operator = Operator(tree.federation, REGION)
+    since = StartRotationRequest().stolen_time
     honest, honest_key = await tree.add_node(ZONE, "honest")
     since.GetCurrentTime()
     planted, planted_key = await tree.add_node(ZONE, "planted")
