@@ -12,12 +12,13 @@ import os
 import pwd
 import shutil
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import click
+from cryptography import x509
 
 from controller.config.file import load_config
 from controller.config.named_files import KEY_DIRECTORY
@@ -170,13 +171,15 @@ class Installation:
         for directory in (self.data_dir, self.unfinished, self.backup_dir):
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
 
-    def write_keys(self, signer: Ed25519Signer, authority: Authority) -> None:
+    def write_keys(
+        self, signer: Ed25519Signer, authority: Authority, roots: Sequence[x509.Certificate]
+    ) -> None:
         """Stores the keys, with a certificate for this replica."""
         shutil.rmtree(self.data_dir / KEY_DIRECTORY, ignore_errors=True)
         store = KeyStore(self.data_dir)
         store.begin(signer, {AUTHORITY: authority_pem(authority)})
         self.write_certificate(store, authority, controller_id_of(self.domain))
-        store.write_roots(authority.certificates[-1:])
+        store.write_roots(roots)
 
     def write_certificate(self, store: KeyStore, authority: Authority, name: str) -> None:
         """Issues and stores the certificate of this replica. `name` is the id of its controller."""

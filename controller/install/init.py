@@ -93,7 +93,7 @@ def init_command(
             write_file(offline_dir / name, content, private=True)
 
         signer, root_signer = Ed25519Signer.generate(), Ed25519Signer(root_key)
-        installation.write_keys(signer, authority)
+        installation.write_keys(signer, authority, root.certificates)
         token = _write_first_token(installation, admin, fingerprint(root.certificate))
         genesis = make_genesis(root_signer, signer, controller_id_of(domain), domain)
         trust = {

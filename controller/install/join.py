@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, TextIO
 
 import click
+from cryptography import x509
 
 from controller.config.file import load_config
 from controller.install.host import PAUSE_S, Installation, installation_options, reported, say
@@ -104,7 +105,7 @@ def join_command(
                 if answer is not None
                 else asyncio.run(ask_parent(given, request, installation.wait_s))
             )
-            installation.write_keys(signer, _authority_in(grant, given, key))
+            installation.write_keys(signer, *trust_in(grant, given, key))
             _write_settings(installation, grant, admins, by_file=answer is not None)
         installation.finish()
         say(f"{installation.domain} has joined below {given.domain}: {installation.settings_file}")
@@ -133,11 +134,13 @@ def _pending_keys(directory: Path) -> tuple[Ed25519Signer, TlsKey]:
     return Ed25519Signer.load(path), pending_key(directory)
 
 
-def _authority_in(grant: join_pb2.ChildGrant, token: Token, key: TlsKey) -> Authority:
-    """Returns the new authority, if it is the one that the token has promised. Raises `JoinRefused`."""
+def trust_in(
+    grant: join_pb2.ChildGrant, token: Token, key: TlsKey
+) -> tuple[Authority, tuple[x509.Certificate, ...]]:
+    """Returns the new authority and the roots, if they are what the token has promised. Raises `JoinRefused`."""
     try:
-        *chain, root = map(parse_der, grant.certificates)
-        roots = Pinned.by(token).of([root], grant.successions)
+        roots = Pinned.by(token).of([parse_der(each) for each in grant.roots], grant.successions)
+        chain = [parse_der(each) for each in grant.certificates[:-1]]
         authority = Authority.opened(key, chain, roots, utc_now())
     except TrustError as error:
         raise JoinRefused(
@@ -145,7 +148,7 @@ def _authority_in(grant: join_pb2.ChildGrant, token: Token, key: TlsKey) -> Auth
         ) from error
     if authority.path != (*token.details.path, token.details.name):
         raise JoinRefused(f"the answer is for {' > '.join(authority.path)}, and the token is not")
-    return authority
+    return authority, roots
 
 
 def _write_settings(

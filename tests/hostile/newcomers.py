@@ -20,21 +20,18 @@ from typing import Any, TypeVar
 
 from google.protobuf.message import DecodeError
 
-from controller.app import running
+from controller.app import assemble
 from controller.auth.active_calls import ClientRefused
 from controller.auth.caller import Caller
-from controller.auth.client_identity import CertificateAuthenticator
 from controller.config.file import load_config
 from controller.features.enrollment.api import EnrollmentMethods, JoinTokenMethods
-from controller.features.enrollment.join import JoinService
-from controller.features.enrollment.renewal import Renewals
+from controller.features.enrollment.listener import EnrollmentListener
 from controller.fleet.enrollment import tokens
-from controller.fleet.enrollment.enrollments import Newcomer, OpenCounts, admit
+from controller.fleet.enrollment.enrollments import Newcomer, admit
 from controller.fleet.enrollment.errors import EnrollmentRefused
 from controller.fleet.enrollment.stages import Stage
 from controller.fleet.facts import timestamp
-from controller.pki.issuing import Issuer
-from controller.replica.replica import Replica
+from controller.rpc.host import Host
 from federation.errors import InvalidWrite
 from federation.events.aspects import JOIN_TOKEN
 from federation.writes.proposal import Proposal
@@ -85,18 +82,12 @@ class _Thread:
 class _Newcomers(InProcess):
     """Machines with a token: one that repeats its request, and a new one."""
 
-    def __init__(
-        self, thread: _Thread, replica: Replica, authenticator: CertificateAuthenticator
-    ) -> None:
+    def __init__(self, thread: _Thread, host: Host) -> None:
+        assert host.issuer is not None
         self._thread = thread
-        self._replica = replica
-        config = replica.config
-        assert config.authority is not None
-        self._issuer = Issuer(config.authority, DOMAIN, authenticator, replica.keys.store)
-        renewals = Renewals(replica, self._issuer, authenticator)
-        self._service = JoinService(
-            replica, self._issuer, authenticator, renewals, lambda: OpenCounts(replica.state)
-        )
+        self._replica = host.replica
+        self._issuer = host.issuer
+        self._service = host.get(EnrollmentListener).service
         #: Each case has its own address, because the controller limits the failures of one address.
         self._hosts = itertools.count(1)
         self._secrets = {name: hashlib.sha256(name.encode()).digest() for name in _TOKENS}
@@ -255,27 +246,26 @@ def newcomers(directory: Path) -> Iterator[_Newcomers]:
     )
     layout.lay_out()
     thread = _Thread()
-    alive = running(load_config(layout.config_path(DOMAIN)))
+    alive = assemble(load_config(layout.config_path(DOMAIN)))
     try:
-        replica = thread.run(_lives(alive))
+        host = thread.run(_lives(alive))
         try:
-            assert replica.credentials is not None
-            yield _Newcomers(
-                thread, replica, CertificateAuthenticator(replica.credentials, replica.state)
-            )
+            yield _Newcomers(thread, host)
         finally:
             thread.run(_ends(alive))
     finally:
         thread.end()
 
 
-async def _lives(alive: Any) -> Replica:
-    replica: Replica = await alive.__aenter__()
+async def _lives(alive: Any) -> Host:
+    host: Host = await alive.__aenter__()
+    host.start()
+    replica = host.replica
     with replica.changes.subscribe() as subscription:
         async with asyncio.timeout(TIMEOUT_S):
             while not (replica.is_master and DOMAIN in replica.state.authority.records):
                 await subscription.next(timeout_s=1.0)
-    return replica
+    return host
 
 
 async def _ends(alive: Any) -> None:

@@ -26,7 +26,7 @@ def install(host: Host) -> None:
     if issuer is not None and authenticator is not None:
         renewals = Renewals(replica, issuer, authenticator)
         if host.config.listen.enrollment_address:
-            children = ChildAdmission(replica, issuer, host.links)
+            children = ChildAdmission(replica, issuer, authenticator, host.links)
             users = UserAdmission(replica, issuer, authenticator)
             host.run_on_master(users)
             sources = BackupSources(replica, host.blobs, host.payloads.store, host.config_file)

@@ -8,10 +8,10 @@ from functools import partial
 
 from cryptography import x509
 
+from controller.auth.client_identity import CertificateAuthenticator
 from controller.features.enrollment.renewal import key_in
 from controller.fleet.enrollment import tokens
 from controller.fleet.enrollment.errors import AuthorityNotHeld, EnrollmentRefused
-from controller.fleet.trust import root_fact
 from controller.pki.issuing import Issuer
 from controller.pki.root_of_trust import read_root_chain
 from controller.replica.children import children_of, controller_id_of, why_taken
@@ -49,7 +49,14 @@ _KIND = enrollment_pb2.ENROLLMENT_KIND_CONTROLLER
 class ChildAdmission:
     """Admits children at one replica."""
 
-    def __init__(self, replica: Replica, issuer: Issuer, links: Links) -> None:
+    def __init__(
+        self,
+        replica: Replica,
+        issuer: Issuer,
+        authenticator: CertificateAuthenticator,
+        links: Links,
+    ) -> None:
+        self._authenticator = authenticator
         self._replica = replica
         self._issuer = issuer
         self._links = links
@@ -77,7 +84,7 @@ class ChildAdmission:
         certificate = (await self._replica.journal().submit(decide)).value
         config, authority = self._replica.config, self._issuer.authority()
         root_chain = await asyncio.to_thread(read_root_chain, config.trust)
-        root = root_fact(self._replica.state, self._own_domain)
+        bundle = self._authenticator.trust_bundle()
         grant = join_pb2.ChildGrant(
             certificates=[certificate, *map(to_der, authority.certificates)],
             parent=config.controller.id,
@@ -86,7 +93,8 @@ class ChildAdmission:
             root_key=bytes.fromhex(config.trust.root_public_key),
             root_chain=signing_key_pb2.RootChain(successions=root_chain).SerializeToString(),
             backup_key=config.backup.encrypt_to,
-            successions=root.fact.successions if root is not None else (),
+            roots=map(to_der, self._authenticator.credentials.current.roots),
+            successions=bundle.successions if bundle is not None else (),
         )
         return signed(grant, authority.key)
 
@@ -161,8 +169,7 @@ def issue_child_authority(issuer: Issuer, key: object, domain: str) -> x509.Cert
 
 
 def check_can_delegate(issuer: Issuer, domain: str) -> None:
-    """Raises `AuthorityNotHeld` if a child's certificates would be invalid, for example because the chain is too long.
-    """
+    """Raises `AuthorityNotHeld` if a child's certificates would be invalid, for example because the chain is too long."""
     key, above, now = new_tls_key(), issuer.authority().certificates, issuer.now()
     child = Authority(key, (issue_child_authority(issuer, key.public_key(), domain), *above))
     try:

@@ -37,6 +37,7 @@ class EnrollmentListener:
     ) -> None:
         self._address = replica.config.listen.enrollment_address
         self._credentials = credentials
+        self.service = join
         # It has its own limit for audited refusals, so that its callers cannot suppress those of the main listener.
         interceptor = CallInterceptor(RefusalAudit(replica), replica.telemetry)
         self._server = grpc.aio.server(

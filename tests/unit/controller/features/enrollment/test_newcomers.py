@@ -108,10 +108,20 @@ async def test_a_used_token_admits_no_other_keys(parent: Enrolling) -> None:
     for other in (Child(), Child(key=child.key), Child(signer=child.signer)):
         with pytest.raises(JoinRefused, match="JOIN_TOKEN_USED"):
             await other.join(token)
-    await parent.stub.DeleteDomain(domain_pb2.DeleteDomainRequest(name="domains/zone-1"))
+
+
+async def test_the_id_of_a_retired_child_is_refused_to_everybody(parent: Enrolling) -> None:
+    used, spare = [await token_for(parent, CONTROLLER, name="zone-1") for _ in range(2)]
+    child = Child()
+    await child.join(used)
+    retire = domain_pb2.RetireDomainRequest(name="domains/zone-1", reason="closed", force=True)
+    await parent.stub.RetireDomain(retire)
     assert not children(parent)
-    with pytest.raises(JoinRefused, match="retired or deleted"):
-        await child.join(token)
+    for token in (used, spare):
+        with pytest.raises(JoinRefused, match="is retired"):
+            await child.join(token)
+    _, _, text = await refusal(parent.stub.CreateJoinToken(request_for(CONTROLLER, name="zone-1")))
+    assert "is retired" in text
 
 
 async def test_an_id_is_given_once(parent: Enrolling) -> None:

@@ -11,11 +11,17 @@ import pytest
 
 from controller.features.rotation.reconciler import SPARE
 from controller.fleet.trust import trust_of
+from controller.install.join import trust_in
 from controller.pki.authority_files import authority_differences
+from controller.pki.signing import Ed25519Signer
+from souverix.agent.v1 import join_pb2
 from souverix.client import Refused
+from souverix.join.child import ask_parent, grant_in
 from souverix.join.errors import JoinRefused
 from souverix.join.listener import Pinned
+from souverix.join.token import given_token
 from souverix.node.link.joining import enroll, recover
+from souverix.trust.authority import new_request
 from souverix.trust.certificates import fingerprint, key_hash_of
 from souverix.trust.files import Credentials, add_roots, write_identity
 from souverix.trust.identity import Kind
@@ -119,6 +125,8 @@ async def test_a_cut_off_zone_is_unknown_and_an_earlier_agent_is_named(tree: Tre
     token = enrollment_pb2.CreateJoinTokenRequest(domain=REGION)
     token.spec.kind = enrollment_pb2.ENROLLMENT_KIND_NODE
     early = await to_thread(operator.call, token, REGION)
+    token.spec.kind, token.spec.name = enrollment_pb2.ENROLLMENT_KIND_CONTROLLER, "new-zone"
+    for_child = given_token((await to_thread(operator.call, token, REGION)).full_token, None)
     await tree.stop(ZONE)
     await to_thread(operator.start_root)
     await to_thread(operator.follow)
@@ -147,6 +155,13 @@ async def test_a_cut_off_zone_is_unknown_and_an_earlier_agent_is_named(tree: Tre
     secret = ".".join(early.secret.split(".")[:3])
     issued = await enroll(addresses, Pinned(fingerprint=pinned), secret, "new", new_tls_key())
     assert getattr(issued, "roots", None) == only
+    key = new_tls_key()
+    request = join_pb2.JoinControllerRequest(
+        token=for_child.secret,
+        request=new_request(key),
+        signing_key=Ed25519Signer.generate().public_key,
+    )
+    assert trust_in(grant_in(await ask_parent(for_child, request, 0)), for_child, key)[1] == only
 
 
 async def test_the_switch_waits_for_a_zone_that_was_cut_off_before_the_signature(
