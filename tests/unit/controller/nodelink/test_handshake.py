@@ -42,3 +42,6 @@ def test_nodes_enroll_after_a_start_from_the_store() -> None:
         enrollment.check(journal, HELLO, 1.0)
     state.take_over(known.state)
     assert enrollment.check(journal, HELLO, 1.0).domain == ROOT
+    enrollment.is_bound = lambda: True
+    with pytest.raises(ConnectionRejected, match="has no autonomy"):
+        enrollment.check(journal, HELLO, 1.0)
