@@ -25,6 +25,7 @@ from controller.features import (
     graph,
     lifecycle,
     metrics,
+    moves,
     nodes,
     peers,
     policies,
@@ -33,6 +34,7 @@ from controller.features import (
     rotation,
     supply,
 )
+from controller.features.moves.switch import Moved, complete_switch
 from controller.pki.credentials import load_signer, read_credentials, read_oidc
 from controller.pki.signing import Ed25519Signer
 from controller.replica.configured_log import open_log
@@ -54,6 +56,7 @@ FEATURES: tuple[Feature, ...] = (
     rotation.install,
     domains.install,
     nodes.install,
+    moves.install,
     lifecycle.install,
     policies.install,
     commands.install,
@@ -146,12 +149,15 @@ async def serve(config: ControllerConfig, config_file: Path | None = None) -> No
         loop.add_signal_handler(number, stop.set)
     known_invalidations: KnownInvalidations | None = None
     while not stop.is_set():
+        config = await asyncio.to_thread(complete_switch, config)
         try:
             async with running(config, known_invalidations, config_file):
                 await stop.wait()
                 _log.info("stopping")
-        except RebuildRequired as rebuild:
-            known_invalidations = rebuild.known_invalidations
+        except (RebuildRequired, Moved) as restart:
+            known_invalidations = (
+                restart.known_invalidations if isinstance(restart, RebuildRequired) else None
+            )
             body = asyncio.current_task()
             if body is not None:
                 body.uncancel()

@@ -11,7 +11,7 @@ Permissions are checked in `controller.auth.authorizer`.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager
 from contextvars import ContextVar
 from datetime import datetime, timedelta
@@ -21,7 +21,9 @@ import grpc
 from cryptography import x509
 
 from controller.auth.active_calls import ActiveCalls, ClientRefused
+from controller.auth.former_domains import FormerDomains
 from controller.auth.identities import ClientIdentity, TokenIdentity, VerifiedIdentity
+from controller.config.moved import PastMove
 from controller.fleet.revocation.targets import Issued
 from controller.fleet.trust import Withdrawn, chain_above, has_rotated, root_fact, trust_of
 from controller.scheduling.steady_clock import utc_now
@@ -110,9 +112,11 @@ class CertificateAuthenticator:
         credentials: ReloadedCredentials,
         state: State,
         now: Callable[[], datetime] = utc_now,
+        moves: Sequence[PastMove] = (),
     ) -> None:
         self.credentials = credentials
         self._own_domain = credentials.current.identity.domain
+        self.former_domains = FormerDomains(state, self._own_domain, moves)
         self._state = state
         self._now = now
         self._verified: dict[bytes, ClientIdentity] = {}
@@ -205,17 +209,18 @@ class CertificateAuthenticator:
 
         The certificate may have expired up to `recovery` ago. It may also become valid up to `recovery` from now,
         because a clock ran ahead when it was issued. It may be of the authority `withdrawn`, if the caller has other
-        proof.
+        proof. A machine of a domain that this controller has served before counts as one of the present domain.
         """
         try:
             certificate = parse_der(der)
             now = self._now()
             at = min(max(now, certificate.not_valid_before_utc), certificate.not_valid_after_utc)
             at = at if abs(at - now) <= recovery else now
-            client = self._client_of(certificate, to_pem([certificate]), at, withdrawn)
+            issuer = withdrawn or self.former_domains.issuer_of(certificate)
+            client = self._client_of(certificate, to_pem([certificate]), at, issuer)
         except CertificateRefused as error:
             raise _refused(error) from error
-        return self._run_checks(client)
+        return self._run_checks(self.former_domains.adopted(client))
 
     def _verify(self, leaf: bytes) -> ClientIdentity:
         try:
@@ -249,8 +254,9 @@ class CertificateAuthenticator:
         """Returns the withdrawn authority that has issued a certificate. None if none has, or it is no certificate."""
         with contextlib.suppress(CertificateRefused):
             certificate = parse_der(der)
-            trust = trust_of(self._state, identity_of(certificate).domain)
-            for each in trust.withdrawn.values() if trust is not None else ():
+            domain = identity_of(certificate).domain
+            trust, former = trust_of(self._state, domain), self.former_domains.withdrawn(domain)
+            for each in former + (list(trust.withdrawn.values()) if trust is not None else []):
                 if issuer_among(certificate, [each.certificate]):
                     return each
         return None

@@ -7,6 +7,7 @@ from dataclasses import asdict, fields
 from pathlib import Path
 
 from controller.config.downstream import DomainDownstreamSection
+from controller.config.moved import after_moves
 from controller.config.sections import (
     ConfigError,
     ControllerConfig,
@@ -32,7 +33,7 @@ _COPY_SCHEMES = ("s3", "s3a", "gs", "az", "azure", "abfs", "abfss", "adl", "http
 
 
 def load_config(path: Path) -> ControllerConfig:
-    """Reads and checks a configuration file. Raises `ConfigError`."""
+    """Reads and checks a configuration file, and applies the moves of its controller. Raises `ConfigError`."""
     try:
         table = read_toml(path)
         for section, kind in _DOMAIN_SECTIONS.items():
@@ -47,7 +48,7 @@ def load_config(path: Path) -> ControllerConfig:
         raise ConfigError(f"{path}: {error}") from error
     for problem in problems(config):
         raise ConfigError(f"{path}: {problem}")
-    return config
+    return after_moves(config)
 
 
 def problems(config: ControllerConfig) -> Iterator[str]:
@@ -110,8 +111,7 @@ def listeners_of(config: ControllerConfig) -> dict[str, str]:
 
 
 def member_listener(config: ControllerConfig) -> str:
-    """Returns the address that the replica's member of etcd binds: the host of `listen.address`, if that is possible.
-    """
+    """Returns the address that the replica's member of etcd binds: the host of `listen.address`, if that is possible."""
     host = split(config.listen.address)[0]
     # etcd binds only IP addresses, and takes this wildcard for both families.
     if (ip := ip_of(host)) is None or ip.is_unspecified:

@@ -6,12 +6,16 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
+from controller.config.moved import FILE_NAME as MOVES_FILE
 from controller.config.sections import ControllerConfig
 from souverix.trust.files import AUTHORITY_FILE, AUTHORITY_KEY_FILE, IDENTITY_FILE, ROOTS_FILE
 
 #: The key store in `data_dir`, and its file with the keys of all replicas (`controller.pki.key_store`).
 KEY_DIRECTORY = "keys"
 SHARED_KEYS_FILE = "shared.json"
+
+#: The name in backups of the file with a controller's moves (`controller.config.moved`).
+MOVES_SETTING = "keys.moves"
 
 
 class NamedFile(NamedTuple):
@@ -36,6 +40,7 @@ def named_files(config: ControllerConfig) -> Iterator[NamedFile]:
         ("keys.shared", keys / SHARED_KEYS_FILE, True),
         ("keys.identity", keys / IDENTITY_FILE, True),
         ("keys.roots", keys / ROOTS_FILE, False),
+        (MOVES_SETTING, config.controller.data_dir / MOVES_FILE, False),
         ("trust.signing_key", trust.signing_key, True),
         ("trust.signing_key.next", trust.signing_key and f"{trust.signing_key}.next", True),
         ("trust.genesis", trust.genesis, False),

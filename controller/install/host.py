@@ -25,8 +25,8 @@ from controller.config.named_files import KEY_DIRECTORY
 from controller.config.sections import ConfigError
 from controller.pki.key_store import AUTHORITY, KeyStore, authority_pem
 from controller.pki.signing import Ed25519Signer
-from controller.replica.children import controller_id_of
 from controller.scheduling.steady_clock import utc_now
+from federation.events.identifiers import controller_id_of
 from souverix.join.errors import JoinRefused, JoinUnavailable
 from souverix.join.listener import Pinned, ask_controller
 from souverix.join.service import SETTINGS_DIRECTORY, start_service

@@ -14,10 +14,10 @@ from controller.fleet.facts import timestamp
 from controller.fleet.twin.fields import check_id
 from controller.install.host import Installation, installation_options, reported, say
 from controller.pki.signing import Ed25519Signer
-from controller.replica.children import controller_id_of
 from controller.replica.genesis import make_genesis
 from controller.scheduling.steady_clock import utc_now, wall_clock_ms
 from federation.errors import InvalidWrite
+from federation.events.identifiers import controller_id_of
 from souverix.agent.v1 import join_pb2
 from souverix.formats.backup.keys import new_key
 from souverix.join.token import Token

@@ -7,11 +7,12 @@ The first key offered is pinned. With TLS, it must be bound to the node's certif
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 from cryptography import x509
 
 from controller.auth.identities import ClientIdentity
-from controller.fleet.facts import Facts, timestamp
+from controller.fleet.facts import Facts, state_of, timestamp
 from controller.fleet.revocation.entries import Revocations
 from controller.replica.writes import write_audit
 from federation.events.aspects import AGENT_KEY, TRUST_CHAIN
@@ -46,6 +47,9 @@ def is_bound_to_certificate(facts: Facts, revocations: Revocations, domain: str,
         fingerprint = bytes.fromhex(pinned.certificate)
     except (NameInvalid, ValueError):
         return False
+    if identity.domain not in (state_of(facts).authority.path_of(domain) or (domain,)):
+        # The node has moved, and the revocations of its former domain were copied along.
+        identity = replace(identity, domain=domain)
     # The certificate's serial number and its chain are not stored with the key.
     start_s = pinned.certificate_line_time.seconds or pinned.time.seconds
     presented = (fingerprint, *pinned.certificate_renewed_from)

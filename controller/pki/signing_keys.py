@@ -19,7 +19,7 @@ from controller.pki.key_store import KeyStore
 from controller.pki.signing import Ed25519Signer
 from federation.events.identifiers import Origin
 from federation.state.state import State
-from federation.writes.signing_blocked import blocked_reason
+from federation.writes.signing_blocked import key_reason
 from souverix.trust.errors import KeyUnreadable
 
 _log = logging.getLogger(__name__)
@@ -86,14 +86,14 @@ class SigningKeys:
 
     def follow(self, state: State, origin: Origin, domain: str) -> None:
         """Changes to another available key if the log says that this one is in force, and the present one is not."""
-        if not blocked_reason(state, origin, domain, self.key_id):
+        if not key_reason(state, origin, domain, self.key_id):
             return
         shared = self.store.shared
         for key in (shared.next_signing_key, *shared.signing_keys[::-1], self._beside, self._named):
             if (
                 key is not None
                 and state.keys.knows(origin.controller, key.key_id)
-                and not blocked_reason(state, origin, domain, key.key_id)
+                and not key_reason(state, origin, domain, key.key_id)
             ):
                 fields = {"old_key_id": self.key_id, "key_id": key.key_id}
                 self.current = key

@@ -18,11 +18,6 @@ from federation.sync.name_claims import serves_another
 MOVE_ADVICE = "A domain never changes its parent; to move a site, use `souverixctl federation move` above both"
 
 
-def controller_id_of(domain: str) -> str:
-    """Returns the id that the controller of a new domain gets."""
-    return f"{domain}-control"
-
-
 def children_of(config: ControllerConfig, state: State) -> dict[str, str]:
     """Returns the children in the log and in the configuration, without retired ones: controller id -> domain."""
     table = state.authority

@@ -52,8 +52,10 @@ from controller.replica.writes import Forwarder, Writer
 from controller.scheduling.steady_clock import SteadyClock
 from controller.scheduling.tasks import cancel_and_wait, run_uninterrupted
 from controller.telemetry.gc_tuning import GC_TUNER
+from federation.events.aspects import DOMAIN_MOVE, MOVE_REPLY
 from federation.events.identifiers import Identity
 from federation.rules.bounds import KnownInvalidations
+from federation.state.moves import PAUSE_REASONS
 from federation.state.state import Applied, State
 from souverix.internal.v1 import event_pb2
 from souverix.telemetry.port import OFF, Telemetry
@@ -149,8 +151,9 @@ class Replica:
         self._lease: MastershipLease | None = None
         #: What runs during a mastership, and whether it needs the signing key.
         self._master_tasks: dict[MasterTask, bool] = {}
-        #: Set when this controller may sign again.
-        self._signing_allowed = asyncio.Event()
+        #: `signing_blocked` when the mastership began, and the event by which a change of it ends the mastership.
+        self._blocked = ""
+        self._blocked_changed = asyncio.Event()
         self._recent = RecentCommits()
         #: The log's chain hash after the last applied commit.
         self._log_hash = EMPTY_HASH
@@ -324,6 +327,8 @@ class Replica:
         self.changes.publish(applied)
         if applied.authority_changed and self._replayed.is_set():
             return self._on_control_change()
+        if self._blocked in PAUSE_REASONS or applied.of(DOMAIN_MOVE, MOVE_REPLY):
+            self.follow_keys()
         return None
 
     def _on_control_change(self) -> RebuildRequired | None:
@@ -362,8 +367,9 @@ class Replica:
     def follow_keys(self) -> None:
         """Switches to the signing key that is in force according to the log, if this replica has it."""
         self.keys.follow()
-        if not self.signing_blocked:
-            self._signing_allowed.set()
+        blocked = self.signing_blocked
+        if blocked != self._blocked and blocked in ("", *PAUSE_REASONS):
+            self._blocked_changed.set()
 
     async def _run_as_standby(self) -> MastershipLease:
         """Follows the log and campaigns until this replica is elected. Returns the lease."""
@@ -430,14 +436,16 @@ class Replica:
             self.telemetry,
             self.steady_clock.parent_ms,
         )
-        blocked = self.signing_blocked
+        blocked = self._blocked = self.signing_blocked
+        self._blocked_changed.clear()
         if not blocked and not await reappend_all(self.state, self.log, journal):
             await journal.close()
             return
         self._journal = journal
         _log.info("acquired mastership", extra={"fencing_token": journal.fencing_token})
-        if blocked:
-            self._signing_allowed.clear()
+        if blocked in PAUSE_REASONS:
+            _log.info("writes paused for a move", extra={"reason": blocked})
+        elif blocked:
             _log.error(
                 "writes blocked: the signing key is not in force",
                 extra={"reason": blocked},
@@ -448,13 +456,13 @@ class Replica:
             if not (needs_key and blocked)
         ]
         lost = asyncio.create_task(lease.lost())
-        unblocked = asyncio.create_task(self._signing_allowed.wait()) if blocked else lost
-        ends: list[asyncio.Future[Any]] = [lost, unblocked, journal.failed]
+        changed = asyncio.create_task(self._blocked_changed.wait())
+        ends: list[asyncio.Future[Any]] = [lost, changed, journal.failed]
         try:
             await asyncio.wait([*tasks, *ends], return_when=asyncio.FIRST_COMPLETED)
             if journal.failed.done():
                 _log.warning("journal closed", extra={"reason": str(journal.failed.result())})
-            elif not (lost.done() or unblocked.done()):
+            elif not (lost.done() or changed.done()):
                 for task in tasks:
                     if task.done():
                         task.result()
@@ -466,7 +474,7 @@ class Replica:
             try:
                 await journal.close()
             finally:  # A replica that is stopped can be cancelled again meanwhile.
-                await cancel_and_wait(*tasks, lost, unblocked)
+                await cancel_and_wait(*tasks, lost, changed)
             _log.log(level, "mastership ended")
 
     async def _known_head(self) -> Head:

@@ -16,6 +16,7 @@ from typing import Any, Protocol, TypeVar
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.auth.oidc import OidcAuthenticator
 from controller.auth.revocation_check import RevocationCheck
+from controller.config.moved import read_moves
 from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.fleet.attention.signals import ProviderKeysSignal, Signals
 from controller.nodelink.relay.service import RelayLinkService
@@ -216,7 +217,8 @@ class Host:
 def _authenticator_of(replica: Replica) -> CertificateAuthenticator | None:
     if replica.credentials is None:
         return None
-    authenticator = CertificateAuthenticator(replica.credentials, replica.state)
+    moves = read_moves(replica.config.controller.data_dir)
+    authenticator = CertificateAuthenticator(replica.credentials, replica.state, moves=moves)
     authenticator.checks.append(RevocationCheck(replica.revocations).check)
     return authenticator
 

@@ -162,3 +162,8 @@ class Identity:
     def origin(self) -> Origin:
         """The origin of this writer's streams."""
         return Origin(self.controller, self.incarnation)
+
+
+def controller_id_of(domain: str) -> str:
+    """Returns the id that the controller of a new domain gets."""
+    return f"{domain}-control"

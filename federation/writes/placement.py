@@ -20,12 +20,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from google.protobuf.message import Message
+
 from federation.errors import NotFound, WrongState
 from federation.events.aspects import DECLARED, PLACEMENT
 from federation.events.causality import Context, join
 from federation.events.codec import Write, dot_to_message
 from federation.events.identifiers import Key, Lane, StreamId
-from federation.events.merge import context_of
+from federation.events.merge import Siblings, context_of
 from federation.rules.authority import AuthorityTable
 from federation.state.state import State
 from federation.writes.node_chains import chain_id_of, chains_of
@@ -89,13 +91,11 @@ def move_node(
         siblings = proposal.siblings(old_key)
         if siblings:
             # Values in the new domain from an earlier stay of the node are outdated. The moved values replace them.
-            seen = context_of(proposal.siblings(Key(new_domain, subject, aspect)))
-            rank = proposal.state.rank
-            best = max(rank(old_key, sibling) for sibling in siblings)
+            new_key = Key(new_domain, subject, aspect)
+            seen = context_of(proposal.siblings(new_key))
             for sibling in siblings:
-                term, weight, _ = rank(old_key, sibling)
-                demoted = (term, weight) != (best.term, best.weight)
-                _carry(proposal, old_key, sibling, new_domain, seen, demoted=demoted)
+                demoted = is_outranked(proposal.state, old_key, sibling, siblings)
+                carry(proposal, old_key, sibling, new_key, seen, demoted=demoted)
     placement = facts_pb2.Placement(
         domain=new_domain,
         epoch=present.body().epoch + 1,
@@ -174,9 +174,8 @@ def carry_late_writes(proposal: Proposal, subject: str) -> int:
         if key.domain in closing
     ]
     for key, write in late:
-        target = closing[key.domain].body().domain
-        seen = _seen_in(proposal, key, write, target)
-        _carry(proposal, key, write, target, seen, demoted=True)
+        new_key = key._replace(domain=closing[key.domain].body().domain)
+        carry(proposal, key, write, new_key, seen_in(proposal, key, write, new_key), demoted=True)
     for domain in {key.domain for key, _ in late}:
         placement = closing[domain]
         proposal.write(domain, subject, PLACEMENT, placement.body(), principal=placement.principal)
@@ -192,22 +191,29 @@ def is_settled(state: State, domain: str) -> bool:
     )
 
 
-def _carry(
+def is_outranked(state: State, key: Key, write: Write, siblings: Siblings) -> bool:
+    """Tells whether one of a write's concurrent values has a higher term or weight."""
+    best = max(state.rank(key, sibling) for sibling in siblings)
+    term, weight, _ = state.rank(key, write)
+    return (term, weight) != (best.term, best.weight)
+
+
+def carry(
     proposal: Proposal,
     old_key: Key,
     write: Write,
-    new_domain: str,
+    new_key: Key,
     seen: Context,
     *,
     demoted: bool,
+    body: Message | None = None,
 ) -> None:
+    """Drafts the copy of a write under a key of another domain. `body` replaces its value."""
     event = write.event()
     report = (event.report_source, event.report_sequence, event.report_paid_until_ms)
     proposal.write(
-        new_domain,
-        old_key.subject,
-        old_key.aspect,
-        getattr(event, old_key.aspect),
+        *new_key,
+        getattr(event, old_key.aspect) if body is None else body,
         principal=write.principal,
         request_id=write.request_id,
         request_digest=write.request_digest,
@@ -227,13 +233,13 @@ def _carry(
     )
 
 
-def _seen_in(proposal: Proposal, old_key: Key, write: Write, new_domain: str) -> Context:
+def seen_in(proposal: Proposal, old_key: Key, write: Write, new_key: Key) -> Context:
     """Returns what the writer of a late write had seen of the new key.
 
     These are the events that were copied from events it had seen under the old key.
     """
     seen = []
-    for sibling in proposal.siblings(Key(new_domain, old_key.subject, old_key.aspect)):
+    for sibling in proposal.siblings(new_key):
         origin = sibling.event().moved_from
         if origin.domain != old_key.domain:
             continue

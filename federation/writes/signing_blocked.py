@@ -6,9 +6,12 @@ from federation.errors import KeyNotInForce
 from federation.events.identifiers import Lane, Origin, StreamId
 from federation.rules.bounds import STREAM_SEALED
 from federation.rules.keys import KEY_NOT_VALID, KEY_SUPERSEDED, KEY_UNKNOWN, OUT_OF_REACH
+from federation.state.moves import MOVING_AWAY, MOVING_IN, pause_reason
 from federation.state.state import State
 
 _ADVICE = {
+    MOVING_AWAY: "this domain moves below another parent; repeat the write at its successor (souverixctl get move)",
+    MOVING_IN: "this domain has moved here, and its controller still receives the copies; repeat the write shortly",
     STREAM_SEALED: (
         "the streams of this controller were sealed by a controller above it; it goes on under a new incarnation, with "
         "a key that is granted for it"
@@ -30,6 +33,11 @@ _ADVICE = {
 
 
 def blocked_reason(state: State, origin: Origin, domain: str, key_id: str) -> str:
+    """Returns why an origin may write nothing now, or an empty string: its key is not in force, or its domain moves."""
+    return key_reason(state, origin, domain, key_id) or pause_reason(state, domain)
+
+
+def key_reason(state: State, origin: Origin, domain: str, key_id: str) -> str:
     """Returns why an origin may not sign with a key, or an empty string if it may.
 
     `domain` is the domain that the origin serves. As long as no grant to the controller is known, it may sign with any

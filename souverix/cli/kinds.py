@@ -27,6 +27,7 @@ MODULES = {
     "history": "fleet.node",
     "impact": "fleet.graph",
     "lifecycle": "fleet.lifecycle",
+    "move/moves": "federation.moves",
     "node/nodes": "fleet.nodes fleet.node_writes fleet.node",
     "observation/observations": "fleet.node",
     "overview": "fleet.overview",

@@ -39,6 +39,7 @@ from souverix.trust.channels import ClientTls
 from souverix.trust.errors import TrustError
 from souverix.trust.identity import Kind, dns_name_of
 from souverix.trust.keys import TlsKey
+from souverix.trust.moves import path_after
 from souverix.trust.succession import MAX_SUCCESSIONS, Succession, successors
 from souverix.v1.trust_pb2 import TrustBundle
 
@@ -80,6 +81,8 @@ class Pinned:
     fingerprint: str = ""
     #: The domains from the root's down to the controller's. Empty: they are not known.
     path: tuple[str, ...] = ()
+    #: Since when the caller has a certificate of that path. It then follows the moves that its authority has signed.
+    since: datetime | None = None
 
     @classmethod
     def by(cls, token: Token) -> Pinned:
@@ -184,15 +187,18 @@ async def _verify(
         chain = verify_chain([parse_der(c) for c in reply.certificates], roots, now)
     except TrustError as error:
         raise JoinRefused(f"{route} is not trusted: {error}") from error
-    peer = chain.identity
+    peer, path = chain.identity, pinned.path
+    if pinned.since is not None and chain.path != path:
+        path = path_after(path, reply.moves, (*pinned.roots, *roots), pinned.since)
+        domain = path[-1]
     if chain.leaf != presented or (peer.kind, peer.domain) != (Kind.CONTROLLER, domain):
         raise JoinRefused(
             f"{route} is {peer.principal} of domain {peer.domain}, not the controller of {domain}; nothing was sent"
         )
     # Any authority can name a domain below it like the token's.
-    if pinned.path and chain.path != pinned.path:
+    if path and chain.path != path:
         raise JoinRefused(
-            f"{route} is the controller of {' > '.join(chain.path)}, not of {' > '.join(pinned.path)}; nothing was sent"
+            f"{route} is the controller of {' > '.join(chain.path)}, not of {' > '.join(path)}; nothing was sent"
         )
     name = dns_name_of(chain.path, peer.trust_domain)
     bundle = TrustBundle(

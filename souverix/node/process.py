@@ -155,8 +155,11 @@ def host_agent(
     tls = certificate.agent_tls if certificate else lambda: None
     uplink = Uplink(settings, state.path, tls, plan.addresses)
 
+    follows_moves = bool(certificate and certificate.is_replaceable and settings.enrollment)
+
     def describe_all(actual: node_pb2.ActualState) -> None:
         uplink.describe(actual)
+        actual.follows_moves = follows_moves
         describe(actual)
 
     return Agent(

@@ -65,7 +65,8 @@ class Summary:
             f"crashes={figures.crashes} cuts={figures.cuts} rotations={figures.rotations} "
             f"expulsions={figures.expulsions} forgeries={figures.forgeries} restores={figures.restores} "
             f"dropped={figures.dropped} removed={figures.removed} "
-            f"clashes={figures.clashes} retirements={figures.retirements} failures={len(self.failures)}"
+            f"clashes={figures.clashes} retirements={figures.retirements} "
+            f"moves={figures.moves} failures={len(self.failures)}"
         )
 
 

@@ -61,6 +61,8 @@ def perform(replica: Replica, applied: Applied | None) -> None:
     if clashes_due(state, "nodes/twin"):
         replica.submit(partial(record_clashes, subject="nodes/twin"), _ignore)
     replica.controller.fleet.rollouts.perform(replica, applied)
+    if replica.controller.fleet.moving is not None:
+        replica.controller.fleet.moving.perform(replica)
 
 
 def look_at_clocks(replica: Replica) -> None:
@@ -91,7 +93,7 @@ def _is_master(replica: Replica, domain: str) -> bool:
 def _declare(replica: Replica) -> None:
     record_of = replica.state.authority.record_of
     for child in replica.controller.fleet.controllers:
-        parent = child.parent_domain
+        parent = "" if child.is_successor else child.parent_domain
         if parent and record_of(child.domain) is None and _is_master(replica, parent):
             replica.later(
                 replica.world.between(0, 300),

@@ -23,6 +23,7 @@ from tests.simulation.backups import Backups
 from tests.simulation.endpoint import Endpoint
 from tests.simulation.history import History
 from tests.simulation.keys import ROOT, KeyedHashSigner, signer_of
+from tests.simulation.moving import Moving
 from tests.simulation.network import SLOW_MS, Connection, Link, Network
 from tests.simulation.replica import Replica
 from tests.simulation.rollouts import Rollouts
@@ -57,11 +58,11 @@ TICK_MS = 500
 class Controller:
     """One controller: its log, its replicas, its wall clock."""
 
-    def __init__(self, fleet: Fleet, number: int, parent: int | None) -> None:
+    def __init__(self, fleet: Fleet, number: int, parent: int | None, name: str = "") -> None:
         self.fleet = fleet
         self.number = number
         self.parent = parent
-        self.name = f"c{number}"
+        self.name = name or f"c{number}"
         self.domain = f"d{number}"
         self.parent_domain = f"d{parent}" if parent is not None else ""
         #: Its signing keys, the newest last. The log says which one is valid.
@@ -91,6 +92,9 @@ class Controller:
         self.gaps = 0
         #: True once its parent has refused it as retired. It calls on until the faults end.
         self.is_dismissed = False
+        #: True if its host runs its successor now; and if it is such a successor, which no parent declares.
+        self.has_left = False
+        self.is_successor = bool(name)
         self.skew_ms = world.between(-300, 300)
         self.frozen_at_ms: int | None = None
         self._dialling = False
@@ -208,7 +212,7 @@ class Controller:
     def _dial(self) -> None:
         self._dialling = False
         master = self.master
-        if master is None or self.uplink is not None or self.parent is None:
+        if master is None or self.uplink is not None or self.parent is None or self.has_left:
             return
         parent = self.fleet.controllers[self.parent]
         above = parent.master
@@ -251,7 +255,7 @@ class Fleet:
         self.world = world
         self.history = History()
         self.healed = False
-        self.parents = parents = parents or _random_tree(world)
+        self.parents = parents = list(parents or _random_tree(world))
         self.controllers: list[Controller] = []
         for number, parent in enumerate(parents):
             self.controllers.append(Controller(self, number, parent if number else None))
@@ -273,6 +277,8 @@ class Fleet:
         #: The restores of backups; None if there are none.
         self.backups: Backups | None = None
         self.rollouts = Rollouts(self)
+        #: The move of a site; None if there is none.
+        self.moving: Moving | None = None
         #: How many events a child may send. 0: no limit.
         self.child_events = 0
 
@@ -304,6 +310,20 @@ class Fleet:
             return any(self.is_retired(each.domain) for each in self.controllers)
         is_named = retirement_key(domain) in self.history.by_key
         return is_named or (at.parent is not None and self.is_retired(at.parent_domain))
+
+    def switch(self, source: Controller, name: str, parent: Controller) -> Controller:
+        """The host of a moved controller runs its successor from now on: with the same keys, and an empty log."""
+        successor = Controller(self, len(self.controllers), parent.number, name)
+        successor.signers = source.signers
+        self.controllers.append(successor)
+        self.parents.append(parent.number)
+        self.contested.append(successor)
+        self.by_name[name] = self.controller_of_domain[successor.domain] = successor
+        self.network.links[successor.number] = Link(successor.number, self.world.between(1, 30), 10)
+        source.has_left = source.is_dismissed = True
+        self.network.cut(source.number, silently=False)
+        self.world.after(self.world.between(1, 300), successor.elect)
+        return successor
 
     def start(self) -> None:
         """Elects the first masters, creates the federation at the root, and connects the others."""

@@ -59,6 +59,7 @@ class Figures:
     removed: int = 0
     clashes: int = 0
     retirements: int = 0
+    moves: int = 0
 
     def add(self, other: Figures) -> None:
         """Adds the numbers of another simulation."""

@@ -10,11 +10,13 @@ from dataclasses import dataclass, replace
 from typing import Any
 from unittest.mock import patch
 
+import federation.state.moves as move_facts_module
 import federation.state.progress as progress_module
 import federation.state.state as state_module
 import federation.sync.fork_search as fork_search_module
 import federation.sync.handshake as handshake_module
 import federation.sync.name_claims as name_claims_module
+import federation.writes.moves as moves_module
 import federation.writes.node_chains as node_chains_module
 import federation.writes.receipt as receipt_module
 import federation.writes.transfers as transfers_module
@@ -248,6 +250,18 @@ def _spare_retired_slots(original: Callable[..., Any]) -> Callable[..., Any]:
     return lambda run, rollout: original(run, replace(rollout, retired=()))
 
 
+def _only_closed(original: Callable[..., Any]) -> Callable[..., Any]:
+    return lambda state, move: move_facts_module.reply_to(state, move, move.source).HasField(
+        "closed"
+    )
+
+
+def _stop_copying_at_the_end(original: Callable[..., Any]) -> Callable[..., Any]:
+    return lambda state, move: (
+        moves_module.Phase(move.phase) != moves_module.Phase.DONE and original(state, move)
+    )
+
+
 PLANTED: dict[str, PlantedBug] = {
     "last-come-wins": PlantedBug("I1", State, "winner", _last_come_wins),
     "merge-ignores-contexts": PlantedBug("I2", state_module, "merge", _merge_ignoring_contexts),
@@ -302,6 +316,9 @@ PLANTED: dict[str, PlantedBug] = {
     "retired-still-count": PlantedBug("I22", AuthorityTable, "retire", _always(None)),
     "retired-return": PlantedBug("I22", handshake_module, "dismissal_of", _always(None)),
     "retired-keep-slots": PlantedBug("I19", run_module, "free_written_off", _spare_retired_slots),
+    "source-not-awaited": PlantedBug("I23", moves_module, "has_source", _only_closed),
+    "late-declarations-stay": PlantedBug("I23", moves_module, "is_due", _stop_copying_at_the_end),
+    "successor-hurries": PlantedBug("I23", move_facts_module, "has_applied", _always(True)),
     "never-resent": PlantedBug("I15", Outbox, "reposition", _always(None)),
     "never-judged-again": PlantedBug("I15", Progress, "advance", _leave_blocked),
 }

@@ -58,7 +58,7 @@ class Rollouts:
     def __init__(self, fleet: Fleet) -> None:
         self._fleet = fleet
         self._world = fleet.world
-        self._is_on = self._world.happens(SHARE)
+        self.is_on = self._world.happens(SHARE)
         self._budget = self._world.between(1, 4)
         self._waves = 2 if self._world.happens(WITH_WAVES) else 1
         #: The nodes that are really being updated now, each with its target.
@@ -70,7 +70,7 @@ class Rollouts:
 
     def perform(self, replica: Replica, applied: Applied | None) -> None:
         """Does what is due about the rollout after a commit, or after an election."""
-        if not self._is_on:
+        if not self.is_on:
             return
         settled = self._settled.setdefault(replica, set())
         if (
@@ -95,21 +95,20 @@ class Rollouts:
     def finish(self) -> None:
         """A person declares the version that works, and continues the rollout after having looked at the nodes."""
         master = self._fleet.root.master
-        if self._is_on and master is not None:
+        if self.is_on and master is not None:
             master.submit(partial(self._declare, version=LAST), _ignore)
             master.submit(self._resume, _ignore)
 
     def begin_another(self) -> bool:
-        """A person declares one more version, and does nothing after that. Returns False in a fleet without rollouts.
-        """
+        """A person declares one more version, and does nothing after that. Returns False in a fleet without rollouts."""
         master = self._fleet.root.master
-        if self._is_on and master is not None:
+        if self.is_on and master is not None:
             master.submit(partial(self._declare, version=AFTERWARDS), _ignore)
-        return self._is_on
+        return self.is_on
 
     def check(self) -> None:
         """I19: every node that is not retired has the last version. Raises `InvariantViolated`."""
-        if not self._is_on:
+        if not self.is_on:
             return
         for controller in self._fleet.controllers:
             if self._fleet.is_retired(controller.domain):

@@ -11,6 +11,7 @@ from tests.simulation.faults import Faults
 from tests.simulation.fleet import TICK_MS, Fleet
 from tests.simulation.history import Figures
 from tests.simulation.intrigue import Intrigue
+from tests.simulation.moving import Moving, choices
 from tests.simulation.namesakes import Namesakes
 from tests.simulation.retention import Retention
 from tests.simulation.retiring import Retiring
@@ -46,6 +47,11 @@ NAMESAKES = 0.25
 #: Share of runs that go on after their checks, with further faults, while domains are retired; and for how long.
 RETIRING = 0.15
 RETIRING_MS = 2_000
+
+#: Share of the other runs in which a site then moves, unless they have restores, namesakes or a rollout; and for how
+#: long there are writes and faults.
+MOVING = 0.6
+MOVING_MS = 2_500
 
 #: Shares of runs without key changes.
 UNTROUBLED = 0.4
@@ -102,6 +108,8 @@ def _play(world: World) -> Fleet:
     namesakes.check()
     if world.happens(RETIRING):
         _play_retirements(world, fleet, clients, faults)
+    elif world.happens(MOVING) and not (fleet.backups or has_namesakes or fleet.rollouts.is_on):
+        _play_move(world, fleet, faults)
     fleet.history.figures.events = world.events
     return fleet
 
@@ -127,6 +135,21 @@ def _play_retirements(world: World, fleet: Fleet, clients: Clients, faults: Faul
     come_to_rest(world, fleet)
     retiring.check()
     fleet.rollouts.check()
+    invariants.check_remaining(fleet)
+
+
+def _play_move(world: World, fleet: Fleet, faults: Faults) -> None:
+    if not choices(fleet):
+        return
+    fleet.moving = moving = Moving(fleet)
+    fleet.go_on()
+    moving.plan(MOVING_MS)
+    for _ in range(world.between(0, 6)):
+        world.after(world.between(50, MOVING_MS - 100), lambda: faults.strike(spares_clocks=True))
+    world.run_until(world.now_ms + MOVING_MS)
+    faults.heal()
+    come_to_rest(world, fleet)
+    moving.check()
     invariants.check_remaining(fleet)
 
 

@@ -17,6 +17,7 @@ from controller.fleet.lifecycle import stages
 from controller.fleet.rollout import attempts
 from controller.nodelink import session_states
 from federation.sync import phases as session_phases
+from federation.writes import moves
 from souverix.node.link import link_states
 from souverix.node.storage import ledger
 from souverix.node.updates import states as updates
@@ -59,6 +60,13 @@ def machines() -> list[Machine]:
             session_phases.Phase.HANDSHAKE,
             session_phases.TRANSITIONS,
             _frames_in_place(),
+        ),
+        Machine(
+            "Move of a site",
+            "federation/writes/moves.py",
+            "The move of a domain below another parent, as the controller above both parents records it.",
+            moves.Phase.ORDERED,
+            moves.TRANSITIONS,
         ),
         Machine(
             "Connectivity of a node",

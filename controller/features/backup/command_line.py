@@ -22,6 +22,7 @@ from controller.features.backup.restoring import (
     check,
     how_to_remove,
     restore,
+    restore_moves,
     summary,
 )
 from controller.replica.blobs import BlobStoreError
@@ -84,7 +85,7 @@ def restore_command(file: Path, path: Path, key_file: BinaryIO | None) -> None:
                 f"{path} is written: the configuration in the backup. Before the start, repeat later changes to it,"
                 " such as a legal hold"
             )
-        config = load_config(path)
+        config = restore_moves(reader, load_config(path))
         with _progress("restoring", file) as progress:
             restored = asyncio.run(restore(reader, config, progress))
     _print_restored(restored, config, path)

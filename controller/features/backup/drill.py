@@ -14,7 +14,7 @@ from controller.config.named_files import named_files
 from controller.config.sections import ControllerConfig, LogSection
 from controller.eventlog.archive.segment import SEGMENT_BYTES
 from controller.eventlog.errors import LogCorrupt
-from controller.features.backup.restoring import Progress, check, restore
+from controller.features.backup.restoring import Progress, check, restore, restore_moves
 from controller.replica.configured_log import open_log
 from souverix.formats.backup.layout import BackupRefused
 from souverix.formats.backup.reader import BackupReader
@@ -36,6 +36,7 @@ async def rehearse(reader: BackupReader, directory: Path, progress: Progress) ->
             log=LogSection(kind="sqlite"),
             values_dir="",
         )
+        config = restore_moves(reader, config)
         # Secrets are verified, but not written: the disk of the backups may have them only encrypted.
         files = [
             each._replace(path=scratch_dir / each.setting)

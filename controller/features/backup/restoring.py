@@ -13,7 +13,8 @@ from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from controller.config.named_files import KEY_DIRECTORY, NamedFile, named_files
+from controller.config import moved
+from controller.config.named_files import KEY_DIRECTORY, MOVES_SETTING, NamedFile, named_files
 from controller.config.sections import ControllerConfig
 from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.eventlog.archive.directory import ArchiveDirectory
@@ -69,6 +70,25 @@ def check(reader: BackupReader, progress: Progress) -> bytes | None:
         for piece in member.pieces:
             progress(len(piece))
     return configuration
+
+
+def restore_moves(reader: BackupReader, config: ControllerConfig) -> ControllerConfig:
+    """Returns the settings of a verified backup's controller, which may have moved since its file was written.
+
+    Then it restores the list of its moves. Raises `ConfigError`, `OSError`.
+    """
+    path = config.controller.data_dir / moved.FILE_NAME
+    if reader.manifest.domain == config.controller.domain or path.exists():
+        return config
+    for member in reader.members():
+        if member.name == f"{FILES}{MOVES_SETTING}":
+            data = member.content(MAX_FILE_BYTES)
+            after = moved.after_moves(config, moved.decode_moves(data, path))
+            if after.controller.domain == reader.manifest.domain:
+                path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+                write_durably(path, data)
+                return after
+    return config
 
 
 async def restore(

@@ -23,7 +23,7 @@ from controller.fleet.facts import Facts, timestamp
 from controller.fleet.resource import ResourceKind
 from controller.fleet.twin.fields import check_id, check_text
 from controller.pki.issuing import Issuer
-from controller.replica.children import controller_id_of, why_taken
+from controller.replica.children import why_taken
 from controller.replica.directory import ReplicaDirectory
 from controller.replica.node_rules import OPERATE, Permissions, check_autonomy
 from controller.replica.replica import Replica
@@ -33,6 +33,7 @@ from controller.rpc.writes import generated_id
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import AlreadyExists, InvalidField, WrongState
 from federation.events.aspects import ENROLLMENT, JOIN_TOKEN
+from federation.events.identifiers import controller_id_of
 from souverix.agent.v1 import join_pb2
 from souverix.formatting import enum_field_name
 from souverix.join.token import Token

@@ -14,7 +14,7 @@ from controller.fleet.enrollment import tokens
 from controller.fleet.enrollment.errors import AuthorityNotHeld, EnrollmentRefused
 from controller.pki.issuing import Issuer
 from controller.pki.root_of_trust import read_root_chain
-from controller.replica.children import children_of, controller_id_of, why_taken
+from controller.replica.children import children_of, why_taken
 from controller.replica.directory import ReplicaDirectory
 from controller.replica.replica import Replica
 from controller.replica.writes import write_audit
@@ -22,6 +22,7 @@ from controller.sync.links import Links
 from federation.errors import InvalidField
 from federation.events.aspects import JOIN_TOKEN
 from federation.events.chain import key_id_of
+from federation.events.identifiers import controller_id_of
 from federation.writes.domains import DomainDeclaration, declare_child
 from federation.writes.proposal import Proposal
 from federation.writes.transfers import authority_key

@@ -98,6 +98,7 @@ class JoinService(Part):
             certificates=[to_der(c) for c in presented.certificates if c not in presented.roots],
             roots=[to_der(c) for c in presented.roots],
             successions=bundle.successions if bundle is not None else (),
+            moves=self._authenticator.former_domains.notices,
         )
 
     async def enroll(

@@ -35,6 +35,8 @@ from souverix.node.storage.statedir import open_to_read
 from souverix.trust import files
 from souverix.trust.authority import new_request
 from souverix.trust.certificates import (
+    key_hash_of,
+    parse_der,
     to_der,
 )
 from souverix.trust.identity import Kind
@@ -42,7 +44,6 @@ from souverix.trust.keys import TlsKey, new_tls_key, public_key_hash
 from souverix.trust.keys import to_pem as key_to_pem
 from souverix.trust.renewal import pinned_key_message, sign
 from souverix.trust.succession import must_renew, write_credentials
-from souverix.v1.trust_pb2 import TrustBundle
 
 T = TypeVar("T")
 
@@ -63,8 +64,9 @@ async def _ask_own_controller(
     question: Callable[[VerifiedController, Any], Awaitable[T]],
     root_fingerprint: str = "",
 ) -> T:
-    """Like `ask_controller`, for a machine that has a certificate."""
-    pinned = Pinned(() if root_fingerprint else own.roots, root_fingerprint, own.path)
+    """Like `ask_controller`, for a machine that has a certificate. It follows the moves of its domain."""
+    roots = () if root_fingerprint else own.roots
+    pinned = Pinned(roots, root_fingerprint, own.path, since=own.leaf.not_valid_before_utc)
     return await ask_controller(addresses, own.identity.domain, pinned, question)
 
 
@@ -93,11 +95,11 @@ async def enroll(
     return await ask_controller(addresses, token.partition(".")[0], pinned, ask)
 
 
-async def trust_bundle(addresses: Sequence[str], own: files.Credentials) -> TrustBundle:
-    """Returns what this machine should trust and present. Raises JoinRefused, JoinUnavailable."""
+async def own_controller(addresses: Sequence[str], own: files.Credentials) -> VerifiedController:
+    """Returns the controller of this machine's domain, or of its successor. Raises JoinRefused, JoinUnavailable."""
 
-    async def take(verified: VerifiedController, stub: Any) -> TrustBundle:
-        return verified.bundle
+    async def take(verified: VerifiedController, stub: Any) -> VerifiedController:
+        return verified
 
     return await _ask_own_controller(addresses, own, take)
 
@@ -109,10 +111,10 @@ async def recover(
     sign_as_agent: Sign | None = None,
     root_fingerprint: str = "",
 ) -> Issued:
-    """Has a certificate issued again, for a new key. It may have expired, or its authority may be withdrawn.
+    """Has a certificate issued again, for a new key. It may have expired, or its domain may have moved.
 
-    The latter needs `sign_as_agent`. `root_fingerprint` names a root to trust in place of the old ones. Raises
-    JoinRefused, JoinUnavailable.
+    If its authority is withdrawn, this needs `sign_as_agent`. `root_fingerprint` names a root to trust in place of the
+    old ones. Raises JoinRefused, JoinUnavailable.
     """
 
     async def ask(verified: VerifiedController, stub: Any) -> Issued:
@@ -125,7 +127,7 @@ async def recover(
             nonce=challenge.nonce,
             signature=sign(old.key, challenge.nonce, request),
         )
-        if sign_as_agent is not None and must_renew(old, verified.bundle):
+        if sign_as_agent is not None and _has_other_authority(old, verified):
             call_request.agent_signature = sign_as_agent(
                 pinned_key_message(challenge.nonce, request)
             )
@@ -137,14 +139,24 @@ async def recover(
     return await _ask_own_controller(addresses, old, ask, root_fingerprint)
 
 
-async def wipe_order(addresses: Sequence[str], old: files.Credentials) -> str:
-    """Returns the id of the order by which this node must wipe itself. Raises JoinRefused, also if there is none,
-    and JoinUnavailable.
+def _has_other_authority(old: files.Credentials, verified: VerifiedController) -> bool:
+    """Tells whether another key issues this machine's certificates now. A move alone keeps the key."""
+    if verified.path == old.path:
+        return must_renew(old, verified.bundle)
+    return key_hash_of(parse_der(verified.bundle.authorities[0])) != key_hash_of(old.authorities[0])
+
+
+async def wipe_order(addresses: Sequence[str], old: files.Credentials) -> tuple[str, str]:
+    """Returns the id of the order by which this node must wipe itself, and the domain that gives it.
+
+    Raises JoinRefused, also if there is none, and JoinUnavailable.
     """
 
-    async def ask(verified: VerifiedController, stub: Any) -> str:
+    async def ask(verified: VerifiedController, stub: Any) -> tuple[str, str]:
         request = join_pb2.GetWipeOrderRequest(certificate=to_der(old.leaf))
-        return str((await answer_of(verified.route, stub.GetWipeOrder, request)).order)
+        return (await answer_of(verified.route, stub.GetWipeOrder, request)).order, verified.path[
+            -1
+        ]
 
     return await _ask_own_controller(addresses, old, ask)
 

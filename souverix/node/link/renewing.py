@@ -5,7 +5,7 @@ the future because a clock was ahead when it was issued. This module only replac
 certificate there, and change their streams.
 
 A rotation makes a certificate due at once. A machine that has missed one cannot connect. So while its dials fail, it
-asks the enrollment listener whether roots or authorities have changed.
+asks the enrollment listener whether roots or authorities have changed, or its domain has moved.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from souverix.join.errors import JoinRefused, JoinUnavailable
 from souverix.join.listener import CALL_TIMEOUT_S, OPTIONS, Issued, check_issued, refusal_text
 from souverix.node.clock import first_set
 from souverix.node.link.certificates import AgentCertificate
-from souverix.node.link.joining import Sign, recover, trust_bundle
+from souverix.node.link.joining import Sign, own_controller, recover
 from souverix.node.logs import EventLog
 from souverix.trust.authority import RENEWABLE_AT, new_request, renewal_time
 from souverix.trust.certificates import to_der
@@ -93,13 +93,17 @@ class Renewer:
             pause_s = min(2 * pause_s, MAX_PAUSE_S)
             if in_doubt.is_set() and self.enrollment:
                 try:
-                    bundle = await trust_bundle(self.enrollment, self.certificate.current())
+                    verified = await own_controller(self.enrollment, self.certificate.current())
                 except JoinUnavailable:
                     continue  # The failed dials are logged, and say the same.
                 except JoinRefused as error:
                     self._log.error("trust_update_failed", cause=error)
                 else:
-                    self.certificate.follow(bundle)
+                    if verified.path == self.certificate.current().path:
+                        self.certificate.follow(verified.bundle)
+                    else:
+                        self._log.info("domain_moved", domain=verified.path[-1])
+                        self.certificate.is_outdated.set()
 
     async def _renew_when_due(self, stop: asyncio.Event) -> None:
         if not self.certificate.is_replaceable:

@@ -87,8 +87,11 @@ async def watch_for_order(
         await first_set(stop, refused, timeout_s=None)
         refused.clear()
         try:
-            order = await wipe_order(enrollment, certificate.current())
-            _write(Path(settings.state_dir), _build_order(order, settings, enrollment, certificate))
+            order, domain = await wipe_order(enrollment, certificate.current())
+            _write(
+                Path(settings.state_dir),
+                _build_order(order, domain, settings, enrollment, certificate),
+            )
         except (JoinRefused, JoinUnavailable):
             pass
         except OSError as error:
@@ -100,7 +103,11 @@ async def watch_for_order(
 
 
 def _build_order(
-    order: str, settings: Settings, enrollment: Sequence[str], certificate: AgentCertificate
+    order: str,
+    domain: str,
+    settings: Settings,
+    enrollment: Sequence[str],
+    certificate: AgentCertificate,
 ) -> Order:
     credentials, files = certificate.current(), certificate.files
     data_wiped = bool(settings.decommissioning.wipe_data)
@@ -111,7 +118,7 @@ def _build_order(
         signature=sign_with_tls_key(credentials.key, wiped_message(order, data_wiped=data_wiped)),
     )
     return Order(
-        domain=credentials.identity.domain,
+        domain=domain,
         enrollment=tuple(enrollment),
         roots=to_pem(credentials.roots).decode(),
         certificate=str(files.certificate.absolute()),

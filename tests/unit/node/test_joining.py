@@ -118,7 +118,7 @@ async def test_only_the_own_controller_can_order_a_wipe(
     try:
         asking = wipe_order([address], certificate_tree.leaf(ZONE, Kind.NODE, "n1").read())
         if server == "controller":
-            assert await asking == "wipe"
+            assert await asking == ("wipe", ZONE)
         else:
             with pytest.raises(JoinRefused, match="nothing was sent"):
                 await asking

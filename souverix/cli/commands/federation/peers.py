@@ -17,6 +17,7 @@ from rich.tree import Tree
 from souverix.cli import listing, options, verbs
 from souverix.cli.commands.federation.authority import autonomy, retire, sync_strategy, transfer
 from souverix.cli.commands.federation.domains import fetch_domains
+from souverix.cli.commands.federation.moves import move
 from souverix.cli.output.output import as_document, styled
 from souverix.cli.output.table import NOTHING, Key, Minor
 from souverix.cli.output.times import format_time, parse_duration, seconds_of
@@ -383,3 +384,4 @@ def sync_now(session: Session, wait_timeout: Duration) -> None:
 
 group.add_command(transfer)
 group.add_command(retire)
+group.add_command(move)

@@ -1,0 +1,217 @@
+"""MoveService: orders, shows and cancels moves."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from controller.auth.caller import Caller
+from controller.auth.client_identity import published_authorities
+from controller.auth.methods import method_of
+from controller.auth.roles import Role
+from controller.features.moves.effects import NodeChange, NodeChanges, effects
+from controller.features.moves.obstacles import (
+    MAX_NAMED,
+    left_behind,
+    lives_in,
+    obstacles,
+    rotations,
+    unable_to_follow,
+)
+from controller.features.moves.progress import absent_nodes, move_message
+from controller.features.moves.slices import over_nodes
+from controller.fleet.facts import Facts
+from controller.fleet.twin.domain import is_known
+from controller.fleet.twin.domain_rules import approval_domain_of
+from controller.fleet.twin.fields import check_id, check_text
+from controller.replica.children import why_taken
+from controller.replica.node_rules import freshness_of
+from controller.replica.writes import WriteContext
+from controller.rpc.services import Part
+from controller.rpc.writes import write, write_as_parent
+from controller.scheduling.steady_clock import wall_clock_ms
+from federation.errors import AlreadyExists, InvalidField, NotFound, WrongState
+from federation.events.identifiers import controller_id_of
+from federation.state.moves import known_moves
+from federation.writes import moves
+from federation.writes.moves import OPEN_PHASES, Phase, Trigger
+from federation.writes.placement import common_ancestor
+from souverix.internal.v1.moves_pb2 import DomainMove
+from souverix.trust.certificates import to_der
+from souverix.v1 import authority_pb2, move_pb2
+
+#: The modes in which a controller would not fetch the next step by itself, or only much later.
+_VISITING = (authority_pb2.SYNC_MODE_PERIODIC, authority_pb2.SYNC_MODE_MANUAL)
+
+
+class MoveMethods(Part):
+    """The methods of one replica."""
+
+    async def start_move(
+        self, request: move_pb2.StartMoveRequest, caller: Caller
+    ) -> move_pb2.StartMoveResponse:
+        """Orders a move, unless it was ordered before. Raises `WrongState` with all that stands in its way."""
+        move = DomainMove(
+            source=check_id(request.domain, "domain"),
+            parent=check_id(request.parent, "parent"),
+            successor=check_id(request.successor, "successor"),
+            principal=caller.principal,
+            reason=request.reason,
+            leader=self._state.controller,
+        )
+        check_id(controller_id_of(move.successor), "successor")
+        check_text(request.reason, "reason")
+        earlier = self._last_move(move.source, caller)
+        is_repeat = earlier and (earlier.parent, earlier.successor) == (move.parent, move.successor)
+        if earlier and is_repeat and Phase(earlier.phase) != Phase.CANCELLED:
+            self._require_admin(request, caller, earlier.ancestor)
+            return move_pb2.StartMoveResponse(move=move_message(self._state, earlier))
+        move.ancestor = self._ancestor_of(move, caller)
+        self._require_admin(request, caller, move.ancestor)
+        self._check_ids(move)
+        state, source = self._state, move.source
+        nodes = await over_nodes(
+            state, source, lambda scan, some: [s for s in some if lives_in(scan, source, s)]
+        )
+        changes = await over_nodes(state, source, NodeChanges(state, move).of)
+        unable: list[str] = []
+        if self._replica.credentials is not None:
+            unable = await over_nodes(
+                state, source, lambda scan, some: unable_to_follow(scan, source, some)
+            )
+
+        def decide(context: WriteContext) -> None:
+            self._check_ids(move)
+            if found := list(self._obstacles(move, changes, unable, context.proposal.wall_ms)):
+                raise WrongState(f"{source} cannot move now: {'; '.join(found)}", domain=source)
+            if self._replica.credentials is not None:
+                move.authority = to_der(published_authorities(state, source)[0])
+            moves.order(context.proposal, move)
+
+        def show(facts: Facts, reply: Any) -> None:
+            reply.move.CopyFrom(move_message(state, move))
+            reply.effects.extend(effects(state, move, changes, wall_clock_ms()))
+            reply.node_count = len(nodes)
+
+        reply: move_pb2.StartMoveResponse = await write_as_parent(
+            self._replica, request, caller, move.ancestor, f"domains/{source}", decide, show
+        )
+        return reply
+
+    async def get_move(
+        self, request: move_pb2.GetMoveRequest, caller: Caller
+    ) -> move_pb2.GetMoveResponse:
+        """Returns the last move of a domain. Raises `NotFound`."""
+        move = self._required_move(request.domain, caller)
+        message = move_message(self._state, move)
+        if Phase(move.phase) == Phase.DONE:
+            absent = await over_nodes(
+                self._state, move.successor, lambda scan, some: absent_nodes(scan, move, some)
+            )
+            message.absent_node_count = len(absent)
+            message.absent_nodes.extend(sorted(absent)[:MAX_NAMED])
+        return move_pb2.GetMoveResponse(move=message)
+
+    async def cancel_move(
+        self, request: move_pb2.CancelMoveRequest, caller: Caller
+    ) -> move_pb2.CancelMoveResponse:
+        """Gives a move up. Raises `WrongState` if it is too late, or if another controller leads it."""
+        move = self._required_move(request.domain, caller)
+
+        def decide(context: WriteContext) -> None:
+            if move.leader != self._state.controller:
+                raise WrongState(f"{move.leader} leads this move; ask it", domain=move.source)
+            move.CopyFrom(moves.current(self._state, move))
+            if Phase(move.phase) != Phase.CANCELLED:
+                moves.advance(context.proposal, move, Trigger.CANCEL)
+
+        def show(facts: Facts, reply: Any) -> None:
+            reply.move.CopyFrom(move_message(self._state, move))
+
+        resource = f"domains/{move.source}"
+        reply: move_pb2.CancelMoveResponse = await write(
+            self._replica, request, caller, move.ancestor, resource, decide, show, permissions=()
+        )
+        return reply
+
+    def _require_admin(self, request: Any, caller: Caller, ancestor: str) -> None:
+        """Raises `AccessDenied`. Rights in one region are not enough: a move changes both."""
+        self._replica.authorizer.require(Role.DOMAIN_ADMIN, method_of(request), caller, ancestor)
+
+    def _last_move(self, domain: str, caller: Caller) -> DomainMove | None:
+        """Returns the last move from or to a domain that the caller may see. One that has not ended comes first."""
+        sees = self._replica.authorizer.sees(caller)
+        found = [
+            move
+            for move in known_moves(self._state)
+            # What stands in the new parent does not follow the phases.
+            if domain in (move.source, move.successor)
+            and move.domain != move.parent
+            and (sees(move.domain) or sees(move.ancestor))
+        ]
+        return max(reversed(found), key=lambda m: Phase(m.phase) in OPEN_PHASES, default=None)
+
+    def _required_move(self, domain: str, caller: Caller) -> DomainMove:
+        """Raises `NotFound`."""
+        move = self._last_move(check_id(domain, "domain"), caller)
+        if move is None:
+            raise NotFound(f"no move of domain {domain} is known here", domain=domain)
+        return move
+
+    def _ancestor_of(self, move: DomainMove, caller: Caller) -> str:
+        """Returns the nearest domain that contains both parents. Raises `NotFound` and `InvalidField`."""
+        table, sees = self._state.authority, self._replica.authorizer.sees(caller)
+        for domain in (move.source, move.parent):
+            if not (is_known(self._state, domain) and sees(domain)):
+                raise NotFound(
+                    f"domain {domain} is not known here, or you may not read it; a move needs a controller above both "
+                    "parents, and the role domain-admin there",
+                    domain=domain,
+                )
+        source, parent = table.records[move.source], table.records[move.parent]
+        if not source.parent or not source.controller:
+            problem = "must be below the root, and have a controller of its own; to move nodes, set their placement"
+            raise InvalidField("domain", problem)
+        if not parent.controller or table.is_within(move.parent, move.source):
+            raise InvalidField(
+                "parent", "must have a controller of its own, and be outside the domain"
+            )
+        if source.parent == move.parent:
+            raise InvalidField("parent", f"is the parent of {move.source} already")
+        return common_ancestor(table, source.parent, move.parent)
+
+    def _check_ids(self, move: DomainMove) -> None:
+        """Raises `AlreadyExists` if the successor's ids are taken, and `WrongState` if another move is in the way."""
+        for other in known_moves(self._state):
+            touches = {move.source, move.parent, move.successor} & {other.source, other.successor}
+            is_open = Phase(other.phase) in OPEN_PHASES and other.domain != other.parent
+            if is_open and (touches or other.parent == move.source):
+                raise WrongState(
+                    f"{other.source} is moving below {other.parent} as {other.successor}; wait for that, or cancel it",
+                    domain=other.source,
+                )
+        if taken := why_taken(self._state, move.successor, controller_id_of(move.successor)):
+            raise AlreadyExists(taken, domain=move.successor)
+
+    def _obstacles(
+        self, move: DomainMove, changes: list[NodeChange], unable: list[str], now_ms: int
+    ) -> Iterator[str]:
+        state, freshness = self._state, freshness_of(self._replica)
+        for domain in (move.source, move.parent):
+            if freshness.reachable(domain) is False:
+                yield f"the controller of {domain} is not in sync with {move.leader}: wait for its link"
+        if state.authority.records[move.source].sync.mode in _VISITING:
+            yield f"{move.source} has no lasting link: set its sync to continuous for the move"
+        found = list(obstacles(state, move.source, move.ancestor, self._own_domain, now_ms))
+        yield from found
+        if unable:
+            yield left_behind(unable)
+        demanding = approval_domain_of(state, move.source) or approval_domain_of(state, move.parent)
+        if demanding and any(each.field.endswith("target_version") for each in changes):
+            yield (
+                f"versions of nodes would change, for which {demanding} demands an approved rollout: give the nodes "
+                "versions that do not depend on the parent first"
+            )
+        if self._replica.credentials is not None and not published_authorities(state, move.source):
+            yield f"the authority of {move.source} is not stated: set certificate_authority in its [[children]]"
+        yield from (each for each in rotations(state, move.parent) if each not in found)

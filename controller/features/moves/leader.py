@@ -1,0 +1,75 @@
+"""The work of the controller above both parents: takes the steps of its moves, and copies what reaches their sources."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+
+from controller.features.moves.slices import over_nodes
+from controller.replica.reconciler import Outcome, PendingWrite, Reconciler
+from controller.replica.replica import Replica
+from federation.events.aspects import DOMAIN_MOVE, MOVE_REPLY
+from federation.state.state import Applied
+from federation.writes import moves
+from federation.writes.move_copies import move_nodes, nodes_left
+from federation.writes.placement import is_settled
+from federation.writes.proposal import Proposal
+from souverix.internal.v1.moves_pb2 import DomainMove
+from souverix.v1 import audit_pb2
+
+#: Seconds between two checks of a source whose events wait to take effect.
+RETRY_S = 1.0
+
+
+class MoveLeader(Reconciler[int]):
+    """Each key is the `order_id` of a move that this controller leads."""
+
+    needs_recovery = True
+
+    def __init__(self, replica: Replica) -> None:
+        super().__init__(replica)
+        self._moves: dict[int, DomainMove] = {}
+
+    def begin(self) -> None:
+        """Adds all moves."""
+        self._moves = {move.order_id: move for move in moves.led_moves(self.state)}
+        self.queue.add_all(self._moves)
+
+    def note(self, applied: Applied) -> None:
+        """Adds the moves of which a commit has a fact, or events of the source."""
+        if applied.of(DOMAIN_MOVE, MOVE_REPLY):
+            self.begin()
+        elif self._moves:
+            domains = {stream.domain for stream in applied.streams}
+            self.queue.add_all(key for key, move in self._moves.items() if move.source in domains)
+
+    async def reconcile(self, key: int) -> Outcome:
+        """See `Reconciler.reconcile`."""
+        move = self._moves.get(key)
+        if move is None:
+            return None
+        if moves.Phase(move.phase) in moves.COPYING_PHASES:
+            left = await over_nodes(
+                self.state, move.source, lambda scan, some: nodes_left(scan, move, some)
+            )
+            if left:
+                can_move = is_settled(self.state, move.source)
+                return partial(self._move_nodes, move=move, left=left) if can_move else RETRY_S
+        return partial(self._lead, move=move) if moves.is_due(self.state, move) else None
+
+    def _move_nodes(
+        self, proposal: Proposal, move: DomainMove, left: Sequence[str]
+    ) -> PendingWrite | None:
+        rest = move_nodes(proposal, move, left)
+        return partial(self._move_nodes, move=move, left=rest) if rest else None
+
+    def _lead(self, proposal: Proposal, move: DomainMove) -> None:
+        if moves.current(self.state, move).phase != move.phase:
+            return  # Its nodes were not looked at in this phase.
+        if after := moves.lead(proposal, move):
+            record = audit_pb2.AuditRecord(
+                action=f"move.{moves.Phase(after.phase).name.lower()}",
+                resource=f"domains/{move.source}",
+                details={"parent": move.parent, "successor": move.successor},
+            )
+            self.audit(proposal, move.ancestor, record)

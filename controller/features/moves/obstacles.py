@@ -1,0 +1,116 @@
+"""Finds what a move would lose or leave behind. Each sentence has its cure. The leader and the source both ask."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import islice
+
+from controller.fleet.command.delivery import TERMINAL, DeliveryState, Target
+from controller.fleet.command.messages import delivery_key, state_at
+from controller.fleet.facts import Facts, exists, some_of
+from controller.fleet.lifecycle.stages import Stage, stage_of
+from controller.fleet.rollout.attempts import IN_PROGRESS
+from controller.fleet.rollout.attempts import State as AttemptState
+from controller.fleet.trust import trust_along
+from controller.fleet.twin.domain import is_known
+from federation.events.aspects import (
+    ACTUAL_STATE,
+    COMMAND,
+    LIFECYCLE,
+    PLACEMENT,
+    ROLLOUT_ATTEMPT,
+    ROLLOUT_RUN,
+)
+from federation.state.data_policy import OBSERVATIONS, restricting_domain
+from federation.state.state import State
+from souverix.v1 import rollout_pb2
+
+#: Most ids in one sentence. The others are counted.
+MAX_NAMED = 5
+
+_REVOKED = (Stage.DECOMMISSIONING_EMERGENCY, Stage.RETIRED)
+
+_ENDED = (rollout_pb2.ROLLOUT_STATE_COMPLETED, rollout_pb2.ROLLOUT_STATE_ABORTED)
+
+#: States in which a rollout from above both parents waits for no domain. It goes on in the successor.
+_IDLE = (*_ENDED, rollout_pb2.ROLLOUT_STATE_WAITING, rollout_pb2.ROLLOUT_STATE_TAIL)
+
+
+def obstacles(state: State, source: str, ancestor: str, reader: str, now_ms: int) -> Iterator[str]:
+    """Yields why a domain cannot move now. `ancestor` contains both parents, and `reader` is the leader's domain."""
+    table = state.authority
+    if below := [each for each in table.children_of(source) if is_known(state, each)]:
+        yield (
+            f"{source} has the domains {some_of(below, MAX_NAMED)} below it, which cannot change their parent: move "
+            "their sites first, or place their nodes elsewhere and delete them"
+        )
+    if table.records[source].next_master:
+        yield f"the authority over {source} is being transferred: wait for the end of that"
+    yield from rotations(state, source)
+    if keeper := restricting_domain(state, OBSERVATIONS, source, reader):
+        yield f"{keeper} keeps the observations of {source}, so they cannot be copied: lift its kept_data first"
+    if commands := list(_open_commands(state, source, now_ms)):
+        yield f"commands are not copied, and {some_of(commands, MAX_NAMED)} have not ended: wait, or cancel them"
+    if rollouts := sorted({*_open_rollouts(state, source, ancestor), *_updating(state, source)}):
+        yield f"rollouts are not copied, and {some_of(rollouts, MAX_NAMED)} have not ended: wait, or abort them"
+
+
+def rotations(state: State, domain: str) -> Iterator[str]:
+    """Yields an obstacle for each authority that is being replaced, at or above a domain."""
+    for trust in trust_along(state, domain):
+        if trust.is_rotating:
+            yield f"the authority of {trust.fact.domain} is being replaced: finish that rotation"
+
+
+def lives_in(facts: Facts, domain: str, subject: str) -> bool:
+    """Tells whether a node is placed in a domain, and is not deleted."""
+    placement = PLACEMENT.read(facts, domain, subject)
+    return placement is not None and placement.domain == domain and exists(facts, domain, subject)
+
+
+def must_follow(facts: Facts, domain: str, subject: str) -> bool:
+    """Tells whether a node lives in a domain, and may still have an agent."""
+    stage = stage_of(LIFECYCLE.read(facts, domain, subject))
+    return lives_in(facts, domain, subject) and stage not in _REVOKED
+
+
+def unable_to_follow(facts: Facts, domain: str, subjects: list[str]) -> Iterator[str]:
+    """Yields the ids of those nodes whose agents would not get a certificate of the successor."""
+    for subject in subjects:
+        report = ACTUAL_STATE.read(facts, domain, subject)
+        if report is not None and not report.follows_moves and must_follow(facts, domain, subject):
+            yield subject.partition("/")[2]
+
+
+def left_behind(nodes: list[str]) -> str:
+    """Returns the obstacle for the result of `unable_to_follow`."""
+    return (
+        f"the agents of {some_of(nodes, MAX_NAMED)} would not follow: update them, and give them an enrollment address "
+        "and a directory for their certificate; or delete these nodes"
+    )
+
+
+def _open_commands(state: State, domain: str, now_ms: int) -> Iterator[str]:
+    for subject in state.subjects_of(domain, "commands"):
+        command = COMMAND.read(state, domain, subject)
+        if command is not None and command.expire_time.ToMilliseconds() > now_ms:
+            keys = (delivery_key(Target(domain, command.command_id, n)) for n in command.nodes)
+            if any(DeliveryState(state_at(state, key)) not in TERMINAL for key in keys):
+                yield command.command_id
+
+
+def _open_rollouts(state: State, source: str, ancestor: str) -> Iterator[str]:
+    for domain in state.authority.path_of(source) or ():
+        harmless = _IDLE if state.authority.is_within(ancestor, domain) else _ENDED
+        for subject in state.subjects_of(domain, "rollouts"):
+            run = ROLLOUT_RUN.read(state, domain, subject)
+            if exists(state, domain, subject) and (run is None or run.state not in harmless):
+                yield f"{domain}/{subject.partition('/')[2]}"
+
+
+def _updating(state: State, domain: str) -> Iterator[str]:
+    """Yields the rollouts that update a node now. One that was aborted still completes these updates."""
+    for subject in state.subjects_of(domain, "attempts"):
+        attempt = ROLLOUT_ATTEMPT.read(state, domain, subject)
+        if attempt is not None and AttemptState(attempt.state) in IN_PROGRESS:
+            yield "/".join(islice(attempt.rollout.split("/"), 1, None, 2))

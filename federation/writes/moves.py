@@ -1,0 +1,268 @@
+"""Moves a domain below another parent (docs/decisions/0125).
+
+A domain never changes its parent, because terms and certificates contain its path. So the *leader*, a controller above
+both parents, creates a *successor* of the *source*. The controller of the source becomes that of the successor.
+
+Each step follows from committed facts. So any replica of any controller continues where another one stopped.
+"""
+
+from __future__ import annotations
+
+import enum
+from functools import partial
+from typing import Final
+
+from federation.errors import WrongState
+from federation.events.aspects import DOMAIN_SPEC
+from federation.events.identifiers import Lane, StreamId, controller_id_of
+from federation.events.merge import context_of
+from federation.rules.keys import ends_of
+from federation.state.moves import has_applied, known_moves, move_key, reply_key, reply_to
+from federation.state.names import lost_in
+from federation.state.state import State
+from federation.writes.domains import DomainDeclaration, declare_child, retire_domain
+from federation.writes.move_copies import copy_declarations, declarations_due, renamed
+from federation.writes.placement import common_ancestor, is_settled
+from federation.writes.proposal import Mark, Proposal
+from souverix.internal.v1.facts_pb2 import StreamEnd
+from souverix.internal.v1.moves_pb2 import DomainMove, MoveReply, SourceClosed
+from souverix.state_machine import Transition, Transitions
+from souverix.v1 import authority_pb2, domain_pb2, move_pb2
+
+
+class Phase(enum.IntEnum):
+    """How far a move has come. The numbers are those of the protocol."""
+
+    ORDERED = move_pb2.MOVE_PHASE_ORDERED
+    OFFERED = move_pb2.MOVE_PHASE_OFFERED
+    COPYING = move_pb2.MOVE_PHASE_COPYING
+    COPIED = move_pb2.MOVE_PHASE_COPIED
+    DONE = move_pb2.MOVE_PHASE_DONE
+    CANCELLED = move_pb2.MOVE_PHASE_CANCELLED
+
+
+class Trigger(enum.Enum):
+    """What the leader has seen."""
+
+    PARENT_OFFERS = "the new parent has answered"
+    SOURCE_CLOSED = "the source has stopped writing, and all its events are here"
+    ALL_COPIED = "all nodes and declarations are copied"
+    SUCCESSOR_SERVES = "the successor's controller has all copies"
+    CANCEL = "an operator gives the move up"
+
+
+_P, _T = Phase, Trigger
+
+#: All transitions. The missing ones say that there is no way back once the successor exists.
+TRANSITIONS: Final[Transitions[Phase, Trigger]] = {
+    (_P.ORDERED, _T.PARENT_OFFERS): Transition(_P.OFFERED, "the offer is passed on to the source"),
+    (_P.OFFERED, _T.SOURCE_CLOSED): Transition(_P.COPYING, "the successor is declared"),
+    (_P.COPYING, _T.ALL_COPIED): Transition(_P.COPIED, "the source may give up its log"),
+    (_P.COPIED, _T.SUCCESSOR_SERVES): Transition(_P.DONE, "the source is retired"),
+    (_P.ORDERED, _T.CANCEL): Transition(_P.CANCELLED, "nothing has changed yet"),
+    (_P.OFFERED, _T.CANCEL): Transition(_P.CANCELLED, "the source writes again"),
+}
+
+#: The phases in which a move can take another step.
+OPEN_PHASES: Final = frozenset(phase for phase, _ in TRANSITIONS)
+
+#: The phases in which the successor exists. Whatever reaches the source is copied, also after the end.
+COPYING_PHASES: Final = frozenset({_P.COPYING, _P.COPIED, _P.DONE})
+
+
+#: The mark of an empty proposal.
+START: Final = Mark(0, 0, 0, 0, closed=False)
+
+
+def led_moves(state: State) -> list[DomainMove]:
+    """Returns the moves that this controller leads."""
+    return [move for move in known_moves(state) if move.leader == state.controller]
+
+
+def current(state: State, move: DomainMove) -> DomainMove:
+    """Returns a move as it is committed now."""
+    same = (m for m in known_moves(state) if (m.leader, m.order_id) == (move.leader, move.order_id))
+    return next(same, move)
+
+
+def is_free(state: State, successor: str) -> bool:
+    """Tells whether the ids of a successor and its controller were never used, as far as known here."""
+    return not (
+        state.authority.path_of(successor)
+        or lost_in(state, f"domains/{successor}")
+        or state.keys.domains_of(controller_id_of(successor))
+    )
+
+
+def order(proposal: Proposal, move: DomainMove) -> None:
+    """Completes and drafts a new move. Raises `NotFound` if one of its domains is not known here."""
+    table = proposal.state.authority
+    move.ancestor = common_ancestor(table, table.records[move.source].parent, move.parent)
+    move.leader, move.phase = proposal.identity.controller, move_pb2.MOVE_PHASE_ORDERED
+    earlier = [each.order_id for each in known_moves(proposal.state)]
+    move.order_id = max(proposal.wall_ms, max(earlier, default=0) + 1)
+    move.start_time.FromMilliseconds(proposal.wall_ms)
+    _record(proposal, move, move.source, move.parent)
+
+
+def trigger_due(state: State, move: DomainMove) -> Trigger | None:
+    """Returns what lets the leader take the next step of a move, or None. No node may be left to move."""
+    match move.phase:
+        case _P.ORDERED if reply_to(state, move, move.parent).HasField("offer"):
+            return _T.PARENT_OFFERS
+        case _P.OFFERED if has_source(state, move) and can_declare(state, move):
+            return _T.SOURCE_CLOSED
+        case _P.COPYING if not declarations_due(state, move):
+            return _T.ALL_COPIED
+        case _P.COPIED if reply_to(state, move, move.successor).HasField("serves"):
+            return _T.SUCCESSOR_SERVES
+    return None
+
+
+def has_source(state: State, move: DomainMove) -> bool:
+    """Tells whether the source has stopped writing, and all that it wrote is in effect here."""
+    reply = reply_to(state, move, move.source)
+    return (
+        reply.HasField("closed")
+        and has_applied(
+            state, ends_of(state.authority.controllers_above(move.source)[0], reply.closed.ends)
+        )
+        and is_settled(state, move.source)
+    )
+
+
+def can_declare(state: State, move: DomainMove) -> bool:
+    """Tells whether the successor's ids are still free, and neither the source nor the new parent is retired."""
+    records = state.authority.records
+    return is_free(state, move.successor) and move.source in records and move.parent in records
+
+
+def advance(proposal: Proposal, move: DomainMove, trigger: Trigger) -> None:
+    """Drafts a step of the leader, and changes `move`. Raises `WrongState` if the table has no such transition."""
+    transition = TRANSITIONS.get((Phase(move.phase), trigger))
+    if transition is None:
+        raise WrongState(
+            f"the move of {move.source} is {Phase(move.phase).name}; it can be cancelled only until {move.successor} "
+            "exists",
+            domain=move.source,
+        )
+    state, others = proposal.state, [move.successor]
+    match trigger:
+        case _T.PARENT_OFFERS:
+            move.offer.CopyFrom(reply_to(state, move, move.parent).offer)
+            others = []
+        case _T.SOURCE_CLOSED:
+            _declare_successor(proposal, move)
+        case _T.ALL_COPIED:
+            move.ends.extend(
+                end
+                for end in _own_ends(proposal)
+                if end.domain == move.successor and Lane(end.lane) is not Lane.AUDIT
+            )
+        case _T.CANCEL:
+            others = [move.parent]
+    move.phase = transition.to  # type: ignore[assignment]
+    _record(proposal, move, move.source, *others)
+    if trigger is _T.SUCCESSOR_SERVES:
+        _retire_source(proposal, move)
+
+
+def is_due(state: State, move: DomainMove) -> bool:
+    """Tells whether `lead` would draft something."""
+    return bool(
+        trigger_due(state, move)
+        or (Phase(move.phase) in COPYING_PHASES and declarations_due(state, move))
+    )
+
+
+def lead(proposal: Proposal, move: DomainMove) -> DomainMove | None:
+    """Drafts what the leader has to do once no node is left to move: copies of declarations, or else the next step.
+
+    Returns the move after a step, or None.
+    """
+    move = current(proposal.state, move)
+    if Phase(move.phase) in COPYING_PHASES and copy_declarations(proposal, move):
+        _record(proposal, move, move.successor)
+    elif trigger := trigger_due(proposal.state, move):
+        advance(proposal, move, trigger)
+        return move
+    return None
+
+
+def reply(proposal: Proposal, move: DomainMove, answer: MoveReply) -> None:
+    """Drafts this controller's answer to a move. Nothing follows in its commit."""
+    me = proposal.identity
+    answer.order_id = move.order_id
+    proposal.write(*reply_key(me.domain, move), answer, principal=f"controller:{me.controller}")
+    proposal.close()
+
+
+def close(proposal: Proposal, move: DomainMove, public_key: bytes) -> None:
+    """Drafts the last event of the source's controller."""
+    closed = SourceClosed(public_key=public_key, ends=_own_ends(proposal))
+    reply(proposal, move, MoveReply(closed=closed))
+
+
+def _own_ends(proposal: Proposal) -> list[StreamEnd]:
+    """Returns where the streams of this controller end, with what it has drafted."""
+    last: dict[StreamId, int] = {
+        stream: held.applied
+        for stream, held in proposal.state.streams.items()
+        if stream.origin.controller == proposal.identity.controller and held.applied
+    }
+    last |= {s: write.sequence for s, write in proposal.drafts_since(START)}
+    return [
+        StreamEnd(
+            domain=stream.domain,
+            incarnation=stream.origin.incarnation,
+            lane=stream.lane,  # type: ignore[arg-type]
+            last_sequence=sequence,
+        )
+        for stream, sequence in sorted(last.items())
+    ]
+
+
+def _record(proposal: Proposal, move: DomainMove, *domains: str) -> None:
+    """Drafts a move in some of its domains. What another leader has written under the same key stays."""
+    for domain in domains:
+        if domain == proposal.identity.domain:
+            continue  # The leader is the new parent itself, and reads the move in the source.
+        move.domain, key = domain, move_key(domain, move)
+        own = tuple(w for w in proposal.siblings(key) if w.origin.controller == move.leader)
+        proposal.write(*key, move, principal=move.principal, context=context_of(own))
+
+
+def _declare_successor(proposal: Proposal, move: DomainMove) -> None:
+    table = proposal.state.authority
+    source, controller = table.records[move.source], controller_id_of(move.successor)
+    master = source.master_of_record
+    if master == source.controller:
+        master = controller
+    elif master not in table.controllers_above(move.parent):
+        master = move.offer.controller
+    spec = DOMAIN_SPEC.read(proposal.state, move.source, f"domains/{move.source}")
+    declaration = DomainDeclaration(
+        domain=move.successor,
+        spec=renamed(spec or domain_pb2.DomainSpec(), move),
+        master_of_record=master,
+        level=source.level,
+        controller=controller,
+        public_key=reply_to(proposal.state, move, move.source).closed.public_key,
+        autonomy=source.autonomy,
+        sync=source.sync,
+        reason=f"succeeds {move.source}",
+    )
+    write = partial(proposal.write, principal=move.principal)
+    authorities = move.offer.certificates[:1]
+    declare_child(write, declaration, authorities, table.term_of(move.parent), proposal.wall_ms)
+
+
+def _retire_source(proposal: Proposal, move: DomainMove) -> None:
+    retirement = authority_pb2.Retirement(
+        domain=move.source,
+        reason=move.reason or f"moved below {move.parent}",
+        principal=move.principal,
+        successor=move.successor,
+    )
+    retirement.time.FromMilliseconds(proposal.wall_ms)
+    retire_domain(partial(proposal.write, principal=move.principal), proposal.state, retirement)

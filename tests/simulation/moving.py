@@ -1,0 +1,289 @@
+"""An operator moves a site below another parent, while all controllers on its path write there, and links are cut.
+
+Invariant I23: a move loses nothing. It ends, unless it is cancelled; then the source writes again. The leader has all
+that the source's controller has written. Each value in the source has a copy in the successor, also if it came late.
+The successor writes nothing before it has the copies, and its nodes live there.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from controller.fleet.facts import home_of
+from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, EXISTENCE, PLACEMENT, POLICY
+from federation.events.causality import covers
+from federation.events.codec import Write
+from federation.events.identifiers import Key, controller_id_of
+from federation.state.moves import COPIED_PHASES, known_moves, leaving, pause_reason, reply_to
+from federation.state.state import State
+from federation.writes import moves
+from federation.writes.move_copies import move_nodes, nodes_left
+from federation.writes.moves import Phase, Trigger
+from federation.writes.placement import carry_late_writes, late_writes
+from federation.writes.proposal import Proposal
+from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1.moves_pb2 import DomainMove, MoveReply, ParentOffer
+from souverix.v1 import node_pb2, policy_pb2
+from tests.simulation.world import InvariantViolated
+
+if TYPE_CHECKING:
+    from tests.simulation.fleet import Controller, Fleet
+    from tests.simulation.replica import Replica
+
+PRINCIPAL = "user:mover"
+POLICIES = ("policies/moved-0", "policies/moved-1")
+
+#: Share of the moves that an operator tries to cancel.
+CANCELLED = 0.15
+
+
+def choices(fleet: Fleet) -> list[tuple[Controller, Controller]]:
+    """Returns the controllers that could move, each with a new parent."""
+    parents = set(fleet.parents[1:])
+    return [
+        (source, parent)
+        for source in fleet.controllers[1:]
+        for parent in fleet.controllers
+        if source.number not in parents and parent.number not in (source.number, source.parent)
+    ]
+
+
+class Moving:
+    """One move of one fleet, and what the controllers do about it."""
+
+    def __init__(self, fleet: Fleet) -> None:
+        self._fleet = fleet
+        self._world = world = fleet.world
+        self._source, self._parent = world.chance.choice(choices(fleet))
+        above_both = [c for c in self._path(self._source)[1:] if c in self._path(self._parent)]
+        self._leader = above_both[0] if world.happens(0.8) else above_both[-1]
+        self._domain = f"d{len(fleet.controllers)}"
+        self._successor: Controller | None = None
+        self._nodes: list[str] = []
+        self._acknowledged: list[tuple[Key, Write]] = []
+        fleet.contested = [each for each in (self._source, self._parent) if each.number]
+
+    def plan(self, duration_ms: int) -> None:
+        """Plans the order, and writes before, during and after it."""
+        world = self._world
+        ordered_ms = world.between(50, duration_ms // 2)
+        world.after(ordered_ms, self._order)
+        if world.happens(CANCELLED):
+            world.after(ordered_ms + world.between(10, 400), self._cancel)
+        for _ in range(world.between(10, 30)):
+            world.after(world.between(0, duration_ms - 50), self._write)
+
+    # Operators and nodes.
+
+    def _order(self) -> None:
+        def draft(proposal: Proposal) -> None:
+            if not known_moves(proposal.state):
+                source, parent = self._source.domain, self._parent.domain
+                move = DomainMove(
+                    source=source, parent=parent, successor=self._domain, principal=PRINCIPAL
+                )
+                moves.order(proposal, move)
+                self._world.trace(f"{self._leader.name} orders the move of {source} below {parent}")
+
+        def answer(value: None, error: Exception | None) -> None:
+            if error is not None:
+                self._world.after(100, self._order)
+
+        if self._leader.master is None:
+            self._world.after(100, self._order)
+        else:
+            self._leader.master.submit(draft, answer)
+
+    def _cancel(self) -> None:
+        def draft(proposal: Proposal) -> None:
+            for move in moves.led_moves(proposal.state):
+                moves.advance(proposal, move, Trigger.CANCEL)
+
+        if self._leader.master is not None:
+            self._leader.master.submit(draft, _ignore)
+
+    def _write(self) -> None:
+        chance = self._world.chance
+        writers = [self._source, *self._path(self._source)]
+        writer = chance.choice([*writers, self._successor] if self._successor else writers)
+        if writer.master is not None and not writer.has_left:
+            writer.master.submit(partial(self._draft, writer), self._note)
+
+    def _draft(self, writer: Controller, proposal: Proposal) -> list[tuple[Key, Write]]:
+        """Drafts a client's write or a report, like a controller that takes the domain for alive."""
+        world, table = self._world, proposal.state.authority
+        domain = self._domain if writer is self._successor else self._source.domain
+        if domain not in table.records:
+            return []
+        version = str(world.events)
+        here = [
+            n
+            for n in self._nodes
+            if (p := PLACEMENT.read(proposal, domain, n)) and p.domain == domain
+        ]
+        facts: dict[Any, Any]
+        if world.happens(0.4):
+            subject, is_deleted = world.chance.choice(POLICIES), world.happens(0.2)
+            facts = {} if is_deleted else {POLICY: policy_pb2.PolicySpec(version=version)}
+            facts[EXISTENCE] = facts_pb2.Existence(exists=not is_deleted)
+        elif here and world.happens(0.7):
+            subject = world.chance.choice(here)
+            facts = {DESIRED_STATE: node_pb2.DesiredState(target_version=version)}
+            if writer.domain == domain and world.happens(0.5):
+                facts = {ACTUAL_STATE: node_pb2.ActualState(reported_version=version)}
+        else:
+            self._nodes.append(subject := f"nodes/moved-{len(self._nodes)}")
+            facts = {
+                EXISTENCE: facts_pb2.Existence(exists=True),
+                PLACEMENT: facts_pb2.Placement(domain=domain, epoch=1),
+                DESIRED_STATE: node_pb2.DesiredState(target_version=version),
+            }
+        unconfirmed = not table.is_decided_by(writer.name, domain)
+        write = partial(proposal.write, principal=PRINCIPAL, unconfirmed=unconfirmed)
+        return [
+            (Key(domain, subject, a), write(domain, subject, a, body)) for a, body in facts.items()
+        ]
+
+    def _note(self, written: list[tuple[Key, Write]] | None, error: Exception | None) -> None:
+        self._acknowledged += written or ()
+
+    # Controllers, as in `controller.features.moves`.
+
+    def perform(self, replica: Replica) -> None:
+        """Does what is due about the move after a commit, or after an election."""
+        state, me = replica.state, replica.controller
+        for move in known_moves(state):
+            if me is self._leader:
+                self._lead(replica, move)
+            asked = {
+                Phase.ORDERED: move.parent,
+                Phase.OFFERED: move.source,
+                Phase.COPIED: move.successor,
+            }
+            is_asked = asked.get(Phase(move.phase)) == me.domain
+            if (
+                is_asked
+                and not reply_to(state, move, me.domain).order_id
+                and not pause_reason(state, me.domain)
+            ):
+                replica.submit(partial(self._reply, me, move), _ignore)
+        left = leaving(state, me.domain)
+        if left is not None and left.phase in COPIED_PHASES and self._successor is None:
+            self._successor = self._fleet.switch(me, controller_id_of(self._domain), self._parent)
+            self._world.trace(f"{me.name} becomes {self._successor.name}")
+
+    def _lead(self, replica: Replica, move: DomainMove) -> None:
+        state = replica.state
+        subjects = list(state.subjects_of(move.source, "nodes"))
+        if Phase(move.phase) in moves.COPYING_PHASES and (
+            left := nodes_left(state, move, subjects)
+        ):
+            # One node in a commit, so that crashes come between them.
+            replica.submit(lambda proposal: move_nodes(proposal, move, left[:1]), _ignore)
+        elif moves.is_due(state, move):
+            replica.submit(partial(_lead_in_phase, move), _ignore)
+        for subject in subjects:
+            if late_writes(state, state.controller, subject):
+                replica.submit(partial(_carry, subject), _ignore)
+
+    def _reply(self, me: Controller, move: DomainMove, proposal: Proposal) -> None:
+        state = proposal.state
+        if reply_to(state, move, me.domain).order_id or moves.current(state, move) != move:
+            return
+        if Phase(move.phase) == Phase.ORDERED:
+            moves.reply(proposal, move, MoveReply(offer=ParentOffer(controller=me.name)))
+        elif Phase(move.phase) == Phase.OFFERED:
+            moves.close(proposal, move, me.signer_for(state).public_key)
+        else:
+            moves.reply(proposal, move, MoveReply(serves={}))
+            for key, write in self._acknowledged:
+                if write.origin.controller == self._source.name and not state.siblings(
+                    self._new(key)
+                ):
+                    _fail(f"{me.name} serves without {key}")
+
+    # The check.
+
+    def check(self) -> None:
+        """Raises `InvariantViolated`."""
+        state = _state(self._leader)
+        [move] = known_moves(state)
+        if Phase(move.phase) == Phase.CANCELLED:
+            if pause_reason(_state(self._source), move.source) or self._successor is not None:
+                _fail(f"the move is cancelled, and {self._source.name} does not write again")
+            return
+        if Phase(move.phase) != Phase.DONE or self._successor is None:
+            raise InvariantViolated("I23", f"the move stays {Phase(move.phase).name}")
+        self._fleet.history.figures.moves += 1
+        if move.source in state.authority.records:
+            _fail(f"{move.source} is not retired")
+        for stream, held in _state(self._source).streams.items():
+            if (
+                stream.origin.controller == self._source.name
+                and state.received(stream) < held.applied
+            ):
+                _fail(f"{self._leader.name} lacks the end of {stream}")
+        there = _state(self._successor)
+        for key, write in self._acknowledged:
+            if not _has(state, key, write):
+                _fail(f"{self._leader.name} lacks {key} of {write.dot}")
+            if key.aspect == PLACEMENT:
+                home = home_of(there, key.subject)
+                if home is None or home.domain != self._domain:
+                    _fail(f"{key.subject} lives in {home}")
+            elif key.domain == move.source:
+                self._check_copies(key, state, there)
+
+    def _check_copies(self, key: Key, leader: State, successor: State) -> None:
+        new_key = self._new(key)
+        for value in leader.siblings(key):
+            copies = [
+                each
+                for each in self._fleet.history.by_key[new_key]
+                if (origin := each.event().moved_from).domain
+                and (origin.dot.controller, origin.dot.sequence)
+                == (value.origin.controller, value.sequence)
+                and each.body() == value.body()
+            ]
+            if len(copies) != 1 or not _has(successor, new_key, copies[0]):
+                _fail(f"{key} of {value.dot} has {len(copies)} copies, or the successor lacks it")
+
+    def _new(self, key: Key) -> Key:
+        return key._replace(domain=self._domain)
+
+    def _path(self, controller: Controller) -> list[Controller]:
+        """Returns a controller and those above it, the nearest first."""
+        above = (
+            self._fleet.controllers[controller.parent] if controller.parent is not None else None
+        )
+        return [controller, *(self._path(above) if above else ())]
+
+
+def _lead_in_phase(move: DomainMove, proposal: Proposal) -> None:
+    if moves.current(proposal.state, move).phase == move.phase:
+        moves.lead(proposal, move)
+
+
+def _carry(subject: str, proposal: Proposal) -> None:
+    """The controller's queue holds a node once. Here it may wait several times, so each gets a commit of its own."""
+    if carry_late_writes(proposal, subject):
+        proposal.close()
+
+
+def _has(state: State, key: Key, write: Write) -> bool:
+    """Tells whether a write is a value of its key, or a write that has seen it is."""
+    return any(s.dot == write.dot or covers(s.context, write.dot) for s in state.siblings(key))
+
+
+def _state(controller: Controller) -> State:
+    assert controller.master is not None
+    return controller.master.state
+
+
+def _ignore(value: Any, error: Exception | None) -> None:
+    """Work that failed is tried again after the next change."""
+
+
+def _fail(message: str) -> None:
+    raise InvariantViolated("I23", message)

@@ -1,0 +1,257 @@
+"""A zone moves from region a below region b, with real controllers and sessions."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+
+from controller.config.moved import after_moves, read_moves
+from controller.features.moves import switch
+from controller.features.moves.switch import Moved, complete_switch
+from controller.fleet.facts import exists, home_of
+from controller.replica.directory import ReplicaDirectory
+from controller.replica.node_rules import freshness_of
+from federation.events.aspects import DESIRED_STATE, POLICY
+from federation.events.identifiers import Key
+from souverix.v1 import (
+    access_pb2,
+    audit_pb2,
+    command_pb2,
+    domain_pb2,
+    move_pb2,
+    node_pb2,
+    options_pb2,
+    policy_pb2,
+    replica_pb2,
+    rollout_pb2,
+)
+from tests.unit.controller.harness import PRINCIPAL, Controller
+from tests.unit.controller.linked_federation import Tree, tree_in
+from tools.lab.waiting import DEADLINE_S, until
+
+MODULES = (move_pb2, node_pb2, policy_pb2, domain_pb2, command_pb2, rollout_pb2, audit_pb2)
+MOVE = {"domain": "zone", "parent": "b", "successor": "zone-b"}
+
+
+async def call(place: Controller, method: str, user: str = "", **fields: Any) -> Any:
+    kind = next(getattr(m, f"{method}Request") for m in MODULES if hasattr(m, f"{method}Request"))
+    metadata = (("souverix-principal", user),) if user else PRINCIPAL
+    return await getattr(place.stub, method)(kind(**fields), timeout=DEADLINE_S, metadata=metadata)
+
+
+async def refusal(place: Controller, method: str, user: str = "", **fields: Any) -> str:
+    with pytest.raises(grpc.aio.AioRpcError) as refused:
+        await call(place, method, user, **fields)
+    return f"{refused.value.code().name}: {refused.value.details()}"
+
+
+async def move_when(root: Controller, said: str) -> move_pb2.Move:
+    """Waits until the move of the zone is in a phase, or waits for something."""
+    async with asyncio.timeout(DEADLINE_S):
+        while True:
+            with root.replica.changes.subscribe() as commits:
+                move: move_pb2.Move = (await call(root, "GetMove", domain="zone")).move
+                if said in f"{move_pb2.MovePhase.Name(move.phase)} {move.waiting_for}":
+                    return move
+                await commits.next(timeout_s=0.2)
+
+
+async def in_sync(root: Controller, domain: str) -> None:
+    await until(lambda: freshness_of(root.replica).reachable(domain), f"the link of {domain}")
+
+
+async def stopped_for_the_switch(zone: Controller) -> None:
+    assert isinstance(await asyncio.wait_for(asyncio.shield(zone.host.failure), DEADLINE_S), Moved)
+    await zone.stop()
+
+
+async def start_successor(tree: Tree, former: str = "zone") -> Controller:
+    """Does what the process of a controller does when its replica has ended with `Moved`."""
+    config = complete_switch(tree[former].config)
+    successor = tree.places[config.controller.domain] = Controller(config, tree[former].signer)
+    await successor.start()
+    return successor
+
+
+@pytest.fixture
+async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
+    """The zone has a node and a policy, and the root has both."""
+    async with tree_in(tmp_path) as tree:
+        for domain, parent in (("global", ""), ("a", "global"), ("b", "global"), ("zone", "a")):
+            tree.add(domain, parent)
+        await tree.start()
+        zone = tree["zone"]
+        await call(zone, "CreateNode", domain="zone", node_id="n1", spec={})
+        await zone.create_policy("zone", "own", durable_at="global")
+        await tree["b"].create_policy("b", "base", durable_at="global")
+        await in_sync(tree["global"], "zone")
+        yield tree
+
+
+async def test_nothing_that_was_acknowledged_is_lost_and_the_history_stays(tree: Tree) -> None:
+    root, zone = tree["global"], tree["zone"]
+    await call(root, "StartMove", **MOVE)
+    acknowledged = ["own"]
+    with suppress(grpc.aio.AioRpcError):  # Until the zone has stopped writing.
+        for number in range(200):
+            await zone.create_policy("zone", policy := f"p{number}")
+            acknowledged.append(policy)
+            await zone.clock.advance(seconds=0.005)
+    assert 1 < len(acknowledged) < 200
+    await stopped_for_the_switch(zone)
+    successor = await start_successor(tree)
+    await move_when(root, "DONE")
+
+    assert successor.state.authority.path_of("zone-b") == ("global", "b", "zone-b")
+    assert successor.state.authority.path_of("a") is None
+    assert all(exists(successor.state, "zone-b", f"policies/{each}") for each in acknowledged)
+    for place in (root, tree["b"], successor):
+        home = home_of(place.state, "nodes/n1")
+        assert home is not None
+        assert (home.domain, home.disputed) == ("zone-b", False)
+    await until(lambda: successor.replica.is_master, "the successor's master")
+    reply = await successor.create_policy("zone-b", "after", durable_at="global")
+    assert list(reply.receipt.durable_at) == ["zone-b", "b", "global"]
+    assert not (await call(root, "GetDomain", name="domains/zone-b")).domain.conflicted_aspects
+    assert (
+        await call(root, "GetDomain", name="domains/zone")
+    ).domain.retirement.successor == "zone-b"
+    events = (await call(root, "ListNodeEvents", name="nodes/n1")).events
+    assert {event.domain for event in events} == {"zone", "zone-b"}
+    assert (await call(root, "StartMove", **MOVE)).move.phase == move_pb2.MOVE_PHASE_DONE
+
+    # A controller above that had not heard of the move has taken a write.
+    late = policy_pb2.PolicySpec(version="late")
+    await tree["a"].write(Key("zone", "policies/own", POLICY), late, unconfirmed=True)
+    await until(lambda: successor.body("zone-b", "policies/own", POLICY) == late, "the late copy")
+
+
+async def test_a_site_moves_twice_also_directly_below_the_leader(tree: Tree) -> None:
+    root = tree["global"]
+    await call(root, "StartMove", **MOVE)
+    await stopped_for_the_switch(tree["zone"])
+    successor = await start_successor(tree)
+    await move_when(root, "DONE")
+    await successor.create_policy("zone-b", "between", durable_at="global")
+    await in_sync(root, "zone-b")
+    await call(root, "StartMove", domain="zone-b", parent="global", successor="zone-c")
+    await stopped_for_the_switch(successor)
+    last = await start_successor(tree, "zone-b")
+    await until(lambda: "zone-b" in root.state.authority.retired, "the end of the second move")
+    assert last.knows("zone-c", "own")
+    assert last.knows("zone-c", "between")
+    assert after_moves(tree["zone"].config) == last.config
+
+
+async def test_a_crash_at_any_step_of_the_switch_is_completed_by_the_next_start(
+    tree: Tree, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    zone = tree["zone"]
+    await call(tree["global"], "StartMove", **MOVE)
+    await stopped_for_the_switch(zone)
+
+    def crash(directory: Path) -> None:
+        raise OSError("power cut")
+
+    crashes = 0
+    with monkeypatch.context() as patched:
+        patched.setattr(switch, "sync_directory", crash)
+        while not read_moves(zone.directory):
+            with pytest.raises(OSError, match="power cut"):
+                complete_switch(zone.config)
+            crashes += 1
+    assert crashes > 1
+    zone.config = after_moves(zone.config)
+    assert (await start_successor(tree)).name == "zone-b-control"
+    await move_when(tree["global"], "DONE")
+    assert (zone.directory / "former" / "zone" / "log.sqlite").exists()
+
+
+async def test_a_dry_run_says_what_changes_for_the_nodes_and_writes_nothing(tree: Tree) -> None:
+    root = tree["global"]
+    for region, version in (("a", "1.0"), ("b", "2.0")):
+        key = Key(region, "policies/base", POLICY)
+        if region == "a":
+            await tree["a"].create_policy("a", "base")
+        await tree[region].write(key, policy_pb2.PolicySpec(version="v1", target_version=version))
+        await tree[region].create_policy(region, "other", durable_at="global")
+    reply = await call(root, "StartMove", validate_only=True, **MOVE)
+    assert reply.node_count == 1
+    assert reply.effects[:3] == [
+        "target_version changes (1.0 -> 2.0) for 1 node: n1",
+        "no longer inherited from a: policies base, other",
+        "newly inherited from b: policies base, other",
+    ]
+    assert "NOT_FOUND" in await refusal(root, "GetMove", domain="zone")
+
+    domain = {"name": "domains/global", "spec": {"requires_approval": True}}
+    await call(root, "UpdateDomain", domain=domain)
+    assert "demands an approved rollout" in await refusal(root, "StartMove", **MOVE)
+    await root.write(
+        Key("zone", "nodes/n1", DESIRED_STATE), node_pb2.DesiredState(target_version="1.0")
+    )
+    await call(root, "StartMove", validate_only=True, **MOVE)
+
+
+async def test_a_move_that_would_lose_something_is_refused_with_all_reasons(tree: Tree) -> None:
+    root, zone = tree["global"], tree["zone"]
+    assert "a controller above both" in await refusal(tree["a"], "StartMove", **MOVE)
+    assert "ALREADY_EXISTS" in await refusal(root, "StartMove", **MOVE | {"successor": "a"})
+    assert "parent of zone already" in await refusal(root, "StartMove", **MOVE | {"parent": "a"})
+    await call(zone, "IssueCommand", request_id="1", targets={"nodes": ["n1"]}, action={"ping": {}})
+    await call(zone, "CreateDomain", domain_id="rack", spec={"parent": "zone"})
+    spec = {"target": {"target_version": "2"}}
+    await call(zone, "CreateRollout", domain="zone", rollout_id="r", spec=spec, durable_at="global")
+    await zone.stop()
+    await until(lambda: not tree["a"].links.link_up(zone.name), "the end of the link")
+    await tree["a"].create_policy("a", "later", durable_at="global")
+    said = await refusal(root, "StartMove", **MOVE)
+    for reason in ("the domains rack", "commands are not", "zone/r have not ended"):
+        assert reason in said
+
+
+async def test_a_zone_that_is_not_in_sync_does_not_move(tree: Tree) -> None:
+    await tree["b"].stop()
+    await until(lambda: not tree["global"].links.link_up("b-control"), "the end of the link")
+    assert "of b is not in sync" in await refusal(tree["global"], "StartMove", **MOVE)
+
+
+async def test_a_zone_that_cannot_reach_the_new_parent_works_on_and_the_move_can_be_cancelled(
+    tree: Tree, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def nowhere(self: ReplicaDirectory) -> replica_pb2.ReplicaAddresses:
+        return replica_pb2.ReplicaAddresses(controllers=["127.0.0.1:1"])
+
+    root = tree["global"]
+    with monkeypatch.context() as patched:
+        patched.setattr(ReplicaDirectory, "addresses", nowhere)
+        await call(root, "StartMove", **MOVE)
+        await move_when(root, "but it cannot reach b-control")
+    await tree["zone"].create_policy("zone", "meanwhile", durable_at="global")
+    other = MOVE | {"successor": "zone-x"}
+    assert "wait for that, or cancel it" in await refusal(root, "StartMove", **other)
+    await call(root, "CancelMove", domain="zone")
+
+    await call(root, "StartMove", **MOVE)
+    await move_when(root, "COPIED")
+    assert "only until zone-b exists" in await refusal(root, "CancelMove", domain="zone")
+
+
+async def test_rights_in_both_regions_are_not_enough(tree: Tree) -> None:
+    root = tree["global"]
+    for domain, member in (("a", "user:ann"), ("a", "user:bea"), ("b", "user:bea")):
+        request = access_pb2.CreateRoleBindingRequest(
+            domain=domain,
+            binding_id=member[5:],
+            spec={"role": options_pb2.ROLE_DOMAIN_ADMIN, "members": [member]},
+        )
+        await root.stub.CreateRoleBinding(request, metadata=PRINCIPAL, timeout=DEADLINE_S)
+    root.replica.authorizer.enforced = True
+    assert "or you may not read it" in await refusal(root, "StartMove", "user:ann", **MOVE)
+    assert "PERMISSION_DENIED" in await refusal(root, "StartMove", "user:bea", **MOVE)

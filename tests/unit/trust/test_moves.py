@@ -1,0 +1,59 @@
+"""A machine follows only the notices of its own domain's authority."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+from souverix.agent.v1.join_pb2 import MoveNotice
+from souverix.trust.authority import AUTHORITY_LIFETIME, Authority, new_root
+from souverix.trust.keys import new_tls_key
+from souverix.trust.moves import path_after, sign_notice
+from tests.certificates import authority_below
+
+NOW = datetime.now(UTC)
+ROOT = new_root(new_tls_key(), "fleet.example", "global", NOW)
+GLOBAL = authority_below(ROOT, "global", NOW)
+A, B = (authority_below(GLOBAL, region, NOW) for region in "ab")
+ZONE = authority_below(A, "zone", NOW)
+MOVED = ("global", "b", "zone-b")
+
+
+def follow(*notices: MoveNotice, since: datetime = NOW) -> tuple[str, ...]:
+    return path_after(ZONE.path, notices, [ROOT.certificate], since)
+
+
+def test_a_machine_follows_two_moves_that_it_has_missed() -> None:
+    second = sign_notice(authority_below(B, "zone-b", NOW), ("global", "zone-c"))
+    assert follow(sign_notice(ZONE, MOVED)) == MOVED
+    assert follow(sign_notice(ZONE, MOVED), second) == ("global", "zone-c")
+    assert follow(second) == ZONE.path
+
+
+def stranger() -> Authority:
+    """Returns an authority with the zone's path, under another root."""
+    authority = new_root(new_tls_key(), "fleet.example", "global", NOW)
+    for domain in ZONE.path:
+        authority = authority_below(authority, domain, NOW)
+    return authority
+
+
+@pytest.mark.parametrize(
+    "signer",
+    [A, B, authority_below(B, "zone", NOW), stranger()],
+    ids=["the old region", "the new region", "a namesake", "another federation"],
+)
+def test_nobody_else_can_give_a_machine_a_new_home(signer: Authority) -> None:
+    assert follow(sign_notice(signer, MOVED)) == ZONE.path
+
+
+def test_a_notice_cannot_be_bent_to_another_successor() -> None:
+    notice = sign_notice(ZONE, MOVED)
+    notice.path[-1] = "other"
+    assert follow(notice, MoveNotice(), MoveNotice(certificates=[b"none"])) == ZONE.path
+
+
+def test_an_authority_that_expired_before_the_machine_got_its_certificate_says_nothing() -> None:
+    later = NOW + AUTHORITY_LIFETIME + timedelta(days=1)
+    assert follow(sign_notice(ZONE, MOVED), since=later) == ZONE.path
