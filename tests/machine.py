@@ -1,8 +1,8 @@
 """A machine of its own for tests that install software or start services, made from namespaces of this one.
 
-It has the files of this machine, or another root. Its changes to them are kept in memory, and are gone when it ends,
-like its processes and mounts. It runs a real systemd, and has the network of this machine, or one that several machines
-share. All this needs root permissions.
+It has the files of this machine, or another root. Its changes to them are kept apart, and its processes and mounts end
+with it. It runs a real systemd, and has the network of this machine, or an address in a network of several. All this
+needs root permissions.
 """
 
 from __future__ import annotations
@@ -25,14 +25,16 @@ START_WITHIN_S = 300.0
 CLONE_NEWNET = 0x40000000
 """From <sched.h>. Python 3.12 has `os.setns`."""
 
+SWITCH = "switch"
+
 BOOT = r"""
 set -e
 mount --make-rprivate /
 mount -t tmpfs tmpfs /srv
-cd /srv
-mkdir changes work root
-mount -t overlay overlay -o "lowerdir=$ROOT",upperdir=changes,workdir=work root
-cd root
+[ -e "$DISK/changes" ] || [ "$IMAGE" ] || is_new=yes
+mkdir -p "$DISK/changes" "$DISK/work" /srv/root
+mount -t overlay overlay -o "lowerdir=${IMAGE:+$IMAGE/changes:}$ROOT,upperdir=$DISK/changes,workdir=$DISK/work" /srv/root
+cd /srv/root
 
 mount -t proc proc proc
 mount --bind proc/sys proc/sys
@@ -53,8 +55,8 @@ done
 mkdir -p "./$SHARED"
 mount --bind "$SHARED" "./$SHARED"
 
-# Only systemd itself starts, and what tests ask for.
-rm -rf lib/systemd/system/*.wants etc/systemd/system/*.wants
+# Only systemd itself starts, and what tests ask for or enable.
+[ ! "$is_new" ] || rm -rf lib/systemd/system/*.wants etc/systemd/system/*.wants
 # Manual pages are not indexed, which would take half of the time of an installation.
 rm -f var/lib/man-db/auto-update
 pivot_root . srv
@@ -64,58 +66,104 @@ if [ $# -gt 0 ]; then
     DEBIAN_FRONTEND=noninteractive apt-get -qq install --yes --no-install-recommends "$@"
 fi
 exec ${NETWORK:+nsenter "--net=$NETWORK"} env --ignore-environment container=test PATH="$PATH" \
-    /lib/systemd/systemd --unit=basic.target --show-status=no
+    /lib/systemd/systemd --unit="$TARGET" --show-status=no
 """
 
 
 class Network:
-    """A network without a way out. Its machines share one loopback interface, which has all of their addresses."""
+    """A switch without a way out. Each address, all of one /24, is in a network namespace of its own."""
 
     def __init__(self, *addresses: str) -> None:
         self._addresses = addresses
+        self._processes: dict[str, subprocess.Popen[bytes]] = {}
 
     def __enter__(self) -> Self:
-        self._process = subprocess.Popen(["unshare", "--net", "sleep", "infinity"])
         own = Path("/proc/self/ns/net").readlink()
-        self.path = Path(f"/proc/{self._process.pid}/ns/net")
-        wait_until(lambda: self.path.readlink() != own, "the network is there")
-        enter = ("nsenter", f"--net={self.path}", "ip")
-        subprocess.run([*enter, "link", "set", "lo", "up"], check=True)
-        for address in self._addresses:
-            subprocess.run([*enter, "address", "add", address, "dev", "lo"], check=True)
+        for name in (SWITCH, *self._addresses):
+            self._processes[name] = subprocess.Popen(["unshare", "--net", "sleep", "infinity"])
+            wait_until(lambda: self.path(name).readlink() != own, "the namespace is there")  # noqa: B023 called at once
+        self._ip(SWITCH, "link add name switch up type bridge")
+        for port, address in enumerate(self._addresses):
+            peer = f"peer name eth0 netns {self._processes[address].pid}"
+            self._ip(SWITCH, f"link add name port{port} master switch up type veth {peer}")
+            self._ip(address, "link set lo up", "link set eth0 up")
+            self.give(address)
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._process.kill()
-        self._process.wait()
+        for process in self._processes.values():
+            process.kill()
+            process.wait()
 
-    def call(self, action: Callable[[], None]) -> None:
-        """Calls a function in a thread within the network. Sockets that it opens stay there."""
-        with ThreadPoolExecutor(1, initializer=self._enter) as threads:
+    def path(self, address: str) -> Path:
+        """Returns the namespace of an address."""
+        return Path(f"/proc/{self._processes[address].pid}/ns/net")
+
+    def give(self, address: str) -> None:
+        """Gives a namespace its address."""
+        self._ip(address, f"address add {address}/24 dev eth0")
+
+    def take(self, address: str) -> None:
+        """Leaves a namespace without its address."""
+        self._ip(address, "address flush dev eth0")
+
+    def call(self, address: str, action: Callable[[], None]) -> None:
+        """Calls a function in a thread within the namespace of an address. Sockets that it opens stay there."""
+        with ThreadPoolExecutor(1, initializer=self._enter, initargs=(address,)) as threads:
             threads.submit(action).result()
 
-    def _enter(self) -> None:
-        with self.path.open() as network:
+    def _ip(self, name: str, *commands: str) -> None:
+        command = ["nsenter", f"--net={self.path(name)}", "ip", "-batch", "-"]
+        subprocess.run(command, input="\n".join([*commands, ""]), text=True, check=True)
+
+    def _enter(self, address: str) -> None:
+        with self.path(address).open() as network:
             entered = ctypes.CDLL(None).setns(network.fileno(), CLONE_NEWNET)
         assert entered == 0
 
 
 class Machine:
-    """A machine with Debian packages that are installed when it starts. It shares one directory with this machine."""
+    """A machine with Debian packages that are installed when it starts. It shares one directory with this machine.
+
+    `network` is a namespace. With `disk`, its changes are kept in that directory: it can be started again, or be the
+    `image` from which others begin. A machine with an image starts the services that are enabled.
+    """
 
     def __init__(
-        self, shared: Path, *packages: str, network: Network | None = None, root: Path = Path("/")
+        self,
+        shared: Path,
+        *packages: str,
+        network: Path | None = None,
+        root: Path = Path("/"),
+        disk: Path | None = None,
+        image: Path | None = None,
     ) -> None:
-        self._root = root
         self._shared = shared
         self._packages = packages
         self._network = network
+        self._environment = {
+            "ROOT": str(root),
+            "SHARED": str(shared),
+            "DISK": str(disk or "/srv"),
+            "IMAGE": str(image or ""),
+            "TARGET": "multi-user.target" if image else "basic.target",
+        }
         self._log = shared / "machine.log"
+        self.is_on = False
 
     def __enter__(self) -> Self:
+        self.power_on()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if self.is_on:
+            self.power_off()
+
+    def power_on(self) -> None:
+        """Starts the machine, and waits until its systemd answers."""
         # Its systemd manages the processes below this control group.
         self._group = Path(tempfile.mkdtemp(prefix="souverix-test-", dir=control_groups()))
-        network = os.open(self._network.path, os.O_RDONLY) if self._network else None
+        network = os.open(self._network, os.O_RDONLY) if self._network else None
         with self._log.open("wb") as log:
             self._process = subprocess.Popen(
                 [
@@ -125,8 +173,7 @@ class Machine:
                 ],
                 env={
                     **os.environ,
-                    "ROOT": str(self._root),
-                    "SHARED": str(self._shared),
+                    **self._environment,
                     "NETWORK": f"/proc/self/fd/{network}" if network else "",
                 },
                 pass_fds=[network] if network else [],
@@ -136,14 +183,16 @@ class Machine:
             )
         if network:
             os.close(network)
+        self.is_on = True
         try:
             wait_until(self._is_up, "the machine is up", timeout_s=START_WITHIN_S)
         except BaseException:
-            self.__exit__()
+            self.power_off()
             raise
-        return self
 
-    def __exit__(self, *_: object) -> None:
+    def power_off(self) -> None:
+        """Kills all processes of the machine."""
+        self.is_on = False
         self._process.kill()
         self._process.wait()
         wait_until(lambda: not is_populated(self._group), "all processes of the machine ended")

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
@@ -13,24 +12,20 @@ from tests.machine import Machine, Network
 
 BUILT = Path(__file__).parents[1] / "build" / "packages"
 
+OPERATOR, OPERATOR_ADDRESS = "operator", "192.0.2.100"
+
 #: What the project's packages depend on, and SSH. The machines' network does not lead to a mirror.
 INSTALLED = ("libjemalloc2", "openssh-client", "openssh-server")
 
-#: Makes the operator's key.
-USE_SSH = """
+#: Lets root log in at all machines of one image, and gives them a journal.
+PREPARE = """
 set -e
 mkdir -p ~root/.ssh
 ssh-keygen -q -t ed25519 -N "" -f ~root/.ssh/id_ed25519
-echo "StrictHostKeyChecking accept-new" > ~root/.ssh/config
-cat ~root/.ssh/id_ed25519.pub
-"""
-#: Starts an SSH server at the machine's own address, which knows the operator's key.
-SERVE_SSH = """
-set -e
-mkdir -p ~root/.ssh
-echo "$1" > ~root/.ssh/authorized_keys
-echo "ListenAddress $0" > /etc/ssh/sshd_config.d/address.conf
-systemctl start ssh
+cp ~root/.ssh/id_ed25519.pub ~root/.ssh/authorized_keys
+printf '%s\\n' "StrictHostKeyChecking accept-new" "LogLevel ERROR" "KexAlgorithms curve25519-sha256" > ~root/.ssh/config
+systemctl add-wants multi-user.target ssh.service
+systemctl add-wants sysinit.target systemd-journald.service
 """
 
 
@@ -44,26 +39,31 @@ def built_packages() -> list[Path]:
 
 @contextmanager
 def remote_hosts(
-    network: Network, directory: Path, addresses: Sequence[str], *packages: str
-) -> Iterator[tuple[Machine, list[Machine]]]:
-    """Starts the operator's machine, and a host at each address.
+    directory: Path, addresses: Mapping[str, str], *packages: str, preparation: str = ""
+) -> Iterator[tuple[Network, dict[str, Machine]]]:
+    """Starts a host for each name and address, and the operator's machine, which is named `OPERATOR`.
 
-    All have the Debian packages. Each shares a directory with this machine; the operator's is `operator`.
+    All begin from one image. It has the Debian packages, knows the names, and has run the commands of `preparation`.
+    Each machine shares the directory of its name with this one.
     """
-    directories = [directory / name for name in ("operator", *addresses)]
-    for each in directories:
-        each.mkdir(exist_ok=True)
-    with (
-        pytest.MonkeyPatch.context() as environment,
-        ExitStack() as stack,
-        ThreadPoolExecutor() as threads,
-    ):
+    addresses = {OPERATOR: OPERATOR_ADDRESS, **addresses}
+    image = directory / "disks" / "image"
+    with pytest.MonkeyPatch.context() as environment, ExitStack() as stack:
         # Commands in the machines inherit these. They would run this project's programs instead of the installed ones.
         environment.setenv("PATH", "/usr/sbin:/usr/bin:/sbin:/bin")
+        environment.setenv("HOME", "/root")
         environment.delenv("PYTHONPATH", raising=False)
-        machines = [Machine(each, *INSTALLED, *packages, network=network) for each in directories]
-        operator, *hosts = threads.map(stack.enter_context, machines)
-        key = operator.run("sh", "-c", USE_SSH)
-        for host, address in zip(hosts, addresses, strict=True):
-            host.run("sh", "-c", SERVE_SSH, address, key)
-        yield operator, hosts
+        with Machine(directory, *INSTALLED, *packages, disk=image) as machine:
+            machine.run("sh", "-c", PREPARE + preparation)
+            names = {"localhost": "127.0.0.1", **addresses}
+            machine.write("/etc/hosts", "".join(f"{at} {name}\n" for name, at in names.items()))
+        network = stack.enter_context(Network(*addresses.values()))
+        machines = {}
+        for name, address in addresses.items():
+            (directory / name).mkdir(exist_ok=True)
+            disk, namespace = image.with_name(name), network.path(address)
+            machine = Machine(directory / name, network=namespace, disk=disk, image=image)
+            machines[name] = stack.enter_context(machine)
+            machine.run("hostname", name.partition(".")[0])
+            machine.run("systemctl", "start", "ssh")
+        yield network, machines

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.machine import Machine, Network
-from tests.remote_hosts import built_packages, remote_hosts
+from tests.machine import Machine
+from tests.remote_hosts import OPERATOR, built_packages, remote_hosts
 from tests.small_disk import may_mount
 from tools.lab.waiting import wait_until
 
@@ -38,13 +38,8 @@ def operator(outside: None, tmp_path: Path) -> Iterator[Machine]:
     built.mkdir(parents=True)
     for package in built_packages():
         shutil.copy(package, built)
-    addresses = [*CONTROLLERS.values(), *NODES.values()]
-    with (
-        Network(*addresses) as network,
-        remote_hosts(network, tmp_path, addresses, *INSTALLED) as (operator, hosts),
-    ):
-        # Debian starts a server when it is installed. One host must do: all would use the same port of 127.0.0.1.
-        hosts[0].run("systemctl", "enable", "--now", "etcd")
+    with remote_hosts(tmp_path, CONTROLLERS | NODES, *INSTALLED) as (_, machines):
+        operator = machines[OPERATOR]
         operator.run(
             "sh",
             "-c",

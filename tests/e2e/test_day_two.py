@@ -1,0 +1,255 @@
+"""The procedures of the docs, played as they are written, on hosts with systemd and the packages, while writes go on.
+
+The tests share the hosts, and each continues where the one before has ended. After a failure, the others fail at once.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.machine import Machine, Network
+from tests.operator_shell import OperatorShell
+from tests.remote_hosts import OPERATOR, built_packages, remote_hosts
+from tests.small_disk import may_mount
+from tools.lab.waiting import wait_until
+
+pytestmark = [pytest.mark.system, pytest.mark.timeout(900), pytest.mark.usefixtures("outside")]
+
+REPLICAS = ("zone-1", "zone-1b", "zone-1c")
+HOSTS = ("hq", *REPLICAS, "region-a", "region-b", "zone-2", "edge-7", "edge-8")
+ADDRESSES = {host: f"192.0.2.{number}" for number, host in enumerate(HOSTS, 1)}
+
+#: What the pages install from Debian, on hosts that reach no mirror. The image has no policy against starting services.
+PREPARATION = """
+rm -f /etc/apt/apt.conf.d/docker-clean /usr/sbin/policy-rc.d
+apt-get -qq install --yes --download-only etcd-server
+"""
+
+#: Creates a node in each domain of the file `domains`, again and again, and lists those that were acknowledged.
+WRITE = """
+while sleep 1; do
+    for domain in $(cat domains); do
+        node=write-$((++count))
+        if souverixctl create node $node --domain $domain; then echo $node $domain >> acknowledged; fi
+    done
+done > writes.log 2>&1 &
+"""
+
+#: Gives a service the time that is in /etc/clock: "@" and a date, or "+0" for the true one.
+FALSE_CLOCK = """
+[Service]
+Environment=LD_PRELOAD=/usr/$LIB/faketime/libfaketimeMT.so.1
+Environment=FAKETIME_TIMESTAMP_FILE=/etc/clock FAKETIME_CACHE_DURATION=1 FAKETIME_DONT_FAKE_MONOTONIC=1
+"""
+
+WAIT_S = 180.0
+
+
+class Fleet:
+    """The hosts by their short names, and the operator's shell."""
+
+    def __init__(
+        self, network: Network, machines: dict[str, Machine], shell: OperatorShell, directory: Path
+    ) -> None:
+        self.network = network
+        self.hosts = {name.partition(".")[0]: machine for name, machine in machines.items()}
+        self.run, self.play = shell.run, shell.play
+        self._directory = directory
+
+    def write_in(self, *domains: str) -> None:
+        """Has the writes go to these domains, and waits until each has acknowledged one."""
+        (self._directory / "domains").write_text(" ".join(domains))
+        earlier = self.acknowledged()
+        wait_until(
+            lambda: (
+                {d for node, d in self.acknowledged().items() if node not in earlier}
+                >= set(domains)
+            ),
+            f"a write in each of {domains}",
+            timeout_s=WAIT_S,
+        )
+
+    def acknowledged(self) -> dict[str, str]:
+        """The nodes that were created, with their domains."""
+        path = self._directory / "acknowledged"
+        lines = path.read_text().splitlines() if path.exists() else []
+        return dict(line.split() for line in lines)
+
+    def read(self, command: str) -> str:
+        """Returns what a command of souverixctl prints; empty if it fails."""
+        done = self.hosts[OPERATOR].call("sh", "-c", f"souverixctl {command} 2> /dev/null")
+        return "" if done.returncode else done.stdout
+
+    def wait_for_nodes(self, *live: str) -> None:
+        """Waits until the root has every acknowledged write, and until some nodes answer a command."""
+        written = {f"nodes/{node}" for node in self.acknowledged()}
+        wait_until(
+            lambda: written <= set(self.read("get nodes --limit 0 -o name").split()),
+            "all acknowledged writes at the root",
+            timeout_s=WAIT_S,
+        )
+        if live:
+            self.run(f"souverixctl command ping {' '.join(live)} --ttl {WAIT_S:g}s --wait")
+
+    def wait_until_quiet(self) -> None:
+        """Waits until nothing needs attention, and checks that no service has failed."""
+        answer: dict[str, object] = {}
+
+        def is_quiet() -> bool:
+            answer.clear()
+            answer.update(json.loads(self.read("get attention -o json") or "{}"))
+            return bool(answer.get("complete")) and not answer.get("items")
+
+        try:
+            wait_until(is_quiet, "nothing needs attention", timeout_s=WAIT_S)
+        finally:
+            print(answer)
+        for host in self.hosts.values():
+            assert not host.is_on or not host.run("systemctl", "--failed", "--no-legend")
+
+    def journals(self) -> str:
+        """The last lines that our services have logged on each host."""
+        command = ("journalctl", "--unit=souverix*", "--lines=40", "--output=cat", "--no-pager")
+        hosts = ((name, host) for name, host in self.hosts.items() if host.is_on)
+        return "".join(f"== {name}\n{host.call(*command).stdout}" for name, host in hosts)
+
+
+@pytest.fixture(scope="module")
+def shared_fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
+    """An operator with the packages, and hosts on which nothing of ours is installed."""
+    directory = tmp_path_factory.mktemp("hosts")
+    if not may_mount(directory):
+        pytest.skip("needs the permission to mount")
+    (directory / OPERATOR).mkdir()
+    for package in built_packages():
+        shutil.copy(package, directory / OPERATOR)
+    named = {f"{host}.fleet.example": address for host, address in ADDRESSES.items()}
+    with (
+        remote_hosts(directory, named, "libfaketime", preparation=PREPARATION) as (net, machines),
+        OperatorShell(machines[OPERATOR], directory / OPERATOR) as shell,
+    ):
+        yield Fleet(net, machines, shell, directory / OPERATOR)
+
+
+@pytest.fixture
+def fleet(shared_fleet: Fleet) -> Iterator[Fleet]:
+    """The hosts as the last test has left them. If a test fails, its output has their journals."""
+    shared_fleet.run(":")
+    yield shared_fleet
+    print(shared_fleet.journals())
+
+
+def test_empty_hosts_become_a_fleet(fleet: Fleet) -> None:
+    printed = fleet.play("start/production.md")
+    assert re.search(r"^edge-7 .* LIVE ", printed, re.MULTILINE)
+    assert "user:bob has operator over zone-1" in printed, "Bob was refused"
+    assert printed.count("can be restored") == 2
+    for host in ("hq", "zone-1"):
+        backups = f"ssh root@{host}.fleet.example ls /var/backups/souverix"
+        fleet.run(f"until {backups} | grep --quiet 'age$'; do sleep 1; done")
+    fleet.run(f"touch domains; {WRITE}")
+    fleet.write_in("global", "zone-1")
+    fleet.wait_for_nodes("edge-7")
+
+
+def test_controllers_join_a_running_parent(fleet: Fleet) -> None:
+    process = ("systemctl", "show", "--property=MainPID", "souverix-controller@global")
+    before = fleet.hosts["hq"].run(*process)
+    fleet.play("how-to/add-a-controller.md")
+    assert fleet.hosts["hq"].run(*process) == before
+    fleet.write_in("global", "zone-1", "zone-2")
+    fleet.wait_for_nodes("edge-7", "edge-8")
+    fleet.wait_until_quiet()
+
+
+def test_a_zone_grows_to_three_replicas_and_fails_over(fleet: Fleet) -> None:
+    settings = fleet.hosts["edge-7"].run("cat", "/etc/souverix/node.toml")
+    fleet.play("how-to/add-replicas.md")
+    # The only host that the node's settings name is gone.
+    fleet.hosts["zone-1"].power_off()
+    fleet.write_in("global", "zone-1", "zone-2")
+    fleet.wait_for_nodes("edge-7")
+    assert fleet.hosts["edge-7"].run("cat", "/etc/souverix/node.toml") == settings
+    fleet.hosts["zone-1"].power_on()
+    fleet.wait_until_quiet()
+
+
+def test_autonomy_sync_and_strategy_change(fleet: Fleet) -> None:
+    fleet.play("how-to/change-autonomy.md")
+    fleet.write_in("global", "zone-1", "zone-2")
+    fleet.wait_for_nodes("edge-7")
+
+
+def test_the_signing_key_of_three_replicas_is_replaced(fleet: Fleet) -> None:
+    fleet.play("how-to/replace-signing-keys.md")
+    fleet.write_in("global", "zone-1", "zone-2")
+    fleet.wait_for_nodes("edge-7")
+
+
+def test_authorities_and_the_root_are_replaced_while_a_node_is_away(fleet: Fleet) -> None:
+    roots = "ssh root@edge-8.fleet.example cat /var/lib/souverix-node/tls/roots.pem"
+    earlier_root = fleet.run(roots)
+    fleet.hosts["edge-7"].power_off()
+    fleet.play("how-to/replace-authorities.md")
+    fleet.play("how-to/replace-the-root.md")
+    fleet.run(f'until [[ "$({roots})" != *"{earlier_root.strip()}"* ]]; do sleep 1; done')
+    fleet.hosts["edge-7"].power_on()
+    fleet.write_in("global", "zone-1", "zone-2")
+    fleet.wait_for_nodes("edge-7", "edge-8")
+    fleet.wait_until_quiet()
+
+
+def test_a_site_moves_below_another_region(fleet: Fleet) -> None:
+    fleet.play("how-to/move-a-site.md")
+    fleet.write_in("global", "zone-1", "zone-2b")
+    fleet.wait_for_nodes("edge-8")
+    moved = set(fleet.read("get nodes --domain zone-2b --limit 0 -o name").split())
+    written = {f"nodes/{node}" for node, at in fleet.acknowledged().items() if at == "zone-2"}
+    assert {"nodes/edge-8", *written} <= moved
+    fleet.wait_until_quiet()
+
+
+def test_hosts_boot_without_an_address_and_with_a_wrong_clock(fleet: Fleet) -> None:
+    services = {"hq": "souverix-controller@global", "edge-8": "souverix-node"}
+    for name, service in services.items():
+        host = fleet.hosts[name]
+        host.write(f"/etc/systemd/system/{service}.service.d/clock.conf", FALSE_CLOCK)
+        host.write("/etc/clock", "@2000-01-01 00:00:00")
+        host.power_off()
+        fleet.network.take(ADDRESSES[name])
+        host.power_on()
+    hq = fleet.hosts["hq"]
+    wait_until(
+        lambda: "is a clock wrong?" in hq.run("journalctl", f"--unit={services['hq']}"),
+        "the controller has tried to start",
+        timeout_s=WAIT_S,
+    )
+    for name in services:
+        fleet.network.give(ADDRESSES[name])
+        fleet.hosts[name].write("/etc/clock", "+0")
+    fleet.write_in("global", "zone-1", "zone-2b")
+    fleet.wait_for_nodes("edge-7", "edge-8")
+    fleet.wait_until_quiet()
+
+
+def test_a_closed_site_is_retired(fleet: Fleet) -> None:
+    fleet.write_in("global", "zone-1")
+    fleet.wait_for_nodes()
+    for name in ("zone-2", "edge-8"):
+        fleet.hosts[name].power_off()
+    fleet.play("how-to/retire-a-zone.md")
+    fleet.write_in("global", "zone-1")
+    kept = {node for node, at in fleet.acknowledged().items() if at in ("global", "zone-1")}
+    listed = {
+        name.removeprefix("nodes/")
+        for name in fleet.run("souverixctl get nodes --current --limit 0 -o name").split()
+    }
+    assert {"edge-7", *kept} <= listed
+    assert listed.isdisjoint({"edge-8", *(fleet.acknowledged().keys() - kept)})
+    fleet.wait_until_quiet()

@@ -1,0 +1,69 @@
+"""The shell in which an operator runs the commands of the docs, as they are written."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+from pathlib import Path
+from typing import Self
+
+import pytest
+
+from tests.machine import Machine
+
+DOCS = Path(__file__).parents[1] / "docs"
+
+_END = "the commands have ended"
+
+
+def commands_on(page: str) -> list[str]:
+    """Returns the blocks of a page that are fenced as `sh`, also those in lists, in their order."""
+    blocks = re.findall(
+        r"^( *)```sh\n(.*?)^\1```", (DOCS / page).read_text(), re.DOTALL | re.MULTILINE
+    )
+    assert blocks, f"{page} has no commands"
+    return [re.sub(f"(?m)^{indent}", "", commands) for indent, commands in blocks]
+
+
+class OperatorShell:
+    """One `bash -e` in a machine. It begins in the directory that the machine shares."""
+
+    def __init__(self, machine: Machine, directory: Path) -> None:
+        self._enter = machine.enter
+        self._directory = directory
+
+    def __enter__(self) -> Self:
+        self._shell = subprocess.Popen(
+            [*self._enter, "bash", "-e"],
+            stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
+        )  # fmt: skip
+        self.run(f"cd {self._directory}")
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._shell.kill()
+        self._shell.wait()
+        for pipe in filter(None, (self._shell.stdin, self._shell.stdout)):
+            pipe.close()
+
+    def run(self, commands: str) -> str:
+        """Runs commands, none of which may fail, and returns what they print. The test's output has both."""
+        assert self._shell.stdin is not None
+        assert self._shell.stdout is not None
+        assert self._shell.poll() is None, "an earlier command has failed"
+        script = self._directory / "commands.sh"
+        script.write_text(commands)
+        print(f"$ {commands.strip()}")
+        self._shell.stdin.write(f". {script} < /dev/null; echo '{_END}'\n")
+        self._shell.stdin.flush()
+        printed: list[str] = []
+        for line in self._shell.stdout:
+            if line.endswith(f"{_END}\n"):
+                return "".join(printed)
+            print(line, end="")
+            printed.append(line)
+        pytest.fail(f"{commands}\n{''.join(printed)}")
+
+    def play(self, page: str) -> str:
+        """Runs all commands of a page, and returns what they print."""
+        return "".join(map(self.run, commands_on(page)))
