@@ -1,5 +1,6 @@
 """The shell in which an operator runs the commands of the docs, as they are written."""
 
+# ruff: noqa: T201 pytest shows what a failed test has printed
 from __future__ import annotations
 
 import re

@@ -3,6 +3,7 @@
 The tests share the hosts, and each continues where the one before has ended. After a failure, the others fail at once.
 """
 
+# ruff: noqa: T201 pytest shows what a failed test has printed
 from __future__ import annotations
 
 import json
