@@ -254,3 +254,15 @@ def test_a_closed_site_is_retired(fleet: Fleet) -> None:
     assert {"edge-7", *kept} <= listed
     assert listed.isdisjoint({"edge-8", *(fleet.acknowledged().keys() - kept)})
     fleet.wait_until_quiet()
+
+
+def test_doctor_finds_nothing_on_the_hosts_and_bundles_have_their_journals(fleet: Fleet) -> None:
+    fleet.run("souverixctl doctor")
+    zone, node = fleet.hosts["zone-1b"], fleet.hosts["edge-7"]
+    settings = ("--config", "/etc/souverix/zone-1.toml")
+    assert "loaded as user souverix" in zone.run("souverix-controller", "doctor", *settings)
+    node.run("souverix-node", "doctor")
+    node.run("souverix-node", "support-bundle", "--out", "/root/bundle.tar.gz")
+    bundle = node.run("tar", "--extract", "--to-stdout", "--file", "/root/bundle.tar.gz")
+    assert "agent_started" in bundle
+    assert "PRIVATE KEY" not in bundle
