@@ -143,17 +143,29 @@ async def serve(config: ControllerConfig, config_file: Path | None = None) -> No
     """
     if (links := allow_connections(config.agents.max_links)) < config.agents.max_links:
         _log.warning("limit of open files is too low for max_links", extra={"direct_links": links})
-    stop = asyncio.Event()
+    stop, serving, is_assembling = asyncio.Event(), asyncio.current_task(), False
+
+    def on_signal() -> None:
+        # A member of etcd waits for the others, which may be down.
+        if is_assembling and not stop.is_set() and serving is not None:
+            serving.cancel()
+        stop.set()
+
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, stop.set)
+        loop.add_signal_handler(number, on_signal)
     known_invalidations: KnownInvalidations | None = None
     while not stop.is_set():
         config = await asyncio.to_thread(complete_switch, config)
         try:
+            is_assembling = True
             async with running(config, known_invalidations, config_file):
+                is_assembling = False
                 await stop.wait()
                 _log.info("stopping")
+        except asyncio.CancelledError:
+            if not (is_assembling and stop.is_set()):
+                raise
         except (RebuildRequired, Moved) as restart:
             known_invalidations = (
                 restart.known_invalidations if isinstance(restart, RebuildRequired) else None

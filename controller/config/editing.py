@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 import tomlkit
+from tomlkit.items import Table
 
 
 def with_settings(text: str, changes: Mapping[str, Mapping[str, str | None]]) -> str:
@@ -14,9 +15,15 @@ def with_settings(text: str, changes: Mapping[str, Mapping[str, str | None]]) ->
     for section, values in changes.items():
         if section not in document:
             document[section] = tomlkit.table()
+        table, comments = document[section], []
+        # The comments at a table's end are about the next one, so new settings go before them.
+        body = table.value.body if isinstance(table, Table) else []
+        while body and body[-1][0] is None:
+            comments.append(body.pop())
         for name, value in values.items():
             if value is not None:
-                document[section][name] = value
-            elif name in document[section]:
-                del document[section][name]
+                table[name] = value
+            elif name in table:
+                del table[name]
+        body.extend(reversed(comments))
     return tomlkit.dumps(document)

@@ -61,7 +61,7 @@ address = {address}
 # For those who come with a token.
 enrollment_address = {enrollment_address}
 
-# For a single replica. Several need an etcd.
+# `souverix-controller move-log` changes this for several replicas.
 [log]
 kind = "sqlite"
 

@@ -38,6 +38,7 @@ from souverix.join.replica import ask_master
 from souverix.join.token import Token
 from souverix.payloads.errors import PayloadError
 from souverix.settings.addresses import address_of, advertised, host_of, is_loopback
+from souverix.trust.authority import Authority
 from souverix.trust.certificates import parse_pem
 from souverix.trust.files import write_file
 from souverix.trust.keys import EncryptionKey, read_encryption_key, to_pem
@@ -80,7 +81,8 @@ def join_as_replica(
             if answer is None:
                 asyncio.run(ask_master(token, request, file, installation.wait_s))
             try:
-                _install(BackupReader(file, key), token, installation, member_port)
+                reader = BackupReader(file, key)
+                _install(reader, token, installation, member_port, was_carried=answer is not None)
             except (BackupRefused, LogError, BlobStoreError, PayloadError) as error:
                 raise JoinRefused(f"the answer cannot be installed: {error}") from error
     installation.finish()
@@ -110,7 +112,12 @@ def _pending_key(directory: Path) -> EncryptionKey:
 
 
 def _install(
-    reader: BackupReader, token: Token, installation: Installation, member_port: int
+    reader: BackupReader,
+    token: Token,
+    installation: Installation,
+    member_port: int,
+    *,
+    was_carried: bool,
 ) -> None:
     """Raises `JoinRefused` unless the backup is of the token's controller."""
     # This reads, and so verifies, the whole backup.
@@ -121,7 +128,10 @@ def _install(
     }
     if not files.keys() >= {"configuration", "keys.shared", "keys.roots"}:
         raise JoinRefused("the answer is not one for a new replica")
-    _write_keys(files, token, installation, reader.manifest.controller)
+    authority = _write_keys(files, token, installation, reader.manifest.controller)
+    # Over the network, TLS has proved the origin, also under a root that has succeeded the token's.
+    if was_carried:
+        Pinned.by(token).of(authority.certificates[-1:])
     text = _settings(files["configuration"].decode(), token, installation, member_port)
     draft = installation.unfinished / installation.settings_file.name
     write_file(draft, text.encode(), private=False)
@@ -146,17 +156,17 @@ def _install(
 
 def _write_keys(
     files: dict[str, bytes], token: Token, installation: Installation, controller: str
-) -> None:
-    """Raises `JoinRefused` unless they include the authority that the token has promised."""
+) -> Authority:
+    """Returns the authority among them. Raises `JoinRefused` unless it is that of the token's domain."""
     shutil.rmtree(installation.data_dir / KEY_DIRECTORY, ignore_errors=True)
     store = KeyStore(installation.data_dir)
     store.install(files["keys.shared"])
     authority = store.authority(utc_now())
     if authority is None or authority.path != tuple(token.details.path):
         raise JoinRefused(f"the answer does not have the authority of {token.domain}")
-    Pinned.by(token).of(authority.certificates[-1:])
     installation.write_certificate(store, authority, controller)
     store.write_roots(parse_pem(files["keys.roots"]))
+    return authority
 
 
 def _settings(text: str, token: Token, installation: Installation, member_port: int) -> str:

@@ -101,7 +101,7 @@ def _print_restored(restored: Restored, config: ControllerConfig, path: Path) ->
         click.echo(
             "restored; the controller will fetch from its peers what it wrote after the backup"
         )
-    if config.log.member_address:
+    if config.log.member_address and not restored.later_commits:
         click.echo(
             "this replica is the first member of a new etcd cluster. Do not restore the others: let them join"
         )

@@ -208,6 +208,7 @@ async def test_roles_limit_who_makes_which_token(parent: Enrolling) -> None:
         ("zoe", request_for(CONTROLLER, name="zone-2")),
         ("zoe", request_for(CONTROLLER, DOMAIN, name="zone-2")),
         ("gail", request_for(USER, DOMAIN, name="operator")),
+        ("gail", request_for(enrollment_pb2.ENROLLMENT_KIND_REPLICA, DOMAIN, name="r2")),
     ):
         own = TrustFiles.in_directory(federation.certificates.leaf(DOMAIN, Kind.USER, name)).read()
         tls = ClientTls.of(own, own.controller_name())
