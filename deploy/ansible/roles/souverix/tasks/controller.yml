@@ -34,10 +34,16 @@
       --authority /etc/souverix/ca --ip {{ souverix_address }} --out /etc/souverix/tls
     creates: /etc/souverix/tls/identity.pem
 
-# If it fails, no other replica may start: it would begin an empty log.
 - name: Move the log of a region that grows
   ansible.builtin.import_tasks: move_log.yml
   when: souverix_has_etcd and inventory_hostname in souverix_sqlite_hosts
+
+# A host that has failed is out of the play. The others would begin a second log.
+- name: Go on only if the log has moved
+  ansible.builtin.assert:
+    that: souverix_sqlite_hosts | difference(ansible_play_hosts) | length == 0
+    quiet: true
+    fail_msg: The log on {{ souverix_sqlite_hosts | join(', ') }} has not moved. Mend that host, and run the playbook again.
   any_errors_fatal: true
 
 - name: Configure the controller
