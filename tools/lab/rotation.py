@@ -98,5 +98,6 @@ class Operator:
             server=self._federation.server(domain),
             tls=str(self.directory),
             server_name=self._federation.certificates.server_name(domain),
+            timeout_s=DEADLINE_S,
             retry_for_s=DEADLINE_S,
         )
