@@ -13,7 +13,6 @@ from pathlib import Path
 
 import pytest
 
-from souverix.trust.certificates import fingerprint
 from souverix.trust.files import TrustFiles
 from souverix.trust.identity import Kind
 from souverix.v1 import command_pb2, connectivity_pb2, node_pb2
@@ -144,12 +143,12 @@ def test_a_certificate_renewed_by_a_clock_days_ahead_is_good_when_the_clock_is_r
     dated: Dated,
 ) -> None:
     federation = dated.federation
-    files = TrustFiles.in_directory(
-        federation.certificates.leaf(ZONE, Kind.CONTROLLER, federation.plan(ZONE).controller)
-    )
-    before = fingerprint(files.read().leaf)
+    issued = federation.certificates.leaf(ZONE, Kind.CONTROLLER, federation.plan(ZONE).controller)
+    renewed = federation.data_dir(ZONE) / "keys" / "identity.pem"
+    files = TrustFiles(renewed, renewed, issued / "roots.pem")
+    assert not renewed.exists()
     federation.set_ahead(ZONE, 6 * DAY_S)
-    wait_until(lambda: fingerprint(files.read().leaf) != before, "a renewal, as if days had passed")
+    wait_until(renewed.exists, "a renewal, as if days had passed")
     federation.set_ahead(ZONE, 0)
     files.read().verified(datetime.now(UTC))
     with Clients(federation.address(ZONE), federation.client_tls(ZONE)) as newcomer:
