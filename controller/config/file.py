@@ -111,8 +111,7 @@ def listeners_of(config: ControllerConfig) -> dict[str, str]:
 
 
 def member_listener(config: ControllerConfig) -> str:
-    """Returns the address that the replica's member of etcd binds: the host of `listen.address`, if that is possible.
-    """
+    """Returns the address that the replica's member of etcd binds: at the host of `listen.address`, if possible."""
     host = split(config.listen.address)[0]
     # etcd binds only IP addresses, and takes this wildcard for both families.
     if (ip := ip_of(host)) is None or ip.is_unspecified:
