@@ -14,7 +14,7 @@ from federation.state.state import State
 from souverix.agent.v1.join_pb2 import MoveNotice
 from souverix.internal.v1.facts_pb2 import CertificateAuthority
 from souverix.trust.certificates import identity_of, issuer_among, key_hash_of
-from souverix.trust.identity import Kind
+from souverix.trust.identity import Identity, Kind
 from souverix.trust.moves import MAX_NOTICES
 
 
@@ -59,6 +59,11 @@ class FormerDomains:
                 if (key := key_hash_of(each)) in by_key
             ),
         ]
+
+    def identities_of(self, identity: Identity) -> set[str]:
+        """Returns a machine's identity, with those that it had in the former domains."""
+        former = self._trust if identity.domain == self._own_domain else ()
+        return {str(replace(identity, domain=each)) for each in (identity.domain, *former)}
 
     def adopted(self, client: ClientIdentity) -> ClientIdentity:
         """Returns a client of a former domain as one of the present domain, to which its revocations were copied."""

@@ -47,8 +47,8 @@ def is_bound_to_certificate(facts: Facts, revocations: Revocations, domain: str,
         fingerprint = bytes.fromhex(pinned.certificate)
     except (NameInvalid, ValueError):
         return False
-    if identity.domain not in (state_of(facts).authority.path_of(domain) or (domain,)):
-        # The node has moved, and the revocations of its former domain were copied along.
+    if state_of(facts).authority.record_of(identity.domain) is None:
+        # The site has moved, and the revocations of its former domain were copied along.
         identity = replace(identity, domain=domain)
     # The certificate's serial number and its chain are not stored with the key.
     start_s = pinned.certificate_line_time.seconds or pinned.time.seconds

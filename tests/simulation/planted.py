@@ -10,7 +10,6 @@ from dataclasses import dataclass, replace
 from typing import Any
 from unittest.mock import patch
 
-import federation.state.moves as move_facts_module
 import federation.state.progress as progress_module
 import federation.state.state as state_module
 import federation.sync.fork_search as fork_search_module
@@ -19,6 +18,7 @@ import federation.sync.name_claims as name_claims_module
 import federation.writes.moves as moves_module
 import federation.writes.node_chains as node_chains_module
 import federation.writes.receipt as receipt_module
+import federation.writes.signing_blocked as signing_blocked_module
 import federation.writes.transfers as transfers_module
 from controller.features.rollouts import progress as rollout_progress
 from controller.features.rollouts import run as run_module
@@ -250,12 +250,6 @@ def _spare_retired_slots(original: Callable[..., Any]) -> Callable[..., Any]:
     return lambda run, rollout: original(run, replace(rollout, retired=()))
 
 
-def _only_closed(original: Callable[..., Any]) -> Callable[..., Any]:
-    return lambda state, move: move_facts_module.reply_to(state, move, move.source).HasField(
-        "closed"
-    )
-
-
 def _stop_copying_at_the_end(original: Callable[..., Any]) -> Callable[..., Any]:
     return lambda state, move: (
         moves_module.Phase(move.phase) != moves_module.Phase.DONE and original(state, move)
@@ -316,9 +310,8 @@ PLANTED: dict[str, PlantedBug] = {
     "retired-still-count": PlantedBug("I22", AuthorityTable, "retire", _always(None)),
     "retired-return": PlantedBug("I22", handshake_module, "dismissal_of", _always(None)),
     "retired-keep-slots": PlantedBug("I19", run_module, "free_written_off", _spare_retired_slots),
-    "source-not-awaited": PlantedBug("I23", moves_module, "has_source", _only_closed),
     "late-declarations-stay": PlantedBug("I23", moves_module, "is_due", _stop_copying_at_the_end),
-    "successor-hurries": PlantedBug("I23", move_facts_module, "has_applied", _always(True)),
+    "source-writes-on": PlantedBug("I23", signing_blocked_module, "pause_reason", _always("")),
     "never-resent": PlantedBug("I15", Outbox, "reposition", _always(None)),
     "never-judged-again": PlantedBug("I15", Progress, "advance", _leave_blocked),
 }

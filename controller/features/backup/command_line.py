@@ -13,6 +13,7 @@ from typing import BinaryIO
 import click
 
 from controller.config.file import load_config
+from controller.config.named_files import MOVES_SETTING
 from controller.config.sections import ConfigError, ControllerConfig
 from controller.eventlog.errors import LogError
 from controller.features.backup.drill import rehearse
@@ -105,7 +106,7 @@ def _print_restored(restored: Restored, config: ControllerConfig, path: Path) ->
         click.echo(
             "this replica is the first member of a new etcd cluster. Do not restore the others: let them join"
         )
-    for each in restored.kept:
+    for each in (each for each in restored.kept if each.setting != MOVES_SETTING):
         click.echo(f"  {each.setting}: {each.path} was there, and is kept")
     for each in restored.missing:
         click.echo(f"  {each.setting}: {each.path} is missing, and not in the backup: put it there")

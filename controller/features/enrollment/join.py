@@ -189,7 +189,9 @@ class JoinService(Part):
                     "a token made and enroll anew",
                 ) from error
             if withdrawn is not None:
-                check_pinned_key(self._replica, client, request, withdrawn)
+                check_pinned_key(
+                    self._replica, client, request, withdrawn, self._authenticator.former_domains
+                )
             issued = await self._renewals.issue(
                 client,
                 request.nonce,

@@ -1,8 +1,8 @@
-"""Recovery of a certificate whose authority is withdrawn. That certificate proves nothing; the agent's pinned key does.
-"""
+"""Recovery of a certificate whose authority is withdrawn. That certificate proves nothing; the agent's pinned key does."""
 
 from __future__ import annotations
 
+from controller.auth.former_domains import FormerDomains
 from controller.auth.identities import ClientIdentity
 from controller.fleet.enrollment.errors import EnrollmentRefused
 from controller.fleet.facts import exists, home_of
@@ -20,6 +20,7 @@ def check_pinned_key(
     client: ClientIdentity,
     request: join_pb2.RecoverCertificateRequest,
     withdrawn: Withdrawn,
+    former_domains: FormerDomains,
 ) -> None:
     """Raises `EnrollmentRefused` unless the pinned key of the machine that the certificate names has signed."""
     state, node = replica.state, client.identity.name
@@ -37,7 +38,7 @@ def check_pinned_key(
     if not Ed25519Verifier().verify(pinned.public_key, message, request.agent_signature):
         raise _refused(node, "its pinned key has not signed the request")
     # Whoever has the authority's key can make a certificate of another kind, or one that no revocation names.
-    if pinned.certificate_identity != str(client.identity):
+    if pinned.certificate_identity not in former_domains.identities_of(client.identity):
         raise _refused(node, f"its key was not pinned for {client.principal} of {client.domain}")
     if not is_bound_to_certificate(state, replica.revocations, home.domain, node):
         raise _refused(node, "its key was pinned for a certificate that is revoked")

@@ -1,0 +1,64 @@
+"""Which certificates of the domain that a controller served before its move still count."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+
+from cryptography import x509
+
+from controller.auth.former_domains import FormerDomains
+from controller.config.moved import PastMove
+from controller.fleet.trust import trust_key
+from souverix.internal.v1.facts_pb2 import CertificateAuthority
+from souverix.trust.authority import Authority, new_root
+from souverix.trust.certificates import identity_of, to_der
+from souverix.trust.identity import Kind
+from souverix.trust.keys import new_tls_key
+from souverix.trust.moves import sign_notice
+from tests.certificates import authority_below
+from tests.federation_fixture import ROOT, root_controller
+
+NOW = datetime.now(UTC)
+GLOBAL = authority_below(new_root(new_tls_key(), "fleet.example", ROOT, NOW), ROOT, NOW)
+REPLACED, ZONE = (authority_below(GLOBAL, "zone", NOW) for _ in range(2))
+SUCCESSOR = GLOBAL.issue_authority(ZONE.key.public_key(), "zone-b", NOW)
+
+
+def fact(domain: str, in_use: x509.Certificate, *former: x509.Certificate) -> CertificateAuthority:
+    withdrawn = [{"certificate": to_der(each)} for each in former]
+    return CertificateAuthority(domain=domain, certificates=[to_der(in_use)], withdrawn=withdrawn)
+
+
+def former_domains(present: CertificateAuthority) -> FormerDomains:
+    root = root_controller()
+    root.declare("zone-b", ROOT)
+    root.submit(lambda p: p.write(*trust_key("zone-b"), present, principal="user:test"))
+    notice = sign_notice(ZONE, (ROOT, "zone-b")).SerializeToString().hex()
+    trust = fact("zone", ZONE.certificate, REPLACED.certificate).SerializeToString().hex()
+    move = PastMove("zone", "zone-b", "zone-b-control", "global-control", [], notice, trust)
+    return FormerDomains(root.state, "zone-b", [move])
+
+
+def leaf(authority: Authority, kind: Kind = Kind.NODE) -> x509.Certificate:
+    return authority.issue(new_tls_key().public_key(), kind, "n1", NOW)
+
+
+def test_only_machines_of_the_authority_that_has_moved_count() -> None:
+    former = former_domains(fact("zone-b", SUCCESSOR))
+    assert former.issuer_of(leaf(ZONE)) == ZONE.certificate
+    assert former.issuer_of(leaf(ZONE, Kind.USER)) is None
+    assert former.issuer_of(leaf(REPLACED)) is None
+    assert [each.certificate for each in former.withdrawn("zone")] == [REPLACED.certificate]
+
+
+def test_a_rotation_after_the_move_withdraws_the_former_authority_too() -> None:
+    other = authority_below(GLOBAL, "zone-b", NOW).certificate
+    former = former_domains(fact("zone-b", other, SUCCESSOR))
+    assert former.issuer_of(leaf(ZONE)) is None
+    assert ZONE.certificate in [each.certificate for each in former.withdrawn("zone")]
+
+
+def test_a_key_that_was_pinned_before_the_move_is_that_of_the_same_machine() -> None:
+    moved = identity_of(leaf(Authority(ZONE.key, (SUCCESSOR, *GLOBAL.certificates))))
+    identities = former_domains(fact("zone-b", SUCCESSOR)).identities_of(moved)
+    assert identities == {str(moved), str(identity_of(leaf(ZONE)))}
