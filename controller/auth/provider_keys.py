@@ -32,6 +32,8 @@ MIN_PAUSE_S = 10.0
 #: Time limit for both requests of a fetch, in seconds.
 TIMEOUT_S = 30.0
 
+MAX_PORT = 65535
+
 
 class _FetchFailed(Exception):
     """The provider's answer cannot be used."""
@@ -93,6 +95,7 @@ class FetchedKeys:
             FilesUnusable,
             httpx.HTTPError,
             httpx.InvalidURL,
+            ImportError,  # The variables name a SOCKS proxy.
             OSError,
             ValueError,
         ) as error:
@@ -120,6 +123,8 @@ class FetchedKeys:
 
 async def _get(http: httpx.AsyncClient, url: str) -> bytes:
     """Returns a body of bounded size. Follows no redirect, and unpacks nothing."""
+    if not 0 <= (httpx.URL(url).port or 0) <= MAX_PORT:  # httpx passes it on to the socket.
+        raise _FetchFailed(f"{url!r:.200} has no valid port")
     async with http.stream("GET", url, headers={"Accept-Encoding": "identity"}) as response:
         if not response.is_success:
             raise _FetchFailed(f"{url} answers {response.status_code}")

@@ -139,6 +139,7 @@ async def test_a_site_that_starts_cut_off_uses_its_copy_and_says_so(tmp_path: Pa
     [
         ({"issuer": "https://another.example"}, "calls itself"),
         ({"jwks_uri": "http://192.0.2.1/keys"}, "without TLS"),
+        ({"jwks_uri": "https://127.0.0.1:99999/keys"}, "no valid port"),
         ({"filler": "x" * MAX_KEYS_BYTES}, "more than"),
     ],
 )
@@ -156,6 +157,16 @@ async def test_an_answer_that_cannot_be_trusted_gives_no_keys(
         assert severity is Severity.HIGH
         assert says in message
         assert not site.accepts()
+
+
+async def test_a_proxy_that_cannot_be_used_is_an_item_and_stops_nothing(
+    provider: OidcProvider, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("http_proxy", "socks5://gate.invalid")
+    monkeypatch.setenv("no_proxy", "")
+    async with running(provider, tmp_path) as site:
+        [(_, message)] = await until(site.items, "the item")
+        assert "cannot be fetched" in message
 
 
 async def test_a_private_authority_counts_only_if_it_is_named(
