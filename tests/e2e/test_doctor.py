@@ -31,6 +31,8 @@ TREE = [
     DomainPlan(ZONE, ROOT, log="sqlite"),
 ]
 NODE, CONTROLLER, CTL = "souverix.node.main", "controller.main", "souverix.cli.main"
+#: The command of nodes and controllers. `souverixctl` has `-o json`.
+DOCTOR = ["doctor", "--json"]
 LONG_AGO = datetime.now(UTC) - timedelta(days=30)
 
 
@@ -65,7 +67,7 @@ class Site:
         tls = other.get("tls") or self.federation.certificates.leaf(ZONE, Kind.NODE, node)
         state = other.get("state") or self.federation.directory / f"agent-{node}"
         words = ["--node", node, "--controller", address or self.address, "--tls", tls]
-        return ["doctor", "--json", *words, "--state-dir", state]
+        return [*DOCTOR, *words, "--state-dir", state]
 
     def node(self, address: str = "", *more: str, proxy: str = "", **other: Any) -> Any:
         return report_of(run(NODE, *self.node_words(address, **other), *more, https_proxy=proxy))
@@ -76,7 +78,7 @@ class Site:
         for old, new in edits:
             text = text.replace(str(old), str(new))
         draft.write_text(text)
-        return report_of(run(CONTROLLER, "doctor", "--json", "--config", draft))
+        return report_of(run(CONTROLLER, *DOCTOR, "--config", draft))
 
     def ctl(self, *words: str, user: str = "operator") -> subprocess.CompletedProcess[str]:
         certificates = self.federation.certificates
@@ -218,7 +220,7 @@ def test_a_node_behind_a_relay_learns_that_the_relay_is_cut_off(site: Site) -> N
     }
     file = federation.directory / "relay.toml"
     file.write_text("".join(f"{name} = {json.dumps(each)}\n" for name, each in settings.items()))
-    own = report_of(run(NODE, "doctor", "--json", "--config", file))
+    own = report_of(run(NODE, *DOCTOR, "--config", file))
     assert {outcome for _, outcome in outcomes(own)} == {"ok"}, own
 
 
