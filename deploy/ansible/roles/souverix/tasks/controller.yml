@@ -26,6 +26,14 @@
   loop: "{{ query('ansible.builtin.fileglob', souverix_directory ~ '/*', souverix_directory ~ '/ca/*') | reject('match', '.*[.]toml$') }}"
   notify: Restart the controller
 
+- name: Create the directory for the certificate
+  ansible.builtin.file:
+    path: /etc/souverix/tls
+    state: directory
+    owner: souverix
+    group: souverix
+    mode: "0700"
+
 # The controller renews it.
 - name: Issue the certificate of the controller
   ansible.builtin.command:
