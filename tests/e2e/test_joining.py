@@ -84,6 +84,19 @@ def test_init_overwrites_nothing(fleet: Fleet) -> None:
     assert not (fleet.directory / "other").exists()
 
 
+def test_a_token_replaces_no_certificate_of_another_federation(fleet: Fleet) -> None:
+    init = ("init", "global", "--trust-domain", "staging.example", "--admin", "alice")
+    fleet.install("staging", *init, "--offline-dir", fleet.directory / "staging" / "offline")
+    settings = fleet.directory / "staging" / "config-dir" / "global.toml"
+    own = fleet.directory / "ctl" / "staging"
+    fleet.run("controller.main", "issue-user", "alice", "--config", settings, "--out", own)
+    before = (own / "identity.pem").read_bytes()
+    join = ("auth", "join", "--from-file", fleet.token("alice", "global", "--user", "alice"))
+    assert "has other credentials" in fleet.ctl("--context", "staging", *join, code=None).stderr
+    assert (own / "identity.pem").read_bytes() == before
+    fleet.ctl(*join)
+
+
 def test_a_region_a_zone_and_a_node_join_while_their_parents_run(fleet: Fleet) -> None:
     region = fleet.token("region-a", "global", "--child", "region-a", "--level", "regional")
     # The parent answers, but the host cannot finish.

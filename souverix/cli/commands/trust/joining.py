@@ -23,7 +23,8 @@ from souverix.join.replica import ask_master
 from souverix.join.token import Token, given_token
 from souverix.settings.options import option
 from souverix.trust.authority import new_request
-from souverix.trust.files import TrustFiles, write_file, write_identity, write_roots
+from souverix.trust.certificates import identity_of
+from souverix.trust.files import Credentials, TrustFiles, write_file, write_identity, write_roots
 from souverix.trust.identity import Kind, check_identity_name
 from souverix.trust.keys import TlsKey, to_pem
 from souverix.v1 import enrollment_pb2
@@ -59,14 +60,13 @@ def join(session: Session, token: str, from_file: TextIO | None) -> None:
     is_other_context = name in contexts.contexts and contexts.contexts[name].get("tls") != str(
         directory
     )
-    if is_other_context or _is_of_another(files, given):
-        raise BadInput(
-            f"the context {name} has other credentials; the token was not used",
-            "name a new context with --context",
-        )
+    before = files.read() if files.certificate.exists() else None
+    holder = (given.details.name, tuple(given.details.path))
+    if is_other_context or (before is not None and (before.identity.name, before.path) != holder):
+        raise _taken(name)
     make_directory(directory)
     key = pending_key(directory)
-    issued = asyncio.run(_ask_for_certificate(given, key))
+    issued = asyncio.run(_ask_for_certificate(given, key, name, before))
     write_roots(directory, issued.roots)
     write_identity(directory, to_pem(key), issued.certificates)
     own = files.read()
@@ -79,16 +79,21 @@ def join(session: Session, token: str, from_file: TextIO | None) -> None:
         session.output.document({"context": name, "principal": own.identity.principal})
 
 
-def _is_of_another(files: TrustFiles, token: Token) -> bool:
-    """Tells whether there is the certificate of another person, or of another domain."""
-    if not files.certificate.exists():
-        return False
-    own = files.read()
-    return (own.identity.name, own.path) != (token.details.name, tuple(token.details.path))
+def _taken(context: str) -> BadInput:
+    return BadInput(
+        f"the context {context} has other credentials; the token was not used",
+        "name a new context with --context",
+    )
 
 
-async def _ask_for_certificate(token: Token, key: TlsKey) -> Issued:
+async def _ask_for_certificate(
+    token: Token, key: TlsKey, context: str, before: Credentials | None
+) -> Issued:
     async def ask(verified: VerifiedController, stub: Any) -> Issued:
+        # Not by the root, which may have been replaced while the person was away.
+        federation = identity_of(verified.roots[0]).trust_domain
+        if before is not None and before.identity.trust_domain != federation:
+            raise _taken(context)
         request = join_pb2.JoinUserRequest(token=token.secret, request=new_request(key))
         issued = (await answer_of(verified.route, stub.JoinUser, request)).issued
         name = token.details.name
