@@ -130,6 +130,12 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
                     domain=domain,
                 )
             if spec.kind == enrollment_pb2.ENROLLMENT_KIND_REPLICA:
+                if not self._replica.authorizer.enforced:
+                    raise WrongState(
+                        f"a token for a replica hands out the private keys of {domain}, and roles are not enforced "
+                        'there, so every node could make one: set access.mode = "enforce" first',
+                        domain=domain,
+                    )
                 shared_etcd_of(self._replica)
             if spec.kind == enrollment_pb2.ENROLLMENT_KIND_CONTROLLER and self._issuer is not None:
                 check_autonomy(context, OPERATE)

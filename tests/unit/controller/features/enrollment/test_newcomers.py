@@ -217,6 +217,13 @@ async def test_roles_limit_who_makes_which_token(parent: Enrolling) -> None:
         assert code == grpc.StatusCode.PERMISSION_DENIED, name
 
 
+async def test_without_roles_nobody_gets_a_token_for_the_keys(parent: Enrolling) -> None:
+    parent.replica.authorizer.enforced = False
+    request = request_for(enrollment_pb2.ENROLLMENT_KIND_REPLICA, name="r2")
+    _, _, text = await refusal(parent.stub.CreateJoinToken(request))
+    assert "roles are not enforced" in text
+
+
 async def test_a_person_gets_one_certificate_for_a_token(parent: Enrolling) -> None:
     token, key = await token_for(parent, USER, name="bob"), new_tls_key()
 
