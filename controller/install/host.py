@@ -1,6 +1,9 @@
 """The files and the service of a new controller on this host.
 
 The settings file is written last. Until it exists, an installation can be repeated; afterwards nothing is overwritten.
+
+The service's user owns `data_dir` and the directory above, and can put links there. So root works in them only with
+that user's rights.
 """
 
 from __future__ import annotations
@@ -22,11 +25,13 @@ from cryptography import x509
 
 from controller.config.file import load_config
 from controller.config.named_files import KEY_DIRECTORY
-from controller.config.sections import ConfigError
+from controller.config.sections import ConfigError, ControllerConfig
 from controller.pki.key_store import AUTHORITY, KeyStore, authority_pem
 from controller.pki.signing import Ed25519Signer
+from controller.replica.continuity import WITNESS_FILE
 from controller.scheduling.steady_clock import utc_now
 from federation.events.identifiers import controller_id_of
+from souverix.diagnosis.service import Service
 from souverix.join.errors import JoinRefused, JoinUnavailable
 from souverix.join.listener import Pinned, ask_controller
 from souverix.join.service import SETTINGS_DIRECTORY, start_service
@@ -162,24 +167,28 @@ class Installation:
             raise click.UsageError("--port and --enrollment-port must differ")
         if self.settings_file.exists():
             raise click.ClickException(f"{self.settings_file} exists already; nothing was changed")
-        if any(self.data_dir.glob("*")) and not self.unfinished.exists():
+        has_run = (self.data_dir / WITNESS_FILE).exists()
+        if has_run or (any(self.data_dir.glob("*")) and not self.unfinished.exists()):
             raise click.ClickException(
                 f"{self.data_dir} has the data of a controller; nothing was changed"
             )
-        for directory in (self.config_dir, self.data_root):
-            directory.mkdir(parents=True, exist_ok=True)
-        for directory in (self.data_dir, self.unfinished, self.backup_dir):
-            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        for directory in (self.config_dir, self.data_root, self.backup_dir.parent):
+            make_public_directory(directory)
+        for directory in (self.data_dir, self.backup_dir):
+            _make_for_service(directory)
+        with as_service():
+            self.unfinished.mkdir(mode=0o700, exist_ok=True)
 
     def write_keys(
         self, signer: Ed25519Signer, authority: Authority, roots: Sequence[x509.Certificate]
     ) -> None:
         """Stores the keys, with a certificate for this replica."""
-        shutil.rmtree(self.data_dir / KEY_DIRECTORY, ignore_errors=True)
-        store = KeyStore(self.data_dir)
-        store.begin(signer, {AUTHORITY: authority_pem(authority)})
-        self.write_certificate(store, authority, controller_id_of(self.domain))
-        store.write_roots(roots)
+        with as_service():
+            shutil.rmtree(self.data_dir / KEY_DIRECTORY, ignore_errors=True)
+            store = KeyStore(self.data_dir)
+            store.begin(signer, {AUTHORITY: authority_pem(authority)})
+            self.write_certificate(store, authority, controller_id_of(self.domain))
+            store.write_roots(roots)
 
     def write_certificate(self, store: KeyStore, authority: Authority, name: str) -> None:
         """Issues and stores the certificate of this replica. `name` is the id of its controller."""
@@ -212,20 +221,24 @@ class Installation:
         for section, settings in sections.items():
             if lines := [f"{name} = {_toml(value)}\n" for name, value in settings.items() if value]:
                 text += f"\n[{section}]\n{''.join(lines)}"
+        self.load_draft(text)
+        write_file(self.settings_file, text.encode(), private=True, replace=False)
+
+    def load_draft(self, text: str) -> ControllerConfig:
+        """Returns settings as the service would load them."""
         draft = self.unfinished / self.settings_file.name
-        write_file(draft, text.encode(), private=False)
-        load_config(draft)
-        write_file(self.settings_file, text.encode(), private=False, replace=False)
+        with as_service():
+            write_file(draft, text.encode(), private=True)
+            return load_config(draft)
 
     def finish(self) -> None:
-        """Hands the files over to the service's user, unless that was done before."""
+        """Lets the service read its settings, and removes what is not needed any more, unless that was done before."""
         if not self.unfinished.exists():
             return
-        self.settings_file.chmod(0o644)
-        if not any(self.backup_dir.iterdir()):
-            give_to_service(self.backup_dir)
-        give_to_service(self.data_dir, *self.data_dir.rglob("*"))
-        shutil.rmtree(self.unfinished)
+        # Not for all users: the settings that a replica gets may have secret URLs.
+        let_service_read(self.settings_file)
+        with as_service():
+            shutil.rmtree(self.unfinished)
 
     def start(self) -> bool:
         """Starts the service, and waits until it answers. Returns False if the operator must start the controller.
@@ -267,13 +280,46 @@ class Installation:
         return address_of(self.host if is_loopback(self.host) else _ALL_ADDRESSES, port)
 
 
-def give_to_service(*paths: Path) -> None:
-    """Makes the service's user the owner of files, if we are root. Raises `OSError`."""
-    with contextlib.suppress(KeyError):  # Without the package, there is no such user.
-        user = pwd.getpwnam(SERVICE_USER)
-        if os.geteuid() == 0:
-            for path in paths:
-                os.chown(path, user.pw_uid, user.pw_gid, follow_symlinks=False)
+def _service_user() -> pwd.struct_passwd | None:
+    """Returns the service's user. None if we are not root, or if there is no package, and so no such user."""
+    try:
+        return pwd.getpwnam(SERVICE_USER) if os.geteuid() == 0 else None
+    except KeyError:
+        return None
+
+
+def as_service() -> contextlib.AbstractContextManager[str]:
+    """Runs a block with the rights of the service's user, if we are root."""
+    user = _service_user()
+    return Service("", user.pw_uid if user else None, {}).as_user()
+
+
+def let_service_read(file: Path) -> None:
+    """Lets the service read a file in a directory of root, and no other user. Raises `OSError`."""
+    if user := _service_user():
+        os.chown(file, -1, user.pw_gid)
+    file.chmod(0o640)
+
+
+def make_public_directory(directory: Path) -> None:
+    """Makes a directory and those above it that are missing, so that every user can enter them. Raises `OSError`."""
+    umask = os.umask(0o022)
+    try:
+        directory.mkdir(parents=True, exist_ok=True)
+    finally:
+        os.umask(umask)
+
+
+def _make_for_service(directory: Path) -> None:
+    """Makes a directory, and gives it to the service's user if it is empty. Follows no link. Raises `OSError`."""
+    directory.mkdir(mode=0o700, exist_ok=True)
+    if (user := _service_user()) and not directory.is_symlink():
+        descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+        try:
+            if not os.listdir(descriptor):
+                os.fchown(descriptor, user.pw_uid, user.pw_gid)
+        finally:
+            os.close(descriptor)
 
 
 def _toml(value: object) -> str:

@@ -12,7 +12,7 @@ import click
 from controller.fleet.enrollment import tokens
 from controller.fleet.facts import timestamp
 from controller.fleet.twin.fields import check_id
-from controller.install.host import Installation, installation_options, reported, say
+from controller.install.host import Installation, as_service, installation_options, reported, say
 from controller.pki.signing import Ed25519Signer
 from controller.replica.genesis import make_genesis
 from controller.scheduling.steady_clock import utc_now, wall_clock_ms
@@ -131,7 +131,10 @@ def _write_first_token(installation: Installation, admin: str, root_fingerprint:
         create_principal=f"controller:{controller_id_of(installation.domain)}",
         create_time=timestamp(now_ms),
     )
-    write_file(installation.data_dir / tokens.FIRST_FILE, record.SerializeToString(), private=True)
+    with as_service():
+        write_file(
+            installation.data_dir / tokens.FIRST_FILE, record.SerializeToString(), private=True
+        )
     details = join_pb2.JoinTokenDetails(
         kind=record.spec.kind,
         name=admin,

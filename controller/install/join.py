@@ -11,7 +11,14 @@ import click
 from cryptography import x509
 
 from controller.config.file import load_config
-from controller.install.host import PAUSE_S, Installation, installation_options, reported, say
+from controller.install.host import (
+    PAUSE_S,
+    Installation,
+    as_service,
+    installation_options,
+    reported,
+    say,
+)
 from controller.install.replica import join_as_replica
 from controller.pki.credentials import read_credentials
 from controller.pki.signing import Ed25519Signer
@@ -129,9 +136,10 @@ def _has_joined(installation: Installation, token: Token) -> bool:
 def _pending_keys(directory: Path) -> tuple[Ed25519Signer, TlsKey]:
     """Returns the signing key and the key of the authority. A repeated join must present the same ones."""
     path = directory / "signing-key.pem"
-    if not path.exists():
-        write_file(path, Ed25519Signer.generate().pem, private=True)
-    return Ed25519Signer.load(path), pending_key(directory)
+    with as_service():
+        if not path.exists():
+            write_file(path, Ed25519Signer.generate().pem, private=True)
+        return Ed25519Signer.load(path), pending_key(directory)
 
 
 def trust_in(

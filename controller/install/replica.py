@@ -8,6 +8,7 @@ authority.
 from __future__ import annotations
 
 import asyncio
+import os
 import shutil
 import tomllib
 from pathlib import Path
@@ -22,13 +23,20 @@ from controller.eventlog.local_log import MEMBER
 from controller.eventlog.membership import FILE as MEMBERSHIP_FILE
 from controller.features.backup.making import MAX_FILE_BYTES
 from controller.features.backup.restoring import restore_content
-from controller.install.host import Installation, give_to_service, say
+from controller.install.host import (
+    Installation,
+    as_service,
+    let_service_read,
+    make_public_directory,
+    say,
+)
 from controller.pki.credentials import read_credentials
 from controller.pki.key_store import KeyStore
 from controller.replica.blobs import BlobStoreError
 from controller.replica.configured_log import open_store
 from controller.scheduling.steady_clock import utc_now
 from souverix.agent.v1 import join_pb2
+from souverix.diagnosis.service import why_unwritable
 from souverix.formats.backup.layout import FILES, MEMBERSHIP, BackupRefused
 from souverix.formats.backup.reader import BackupReader
 from souverix.join.child import request_text
@@ -39,7 +47,7 @@ from souverix.join.token import Token
 from souverix.payloads.errors import PayloadError
 from souverix.settings.addresses import address_of, advertised, host_of, is_loopback
 from souverix.trust.authority import Authority
-from souverix.trust.certificates import parse_pem
+from souverix.trust.certificates import fingerprint, parse_pem
 from souverix.trust.files import write_file
 from souverix.trust.keys import EncryptionKey, read_encryption_key, to_pem
 
@@ -49,6 +57,9 @@ _OTHER_LISTENERS = (
     ("listen", "health_address"),
     ("telemetry", "prometheus_address"),
 )
+
+#: The units of the packages take settings and variables from such files. That of the agent runs as root.
+_READ_BY_UNITS = (".toml", ".env")
 
 
 def join_as_replica(
@@ -64,7 +75,8 @@ def join_as_replica(
     """
     if not _has_joined(installation, token):
         installation.begin()
-        key = _pending_key(installation.unfinished)
+        with as_service():
+            key = _pending_key(installation.unfinished)
         request = join_pb2.JoinReplicaRequest(
             token=token.secret,
             recipient_public_key=key.public_key().public_bytes_raw(),
@@ -77,7 +89,9 @@ def join_as_replica(
             write_file(request_out, request_text(token, request).encode(), private=True)
             say(f"carry {request_out} to an operator: souverixctl pki admit FILE --out ANSWER")
             return
-        with answer or (installation.unfinished / "answer").open("w+b") as file:
+        with as_service():
+            file = answer or (installation.unfinished / "answer").open("w+b")
+        with file:
             if answer is None:
                 asyncio.run(ask_master(token, request, file, installation.wait_s))
             try:
@@ -99,6 +113,7 @@ def _has_joined(installation: Installation, token: Token) -> bool:
     return (
         credentials is not None
         and credentials.current.path == tuple(token.details.path)
+        and Pinned.by(token).fingerprint in map(fingerprint, credentials.current.roots)
         and config.controller.replica == token.details.name
     )
 
@@ -128,30 +143,38 @@ def _install(
     }
     if not files.keys() >= {"configuration", "keys.shared", "keys.roots"}:
         raise JoinRefused("the answer is not one for a new replica")
-    authority = _write_keys(files, token, installation, reader.manifest.controller)
+    with as_service():
+        authority = _write_keys(files, token, installation, reader.manifest.controller)
     # Over the network, TLS has proved the origin, also under a root that has succeeded the token's.
     if was_carried:
         Pinned.by(token).of(authority.certificates[-1:])
     text = _settings(files["configuration"].decode(), token, installation, member_port)
-    draft = installation.unfinished / installation.settings_file.name
-    write_file(draft, text.encode(), private=False)
-    _write_named_files(files, load_config(draft))
-    config = load_config(draft)  # Some of these files count as settings.
+    write_named_files(files, installation.load_draft(text), installation.config_dir)
+    config = installation.load_draft(text)  # Some of these files count as settings.
+    with as_service():
+        _write_data(reader, files, config)
+    write_file(installation.settings_file, text.encode(), private=True, replace=False)
+
+
+def _write_data(reader: BackupReader, files: dict[str, bytes], config: ControllerConfig) -> None:
+    """Raises `JoinRefused` if this host lacks what the settings name."""
+    for directory in (config.archive_directory, config.blob_directory):
+        if problem := why_unwritable(directory):
+            raise JoinRefused(
+                f"the replicas keep data in {directory}, but {problem}: make it for that user, and repeat this command"
+            )
     if config.log.member_address:
         if shutil.which(config.log.etcd_binary) is None:
             raise JoinRefused(
                 f"the replicas run {config.log.etcd_binary}, which this host lacks: install it (Debian's etcd-server), "
                 "and repeat this command"
             )
-        directory = installation.data_dir / MEMBER
+        directory = config.controller.data_dir / MEMBER
         directory.mkdir(mode=0o700, exist_ok=True)
         write_file(directory / MEMBERSHIP_FILE, files[MEMBERSHIP], private=True)
     else:
         asyncio.run(_check_etcd(config, reader.manifest.log_nonce))
     asyncio.run(restore_content(reader, config))
-    for directory in (config.archive_directory, config.blob_directory):
-        give_to_service(directory, *directory.rglob("*"))
-    write_file(installation.settings_file, text.encode(), private=False, replace=False)
 
 
 def _write_keys(
@@ -196,13 +219,42 @@ def _settings(text: str, token: Token, installation: Installation, member_port: 
     return with_settings(text, changes)
 
 
-def _write_named_files(files: dict[str, bytes], config: ControllerConfig) -> None:
-    """Writes the files that the settings name, unless this host has its own."""
+def write_named_files(files: dict[str, bytes], config: ControllerConfig, config_dir: Path) -> None:
+    """Writes the files that the settings name, unless this host has its own. Raises `JoinRefused`.
+
+    The master has chosen paths and content. That must not make it root on this host.
+    """
     for setting, path, is_secret in named_files(config):
-        if setting in files and not path.exists():
-            path.parent.mkdir(parents=True, exist_ok=True)
-            write_file(path, files[setting], private=is_secret)
-            give_to_service(path)
+        if setting not in files or path.exists():
+            continue
+        with as_service():
+            if not why_unwritable(path.parent):
+                path.parent.mkdir(parents=True, exist_ok=True)
+                write_file(path, files[setting], private=is_secret)
+                continue
+        if not _is_beside_settings(path, config_dir):
+            raise JoinRefused(
+                f"{setting} names {path}, which this command does not write: copy it from another replica, and repeat "
+                "this command"
+            )
+        make_public_directory(path.parent)
+        write_file(path, files[setting], private=is_secret, replace=False)
+        if is_secret:
+            let_service_read(path)
+        else:
+            path.chmod(0o644)
+
+
+def _is_beside_settings(path: Path, config_dir: Path) -> bool:
+    """Tells whether a path is in or below `config_dir`, behind directories of ours alone, and is read by no unit."""
+    below = [each for each in path.parents if each.is_relative_to(config_dir)]
+    return (
+        bool(below)
+        and ".." not in path.parts
+        and path.suffix not in _READ_BY_UNITS
+        and not any(each.is_symlink() for each in below)
+        and all(each.stat().st_uid == os.geteuid() for each in below if each.exists())
+    )
 
 
 async def _check_etcd(config: ControllerConfig, nonce: bytes) -> None:

@@ -26,10 +26,13 @@ WITNESS_INTERVAL_S = 1.0
 
 _log = logging.getLogger(__name__)
 
+#: In the data directory of every replica that has run.
+WITNESS_FILE = "witness.json"
+
 
 def witness_in(directory: Path) -> WitnessFile:
     """Returns the witness file in a replica's data directory."""
-    return WitnessFile(directory / "witness.json")
+    return WitnessFile(directory / WITNESS_FILE)
 
 
 async def open_and_check(
