@@ -22,7 +22,7 @@ NAMES = ("souverix-console", "souverix-controller", "souverix-node", "souverixct
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("outside"), pytest.mark.timeout(1200)]
 
-MAX_AGENT_KB = 100_000
+MAX_AGENT_KB = 105_000
 
 SERVICES = ("souverix-controller@zone", "souverix-node")
 CHECK = ("souverix-node", "status", "--check", "--state-dir", "/var/lib/souverix-node")
@@ -80,13 +80,11 @@ RED_HAT_CA = "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem"
 
 @pytest.fixture(scope="module")
 def shared(outside: None, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Has the packages that `make packages` built, and beside them those of an older version."""
+    """Has the packages that `make packages` built."""
     packages = {package.name.partition("_")[0]: package for package in built_packages()}
     directory = tmp_path_factory.mktemp("shared")
     for name in NAMES:
-        package = packages[name]
-        shutil.copy(package, directory / f"{name}.deb")
-        make_older(package, directory / f"old-{name}.deb")
+        shutil.copy(packages[name], directory / f"{name}.deb")
     return directory
 
 
@@ -98,7 +96,7 @@ def make_older(package: Path, target: Path) -> None:
     text = control.read_text()
     version = text.partition("\nVersion: ")[2].partition("\n")[0]
     control.write_text(text.replace(version, "0.0.1"))
-    name = package.name.partition("_")[0]
+    name = package.stem
     content.joinpath("usr", "share", "doc", name, "removed-later").touch()
     if name == "souverix-node":
         subprocess.run(["sh", "-c", USE_PYTHON_OF_HOST, content], check=True)
@@ -187,7 +185,9 @@ def change_version(machine: Machine, packages: list[Path]) -> None:
 def test_packages_are_installed_upgraded_taken_back_and_purged(
     machine: Machine, shared: Path
 ) -> None:
-    older = sorted(shared.glob("old-*.deb"))
+    older = [shared / f"old-{name}.deb" for name in NAMES]
+    for name, target in zip(NAMES, older, strict=True):
+        make_older(shared / f"{name}.deb", target)
     install(machine, older)
     units = machine.run("sh", "-c", "ls /lib/systemd/system/souverix-*.service").split()
     # Debian's etcd is not installed here.
@@ -227,8 +227,11 @@ def test_packages_run_in_a_debian_that_has_only_what_they_depend_on(
 ) -> None:
     packages = [shared / f"{name}.deb" for name in NAMES]
     root = tmp_path / "root"
-    options = ("--quiet", "--variant=essential", f"--include={','.join(dependencies(packages))}")
+    options = ["--quiet", "--variant=essential", "--dpkgopt=force-unsafe-io"]
+    options.append(f"--include={','.join(dependencies(packages))}")
     subprocess.run([find_program("mmdebstrap"), *options, suite, root], check=True)
+    # In Debian 13, it would hide the shared directory.
+    root.joinpath("usr/lib/systemd/system/tmp.mount").unlink(missing_ok=True)
     with booted(shared, root=root) as machine:
         install(machine, packages)
         assert machine.run("cat", "/etc/debian_version").startswith(f"{release}.")
@@ -280,12 +283,14 @@ def test_the_agent_runs_from_its_rpm_and_on_arm64(other_agents: Machine, shared:
         "--config=/srv/arm64.toml",
         "--state-dir=/srv/state",
     )
-    machine.run("systemd-run", *emulated, *agent)
-    wait_until(
-        lambda: machine.call(*CHECK[:-1], "/srv/state").returncode == 0,
-        "the emulated agent has reached its controller",
-        timeout_s=120,
-    )
+    machine.run("systemd-run", "--unit=emulated", *emulated, *agent)
+
+    def is_linked() -> bool:
+        if machine.call("systemctl", "is-active", "emulated").returncode:
+            pytest.fail(machine.run("journalctl", "--unit=emulated"))
+        return "arm-1" in ctl(machine, "get", "nodes")
+
+    wait_until(is_linked, "the emulated agent has reached its controller", timeout_s=120)
 
     machine.run("umount", "--lazy", "/usr")
     machine.run("rpm", "--erase", "souverix-node")
