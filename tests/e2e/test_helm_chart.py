@@ -111,6 +111,66 @@ def test_programs_accept_the_settings_of_the_examples(
         assert hosts == names
 
 
+def test_values_reach_all_pods_and_those_of_a_component_only_its_own(
+    helm: Path, tmp_path: Path
+) -> None:
+    values = {
+        "podSecurityContext": {"runAsUser": None, "runAsGroup": None, "fsGroup": None},
+        "annotations": {"team": "fleet"},
+        "affinity": {"nodeAffinity": {}},
+        "podAnnotations": {"all": "yes"},
+        "extraEnv": [{"name": "ALL", "value": "yes"}],
+        "etcd": {
+            "affinity": {"podAntiAffinity": {}},
+            "podAnnotations": {"own": "yes"},
+            "extraEnv": [{"name": "OWN", "value": "yes"}],
+        },
+    }
+    file = tmp_path / "values.yaml"
+    file.write_text(yaml.safe_dump(values))
+    made = objects(helm, "region", f"--values={file}").values()
+    workloads = [each for each in made if each["kind"] in {"Deployment", "StatefulSet"}]
+    assert len(workloads) == 3
+    for workload in workloads:
+        is_etcd = workload["metadata"]["name"] == "x-etcd"
+        pod = workload["spec"]["template"]
+        assert workload["metadata"]["annotations"] == {"team": "fleet"}
+        assert {*pod["metadata"]["annotations"]} == {
+            "all",
+            "own" if is_etcd else "checksum/settings",
+        }
+        assert [*pod["spec"]["affinity"]] == ["podAntiAffinity" if is_etcd else "nodeAffinity"]
+        variables = [each["name"] for each in pod["spec"]["containers"][0]["env"]]
+        assert variables == ["POD_NAME", "ALL", *["OWN"] * is_etcd]
+        security = pod["spec"]["securityContext"]
+        assert {*security} == {"runAsNonRoot", "fsGroupChangePolicy", "seccompProfile"}
+
+
+def test_settings_of_backups_webhooks_and_metrics_match_the_pod(helm: Path, tmp_path: Path) -> None:
+    made = objects(helm, "region", "--set=controller.metrics.podMonitor.enabled=true")
+    file = tmp_path / "x-controller-0.toml"
+    file.write_text(made["ConfigMap", "x-controller"]["data"][file.name])
+    config = load_config(file)
+    replicas = made["StatefulSet", "x-controller"]["spec"]
+    pod = replicas["template"]["spec"]
+    (container,) = pod["containers"]
+    mounted = {each["mountPath"]: each["name"] for each in container["volumeMounts"]}
+
+    claims = [each["metadata"]["name"] for each in replicas["volumeClaimTemplates"]]
+    assert [mounted[str(config.controller.data_dir)], mounted[config.backup.directory]] == claims
+    secrets = {each["name"]: each.get("secret", {}).get("secretName") for each in pod["volumes"]}
+    assert secrets[mounted[str(config.webhooks[0].secret_file.parent)]] == "region-a-webhooks"
+    assert container["envFrom"] == [{"secretRef": {"name": "region-a-s3"}}]
+
+    (scraped,) = made["PodMonitor", "x-controller"]["spec"]["podMetricsEndpoints"]
+    (port,) = [
+        each["containerPort"] for each in container["ports"] if each["name"] == scraped["port"]
+    ]
+    assert config.telemetry.prometheus_address == f"0.0.0.0:{port}"
+    rules = made["NetworkPolicy", "x-controller"]["spec"]["ingress"]
+    assert [{"port": port}] in [rule["ports"] for rule in rules]
+
+
 def test_a_cluster_takes_the_chart_and_upgrades_keep_the_certificates_of_etcd(
     helm: Path, cluster: tuple[str, ...]
 ) -> None:
@@ -127,6 +187,23 @@ def test_a_cluster_takes_the_chart_and_upgrades_keep_the_certificates_of_etcd(
     assert "region-controller-2.toml" in after
 
 
+def test_an_upgrade_neither_drops_nor_adds_the_shared_volume(
+    helm: Path, cluster: tuple[str, ...]
+) -> None:
+    chart = (CHART, "--values", EXAMPLES["region"], *cluster)
+    shared = "--set=controller.sharedStorage.size=1Gi"
+    call(helm, "install", "with", *chart, shared)
+    call(helm, "upgrade", "with", *chart)
+    manifest = call(helm, "get", "manifest", "with", *cluster)
+    assert "claimName: with-controller-shared" in manifest
+    assert 'archive_dir = "/var/lib/souverix/shared/archive"' in manifest
+
+    call(helm, "install", "without", *chart)
+    assert "ReadWriteMany" not in call(helm, "get", "manifest", "without", *cluster)
+    added = subprocess.run([helm, "upgrade", "without", *chart, shared], capture_output=True)
+    assert b"cannot be added to a release" in added.stderr
+
+
 def secrets_in(manifest: str) -> list[str]:
     return [
         json.dumps(each["data"], sort_keys=True)
@@ -140,7 +217,11 @@ def secrets_in(manifest: str) -> list[str]:
     [
         ("edge-zone", "controller.replicas=2", "replicas need a common etcd"),
         ("edge-zone", "controller.tlsSecret=x", "either controller.authoritySecret or"),
-        ("region", "controller.sharedStorage.accessMode=ReadWriteOnce", "ReadWriteMany"),
+        (
+            "region",
+            "controller.sharedStorage.size=1Gi,controller.sharedStorage.accessMode=ReadWriteOnce",
+            "ReadWriteMany",
+        ),
         ("region", "controller.settings.controller.id=A_1", "controller/id"),
         ("region", "console.settings.public_url=console.example", "public_url"),
         ("region", "controller.replica=3", "replica"),

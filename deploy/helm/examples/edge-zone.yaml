@@ -17,10 +17,7 @@ controller:
     log:
       kind: sqlite
   storage:
-    size: 5Gi
-  sharedStorage:
-    size: 5Gi
-    accessMode: ReadWriteOnce
+    size: 10Gi
   resources:
     requests: {cpu: 100m, memory: 256Mi}
     limits: {memory: 1Gi}

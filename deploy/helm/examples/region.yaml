@@ -1,8 +1,10 @@
-# A region: two replicas, three members of etcd, and a console where people sign in.
+# A region: two replicas, three members of etcd, backups, metrics, and a console where people sign in.
 
 controller:
   keySecret: region-a-keys
   authoritySecret: region-a-authority
+  webhookSecret: region-a-webhooks
+  s3Secret: region-a-s3
   serverName: region-a.global.fleet.example
   settings:
     controller:
@@ -19,6 +21,10 @@ controller:
         name: corp
         issuer: https://login.example.net/realms/fleet
         audience: souverix-console
+    history:
+      copies: s3://bucket/region-a
+    webhooks:
+      - {name: pager, url: "https://pager.example.net/hook", secret_file: /etc/souverix/webhooks/pager}
     children:
       - controller: edge-zone-a1-control
         domain: edge-zone-a1
@@ -30,6 +36,13 @@ controller:
     edge-zone-a1-ca.pem: ""
   service:
     type: LoadBalancer
+  backupStorage:
+    size: 50Gi
+  metrics:
+    enabled: true
+    allowFrom:
+      - namespaceSelector:
+          matchLabels: {kubernetes.io/metadata.name: monitoring}
 
 console:
   enabled: true

@@ -14,6 +14,8 @@ controller:
   tlsSecret: ""                    # identity.pem and roots.pem: you renew them
   serverName: ""                   # required: name in its certificate, such as region-a.global.fleet.example
   proxySecret: ""                  # https_proxy and no_proxy, if the parent is reached through an HTTP proxy
+  webhookSecret: ""                # a key for each webhook; its secret_file is /etc/souverix/webhooks/KEY
+  s3Secret: ""                     # AWS_ACCESS_KEY_ID and the other variables for history.copies
 
   # The settings of docs/reference/settings.md. The chart sets addresses, directories and the files of the Secrets.
   settings:
@@ -33,10 +35,21 @@ controller:
   storage:                         # of each replica
     size: 20Gi
     className: ""                  # default: the cluster's default class
+  backupStorage:                   # of each replica, for its scheduled backups
+    size: ""                       # empty: no volume, and no backups
+    className: ""                  # best one that does not fail together with `storage`
   sharedStorage:                   # of all replicas: blobs, and the archive of the log
-    size: 50Gi
+    size: ""                       # empty: each replica has its own, in `storage`
     className: ""
     accessMode: ReadWriteMany      # ReadWriteOnce is enough for one replica
+
+  metrics:                         # for Prometheus, at the port `metrics` (9464), without TLS
+    enabled: false
+    allowedNetworks: [10.0.0.0/8, 100.64.0.0/10, 172.16.0.0/12, 192.168.0.0/16]  # the controller answers only these
+    allowFrom: []                  # peers of a NetworkPolicy; empty: everybody can connect
+    podMonitor:                    # needs the Prometheus Operator
+      enabled: false
+      labels: {}                   # by which your Prometheus selects it
 
   service:                         # for clients outside of the cluster: a Service for each replica
     type: ClusterIP                # or LoadBalancer, NodePort
@@ -46,6 +59,9 @@ controller:
   resources:
     requests: {cpu: 250m, memory: 512Mi}
     limits: {memory: 2Gi}
+  affinity: {}
+  podAnnotations: {}
+  extraEnv: []
 
 # Three members, unless you name your own etcd here, or set controller.settings.log.kind to sqlite.
 etcd:
@@ -57,6 +73,9 @@ etcd:
   resources:
     requests: {cpu: 100m, memory: 512Mi}
     limits: {memory: 4Gi}
+  affinity: {}
+  podAnnotations: {}
+  extraEnv: []
 
 console:
   enabled: false
@@ -74,7 +93,22 @@ console:
   resources:
     requests: {cpu: 50m, memory: 128Mi}
     limits: {memory: 512Mi}
+  affinity: {}
+  podAnnotations: {}
+  extraEnv: []
 
-# Where all pods run.
+# For all pods. Any user id works. Where the cluster assigns ids, as OpenShift does, set the three ids to null.
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+annotations: {}                    # of the StatefulSets and the Deployment
 nodeSelector: {}
 tolerations: []
+# `controller`, `etcd` and `console` take these three, too. There, affinity replaces this one, and the others add.
+affinity: {}
+podAnnotations: {}
+extraEnv: []                       # as `env` of a container

@@ -25,13 +25,10 @@ securityContext:
 {{- define "souverix.pod" -}}
 {{- $values := (index . 0).Values -}}
 automountServiceAccountToken: false
-securityContext:
-  runAsNonRoot: true
-  runAsUser: 10001
-  runAsGroup: 10001
-  fsGroup: 10001
-  fsGroupChangePolicy: OnRootMismatch
-  seccompProfile: {type: RuntimeDefault}
+securityContext: {{- toYaml $values.podSecurityContext | nindent 2 }}
+{{- with (get $values (index . 1)).affinity | default $values.affinity }}
+affinity: {{- toYaml . | nindent 2 }}
+{{- end }}
 topologySpreadConstraints:
   - maxSkew: 1
     topologyKey: kubernetes.io/hostname
@@ -49,6 +46,31 @@ nodeSelector: {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- with $values.tolerations }}
 tolerations: {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- end }}
+
+{{/* Annotations of a pod. Takes the root context, the component, and those of the chart. */}}
+{{- define "souverix.podAnnotations" -}}
+{{- $values := (index . 0).Values -}}
+{{ merge (index . 2) (get $values (index . 1)).podAnnotations $values.podAnnotations | toYaml }}
+{{- end }}
+
+{{/* The variables of a container. Takes the root context and the component. */}}
+{{- define "souverix.env" -}}
+{{- $values := (index . 0).Values -}}
+env:
+  - name: POD_NAME
+    valueFrom: {fieldRef: {fieldPath: metadata.name}}
+  {{- with concat $values.extraEnv (get $values (index . 1)).extraEnv }}
+  {{- toYaml . | nindent 2 }}
+  {{- end }}
+{{- end }}
+
+{{/* Labels and annotations of an object. Takes the root context and the component. */}}
+{{- define "souverix.metadata" -}}
+labels: {{- include "souverix.labels" . | nindent 2 }}
+{{- with (index . 0).Values.annotations }}
+annotations: {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- end }}
 

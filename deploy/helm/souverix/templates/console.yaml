@@ -21,7 +21,7 @@ apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: {{ $name }}
-  labels: {{- include "souverix.labels" (list . "console") | nindent 4 }}
+  {{- include "souverix.metadata" (list . "console") | nindent 2 }}
 spec:
   # People are signed in at one process, so there can be only one.
   replicas: 1
@@ -31,8 +31,8 @@ spec:
   template:
     metadata:
       labels: {{- include "souverix.labels" (list . "console") | nindent 8 }}
-      annotations:
-        checksum/settings: {{ toJson $settings | sha256sum }}
+      {{- $checksum := dict "checksum/settings" (toJson $settings | sha256sum) }}
+      annotations: {{- include "souverix.podAnnotations" (list . "console" $checksum) | nindent 8 }}
     spec:
       {{- include "souverix.pod" (list . "console") | nindent 6 }}
       containers:
@@ -40,6 +40,7 @@ spec:
           {{- include "souverix.image" . | nindent 10 }}
           command: [souverix-console, run]
           args: [--config, /etc/souverix/config/console.toml]
+          {{- include "souverix.env" (list . "console") | nindent 10 }}
           ports:
             - {name: https, containerPort: 8443}
           readinessProbe: &probe

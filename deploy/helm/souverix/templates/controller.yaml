@@ -8,12 +8,18 @@
 {{- if and $isSqlite (gt (int $own.replicas) 1) }}
 {{- fail "controller.replicas must be 1 with settings.log.kind sqlite: replicas need a common etcd" }}
 {{- end }}
-{{- if and (gt (int $own.replicas) 1) (ne $own.sharedStorage.accessMode "ReadWriteMany") }}
+{{- /* A volume that a release has is never left out: it holds a part of the event log. */}}
+{{- $hasShared := lookup "v1" "PersistentVolumeClaim" .Release.Namespace (printf "%s-shared" $name) }}
+{{- $isShared := or $own.sharedStorage.size $hasShared }}
+{{- if and $own.sharedStorage.size (not $hasShared) (lookup "apps/v1" "StatefulSet" .Release.Namespace $name) }}
+{{- fail "controller.sharedStorage cannot be added to a release: its archive and blobs would stay behind in the volumes of its replicas" }}
+{{- end }}
+{{- if and $isShared (gt (int $own.replicas) 1) (ne $own.sharedStorage.accessMode "ReadWriteMany") }}
 {{- fail "several replicas need controller.sharedStorage.accessMode ReadWriteMany: they may run on different hosts" }}
 {{- end }}
 {{- $listen := dict "address" "0.0.0.0:7400" "people_address" "0.0.0.0:7443" "health_address" "0.0.0.0:7402" }}
 {{- $trust := dict "signing_key" "/etc/souverix/keys/signing-key.pem" }}
-{{- $set := dict "listen" $listen "trust" $trust "values_dir" "/var/lib/souverix/shared/values" }}
+{{- $set := dict "listen" $listen "trust" $trust }}
 {{- if not $own.settings.parent }}
 {{- $_ := set $trust "genesis" "/etc/souverix/keys/genesis.bin" }}
 {{- end }}
@@ -24,8 +30,21 @@
 {{- $_ := set $trust "certificate_authority" "/etc/souverix/authority/ca.pem" }}
 {{- end }}
 {{- end }}
-{{- $_ := set $set "tls" (dict "directory" "/etc/souverix/tls") }}
-{{- $log = dict "archive_dir" "/var/lib/souverix/shared/archive" }}
+{{- $first := "/var/lib/souverix/replica/first-certificate" }}
+{{- $firstFile := printf "%s/identity.pem" $first }}
+{{- $issued := dict "certificate" $firstFile "key" $firstFile "roots" "/etc/souverix/authority/roots.pem" }}
+{{- $_ := set $set "tls" (empty $own.authoritySecret | ternary (dict "directory" "/etc/souverix/tls") $issued) }}
+{{- if $own.backupStorage.size }}
+{{- $_ := set $set "backup" (dict "directory" "/var/backups/souverix") }}
+{{- end }}
+{{- if $own.metrics.enabled }}
+{{- $_ := set $set "telemetry" (dict "prometheus_address" "0.0.0.0:9464" "prometheus_allowed_networks" $own.metrics.allowedNetworks) }}
+{{- end }}
+{{- $log = dict }}
+{{- if $isShared }}
+{{- $_ := set $set "values_dir" "/var/lib/souverix/shared/values" }}
+{{- $_ := set $log "archive_dir" "/var/lib/souverix/shared/archive" }}
+{{- end }}
 {{- if not $isSqlite }}
 {{- $endpoints := .Values.etcd.endpoints }}
 {{- if include "souverix.runsEtcd" . }}
@@ -59,7 +78,7 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ $name }}
-  labels: {{- include "souverix.labels" (list . "controller") | nindent 4 }}
+  {{- include "souverix.metadata" (list . "controller") | nindent 2 }}
 spec:
   serviceName: {{ $name }}
   replicas: {{ $own.replicas }}
@@ -69,35 +88,39 @@ spec:
   template:
     metadata:
       labels: {{- include "souverix.labels" (list . "controller") | nindent 8 }}
-      annotations:
-        # Restarts the replicas, one after the other, when their settings change.
-        checksum/settings: {{ toJson $settings | sha256sum }}
+      {{- /* Restarts the replicas, one after the other, when their settings change. */}}
+      {{- $checksum := dict "checksum/settings" (toJson $settings | sha256sum) }}
+      annotations: {{- include "souverix.podAnnotations" (list . "controller" $checksum) | nindent 8 }}
     spec:
       {{- include "souverix.pod" (list . "controller") | nindent 6 }}
       # The controller has 20 s to end calls and sessions, and to hand over the mastership.
       terminationGracePeriodSeconds: 30
       {{- if $own.authoritySecret }}
       initContainers:
-        # The controller renews this certificate itself. It is only in memory, so each start makes a new one.
+        # Only for a new replica. It renews the certificate itself, also after the authority in the Secret was replaced.
         - name: certificate
           {{- include "souverix.image" . | nindent 10 }}
-          command: [souverixctl, pki, issue, controller, {{ $settings.controller.id }}]
-          args: [--authority, /etc/souverix/authority, --replace, --out, /etc/souverix/tls]
+          command: [sh, -c]
+          args:
+            - >-
+              test -e {{ $firstFile }} ||
+              souverixctl pki issue controller {{ $settings.controller.id }} --authority /etc/souverix/authority --replace --out {{ $first }}
+          resources: {{- toYaml $own.resources | nindent 12 }}
           volumeMounts:
             - {name: authority, mountPath: /etc/souverix/authority, readOnly: true}
-            - {name: tls, mountPath: /etc/souverix/tls}
+            - {name: data, mountPath: /var/lib/souverix/replica}
       {{- end }}
       containers:
         - name: controller
           {{- include "souverix.image" . | nindent 10 }}
           command: [souverix-controller, run]
           args: [--config, /etc/souverix/config/$(POD_NAME).toml]
-          env:
-            - name: POD_NAME
-              valueFrom: {fieldRef: {fieldPath: metadata.name}}
-          {{- with $own.proxySecret }}
+          {{- include "souverix.env" (list . "controller") | nindent 10 }}
+          {{- with list $own.proxySecret $own.s3Secret | compact }}
           envFrom:
+            {{- range . }}
             - secretRef: {name: {{ . | quote }}}
+            {{- end }}
           {{- end }}
           ports:
             - {name: grpc, containerPort: 7400}
@@ -105,6 +128,9 @@ spec:
             - {name: people, containerPort: 7443}
             {{- if $own.authoritySecret }}
             - {name: enrollment, containerPort: 7444}
+            {{- end }}
+            {{- if $own.metrics.enabled }}
+            - {name: metrics, containerPort: 9464}
             {{- end }}
           # A replica that cannot read its log is not ready, but must not be restarted. So it has two probes.
           livenessProbe:
@@ -120,42 +146,59 @@ spec:
           volumeMounts:
             - {name: config, mountPath: /etc/souverix/config, readOnly: true}
             - {name: keys, mountPath: /etc/souverix/keys, readOnly: true}
-            - {name: tls, mountPath: /etc/souverix/tls}
             {{- if $own.authoritySecret }}
             - {name: authority, mountPath: /etc/souverix/authority, readOnly: true}
+            {{- else }}
+            - {name: tls, mountPath: /etc/souverix/tls, readOnly: true}
+            {{- end }}
+            {{- if $own.webhookSecret }}
+            - {name: webhooks, mountPath: /etc/souverix/webhooks, readOnly: true}
             {{- end }}
             {{- if not $isSqlite }}
             - {name: etcd, mountPath: /etc/souverix/etcd, readOnly: true}
             {{- end }}
             - {name: data, mountPath: /var/lib/souverix/replica}
+            {{- if $isShared }}
             - {name: shared, mountPath: /var/lib/souverix/shared}
+            {{- end }}
+            {{- if $own.backupStorage.size }}
+            - {name: backups, mountPath: /var/backups/souverix}
+            {{- end }}
             - {name: tmp, mountPath: /tmp}
       volumes:
         - name: config
           configMap: {name: {{ $name }}}
         - name: keys
           secret: {secretName: {{ $own.keySecret }}, defaultMode: 0440}
-        - name: tls
-          {{- if $own.authoritySecret }}
-          emptyDir: {medium: Memory, sizeLimit: 1Mi}
-          {{- else }}
-          secret: {secretName: {{ $own.tlsSecret }}, defaultMode: 0440}
-          {{- end }}
         {{- if $own.authoritySecret }}
         - name: authority
           secret: {secretName: {{ $own.authoritySecret }}, defaultMode: 0440}
+        {{- else }}
+        - name: tls
+          secret: {secretName: {{ $own.tlsSecret }}, defaultMode: 0440}
+        {{- end }}
+        {{- with $own.webhookSecret }}
+        - name: webhooks
+          secret: {secretName: {{ . }}, defaultMode: 0440}
         {{- end }}
         {{- if not $isSqlite }}
         - name: etcd
           secret: {secretName: {{ include "souverix.etcdSecret" . }}, defaultMode: 0440}
         {{- end }}
+        {{- if $isShared }}
         - name: shared
           persistentVolumeClaim: {claimName: {{ $name }}-shared}
+        {{- end }}
         - name: tmp
           emptyDir: {}
   volumeClaimTemplates:
     - metadata: {name: data}
       spec: {{- include "souverix.claim" $own.storage | nindent 8 }}
+    {{- if $own.backupStorage.size }}
+    - metadata: {name: backups}
+      spec: {{- include "souverix.claim" $own.backupStorage | nindent 8 }}
+    {{- end }}
+{{- if $own.sharedStorage.size }}
 ---
 apiVersion: v1
 kind: PersistentVolumeClaim
@@ -166,6 +209,7 @@ metadata:
     # It has a part of the event log.
     helm.sh/resource-policy: keep
 spec: {{- include "souverix.claim" $own.sharedStorage | nindent 2 }}
+{{- end }}
 ---
 # Gives each replica a name within the cluster, such as {{ $name }}-0.{{ $name }}.
 apiVersion: v1
@@ -229,3 +273,25 @@ spec:
         - podSelector:
             matchLabels: {{- include "souverix.selector" (list . "console") | nindent 14 }}
     {{- end }}
+    {{- if $own.metrics.enabled }}
+    - ports: [{port: 9464}]
+      {{- with $own.metrics.allowFrom }}
+      from: {{- toYaml . | nindent 8 }}
+      {{- end }}
+    {{- end }}
+{{- if and $own.metrics.enabled $own.metrics.podMonitor.enabled }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PodMonitor
+metadata:
+  name: {{ $name }}
+  labels: {{- merge (include "souverix.labels" (list . "controller") | fromYaml) $own.metrics.podMonitor.labels | toYaml | nindent 4 }}
+spec:
+  selector:
+    matchLabels: {{- include "souverix.selector" (list . "controller") | nindent 6 }}
+  podMetricsEndpoints:
+    - port: metrics
+      # A replica keeps its name when it starts again, but not its address. Alerts follow `instance`.
+      relabelings:
+        - {sourceLabels: [__meta_kubernetes_pod_name], targetLabel: instance}
+{{- end }}

@@ -29,7 +29,7 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ $name }}
-  labels: {{- include "souverix.labels" (list . "etcd") | nindent 4 }}
+  {{- include "souverix.metadata" (list . "etcd") | nindent 2 }}
 spec:
   serviceName: {{ $name }}
   replicas: 3
@@ -39,6 +39,7 @@ spec:
   template:
     metadata:
       labels: {{- include "souverix.labels" (list . "etcd") | nindent 8 }}
+      annotations: {{- include "souverix.podAnnotations" (list . "etcd" dict) | nindent 8 }}
     spec:
       {{- include "souverix.pod" (list . "etcd") | nindent 6 }}
       containers:
@@ -66,9 +67,7 @@ spec:
             - --quota-backend-bytes=8589934592
             - --auto-compaction-mode=revision
             - --auto-compaction-retention=10000
-          env:
-            - name: POD_NAME
-              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+          {{- include "souverix.env" (list . "etcd") | nindent 10 }}
           ports:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
