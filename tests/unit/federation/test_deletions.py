@@ -175,7 +175,11 @@ def test_every_resource_that_can_be_deleted_is_tested() -> None:
     ]
     methods = {m.name for file in files for s in file.services_by_name.values() for m in s.methods}
     # A payload is a file of one replica, and nobody can change it.
-    assert {m for m in methods if m.startswith("Delete")} == {*DELETABLE, "DeletePayload"}
+    assert {m for m in methods if m.startswith("Delete")} == {
+        *DELETABLE,
+        "DeletePayload",
+        "DeleteReplica",
+    }
     assert sorted(key.aspect for key in KEYS) == sorted(VALUES)
     for _, values in DELETABLE.values():
         assert len({ASPECTS[name].lane for name in values}) == 1
