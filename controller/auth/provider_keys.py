@@ -40,7 +40,8 @@ class _FetchFailed(Exception):
 
 
 class FetchedKeys:
-    """The keys of one provider. `ca` is a file with the roots for it; empty: the host's. Raises `OSError` about that."""
+    """The keys of one provider. `ca` is a file with the roots for it; empty: the host's. Raises `OSError` about that.
+    """
 
     def __init__(self, issuer: str, ca: str, data_dir: Path) -> None:
         self._issuer = issuer

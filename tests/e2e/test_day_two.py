@@ -256,12 +256,16 @@ def test_a_closed_site_is_retired(fleet: Fleet) -> None:
     fleet.wait_until_quiet()
 
 
-def test_doctor_finds_nothing_on_the_hosts_and_bundles_have_their_journals(fleet: Fleet) -> None:
+def test_doctor_and_the_support_bundle_work_with_the_services(fleet: Fleet) -> None:
     fleet.run("souverixctl doctor")
     zone, node = fleet.hosts["zone-1b"], fleet.hosts["edge-7"]
     settings = ("--config", "/etc/souverix/zone-1.toml")
     assert "loaded as user souverix" in zone.run("souverix-controller", "doctor", *settings)
     node.run("souverix-node", "doctor")
+    node.run("souverix-node", "status", "--check")
+    node.run("ip", "route", "add", "blackhole", "192.0.2.0/25")
+    wait_until(lambda: node.call("souverix-node", "status", "--check").returncode, "the cut shows")
+    assert re.search(r"FAILED +route ", node.call("souverix-node", "doctor").stdout, re.IGNORECASE)
     node.run("souverix-node", "support-bundle", "--out", "/root/bundle.tar.gz")
     bundle = node.run("tar", "--extract", "--to-stdout", "--file", "/root/bundle.tar.gz")
     assert "agent_started" in bundle

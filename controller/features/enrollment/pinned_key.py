@@ -1,4 +1,5 @@
-"""Recovery of a certificate whose authority is withdrawn. That certificate proves nothing; the agent's pinned key does."""
+"""Recovery of a certificate whose authority is withdrawn. That certificate proves nothing; the agent's pinned key does.
+"""
 
 from __future__ import annotations
 
