@@ -24,7 +24,6 @@ x-operator: &operator
   SOUVERIX_SERVER: region-a-1:7400,region-a-2:7400
   SOUVERIX_SERVER_NAME: region-a.global.fleet.example
   SOUVERIX_TLS: /etc/souverix/operator
-  SSL_CERT_FILE: /etc/souverix/console.crt
 
 x-region: &region
   <<: *container
@@ -74,6 +73,7 @@ services:
       - global-config:/config/global
       - region-a-config:/config/region-a
       - etcd-config:/config/etcd
+      - console-config:/config/console
 
   etcd-1:
     <<: *etcd
@@ -129,19 +129,35 @@ services:
     ports: ["${SOUVERIX_LISTEN:-127.0.0.1}:7410:7400", "${SOUVERIX_LISTEN:-127.0.0.1}:7454:7444"]
     volumes: [*region-config, *etcd-tls, "region-a:/var/lib/souverix"]
 
+  # It has no certificate of the federation: it acts for those who have signed in.
   console:
-    <<: *region
+    <<: *container
+    depends_on: *after-setup
     command: [souverix-console, run, --config, /etc/souverix/console.toml]
     healthcheck:
       <<: *ready
       test: [CMD, openssl, s_client, -connect, "127.0.0.1:8443", -verify_return_error, -CAfile, /etc/souverix/console.crt]
     ports: ["127.0.0.1:8443:8443"]
-    volumes: ["region-a-config:/etc/souverix:ro"]
+    volumes: ["console-config:/etc/souverix:ro"]
+
+  # Prints the address at which the operator enters the console: docker compose run --rm login
+  login:
+    <<: *container
+    profiles: [login]
+    restart: "no"
+    command: [souverixctl, auth, login, "https://localhost:8443"]
+    network_mode: service:console
+    environment:
+      <<: *operator
+      SSL_CERT_FILE: /etc/souverix/console.crt
+    healthcheck: {disable: true}
+    volumes: [*region-config]
 
 volumes:
   global-config:
   region-a-config:
   etcd-config:
+  console-config:
   etcd-1:
   etcd-2:
   etcd-3:

@@ -5,8 +5,18 @@ set -eu
 umask 077
 cd /config
 
+# The console gets its own key, and only what is public of the region. Earlier versions kept it all in one volume.
+separate_console() {
+    mkdir -p console/operator
+    cp region-a/operator/roots.pem console/operator
+    cp region-a/console.toml region-a/console.crt console
+    [ ! -e region-a/console.key ] || mv region-a/console.key console
+    chown -R souverix: console
+}
+
 if [ -e region-a/console.toml ]; then
     echo "the configuration exists already"
+    separate_console
     exit
 fi
 # What an interrupted start has left.
@@ -118,5 +128,6 @@ ca = "/etc/souverix/operator/roots.pem"
 server_name = "region-a.global.fleet.example"
 EOF
 chown -R souverix: global region-a etcd
-# Last: a setup that was interrupted before this begins anew.
+# A setup that was interrupted before this begins anew.
 mv region-a/new-console.toml region-a/console.toml
+separate_console
