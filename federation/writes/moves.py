@@ -99,7 +99,8 @@ def order(proposal: Proposal, move: DomainMove) -> None:
     table = proposal.state.authority
     move.ancestor = common_ancestor(table, table.records[move.source].parent, move.parent)
     move.leader, move.phase = proposal.identity.controller, move_pb2.MOVE_PHASE_ORDERED
-    earlier = [each.order_id for each in known_moves(proposal.state)]
+    # Only the own ids count: a controller below could write the highest one.
+    earlier = [each.order_id for each in led_moves(proposal.state)]
     move.order_id = max(proposal.wall_ms, max(earlier, default=0) + 1)
     move.start_time.FromMilliseconds(proposal.wall_ms)
     _record(proposal, move, move.source, move.parent)

@@ -19,6 +19,8 @@ from controller.replica.directory import ReplicaDirectory
 from controller.replica.node_rules import freshness_of
 from federation.events.aspects import DESIRED_STATE, POLICY
 from federation.events.identifiers import Key
+from federation.state.moves import known_moves, move_key
+from souverix.internal.v1.moves_pb2 import DomainMove
 from souverix.v1 import (
     access_pb2,
     audit_pb2,
@@ -255,3 +257,20 @@ async def test_rights_in_both_regions_are_not_enough(tree: Tree) -> None:
     root.replica.authorizer.enforced = True
     assert "or you may not read it" in await refusal(root, "StartMove", "user:ann", **MOVE)
     assert "PERMISSION_DENIED" in await refusal(root, "StartMove", "user:bea", **MOVE)
+
+
+async def test_a_move_that_a_controller_has_made_up_stops_no_other(tree: Tree) -> None:
+    root, region = tree["global"], tree["a"]
+    made_up = DomainMove(
+        domain="zone",
+        source="zone",
+        parent="x",
+        successor="y",
+        leader=region.name,
+        order_id=2**64 - 1,
+        phase=move_pb2.MOVE_PHASE_CANCELLED,
+    )
+    await region.write(move_key("zone", made_up), made_up)
+    await until(lambda: known_moves(root.state), "the fact at the root")
+    await call(root, "StartMove", **MOVE)
+    await move_when(root, "COPIED")
