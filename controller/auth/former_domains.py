@@ -49,8 +49,7 @@ class FormerDomains:
         former = self._trust.get(domain)
         if former is None:
             return []
-        trusts = filter(None, (*self._trust.values(), trust_of(self._state, self._own_domain)))
-        by_key = {key: each for trust in trusts for key, each in trust.withdrawn.items()}
+        by_key = self.withdrawn_keys()
         return [
             *former.withdrawn.values(),
             *(
@@ -59,6 +58,11 @@ class FormerDomains:
                 if (key := key_hash_of(each)) in by_key
             ),
         ]
+
+    def withdrawn_keys(self) -> dict[bytes, Withdrawn]:
+        """Returns what was withdrawn in the present domain and in the former ones, by the hash of its key."""
+        trusts = filter(None, (*self._trust.values(), trust_of(self._state, self._own_domain)))
+        return {key: each for trust in trusts for key, each in trust.withdrawn.items()}
 
     def identities_of(self, identity: Identity) -> set[str]:
         """Returns a machine's identity, with those that it had in the former domains."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import hashlib
+import math
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -56,6 +57,18 @@ class Withdrawn(NamedTuple):
     withdraw_ms: int | None
     #: From when on a thief may have had its key. None: it was not stolen.
     stolen_ms: int | None
+
+    def first_theft_ms(self, others: Iterable[Withdrawn]) -> int | None:
+        """Returns the earliest theft of this key, or of one that was withdrawn after it. None: there was none.
+
+        A theft may be found only after the next rotation, and the file of an earlier key may have been on the same host.
+        """
+        times = (
+            each.stolen_ms
+            for each in (self, *others)
+            if (each.withdraw_ms or math.inf) >= (self.withdraw_ms or math.inf)
+        )
+        return min((each for each in times if each is not None), default=None)
 
 
 @dataclass(frozen=True, slots=True)

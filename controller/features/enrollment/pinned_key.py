@@ -43,7 +43,7 @@ def check_pinned_key(
         raise _refused(node, f"its key was not pinned for {client.principal} of {client.domain}")
     if not is_bound_to_certificate(state, replica.revocations, home.domain, node):
         raise _refused(node, "its key was pinned for a certificate that is revoked")
-    stolen_ms = withdrawn.stolen_ms
+    stolen_ms = withdrawn.first_theft_ms(former_domains.withdrawn_keys().values())
     if stolen_ms is not None and not is_pinned_before(state, home.domain, node, stolen_ms):
         raise _refused(node, "its key was pinned after the authority was stolen")
 

@@ -56,7 +56,11 @@ class Demand:
     @cached_property
     def outgoing_keys(self) -> frozenset[bytes]:
         """The hashes of the keys whose certificates must be replaced."""
-        return frozenset(() if self.is_preparing else map(key_hash_of, outgoing(self.trust)))
+        if self.is_preparing:
+            return frozenset()
+        # A node that a thief has planted may have stayed away from a rotation since.
+        earlier = self.trust.withdrawn if self.is_theft else ()
+        return frozenset((*map(key_hash_of, outgoing(self.trust)), *earlier))
 
     @cached_property
     def authority(self) -> bytes:

@@ -261,6 +261,24 @@ async def test_after_a_theft_the_old_authority_proves_nothing(tree: Tree) -> Non
     await recovered(tree, honest, honest_key)
 
 
+async def test_a_thief_does_not_return_by_an_authority_that_was_replaced_before(tree: Tree) -> None:
+    operator = tree.operator = Operator(tree.federation, REGION)
+    since = StartRotationRequest().stolen_time
+    honest, honest_key = await tree.add_node(ZONE, "honest")
+    since.GetCurrentTime()
+    planted, planted_key = await tree.add_node(ZONE, "planted")
+    await to_thread(operator.start, ZONE)
+    await to_thread(operator.advance, ZONE, SWITCH)
+    await to_thread(operator.advance, ZONE, FINISH, force=True)
+
+    await to_thread(operator.start, ZONE, stolen_time=since)
+    await to_thread(operator.advance, ZONE, SWITCH)
+    await tree.until_stragglers(ZONE, {"node:honest": OFFLINE, "node:planted": MANUAL})
+    with pytest.raises(JoinRefused, match="pinned after the authority was stolen"):
+        await recovered(tree, planted, planted_key)
+    await recovered(tree, honest, honest_key)
+
+
 async def test_a_stolen_root_is_replaced_without_a_succession(tree: Tree) -> None:
     operator, since = tree.operator, StartRotationRequest().stolen_time
     own, agent_key = await tree.add_node(ZONE, "n1")
