@@ -61,7 +61,8 @@ class Withdrawn(NamedTuple):
     def first_theft_ms(self, others: Iterable[Withdrawn]) -> int | None:
         """Returns the earliest theft of this key, or of one that was withdrawn after it. None: there was none.
 
-        A theft may be found only after the next rotation, and the file of an earlier key may have been on the same host.
+        A theft may be found only after the next rotation, and the file of an earlier key may have been on the same
+        host.
         """
         times = (
             each.stolen_ms

@@ -1,18 +1,19 @@
-"""The work of the controller above both parents: takes the steps of its moves, and copies what reaches their sources.
-"""
+"""The work of the controller above both parents: takes the steps of its moves, and copies what reaches their sources."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
 
+from controller.features.moves.obstacles import MAX_NAMED
 from controller.features.moves.slices import over_nodes
+from controller.fleet.facts import some_of
 from controller.replica.reconciler import Outcome, PendingWrite, Reconciler
 from controller.replica.replica import Replica
 from federation.events.aspects import DOMAIN_MOVE, MOVE_REPLY
 from federation.state.state import Applied
 from federation.writes import moves
-from federation.writes.move_copies import move_nodes, nodes_left
+from federation.writes.move_copies import declarations_due, move_nodes, nodes_left
 from federation.writes.placement import is_settled
 from federation.writes.proposal import Proposal
 from souverix.internal.v1.moves_pb2 import DomainMove
@@ -67,6 +68,17 @@ class MoveLeader(Reconciler[int]):
     def _lead(self, proposal: Proposal, move: DomainMove) -> None:
         if moves.current(self.state, move).phase != move.phase:
             return  # Its nodes were not looked at in this phase.
+        is_done = moves.Phase(move.phase) is moves.Phase.DONE
+        late = declarations_due(self.state, moves.current(self.state, move)) if is_done else []
+        if late:
+            # The copies have the leader's signature, so only this entry tells who has written for the successor.
+            writers = sorted({write.origin.controller for _, write in late})
+            record = audit_pb2.AuditRecord(
+                action="move.late_writes_carried",
+                resource=f"domains/{move.successor}",
+                details={"source": move.source, "writers": some_of(writers, MAX_NAMED)},
+            )
+            self.audit(proposal, move.ancestor, record)
         if after := moves.lead(proposal, move):
             record = audit_pb2.AuditRecord(
                 action=f"move.{moves.Phase(after.phase).name.lower()}",

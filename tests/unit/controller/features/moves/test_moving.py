@@ -132,6 +132,9 @@ async def test_nothing_that_was_acknowledged_is_lost_and_the_history_stays(tree:
     late = policy_pb2.PolicySpec(version="late")
     await tree["a"].write(Key("zone", "policies/own", POLICY), late, unconfirmed=True)
     await until(lambda: successor.body("zone-b", "policies/own", POLICY) == late, "the late copy")
+    records = (each.write.body() for each in root.state.audits)
+    noted = [each for each in records if each.action == "move.late_writes_carried"]
+    assert [each.details["writers"] for each in noted] == ["a-control"]
 
 
 async def test_a_site_moves_twice_also_directly_below_the_leader(tree: Tree) -> None:
