@@ -159,6 +159,20 @@ class Installation:
         """The directory for what is needed only until the settings are written. It marks `data_dir` as unused."""
         return self.data_dir / "unfinished"
 
+    def earlier_settings(self) -> ControllerConfig | None:
+        """Returns the settings, if there are any. Raises `click.ClickException` if they have outlived their data, as
+        they do when the package is purged.
+        """
+        if not self.settings_file.exists():
+            return None
+        config = load_config(self.settings_file)
+        if not Path(config.controller.data_dir).exists():
+            raise click.ClickException(
+                f"{self.settings_file} is left from a controller whose data is gone: {config.controller.data_dir} "
+                "does not exist. Move the file away, and repeat this command; nothing was changed"
+            )
+        return config
+
     def begin(self) -> None:
         """Makes the directories. Raises `click.ClickException` if another controller has left files in them, and
         `click.UsageError`.

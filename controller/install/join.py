@@ -10,7 +10,6 @@ from typing import Any, BinaryIO, TextIO
 import click
 from cryptography import x509
 
-from controller.config.file import load_config
 from controller.install.host import (
     PAUSE_S,
     Installation,
@@ -123,9 +122,9 @@ def join_command(
 
 def _has_joined(installation: Installation, token: Token) -> bool:
     """Tells whether an earlier run has written the settings, for the same place in the same federation."""
-    if not installation.settings_file.exists():
+    if (config := installation.earlier_settings()) is None:
         return False
-    credentials = read_credentials(load_config(installation.settings_file))
+    credentials = read_credentials(config)
     return (
         credentials is not None
         and credentials.current.path == (*token.details.path, installation.domain)

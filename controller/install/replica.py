@@ -106,9 +106,8 @@ def join_as_replica(
 
 def _has_joined(installation: Installation, token: Token) -> bool:
     """Tells whether an earlier run has written the settings of this replica."""
-    if not installation.settings_file.exists():
+    if (config := installation.earlier_settings()) is None:
         return False
-    config = load_config(installation.settings_file)
     credentials = read_credentials(config)
     return (
         credentials is not None

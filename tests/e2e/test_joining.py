@@ -113,6 +113,12 @@ def test_a_region_a_zone_and_a_node_join_while_their_parents_run(fleet: Fleet) -
     assert fleet.files("region-a") == before
     thief = fleet.install("thief", "join", "--token-file", region, code=1)
     assert "JOIN_TOKEN_USED" in thief.stderr
+    # A purge of the package deletes the data, and leaves the settings.
+    data = fleet.directory / "region-a" / "data-root"
+    aside = data.rename(data.with_name("aside"))
+    purged = fleet.install("region-a", "join", "--token-file", region, code=1)
+    assert "region-a.toml is left from a controller whose data is gone" in purged.stderr
+    aside.rename(data)
     fleet.start("region-a")
 
     fleet.install(
