@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 from controller.config.editing import with_settings
-from controller.config.file import load_config
 from controller.config.named_files import KEY_DIRECTORY, named_files
 from controller.config.sections import ControllerConfig
 from controller.eventlog.errors import LogError
