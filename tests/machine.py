@@ -33,7 +33,8 @@ mount --make-rprivate /
 mount -t tmpfs tmpfs /srv
 [ -e "$DISK/changes" ] || [ "$IMAGE" ] || is_new=yes
 mkdir -p "$DISK/changes" "$DISK/work" /srv/root
-mount -t overlay overlay -o "lowerdir=${IMAGE:+$IMAGE/changes:}$ROOT,upperdir=$DISK/changes,workdir=$DISK/work" /srv/root
+below=${IMAGE:+$IMAGE/changes:}$ROOT
+mount -t overlay overlay -o "lowerdir=$below,upperdir=$DISK/changes,workdir=$DISK/work" /srv/root
 cd /srv/root
 
 mount -t proc proc proc

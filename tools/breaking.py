@@ -18,9 +18,15 @@ from federation.writes.proposal import CLOSING_ASPECTS
 
 ROOT = Path(__file__).resolve().parent.parent
 
+#: Facts that the core reads, but that make no event invalid (decision 123). A controller that does not know them
+#: merges the same values, and acts on them after its upgrade.
+VOIDING_NOTHING = frozenset({"retirement", "domain_move"})
+
 #: Facts that decide whether other events count, and for how much. If one controller does not know them, its state
 #: differs from that of the others.
-DECIDING = GRANTING_ASPECTS | CLOSING_ASPECTS | ACCUMULATING_ASPECTS | {"genesis", "existence"}
+DECIDING = (
+    GRANTING_ASPECTS | CLOSING_ASPECTS | ACCUMULATING_ASPECTS | {"genesis", "existence"}
+) - VOIDING_NOTHING
 
 #: Those of them that this release reads, but does not write yet. After it is released, they can be written.
 ONLY_READ: frozenset[str] = frozenset()

@@ -10,13 +10,15 @@ import ssl
 import time
 from contextlib import suppress
 from pathlib import Path
-
-import httpx
+from typing import TYPE_CHECKING
 
 from souverix.settings.addresses import is_private_url
 from souverix.trust.durable_files import write_durably
 from souverix.trust.errors import FilesUnusable
 from souverix.trust.tokens import MAX_ERROR_CHARS, MAX_KEYS_BYTES, TokenKeys, parse_keys, read_keys
+
+if TYPE_CHECKING:
+    import httpx
 
 _log = logging.getLogger(__name__)
 
@@ -40,8 +42,7 @@ class _FetchFailed(Exception):
 
 
 class FetchedKeys:
-    """The keys of one provider. `ca` is a file with the roots for it; empty: the host's. Raises `OSError` about that.
-    """
+    """The keys of one provider. `ca` is a file with its roots; empty: the host's. Raises `OSError` about that."""
 
     def __init__(self, issuer: str, ca: str, data_dir: Path) -> None:
         self._issuer = issuer
@@ -81,9 +82,12 @@ class FetchedKeys:
                 await asyncio.wait_for(self._wanted.wait(), due_s - time.monotonic())
 
     async def _update(self) -> None:
+        import httpx  # Not at the top: it is slow to load, and most controllers have no provider.
+
         try:
             async with asyncio.timeout(TIMEOUT_S):
-                data = await self._fetch()
+                async with httpx.AsyncClient(verify=self._tls, timeout=TIMEOUT_S) as http:
+                    data = await self._fetch(http)
             keys = parse_keys(data)
             if keys != self.current:
                 self.current, self._is_stored = keys, False
@@ -106,24 +110,25 @@ class FetchedKeys:
         else:
             self.problem = ""
 
-    async def _fetch(self) -> bytes:
-        async with httpx.AsyncClient(verify=self._tls, timeout=TIMEOUT_S) as http:
-            url = f"{self._issuer.rstrip('/')}/.well-known/openid-configuration"
-            try:
-                document = json.loads(await _get(http, url))
-                issuer, keys_url = document["issuer"], str(document["jwks_uri"])
-            except (ValueError, RecursionError, LookupError, TypeError) as error:
-                raise _FetchFailed(f"{url} is no discovery document") from error
-            if issuer != self._issuer:
-                raise _FetchFailed(f"the provider calls itself {issuer!r:.200}")
-            if not is_private_url(keys_url):
-                raise _FetchFailed(f"the provider has its keys at {keys_url!r:.200}, without TLS")
-            return await _get(http, keys_url)
+    async def _fetch(self, http: httpx.AsyncClient) -> bytes:
+        url = f"{self._issuer.rstrip('/')}/.well-known/openid-configuration"
+        try:
+            document = json.loads(await _get(http, url))
+            issuer, keys_url = document["issuer"], str(document["jwks_uri"])
+        except (ValueError, RecursionError, LookupError, TypeError) as error:
+            raise _FetchFailed(f"{url} is no discovery document") from error
+        if issuer != self._issuer:
+            raise _FetchFailed(f"the provider calls itself {issuer!r:.200}")
+        if not is_private_url(keys_url):
+            raise _FetchFailed(f"the provider has its keys at {keys_url!r:.200}, without TLS")
+        return await _get(http, keys_url)
 
 
 async def _get(http: httpx.AsyncClient, url: str) -> bytes:
     """Returns a body of bounded size. Follows no redirect, and unpacks nothing."""
-    if not 0 <= (httpx.URL(url).port or 0) <= MAX_PORT:  # httpx passes it on to the socket.
+    if (
+        not 0 <= (http.build_request("GET", url).url.port or 0) <= MAX_PORT
+    ):  # httpx passes it on to the socket.
         raise _FetchFailed(f"{url!r:.200} has no valid port")
     async with http.stream("GET", url, headers={"Accept-Encoding": "identity"}) as response:
         if not response.is_success:

@@ -7,11 +7,10 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from itertools import islice
 
-from souverix.v1.replica_pb2 import ReplicaAddresses
-
 from controller.fleet.connectivity.timing import Timing
 from controller.nodelink.link import Link
 from souverix.agent.v1 import nodelink_pb2
+from souverix.v1.replica_pb2 import ReplicaAddresses
 
 #: An agent is told a new interval when its own differs by more than this factor. So a zone whose size changes a little
 #: sends nothing.

@@ -22,10 +22,11 @@ def candidate_of(config: ControllerConfig) -> str:
 
 
 class MasterHint:
-    """The master of this controller, as the log named it last."""
+    """The master of this controller, as the log named it last. `own` is this replica, as `candidate_of` gives it."""
 
-    def __init__(self, log: Log) -> None:
+    def __init__(self, log: Log, own: str) -> None:
         self._log = log
+        self._own = own
         self._master = ""
         self._asked_s = -math.inf
 
@@ -36,7 +37,8 @@ class MasterHint:
             with contextlib.suppress(LogError, TimeoutError):
                 async with asyncio.timeout(CACHE_S):
                     self._master = await self._log.current_master() or ""
-        return self._master
+        # A replica that is about to serve must not send callers to itself: they would leave the way that they came.
+        return "" if self._master == self._own else self._master
 
     async def address(self) -> str:
         """Returns the address at which the master listens, or "" if unknown."""

@@ -128,7 +128,7 @@ class Replica:
         self.log = log
         #: The private keys that all replicas have, and this replica's key store.
         self.keys = KeySharing(log, signer, self.state, config.controller, lambda: self.incarnation)
-        self.master_hint = MasterHint(log)
+        self.master_hint = MasterHint(log, candidate_of(config))
         #: How current this replica's copy of the log is.
         self.freshness = LogFreshness(log, self.state, self.changes, lambda: self.is_master)
         self.writer = Writer(

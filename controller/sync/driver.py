@@ -13,7 +13,6 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mappin
 from typing import Any, Protocol
 
 from google.protobuf.message import DecodeError
-from souverix.v1.replica_pb2 import ReplicaAddresses
 
 from controller.errors.exceptions import AccessDenied, DataKept, JournalError
 from controller.eventlog.errors import LogError, LogUnavailable
@@ -52,6 +51,7 @@ from federation.writes.receipt import Receipt
 from federation.writes.run_verification import RunVerifier
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.transport.path import MAX_SILENCE_S
+from souverix.v1.replica_pb2 import ReplicaAddresses
 
 _log = logging.getLogger(__name__)
 

@@ -9,14 +9,13 @@ import asyncio
 import json
 import logging
 
-from souverix.v1.replica_pb2 import ReplicaAddresses
-
 from controller.eventlog.errors import LogError
 from controller.replica.durable_record import DurableRecord
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from souverix.dial.learning import is_direct, learn
 from souverix.dial.routes import Route
+from souverix.v1.replica_pb2 import ReplicaAddresses
 
 _log = logging.getLogger(__name__)
 

@@ -110,8 +110,7 @@ class Context:
         return list(dict.fromkeys(addresses))
 
     def tls_files(self) -> tuple[str, str, str]:
-        """Returns the paths of certificate chain, key and roots; empty for those that there are not. Raises BadInput.
-        """
+        """Returns the paths of certificate chain, key and roots; empty for absent ones. Raises BadInput."""
         cert, key, ca = self.cert, self.key, self.ca
         if self.tls:
             if cert or key or ca:

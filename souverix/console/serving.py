@@ -104,8 +104,7 @@ class SharedConsole:
 
 
 def _read_roots(file: str) -> ssl.SSLContext:
-    """Returns the TLS settings for the provider. Without a file, they trust the roots of this host. Raises `OSError`.
-    """
+    """Returns the TLS settings for the provider. Without a file, they trust this host's roots. Raises `OSError`."""
     try:
         return ssl.create_default_context(cafile=file or None)
     except OSError as error:  # It does not name the file.

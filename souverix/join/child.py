@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import base64
-from typing import Any, TextIO
+from typing import IO, Any
 
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes
@@ -71,7 +71,7 @@ def request_text(token: Token, request: Request) -> str:
     return f"{token.text}\n{base64.b64encode(request.SerializeToString()).decode()}\n"
 
 
-def read_request(file: TextIO) -> tuple[Token, Request]:
+def read_request(file: IO[str]) -> tuple[Token, Request]:
     """Reads what `request_text` has returned. Raises `JoinRefused`."""
     first, _, second = file.read(2 * MAX_FILE_CHARACTERS).partition("\n")
     try:

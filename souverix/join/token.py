@@ -9,7 +9,7 @@ from __future__ import annotations
 import base64
 import re
 from dataclasses import dataclass, field
-from typing import TextIO
+from typing import IO
 
 import click
 from google.protobuf.message import DecodeError
@@ -94,7 +94,7 @@ def find_token(text: str) -> Token | None:
     return token
 
 
-def given_token(text: str, file: TextIO | None) -> Token:
+def given_token(text: str, file: IO[str] | None) -> Token:
     """Returns the token that `token_options` have taken. Raises `JoinRefused`, `click.UsageError`."""
     if bool(text) == (file is not None):
         raise click.UsageError("give either TOKEN or its file")

@@ -150,7 +150,7 @@ def test_a_pod_of_the_chart_serves_and_makes_backups_under_any_user_id(
         "replicas=1", "tlsSecret=", "authoritySecret=a", "backupStorage.size=1Gi", "metrics.enabled=true",
         "settings.log.kind=sqlite", f"settings.trust.root_public_key={root_key}",
     )  # fmt: skip
-    helm = [find_program("helm"), "template", "x", PACKAGING / "helm" / "souverix"]
+    helm = [str(find_program("helm")), "template", "x", f"{PACKAGING}/helm/souverix"]
     options = [f"--values={PACKAGING}/helm/examples/root.yaml"]
     options += [f"--set=controller.{each}" for each in values]
     rendered = yaml.safe_load_all(subprocess.check_output([*helm, *options]))

@@ -190,7 +190,7 @@ def test_a_cluster_takes_the_chart_and_upgrades_keep_the_certificates_of_etcd(
 def test_an_upgrade_neither_drops_nor_adds_the_shared_volume(
     helm: Path, cluster: tuple[str, ...]
 ) -> None:
-    chart = (CHART, "--values", EXAMPLES["region"], *cluster)
+    chart = (str(CHART), f"--values={EXAMPLES['region']}", *cluster)
     shared = "--set=controller.sharedStorage.size=1Gi"
     call(helm, "install", "with", *chart, shared)
     call(helm, "upgrade", "with", *chart)

@@ -100,8 +100,7 @@ class Rollouts:
             master.submit(self._resume, _ignore)
 
     def begin_another(self) -> bool:
-        """A person declares one more version, and does nothing after that. Returns False in a fleet without rollouts.
-        """
+        """A person declares one more version, and does nothing after that. Returns False without rollouts."""
         master = self._fleet.root.master
         if self.is_on and master is not None:
             master.submit(partial(self._declare, version=AFTERWARDS), _ignore)

@@ -207,6 +207,9 @@ def test_bundles_leave_behind_what_a_link_does(
     monkeypatch.setattr("tests.simulation.run.RESTORED", 0.0)
     # Events that are voided later are in files made before that, and a link does not send them any more.
     monkeypatch.setattr("tests.simulation.intrigue.Intrigue.expel", lambda self: None)
+    # The link of a retired domain carries nothing.
+    for closing_act in ("RETIRING", "MOVING"):
+        monkeypatch.setattr(f"tests.simulation.run.{closing_act}", 0.0)
     assert compared(play(seed), random.Random(seed), tmp_path)
 
 

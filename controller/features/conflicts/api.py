@@ -175,8 +175,7 @@ class ConflictService(Part):
 
 
 def _covered_by(replica: Replica, request: Any) -> Callable[[str], bool]:
-    """Like `domain_filter`. Nobody can settle the conflicts of a retired domain: only a request that names it has them.
-    """
+    """Like `domain_filter`. Nobody can settle the conflicts of a retired domain, so they must be asked for."""
     covers, retired = domain_filter(replica, request), replica.state.authority.retired
     shown = {request.domain, *retired_since(replica.state, request)}
     return lambda domain: covers(domain) and (domain not in retired or domain in shown)

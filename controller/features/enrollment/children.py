@@ -170,8 +170,7 @@ def issue_child_authority(issuer: Issuer, key: object, domain: str) -> x509.Cert
 
 
 def check_can_delegate(issuer: Issuer, domain: str) -> None:
-    """Raises `AuthorityNotHeld` if a child's certificates would be invalid, for example because the chain is too long.
-    """
+    """Raises `AuthorityNotHeld` if a child's certificates would be invalid, such as with too long a chain."""
     key, above, now = new_tls_key(), issuer.authority().certificates, issuer.now()
     child = Authority(key, (issue_child_authority(issuer, key.public_key(), domain), *above))
     try:

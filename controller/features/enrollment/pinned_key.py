@@ -1,5 +1,4 @@
-"""Recovery of a certificate whose authority is withdrawn. That certificate proves nothing; the agent's pinned key does.
-"""
+"""Recovery of a certificate whose authority is withdrawn. It proves nothing; the agent's pinned key does."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The work of the controller above both parents: takes the steps of its moves, and copies what reaches their sources."""
+"""The controller above both parents: it takes the steps of its moves, and copies what reaches their sources."""
 
 from __future__ import annotations
 

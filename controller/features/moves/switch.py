@@ -54,8 +54,7 @@ class Moved(Exception):
 
 
 class Switch:
-    """Follows the moves that are copied: gives their successors the content of their sources, and prepares the switch.
-    """
+    """Follows the moves that are copied: gives each successor the content of its source, and prepares the switch."""
 
     def __init__(self, replica: Replica, issuer: Issuer | None, blobs: BlobStore) -> None:
         self._replica = replica

@@ -7,12 +7,11 @@ import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
-from souverix.v1.replica_pb2 import ReplicaAddresses
-
 from controller.eventlog.errors import LogError
 from controller.eventlog.etcd_replicas import EtcdReplicas
 from controller.replica.directory import ReplicaDirectory
 from controller.replica.journal import Journal
+from souverix.v1.replica_pb2 import ReplicaAddresses
 
 _log = logging.getLogger(__name__)
 

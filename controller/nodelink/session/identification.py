@@ -190,7 +190,7 @@ class Identification:
                 evidence += f", and the node's agent is linked meanwhile, from {linked}"
         advice = (
             "if the node's agent lost its state directory, an operator gives the old key up with "
-            f"'souverixctl delete agent-key {hello.node}'"
+            f"'souverixctl delete agent-key {hello.node} --reason TEXT'"
         )
         await self._refuse(
             home,

@@ -80,7 +80,8 @@ def _check_role(loaded: Loaded, answer: Answer) -> Finding:
             Step.ROLE,
             Outcome.FAILED,
             f"the controller has pinned another agent key of {node} than the one in the state directory",
-            f"if the state directory was lost: souverixctl delete agent-key {node}; if another machine is {node}, "
+            f"if the state directory was lost: souverixctl delete agent-key {node} --reason TEXT; "
+            f"if another machine is {node}, "
             "give this one another id",
         )
     return link_role(answer, "do what the message says")

@@ -100,7 +100,7 @@ class Backlog:
         except DecodeError as error:
             raise StateUnavailable(
                 f"report {row['sequence']} is damaged on the disk; if it cannot be restored, move the state "
-                f"directory away and have the key given up: souverixctl delete agent-key {self._node}"
+                f"directory away and have the key given up: souverixctl delete agent-key {self._node} --reason TEXT"
             ) from error
         report.sequence = row["sequence"]
         return report

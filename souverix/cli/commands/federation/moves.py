@@ -7,7 +7,8 @@ from typing import Any
 
 import click
 
-from souverix.cli import confirmation, options, verbs
+from souverix.cli import confirmation, listing, options, verbs
+from souverix.cli.global_options import Format
 from souverix.cli.output.times import seconds_of
 from souverix.cli.requests import fill
 from souverix.cli.results import Columns, present, present_rows, present_write
@@ -40,6 +41,7 @@ def _absent(move: move_pb2.Move) -> str:
 
 @verbs.get.command("move")
 @click.argument("domain", metavar="DOMAIN")
+@listing.options(formats=[Format.CSV])
 def get_move(session: Session, domain: str) -> None:
     """Show the last move of a domain, and the nodes that have not followed it yet.
 

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import nullcontext
 from pathlib import Path
-from typing import Any, TextIO
+from typing import IO, Any
 
 import click
 
@@ -40,9 +41,8 @@ WAIT_S = 60.0
 @option(
     "--from-file FILE",
     "File with the token, or - for standard input. Others on this machine can see a TOKEN on the command line.",
-    type=click.File(errors="replace"),
 )
-def join(session: Session, token: str, from_file: TextIO | None) -> None:
+def join(session: Session, token: str, from_file: str) -> None:
     """Get your certificate with a token, and make a context for the token's controller.
 
     The private key is made here, and stays beside the file of contexts. The context is named like the token's domain,
@@ -51,7 +51,8 @@ def join(session: Session, token: str, from_file: TextIO | None) -> None:
     \b
     souverixctl auth join --from-file alice.token
     """
-    given = given_token(token, from_file)
+    with _open(from_file) if from_file else nullcontext() as file:
+        given = given_token(token, file)
     given.require(enrollment_pb2.ENROLLMENT_KIND_USER)
     name, contexts = session.context_name or given.domain, ContextsFile.read()
     check_identity_name(name)
@@ -105,11 +106,11 @@ async def _ask_for_certificate(
 @click.command(
     "admit", cls=Verb, short_help="Answer the request of a controller behind an air gap."
 )
-@click.argument("request", type=click.File(errors="replace"))
+@click.argument("request")
 @option(
     "--out FILE", "New file for the answer, which is not secret.", type=options.FILE, required=True
 )
-def admit(session: Session, request: TextIO, out: Path) -> None:
+def admit(session: Session, request: str, out: Path) -> None:
     """Send the REQUEST of `souverix-controller join --request-out` to the parent, and write its answer.
 
     The request has the token, and the addresses of the parent's enrollment listeners. It is safe to send it again. The
@@ -119,7 +120,8 @@ def admit(session: Session, request: TextIO, out: Path) -> None:
     souverixctl pki admit island-1.request --out island-1.answer
     """
     require_new(out.parent, out.name)
-    token, message = read_request(request)
+    with _open(request) as lines:
+        token, message = read_request(lines)
     name = token.details.name
     if isinstance(message, join_pb2.JoinReplicaRequest):
         with new_file(out) as file:
@@ -136,3 +138,11 @@ def admit(session: Session, request: TextIO, out: Path) -> None:
         session.output.line(f"{done}; carry {out} there")
     else:
         session.output.document({**who, "answer": str(out)})
+
+
+def _open(path: str) -> IO[str]:
+    """Opens a file, or standard input for "-". Raises `BadInput`."""
+    try:
+        return click.open_file(path, errors="replace")
+    except OSError as error:
+        raise BadInput(f"{path} cannot be read: {error.strerror}") from error

@@ -14,12 +14,13 @@ import click
 from cryptography import x509
 from google.protobuf.duration_pb2 import Duration
 
-from souverix.cli import options, verbs
+from souverix.cli import listing, options, verbs
 from souverix.cli.commands.trust.authority_files import (
     certificates_at,
     open_authority,
     passphrase_in,
 )
+from souverix.cli.global_options import Format
 from souverix.cli.output.times import format_time, seconds_of, time_ago
 from souverix.cli.renewal import follow_rotations
 from souverix.cli.requests import fill, send
@@ -239,6 +240,7 @@ def rollback(session: Session, **given: Any) -> None:
 
 @verbs.get.command("rotation")
 @click.argument("domain", metavar="[DOMAIN]", default="")
+@listing.options(formats=[Format.CSV])
 def get_rotation(session: Session, domain: str) -> None:
     """Show the authorities of a domain, its last rotation, and who has not followed that.
 

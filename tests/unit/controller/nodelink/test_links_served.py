@@ -307,6 +307,11 @@ async def test_a_standby_names_the_master(directory: Directory) -> None:
         assert refused.fence.fencing_token == 0
 
 
+async def test_a_replica_sends_no_caller_to_itself(served: Controller) -> None:
+    assert await served.log.current_master()
+    assert await served.replica.master_hint.address() == ""
+
+
 async def test_a_lost_mastership_ends_the_links_and_the_next_has_a_higher_fence(
     served: Controller,
 ) -> None:

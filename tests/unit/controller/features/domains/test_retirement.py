@@ -283,7 +283,7 @@ async def test_no_method_fails_over_what_was_retired(tree: Tree) -> None:
         for method in METHODS.values():
             if method.client_streaming or method.server_streaming:
                 continue
-            request = message_factory.GetMessageClass(method.input_type)()
+            request: Any = message_factory.GetMessageClass(method.input_type)()
             for field in method.input_type.fields:
                 if (
                     field.name in fields
@@ -293,7 +293,6 @@ async def test_no_method_fails_over_what_was_retired(tree: Tree) -> None:
                     setattr(request, field.name, fields[field.name])
                 elif field.name == "as_of_time" and as_of is not None:
                     request.as_of_time.CopyFrom(as_of)
-            (answer,) = await asyncio.gather(
-                getattr(top.stub, method.name)(request), return_exceptions=True
-            )
-            assert "StatusCode.INTERNAL" not in str(answer), (method.name, request)
+            call = getattr(top.stub, method.name)(request)
+            answers: Any = await asyncio.gather(call, return_exceptions=True)
+            assert "StatusCode.INTERNAL" not in str(answers[0]), (method.name, request)
