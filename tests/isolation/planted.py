@@ -135,7 +135,8 @@ FAULTS = {
     ),
     "clash-ends-link": Fault(
         lambda: planted("clash-ends-link"),
-        "a write over each link",
+        # The link ends again and again, so the wait for its session may be the first to fail.
+        "a write over each link|the session of zone A",
         [("reuse_the_id_of_a_domain", {"domain": "staging", "parent": "zone-a"})],
     ),
     "epochs-across-chains": Fault(
