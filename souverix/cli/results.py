@@ -187,16 +187,20 @@ def present_details(session: Session, reply: Message, subject: Message) -> None:
     present(session, reply, show)
 
 
-def present_write(session: Session, reply: Message, done: str) -> None:
-    """Prints the outcome of a write. `done` says what was written, such as "policy a1/p1 set"."""
+def present_write(session: Session, reply: Message, done: str, etag: str | None = None) -> None:
+    """Prints the outcome of a write. `done` says what was written, such as "policy a1/p1 set". `etag` is the one that
+    the command's `--etag` takes, if that is not the resource's.
+    """
     receipt: WriteReceipt = getattr(reply, "receipt", WriteReceipt())
     etags = [value.etag for _, value in reply.ListFields() if hasattr(value, "etag")]
+    if etag is not None:
+        etags = [etag]
 
     def show() -> None:
         if not receipt.domain and not receipt.repeated_request:
             session.output.line("the request is valid; nothing was written (--dry-run)")
             return
-        parts = [done, *(f"etag {etag}" for etag in etags if etag), f"by {receipt.controller}"]
+        parts = [done, *(f"etag {each}" for each in etags if each), f"by {receipt.controller}"]
         if receipt.durable_at:
             parts.append(f"durable at {', '.join(receipt.durable_at)}")
         session.output.line(*parts)

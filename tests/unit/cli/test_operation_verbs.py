@@ -371,14 +371,15 @@ async def test_a_forced_transfer_needs_a_reason(
 async def test_autonomy_and_sync_are_each_replaced_as_a_whole(
     serve: Serve, controller: ScriptedController
 ) -> None:
-    controller.on(
-        domain_pb2.ChangeAuthorityRequest, domain_pb2.ChangeAuthorityResponse(receipt=RECEIPT)
-    )
+    domain = domain_pb2.Domain(etag="of-the-domain", authority={"etag": "of-the-authority"})
+    reply = domain_pb2.ChangeAuthorityResponse(domain=domain, receipt=RECEIPT)
+    controller.on(domain_pb2.ChangeAuthorityRequest, reply)
     command = ("set", "authority", "a1", "--server", await serve(controller))
     for wrong in ((), ("--sync-frequency", "1m"), ("--autonomy", "policies,all")):
         assert (await ctl(*command, *wrong)).exit_code == ExitCode.USAGE
     for right in (("--autonomy", "none"), ("--sync", "periodic", "--sync-frequency", "1m")):
-        assert (await ctl(*command, *right)).exit_code == ExitCode.OK
+        ran = await ctl(*command, *right)
+        assert (ran.exit_code, "etag of-the-authority" in ran.out) == (ExitCode.OK, True)
     none, periodic = controller.requests(domain_pb2.ChangeAuthorityRequest)
     assert (none.HasField("autonomy"), none.HasField("sync")) == (True, False)
     assert none.autonomy == authority_pb2.Autonomy()

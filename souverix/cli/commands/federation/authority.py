@@ -156,7 +156,7 @@ def set_authority(session: Session, domain: str, **given: Any) -> None:
     reply = send(session, request, given)
     record = reply.domain.authority.record
     done = f"{domain}: autonomy {autonomy(record)}; sync {sync_strategy(record.sync)}"
-    present_write(session, reply, done)
+    present_write(session, reply, done, reply.domain.authority.etag)
 
 
 @click.command("retire", cls=Verb)
@@ -227,7 +227,7 @@ def transfer(session: Session, domain: str, **given: Any) -> None:
     done = f"{domain}: master-of-record is {record.master_of_record}, term {record.term}"
     if record.next_master:
         done = f"{domain}: {record.master_of_record} was asked to release the domain to {record.next_master}"
-    present_write(session, reply, done)
+    present_write(session, reply, done, reply.domain.authority.etag)
 
 
 def _wait_for_transfer(session: Session, domain: str, timeout_s: float) -> domain_pb2.Domain:
