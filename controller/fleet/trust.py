@@ -118,6 +118,12 @@ class DomainTrust:
         """Tells whether the key of an authority or a root is withdrawn."""
         return bool(self.withdrawn) and key_hash_of(certificate) in self.withdrawn
 
+    def misses_theft(self, key_hash: bytes) -> bool:
+        """Tells whether a key is in use here or was withdrawn, and does not count as stolen."""
+        if (withdrawn := self.withdrawn.get(key_hash)) is not None:
+            return withdrawn.first_theft_ms(self.withdrawn.values()) is None
+        return key_hash in map(key_hash_of, self.certificates)
+
 
 def trust_key(domain: str) -> Key[facts_pb2.CertificateAuthority]:
     """Returns the key of a domain's fact."""

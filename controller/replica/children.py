@@ -10,9 +10,12 @@ from controller.config.sections import ChildSection, ControllerConfig
 from controller.fleet.twin.domain import is_known
 from federation.events.aspects import CHILD_CONTROLLER
 from federation.events.chain import key_id_of
+from federation.events.identifiers import controller_id_of
+from federation.state.moves import reserving
 from federation.state.names import lost_in
 from federation.state.state import State
 from federation.sync.name_claims import serves_another
+from souverix.internal.v1.moves_pb2 import DomainMove
 
 #: The cure for a domain that somebody has put below another parent in the settings.
 MOVE_ADVICE = "A domain never changes its parent; to move a site, use `souverixctl federation move` above both"
@@ -33,15 +36,34 @@ def children_of(config: ControllerConfig, state: State) -> dict[str, str]:
     return configured | logged
 
 
-def why_taken(state: State, domain: str, controller: str) -> str:
-    """Returns why a new child cannot have these ids, as far as is known here. Empty: it can."""
+def why_taken(state: State, domain: str, controller: str, parent: str, source: str = "") -> str:
+    """Returns why a new child of `parent` cannot have these ids, as far as is known here. Empty: it can.
+
+    `source` is the domain that it would succeed.
+    """
     if domain in state.authority.retired:
         return f"domain {domain} is retired, and ids are never used again"
     if domain in state.authority.records or lost_in(state, f"domains/{domain}"):
         return f"the id of domain {domain} is taken, or was once; ids are never used again"
     if serves_another(state, controller, domain):
         return f"the id of controller {controller} belongs to the controller of another domain"
-    return ""
+    return why_reserved(state, domain, parent, source)
+
+
+def why_successor_taken(state: State, move: DomainMove) -> str:
+    """Like `why_taken`, for the successor of a move."""
+    controller = controller_id_of(move.successor)
+    return why_taken(state, move.successor, controller, move.parent, move.source)
+
+
+def why_reserved(state: State, domain: str, parent: str, source: str = "") -> str:
+    """Returns why a move keeps a new child of `parent` from having an id. Empty: none does."""
+    move = reserving(state, domain, parent, source)
+    return (
+        f"the id of domain {domain} was given to the successor of {move.source}, and stays so"
+        if move
+        else ""
+    )
 
 
 def refused_children(config: ControllerConfig, state: State) -> dict[str, str]:
@@ -61,7 +83,7 @@ def _why_refused(state: State, own_domain: str, child: ChildSection) -> str:
     table, domain = state.authority, child.domain
     record = table.records.get(domain)
     if domain in table.retired:
-        return why_taken(state, domain, child.controller)
+        return why_taken(state, domain, child.controller, own_domain)
     if record is not None:
         if not table.is_within(record.parent, own_domain):
             return f"the id of domain {domain} belongs to a domain above"
@@ -74,6 +96,8 @@ def _why_refused(state: State, own_domain: str, child: ChildSection) -> str:
             return f"domain {domain} is deleted, and ids are never used again"
     elif own_domain in lost_in(state, f"domains/{domain}"):
         return f"the id of domain {domain} belongs to a domain elsewhere"
+    elif reserved := why_reserved(state, domain, own_domain):
+        return reserved
     if serves_another(state, child.controller, domain):
         return (
             f"the id of controller {child.controller} belongs to the controller of another domain"

@@ -37,6 +37,9 @@ from souverix.v1 import authority_pb2, lifecycle_pb2, node_pb2
 #: Epoch of a node's first placement.
 FIRST_EPOCH = 1
 
+#: The next step for an id that is never used again.
+NEW_ID = "choose an id that was never used"
+
 Permissions = tuple[Permission, ...]
 
 OPERATE: Permissions = (Permission.OPERATE,)
@@ -76,8 +79,26 @@ def required_node(facts: Facts, subject: str, within: str = "") -> NodeAt:
                 where = "is deleted"
             elif is_retired(facts, home.domain):
                 where = f"was retired with its domain {home.domain}"
+                node_id = subject.partition("/")[2]
+                metadata["next_step"] = (
+                    f"its history stays readable: `souverixctl get history {node_id}`"
+                )
         raise NotFound(f"{subject} {where}", **metadata)
     return node
+
+
+def check_not_retired(state: State, subject: str, domain: str) -> None:
+    """Raises `AlreadyExists` if a new node of `domain` would have the id of one that has ended with its domain.
+
+    Only the controllers above that one know it. So they check before they forward a call.
+    """
+    home = home_of(state, subject, domain)
+    if home is not None and is_retired(state, home.domain):
+        raise AlreadyExists(
+            f"{subject} was retired with its domain, and ids are never used again",
+            subject=subject,
+            next_step=NEW_ID,
+        )
 
 
 def domain_to_write(state: State, subject: str, caller: Caller) -> str:
@@ -196,7 +217,9 @@ def draft_node(
         or proposal.winner(Key(domain, subject, EXISTENCE)) is not None
     ):
         raise AlreadyExists(
-            f"{subject} is taken, or was once; ids are never used again", subject=subject
+            f"{subject} is taken, or was once; ids are never used again",
+            subject=subject,
+            next_step=NEW_ID,
         )
     now = timestamp(proposal.wall_ms)
     context.write(domain, subject, EXISTENCE, facts_pb2.Existence(exists=True, time=now))

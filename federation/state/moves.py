@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from federation.events.aspects import DOMAIN_MOVE, MOVE_REPLY
-from federation.events.identifiers import Key, StreamId
+from federation.events.codec import Write
+from federation.events.identifiers import Key, Lane, Origin, StreamId
 from federation.rules.keys import ends_of
 from federation.state.names import reaches
 from federation.state.state import State
@@ -64,6 +65,52 @@ def known_moves(state: State) -> list[DomainMove]:
     found = [move for domain in domains for move in moves_in(state, domain)]
     found.sort(key=lambda m: (m.order_id, m.domain == m.successor, m.domain == m.source))
     return list({(move.leader, move.order_id): move for move in found}.values())
+
+
+def is_binding(state: State, move: DomainMove) -> bool:
+    """Tells whether this controller leads a move, or one above it. A controller below can make one up."""
+    return move.leader == state.controller or any(
+        reaches(state, move.leader, own) for own in state.keys.domains_of(state.controller)
+    )
+
+
+def reserving(state: State, domain: str, parent: str, source: str = "") -> DomainMove | None:
+    """Returns a move that keeps a new domain below `parent` from having an id, or None. `source` would move there.
+
+    A cancelled move counts: its source may hold a certificate of the successor's authority. Only it may try again.
+    """
+    for move in known_moves(state):
+        is_other = move.successor == domain and move.source != source
+        if is_other and (move.parent == parent or is_binding(state, move)):
+            return move
+    return None
+
+
+def ended_move(state: State, source: str) -> DomainMove | None:
+    """Returns the move by which this controller has retired a domain, or None."""
+    for move in known_moves(state) if source in state.authority.retired else ():
+        if (move.leader, move.source, move.phase) == (state.controller, source, MOVE_PHASE_DONE):
+            return move
+    return None
+
+
+def stream_name(origin: Origin, lane: Lane) -> str:
+    """Returns the key of a stream of the source in the maps of a move."""
+    return f"{origin.controller}/{origin.incarnation}/{int(lane)}"
+
+
+def is_past_end(move: DomainMove, origin: Origin, lane: Lane, sequence: int) -> bool:
+    """Tells whether an event of the source comes too late to be copied. An unknown writer has no events in time."""
+    return (
+        move.phase == MOVE_PHASE_DONE
+        and origin.controller not in (*move.open_writers, *move.lasting_writers)
+        and sequence > move.source_ends.get(stream_name(origin, lane), 0)
+    )
+
+
+def is_in_time(move: DomainMove | None, write: Write) -> bool:
+    """Tells whether a write may be copied out of its domain. `move` is that of the domain; None if it has not moved."""
+    return move is None or not is_past_end(move, write.origin, write.aspect.lane, write.sequence)
 
 
 def reply_to(state: State, move: DomainMove, domain: str) -> MoveReply:

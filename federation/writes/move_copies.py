@@ -2,7 +2,7 @@
 
 Nodes move as `federation.writes.placement` says. Declarations are copied in the same way: each concurrent value with
 its timestamp and its principal. Controllers above the source may write there before they hear of the move. So the
-leader never stops copying. A late copy is concurrent with what its writer had not seen.
+leader copies until they have confirmed its end. A late copy is concurrent with what its writer had not seen.
 """
 
 from __future__ import annotations
@@ -18,14 +18,17 @@ from federation.events.aspects import (
     DOMAIN_SPEC,
     ENROLLMENT,
     EXISTENCE,
+    LINK_STATE,
     PLACEMENT,
     REVOCATION,
     ROLLOUT,
     ROLLOUT_ORDER,
 )
 from federation.events.causality import join
+from federation.events.clock import wall_ms_of
 from federation.events.codec import Write
 from federation.events.identifiers import Key
+from federation.state.moves import is_in_time, reply_key, stream_name
 from federation.state.state import State
 from federation.writes.domains import strategy_of
 from federation.writes.node_chains import Winners
@@ -33,7 +36,7 @@ from federation.writes.placement import carry, is_outranked, move_node, seen_in
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import aspect_pb2
 from souverix.internal.v1.moves_pb2 import DomainMove
-from souverix.v1 import domain_pb2, graph_pb2, move_pb2
+from souverix.v1 import connectivity_pb2, domain_pb2, graph_pb2, move_pb2
 
 M = TypeVar("M", bound=Message)
 
@@ -57,6 +60,14 @@ COPIED_KINDS: Final = sorted(
     | {"revocations", "enrollments"}
 )
 
+#: The modes of a node that has a link.
+_LINKED: Final = (
+    connectivity_pb2.CONNECTIVITY_MODE_LIVE,
+    connectivity_pb2.CONNECTIVITY_MODE_DELAYED,
+    connectivity_pb2.CONNECTIVITY_MODE_RETURNING,
+    connectivity_pb2.CONNECTIVITY_MODE_REPLAYING,
+)
+
 #: A commit takes no further node above this size, in bytes. Calls wait while it is drafted.
 NODES_BYTES: Final = 128 * 1024
 
@@ -64,7 +75,11 @@ NODES_BYTES: Final = 128 * 1024
 def nodes_left(facts: Winners, move: DomainMove, subjects: Iterable[str]) -> list[str]:
     """Returns those of some nodes that live in the source. Deleted ones count, so that their ids stay used."""
     placements = ((each, facts.winner(Key(move.source, each, PLACEMENT))) for each in subjects)
-    return [each for each, write in placements if write and write.body().domain == move.source]
+    return [
+        each
+        for each, write in placements
+        if write and write.body().domain == move.source and is_in_time(move, write)
+    ]
 
 
 def move_nodes(proposal: Proposal, move: DomainMove, subjects: Sequence[str]) -> Sequence[str]:
@@ -76,7 +91,26 @@ def move_nodes(proposal: Proposal, move: DomainMove, subjects: Sequence[str]) ->
         if nodes_left(proposal, move, [subject]):
             source, target = move.source, move.successor
             move_node(proposal, subject, source, target, principal=move.principal, reason=reason)
+            _end_link(proposal, move, subject)
     return ()
+
+
+def _end_link(proposal: Proposal, move: DomainMove, subject: str) -> None:
+    """Drafts that a node which was linked to the source is not linked to the successor."""
+    key = Key(move.successor, subject, LINK_STATE)
+    link = key.read(proposal)
+    if link is None or link.mode not in _LINKED:
+        return
+    ended = connectivity_pb2.LinkState()
+    ended.CopyFrom(link)
+    ended.mode, ended.previous_mode = connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS, link.mode
+    if link.HasField("sync_interval"):
+        ended.mode = connectivity_pb2.CONNECTIVITY_MODE_EDGE_CACHED
+    ended.reason, ended.evidence = "domain_moved", f"it has not connected to {move.successor} yet"
+    ended.since.FromMilliseconds(proposal.wall_ms)
+    if closed := proposal.winner(reply_key(move.source, move)):
+        ended.last_seen_time.FromMilliseconds(min(wall_ms_of(closed.stamp), proposal.wall_ms))
+    proposal.write(*key, ended, principal=f"controller:{move.leader}")
 
 
 def declarations_due(state: State, move: DomainMove) -> list[tuple[Key, Write]]:
@@ -89,7 +123,7 @@ def declarations_due(state: State, move: DomainMove) -> list[tuple[Key, Write]]:
         for aspect, siblings in state.table.peek(move.source, subject).items()
         if aspect in COPIED_ASPECTS and (key := Key(move.source, subject, aspect)) != own_existence
         for write in siblings
-        if write.sequence > move.copied.get(_stream_of(write), 0)
+        if write.sequence > move.copied.get(_stream_of(write), 0) and is_in_time(move, write)
     ]
     return sorted(due, key=lambda each: (_stream_of(each[1]), each[1].sequence))
 
@@ -139,4 +173,4 @@ def renamed(value: M, move: DomainMove) -> M:
 
 
 def _stream_of(write: Write) -> str:
-    return f"{write.origin.controller}/{write.origin.incarnation}/{int(write.aspect.lane)}"
+    return stream_name(write.origin, write.aspect.lane)

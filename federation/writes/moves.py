@@ -4,11 +4,15 @@ A domain never changes its parent, because terms and certificates contain its pa
 both parents, creates a *successor* of the *source*. The controller of the source becomes that of the successor.
 
 Each step follows from committed facts. So any replica of any controller continues where another one stopped.
+
+The former parents may write in the source until they hear of its retirement. They are *open writers* until each has
+stated where its streams end. The leader copies nothing beyond, so they have no power over the successor.
 """
 
 from __future__ import annotations
 
 import enum
+from collections.abc import Collection
 from functools import partial
 from typing import Final
 
@@ -17,15 +21,23 @@ from federation.events.aspects import DOMAIN_SPEC
 from federation.events.identifiers import Lane, StreamId, controller_id_of
 from federation.events.merge import context_of
 from federation.rules.keys import ends_of
-from federation.state.moves import has_applied, known_moves, move_key, reply_key, reply_to
+from federation.state.moves import (
+    has_applied,
+    known_moves,
+    move_key,
+    reply_key,
+    reply_to,
+    stream_name,
+)
 from federation.state.names import lost_in
+from federation.state.retirement import retirement_of
 from federation.state.state import State
 from federation.writes.domains import DomainDeclaration, declare_child, retire_domain
 from federation.writes.move_copies import copy_declarations, declarations_due, renamed
 from federation.writes.placement import common_ancestor, is_settled
 from federation.writes.proposal import Mark, Proposal
 from souverix.internal.v1.facts_pb2 import StreamEnd
-from souverix.internal.v1.moves_pb2 import DomainMove, MoveReply, SourceClosed
+from souverix.internal.v1.moves_pb2 import DomainMove, MoveReply, SourceClosed, WriterEnded
 from souverix.state_machine import Transition, Transitions
 from souverix.v1 import authority_pb2, domain_pb2, move_pb2
 
@@ -66,9 +78,12 @@ TRANSITIONS: Final[Transitions[Phase, Trigger]] = {
 #: The phases in which a move can take another step.
 OPEN_PHASES: Final = frozenset(phase for phase, _ in TRANSITIONS)
 
-#: The phases in which the successor exists. Whatever reaches the source is copied, also after the end.
+#: The phases in which the successor exists. What reaches the source in time is copied, also after the end.
 COPYING_PHASES: Final = frozenset({_P.COPYING, _P.COPIED, _P.DONE})
 
+#: Most streams whose ends one step records. A writer has a few for each incarnation; a hostile one could make up so
+#: many that the move no longer fits into an event.
+MAX_ENDED_STREAMS: Final = 256
 
 #: The mark of an empty proposal.
 START: Final = Mark(0, 0, 0, 0, closed=False)
@@ -155,11 +170,9 @@ def advance(proposal: Proposal, move: DomainMove, trigger: Trigger) -> None:
         case _T.SOURCE_CLOSED:
             _declare_successor(proposal, move)
         case _T.ALL_COPIED:
-            move.ends.extend(
-                end
-                for end in _own_ends(proposal)
-                if end.domain == move.successor and Lane(end.lane) is not Lane.AUDIT
-            )
+            move.ends.extend(_own_ends(proposal, move.successor))
+        case _T.SUCCESSOR_SERVES:
+            _list_writers(proposal, move)
         case _T.CANCEL:
             others = [move.parent]
     move.phase = transition.to  # type: ignore[assignment]
@@ -173,19 +186,73 @@ def is_due(state: State, move: DomainMove) -> bool:
     return bool(
         trigger_due(state, move)
         or (Phase(move.phase) in COPYING_PHASES and declarations_due(state, move))
+        or ended_writers(state, move)
     )
 
 
-def lead(proposal: Proposal, move: DomainMove) -> DomainMove | None:
-    """Drafts what the leader has to do once no node is left to move: copies of declarations, or else the next step.
+def ended_writers(state: State, move: DomainMove) -> list[str]:
+    """Returns the open writers of which nothing more is to come."""
+    return [each for each in move.open_writers if _has_ended(state, move, each)]
 
-    Returns the move after a step, or None.
+
+def _has_ended(state: State, move: DomainMove, writer: str) -> bool:
+    table = state.authority
+    domain = table.domain_served_by(writer) or ""
+    answer = reply_to(state, move, domain)
+    if answer.HasField("ended") and has_applied(state, ends_of(writer, answer.ended.ends)):
+        return True
+    # If it was retired further down, a controller between may still hold events of it.
+    retirement = retirement_of(state, domain)
+    return (
+        retirement is not None
+        and table.controllers_above(retirement.domain)[1:2] == (move.leader,)
+        and is_settled(state, move.source)
+    )
+
+
+def end_writers(proposal: Proposal, move: DomainMove, writers: Collection[str]) -> None:
+    """Drafts that nothing more is copied of some open writers than what is in effect here, and changes `move`."""
+    move.open_writers[:] = [each for each in move.open_writers if each not in writers]
+    _note_ends(proposal.state, move, writers)
+    _record(proposal, move, move.source, move.successor)
+
+
+def _list_writers(proposal: Proposal, move: DomainMove) -> None:
+    state = proposal.state
+    above, lasting = (
+        state.authority.controllers_above(d)[1:] for d in (move.source, move.successor)
+    )
+    move.end_time.FromMilliseconds(proposal.wall_ms)
+    move.open_writers[:] = [each for each in above if each not in lasting]
+    move.lasting_writers[:] = [each for each in above if each in lasting]
+    writers = {stream.origin.controller for stream in state.streams if stream.domain == move.source}
+    _note_ends(state, move, writers.difference(above))
+
+
+def _note_ends(state: State, move: DomainMove, writers: Collection[str]) -> None:
+    streams = [
+        s
+        for s in state.streams
+        if s.domain == move.source and s.origin.controller in writers and s.lane is not Lane.AUDIT
+    ]
+    for stream in sorted(streams)[-MAX_ENDED_STREAMS:]:
+        move.source_ends[stream_name(stream.origin, stream.lane)] = state.streams[stream].applied
+
+
+def lead(proposal: Proposal, move: DomainMove) -> DomainMove | None:
+    """Drafts what the leader has to do once no node is left to move: copies of declarations, or else the next step,
+    or else the end of open writers.
+
+    Returns the move after a step or an end, or None.
     """
     move = current(proposal.state, move)
     if Phase(move.phase) in COPYING_PHASES and copy_declarations(proposal, move):
         _record(proposal, move, move.successor)
     elif trigger := trigger_due(proposal.state, move):
         advance(proposal, move, trigger)
+        return move
+    elif writers := ended_writers(proposal.state, move):
+        end_writers(proposal, move, writers)
         return move
     return None
 
@@ -204,8 +271,24 @@ def close(proposal: Proposal, move: DomainMove, public_key: bytes) -> None:
     reply(proposal, move, MoveReply(closed=closed))
 
 
-def _own_ends(proposal: Proposal) -> list[StreamEnd]:
-    """Returns where the streams of this controller end, with what it has drafted."""
+def owes_end(state: State, move: DomainMove, domain: str) -> bool:
+    """Tells whether this controller, which serves `domain`, is an open writer that must state its end now."""
+    return (
+        state.controller in move.open_writers
+        and move.source in state.authority.retired
+        and not reply_to(state, move, domain).HasField("ended")
+    )
+
+
+def state_end(proposal: Proposal, move: DomainMove) -> None:
+    """Drafts where the streams of an open writer end. It takes no writes for a domain that it knows as retired."""
+    if owes_end(proposal.state, move, proposal.identity.domain):
+        ends = _own_ends(proposal, move.source)
+        reply(proposal, move, MoveReply(ended=WriterEnded(ends=ends)))
+
+
+def _own_ends(proposal: Proposal, domain: str = "") -> list[StreamEnd]:
+    """Returns where the streams of this controller end, with its drafts: all, or those with a domain's facts."""
     last: dict[StreamId, int] = {
         stream: held.applied
         for stream, held in proposal.state.streams.items()
@@ -220,6 +303,7 @@ def _own_ends(proposal: Proposal) -> list[StreamEnd]:
             last_sequence=sequence,
         )
         for stream, sequence in sorted(last.items())
+        if not domain or (stream.domain == domain and stream.lane is not Lane.AUDIT)
     ]
 
 

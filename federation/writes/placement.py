@@ -14,6 +14,8 @@ the node finds such writes by their offset. Events that its log received at or a
 moved. It copies a late write to the new domain with a context of what the writer had seen. So the write is concurrent
 with the other values there. In the same commit it writes the old domain's placement again, so that nothing is copied
 twice. The new domain's master-of-record was not involved, so the copy is demoted.
+
+Out of the former domain of a moved site, only those writes are copied that came in time (`federation.writes.moves`).
 """
 
 from __future__ import annotations
@@ -29,6 +31,7 @@ from federation.events.codec import Write, dot_to_message
 from federation.events.identifiers import Key, Lane, StreamId
 from federation.events.merge import Siblings, context_of
 from federation.rules.authority import AuthorityTable
+from federation.state.moves import ended_move, is_in_time
 from federation.state.state import State
 from federation.writes.node_chains import chain_id_of, chains_of
 from federation.writes.proposal import Proposal
@@ -86,9 +89,10 @@ def move_node(
             domain=old_domain,
         )
     _require_no_other(proposal, subject, old_domain, new_domain)
+    site_move = ended_move(proposal.state, old_domain)
     for aspect in CARRIED_ASPECTS:
         old_key = Key(old_domain, subject, aspect)
-        siblings = proposal.siblings(old_key)
+        siblings = tuple(w for w in proposal.siblings(old_key) if is_in_time(site_move, w))
         if siblings:
             # Values in the new domain from an earlier stay of the node are outdated. The moved values replace them.
             new_key = Key(new_domain, subject, aspect)
@@ -156,7 +160,8 @@ def late_writes(state: State, controller: str, subject: str) -> list[tuple[Key, 
                 # In the commit of the move, the mover's own writes were moved. Events received from others were not
                 # seen yet.
                 own = sibling.origin.controller == controller
-                if taken_at > moved_at or (taken_at == moved_at and not own):
+                is_late = taken_at > moved_at or (taken_at == moved_at and not own)
+                if is_late and is_in_time(ended_move(state, domain), sibling):
                     found.append((key, sibling))
     return found
 

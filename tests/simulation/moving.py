@@ -2,7 +2,8 @@
 
 Invariant I23: a move loses nothing. It ends, unless it is cancelled; then the source writes again. The leader has all
 that the source's controller has written. Each value in the source has a copy in the successor, also if it came late.
-The successor writes nothing before it has the copies, and its nodes live there.
+The successor writes nothing before it has the copies, and its nodes live there. Each former parent confirms the end,
+and nothing that it writes after that is copied.
 """
 
 from __future__ import annotations
@@ -62,6 +63,7 @@ class Moving:
         self._successor: Controller | None = None
         self._nodes: list[str] = []
         self._acknowledged: list[tuple[Key, Write]] = []
+        self._intrusions: list[tuple[Key, Write]] = []
         fleet.contested = [each for each in (self._source, self._parent) if each.number]
 
     def plan(self, duration_ms: int) -> None:
@@ -112,15 +114,31 @@ class Moving:
 
     def _draft(self, writer: Controller, proposal: Proposal) -> list[tuple[Key, Write]]:
         """Drafts a client's write or a report, like a controller that takes the domain for alive."""
-        world, table = self._world, proposal.state.authority
         domain = self._domain if writer is self._successor else self._source.domain
-        if domain not in table.records:
-            return []
+        is_alive = domain in proposal.state.authority.records
+        return self._draft_in(domain, writer, proposal) if is_alive else []
+
+    def intrude(self) -> None:
+        """Once the move is closed, the former parents are taken over, and write in the source."""
+
+        def note(written: list[tuple[Key, Write]] | None, error: Exception | None) -> None:
+            self._intrusions += written or ()
+
+        for writer in self._path(self._source)[1:] if self._successor else ():
+            if writer not in self._path(self._parent) and writer.master is not None:
+                for _ in range(self._world.between(1, 5)):
+                    writer.master.submit(partial(self._draft_in, self._source.domain, writer), note)
+
+    def _draft_in(
+        self, domain: str, writer: Controller, proposal: Proposal
+    ) -> list[tuple[Key, Write]]:
+        world, table = self._world, proposal.state.authority
         version = str(world.events)
         here = [
             n
             for n in self._nodes
-            if (p := PLACEMENT.read(proposal, domain, n)) and p.domain == domain
+            if (p := PLACEMENT.read(proposal, domain, n))
+            and (p.domain == domain or domain in table.retired)
         ]
         facts: dict[Any, Any]
         if world.happens(0.4):
@@ -156,6 +174,8 @@ class Moving:
         for move in known_moves(state):
             if me is self._leader:
                 self._lead(replica, move)
+            if moves.owes_end(state, move, me.domain):
+                replica.submit(partial(moves.state_end, move=move), _ignore)
             asked = {
                 Phase.ORDERED: move.parent,
                 Phase.OFFERED: move.source,
@@ -218,6 +238,8 @@ class Moving:
         self._fleet.history.figures.moves += 1
         if move.source in state.authority.records:
             _fail(f"{move.source} is not retired")
+        if move.open_writers:
+            _fail(f"{', '.join(move.open_writers)} can still write for the successor")
         for stream, held in _state(self._source).streams.items():
             if (
                 stream.origin.controller == self._source.name
@@ -235,17 +257,28 @@ class Moving:
             elif key.domain == move.source:
                 self._check_copies(key, state, there)
 
+    def check_intrusions(self) -> None:
+        """Raises `InvariantViolated`."""
+        for key, write in self._intrusions:
+            if not _has(_state(self._leader), key, write):
+                _fail(f"{self._leader.name} lacks {key} of {write.dot}")
+            if self._copies(key, write):
+                _fail(f"{key} of {write.dot} was copied after its writer's end")
+
+    def _copies(self, key: Key, value: Write) -> list[Write]:
+        return [
+            each
+            for each in self._fleet.history.by_key.get(self._new(key), ())
+            if (origin := each.event().moved_from).domain
+            and (origin.dot.controller, origin.dot.sequence)
+            == (value.origin.controller, value.sequence)
+            and each.body() == value.body()
+        ]
+
     def _check_copies(self, key: Key, leader: State, successor: State) -> None:
         new_key = self._new(key)
         for value in leader.siblings(key):
-            copies = [
-                each
-                for each in self._fleet.history.by_key[new_key]
-                if (origin := each.event().moved_from).domain
-                and (origin.dot.controller, origin.dot.sequence)
-                == (value.origin.controller, value.sequence)
-                and each.body() == value.body()
-            ]
+            copies = self._copies(key, value)
             if len(copies) != 1 or not _has(successor, new_key, copies[0]):
                 _fail(f"{key} of {value.dot} has {len(copies)} copies, or the successor lacks it")
 

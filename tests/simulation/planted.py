@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 from unittest.mock import patch
 
+import federation.state.moves as move_facts_module
 import federation.state.progress as progress_module
 import federation.state.state as state_module
 import federation.sync.fork_search as fork_search_module
@@ -311,6 +312,8 @@ PLANTED: dict[str, PlantedBug] = {
     "retired-return": PlantedBug("I22", handshake_module, "dismissal_of", _always(None)),
     "retired-keep-slots": PlantedBug("I19", run_module, "free_written_off", _spare_retired_slots),
     "late-declarations-stay": PlantedBug("I23", moves_module, "is_due", _stop_copying_at_the_end),
+    "former-parent-writes-on": PlantedBug("I23", move_facts_module, "is_past_end", _always(False)),
+    "end-not-awaited": PlantedBug("I23", moves_module, "_has_ended", _always(True)),
     "source-writes-on": PlantedBug("I23", signing_blocked_module, "pause_reason", _always("")),
     "never-resent": PlantedBug("I15", Outbox, "reposition", _always(None)),
     "never-judged-again": PlantedBug("I15", Progress, "advance", _leave_blocked),

@@ -150,6 +150,9 @@ def _play_move(world: World, fleet: Fleet, faults: Faults) -> None:
     faults.heal()
     come_to_rest(world, fleet)
     moving.check()
+    moving.intrude()
+    come_to_rest(world, fleet)
+    moving.check_intrusions()
     invariants.check_remaining(fleet)
 
 

@@ -49,7 +49,8 @@ from controller.readmodel.domain_summaries import (
     SummaryCache,
     cluster_state,
 )
-from controller.replica.node_rules import OPERATE, check_autonomy, check_etag, freshness_of
+from controller.replica.children import why_reserved
+from controller.replica.node_rules import NEW_ID, OPERATE, check_autonomy, check_etag, freshness_of
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
 from controller.rpc.paging import listed
@@ -291,7 +292,7 @@ class DomainMethods(Part):
 
         def decide(context: WriteContext) -> None:
             check_domain(context.proposal, parent)
-            _require_new(context.proposal, domain)
+            _require_new(context.proposal, domain, parent)
             _require_depth(self._state, parent)
             term = self._state.authority.term_of(parent)
             declare_domain(context.write, declaration, term, context.proposal.wall_ms)
@@ -439,14 +440,18 @@ def _require_children(spec: domain_pb2.DomainSpec, children: Container[str]) -> 
             )
 
 
-def _require_new(facts: Facts, domain: str) -> None:
+def _require_new(facts: Facts, domain: str, parent: str) -> None:
     subject = f"domains/{domain}"
     state = state_of(facts)
     is_taken = state.authority.record_of(domain) is not None or lost_in(state, subject)
     if is_taken or facts.siblings(authority_key(domain)):
         raise AlreadyExists(
-            f"{subject} is taken, or was once; ids are never used again", subject=subject
+            f"{subject} is taken, or was once; ids are never used again",
+            subject=subject,
+            next_step=NEW_ID,
         )
+    if reserved := why_reserved(state, domain, parent):
+        raise AlreadyExists(reserved, subject=subject, next_step=NEW_ID)
 
 
 def _require_depth(state: State, parent: str) -> None:

@@ -25,7 +25,13 @@ from controller.fleet.twin.fields import check_id, check_text
 from controller.pki.issuing import Issuer
 from controller.replica.children import why_taken
 from controller.replica.directory import ReplicaDirectory
-from controller.replica.node_rules import OPERATE, Permissions, check_autonomy
+from controller.replica.node_rules import (
+    NEW_ID,
+    OPERATE,
+    Permissions,
+    check_autonomy,
+    check_not_retired,
+)
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
 from controller.rpc.resources import ResourceMethods
@@ -111,7 +117,9 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
             self._replica.authorizer.require(Role.FLEET_ADMIN, action, caller, domain)
         elif spec.kind == enrollment_pb2.ENROLLMENT_KIND_CONTROLLER:
             # Before the call is forwarded: a controller above knows more domains than the parent does.
-            self._check_is_free(spec.name)
+            self._check_is_free(spec.name, domain)
+        elif spec.node:
+            check_not_retired(self._state, f"nodes/{spec.node}", domain)
         addresses = await ReplicaDirectory(self._replica).addresses()
         is_reachable = bool(addresses.controllers and addresses.enrollment)
         secret = os.urandom(tokens.SECRET_BYTES)
@@ -194,9 +202,9 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
         """Tells whether a list shows a token."""
         return not request.states or resource.state in request.states
 
-    def _check_is_free(self, child: str) -> None:
-        if reason := why_taken(self._state, child, controller_id_of(child)):
-            raise AlreadyExists(reason, subject=f"domains/{child}")
+    def _check_is_free(self, child: str, parent: str) -> None:
+        if reason := why_taken(self._state, child, controller_id_of(child), parent):
+            raise AlreadyExists(reason, subject=f"domains/{child}", next_step=NEW_ID)
 
     def _check_quota(self, domain: str, now_ms: int) -> None:
         open_count = self._open_counts().open_tokens(domain, now_ms)

@@ -132,7 +132,7 @@ class ChildAdmission:
         """Drafts the use of the token, the domain and the audit entry. Raises `EnrollmentRefused`."""
         state, domain = proposal.state, record.spec.name
         controller, principal = controller_id_of(domain), f"token:{presented.id}"
-        reason = why_taken(state, domain, controller)
+        reason = why_taken(state, domain, controller, self._own_domain)
         if reason or proposal.siblings(authority_key(domain)):
             raise EnrollmentRefused(
                 "ENROLLMENT_NAME_TAKEN",

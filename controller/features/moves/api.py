@@ -1,8 +1,8 @@
-"""MoveService: orders, shows and cancels moves."""
+"""MoveService: orders, shows, cancels and closes moves."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from controller.auth.caller import Caller
@@ -18,24 +18,25 @@ from controller.features.moves.obstacles import (
     rotations,
     unable_to_follow,
 )
-from controller.features.moves.progress import absent_nodes, move_message
+from controller.features.moves.progress import absent_nodes, move_message, never_connected
 from controller.features.moves.slices import over_nodes
 from controller.fleet.facts import Facts
 from controller.fleet.twin.domain import is_known
 from controller.fleet.twin.domain_rules import approval_domain_of
 from controller.fleet.twin.fields import check_id, check_text
-from controller.replica.children import why_taken
-from controller.replica.node_rules import freshness_of
+from controller.replica.children import why_successor_taken
+from controller.replica.node_rules import NEW_ID, freshness_of
 from controller.replica.writes import WriteContext
 from controller.rpc.services import Part
 from controller.rpc.writes import write, write_as_parent
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import AlreadyExists, InvalidField, NotFound, WrongState
 from federation.events.identifiers import controller_id_of
-from federation.state.moves import known_moves
+from federation.state.moves import is_binding, known_moves
 from federation.writes import moves
 from federation.writes.moves import OPEN_PHASES, Phase, Trigger
 from federation.writes.placement import common_ancestor
+from federation.writes.proposal import Proposal
 from souverix.internal.v1.moves_pb2 import DomainMove
 from souverix.trust.certificates import to_der
 from souverix.v1 import authority_pb2, move_pb2
@@ -63,7 +64,7 @@ class MoveMethods(Part):
         check_text(request.reason, "reason")
         earlier = self._last_move(move.source, caller)
         is_repeat = earlier and (earlier.parent, earlier.successor) == (move.parent, move.successor)
-        if earlier and is_repeat and Phase(earlier.phase) != Phase.CANCELLED:
+        if earlier and is_repeat and self._has_effect(earlier):
             self._require_admin(request, caller, earlier.ancestor)
             return move_pb2.StartMoveResponse(move=move_message(self._state, earlier))
         move.ancestor = self._ancestor_of(move, caller)
@@ -108,6 +109,7 @@ class MoveMethods(Part):
             absent = await over_nodes(
                 self._state, move.successor, lambda scan, some: absent_nodes(scan, move, some)
             )
+            absent += never_connected(self._state, move)
             message.absent_node_count = len(absent)
             message.absent_nodes.extend(sorted(absent)[:MAX_NAMED])
         return move_pb2.GetMoveResponse(move=message)
@@ -116,30 +118,65 @@ class MoveMethods(Part):
         self, request: move_pb2.CancelMoveRequest, caller: Caller
     ) -> move_pb2.CancelMoveResponse:
         """Gives a move up. Raises `WrongState` if it is too late, or if another controller leads it."""
+
+        def cancel(proposal: Proposal, move: DomainMove) -> None:
+            if Phase(move.phase) != Phase.CANCELLED:
+                moves.advance(proposal, move, Trigger.CANCEL)
+
+        reply: move_pb2.CancelMoveResponse = await self._change(request, caller, cancel)
+        return reply
+
+    async def close_move(
+        self, request: move_pb2.CloseMoveRequest, caller: Caller
+    ) -> move_pb2.CloseMoveResponse:
+        """Ends all open writers. Raises `WrongState` if it is too early, or if another controller leads the move."""
+
+        def close(proposal: Proposal, move: DomainMove) -> None:
+            if Phase(move.phase) != Phase.DONE:
+                raise WrongState(
+                    f"the move of {move.source} is {Phase(move.phase).name}; it can be closed only when it is DONE",
+                    domain=move.source,
+                )
+            if move.open_writers:
+                moves.end_writers(proposal, move, list(move.open_writers))
+
+        reply: move_pb2.CloseMoveResponse = await self._change(request, caller, close)
+        return reply
+
+    async def _change(
+        self, request: Any, caller: Caller, change: Callable[[Proposal, DomainMove], None]
+    ) -> Any:
+        """Changes a move that this controller leads. Raises `NotFound`, `WrongState`."""
         move = self._required_move(request.domain, caller)
 
         def decide(context: WriteContext) -> None:
             if move.leader != self._state.controller:
                 raise WrongState(f"{move.leader} leads this move; ask it", domain=move.source)
             move.CopyFrom(moves.current(self._state, move))
-            if Phase(move.phase) != Phase.CANCELLED:
-                moves.advance(context.proposal, move, Trigger.CANCEL)
+            change(context.proposal, move)
 
         def show(facts: Facts, reply: Any) -> None:
             reply.move.CopyFrom(move_message(self._state, move))
 
         resource = f"domains/{move.source}"
-        reply: move_pb2.CancelMoveResponse = await write(
+        return await write(
             self._replica, request, caller, move.ancestor, resource, decide, show, permissions=()
         )
-        return reply
+
+    def _has_effect(self, move: DomainMove) -> bool:
+        """Tells whether a move is not cancelled, and is not only the word of a controller below."""
+        is_real = is_binding(self._state, move) or self._state.authority.path_of(move.successor)
+        return bool(is_real) and Phase(move.phase) != Phase.CANCELLED
 
     def _require_admin(self, request: Any, caller: Caller, ancestor: str) -> None:
         """Raises `AccessDenied`. Rights in one region are not enough: a move changes both."""
         self._replica.authorizer.require(Role.DOMAIN_ADMIN, method_of(request), caller, ancestor)
 
     def _last_move(self, domain: str, caller: Caller) -> DomainMove | None:
-        """Returns the last move from or to a domain that the caller may see. One that has not ended comes first."""
+        """Returns the last move from or to a domain that the caller may see.
+
+        One that has not ended comes first. One that is led below never hides one that binds, away from the domain.
+        """
         sees = self._replica.authorizer.sees(caller)
         found = [
             move
@@ -149,7 +186,12 @@ class MoveMethods(Part):
             and move.domain != move.parent
             and (sees(move.domain) or sees(move.ancestor))
         ]
-        return max(reversed(found), key=lambda m: Phase(m.phase) in OPEN_PHASES, default=None)
+
+        def rank(move: DomainMove) -> tuple[bool, bool]:
+            binds = is_binding(self._state, move) and Phase(move.phase) != Phase.CANCELLED
+            return binds and move.source == domain, Phase(move.phase) in OPEN_PHASES
+
+        return max(reversed(found), key=rank, default=None)
 
     def _required_move(self, domain: str, caller: Caller) -> DomainMove:
         """Raises `NotFound`."""
@@ -181,17 +223,21 @@ class MoveMethods(Part):
         return common_ancestor(table, source.parent, move.parent)
 
     def _check_ids(self, move: DomainMove) -> None:
-        """Raises `AlreadyExists` if the successor's ids are taken, and `WrongState` if another move is in the way."""
+        """Raises `AlreadyExists` if the successor's ids are taken, and `WrongState` if another move is in the way.
+
+        A move that is led below is not: if it is real, the source and the new parent take part in only one of the two.
+        """
         for other in known_moves(self._state):
             touches = {move.source, move.parent, move.successor} & {other.source, other.successor}
             is_open = Phase(other.phase) in OPEN_PHASES and other.domain != other.parent
-            if is_open and (touches or other.parent == move.source):
+            is_in_way = is_open and (touches or other.parent == move.source)
+            if is_in_way and is_binding(self._state, other):
                 raise WrongState(
                     f"{other.source} is moving below {other.parent} as {other.successor}; wait for that, or cancel it",
                     domain=other.source,
                 )
-        if taken := why_taken(self._state, move.successor, controller_id_of(move.successor)):
-            raise AlreadyExists(taken, domain=move.successor)
+        if taken := why_successor_taken(self._state, move):
+            raise AlreadyExists(taken, domain=move.successor, next_step=NEW_ID)
 
     def _obstacles(
         self, move: DomainMove, changes: list[NodeChange], unable: list[str], now_ms: int

@@ -10,7 +10,7 @@ from controller.features.moves.slices import over_nodes
 from controller.fleet.facts import some_of
 from controller.replica.reconciler import Outcome, PendingWrite, Reconciler
 from controller.replica.replica import Replica
-from federation.events.aspects import DOMAIN_MOVE, MOVE_REPLY
+from federation.events.aspects import DOMAIN_MOVE, MOVE_REPLY, RETIREMENT
 from federation.state.state import Applied
 from federation.writes import moves
 from federation.writes.move_copies import declarations_due, move_nodes, nodes_left
@@ -39,7 +39,7 @@ class MoveLeader(Reconciler[int]):
 
     def note(self, applied: Applied) -> None:
         """Adds the moves of which a commit has a fact, or events of the source."""
-        if applied.of(DOMAIN_MOVE, MOVE_REPLY):
+        if applied.of(DOMAIN_MOVE, MOVE_REPLY, RETIREMENT):
             self.begin()
         elif self._moves:
             domains = {stream.domain for stream in applied.streams}
@@ -62,14 +62,15 @@ class MoveLeader(Reconciler[int]):
     def _move_nodes(
         self, proposal: Proposal, move: DomainMove, left: Sequence[str]
     ) -> PendingWrite | None:
-        rest = move_nodes(proposal, move, left)
+        rest = move_nodes(proposal, moves.current(self.state, move), left)
         return partial(self._move_nodes, move=move, left=rest) if rest else None
 
     def _lead(self, proposal: Proposal, move: DomainMove) -> None:
-        if moves.current(self.state, move).phase != move.phase:
+        before = moves.current(self.state, move)
+        if before.phase != move.phase:
             return  # Its nodes were not looked at in this phase.
         is_done = moves.Phase(move.phase) is moves.Phase.DONE
-        late = declarations_due(self.state, moves.current(self.state, move)) if is_done else []
+        late = declarations_due(self.state, before) if is_done else []
         if late:
             # The copies have the leader's signature, so only this entry tells who has written for the successor.
             writers = sorted({write.origin.controller for _, write in late})
@@ -85,4 +86,7 @@ class MoveLeader(Reconciler[int]):
                 resource=f"domains/{move.source}",
                 details={"parent": move.parent, "successor": move.successor},
             )
+            if is_done:
+                ended = [each for each in before.open_writers if each not in after.open_writers]
+                record.action, record.details["writers"] = "move.writers_ended", ", ".join(ended)
             self.audit(proposal, move.ancestor, record)

@@ -22,8 +22,9 @@ from federation.events.aspects import (
     ROLLOUT_RUN,
 )
 from federation.state.data_policy import OBSERVATIONS, restricting_domain
+from federation.state.moves import moves_in, reply_to
 from federation.state.state import State
-from souverix.v1 import rollout_pb2
+from souverix.v1 import move_pb2, rollout_pb2
 
 #: Most ids in one sentence. The others are counted.
 MAX_NAMED = 5
@@ -47,12 +48,28 @@ def obstacles(state: State, source: str, ancestor: str, reader: str, now_ms: int
     if table.records[source].next_master:
         yield f"the authority over {source} is being transferred: wait for the end of that"
     yield from rotations(state, source)
+    for last in moves_in(state, source):
+        if last.successor == source and last.open_writers:
+            writers = some_of(last.open_writers, MAX_NAMED)
+            yield f"{writers} may still write for {source} in {last.source}: wait for that move to close, or close it"
     if keeper := restricting_domain(state, OBSERVATIONS, source, reader):
         yield f"{keeper} keeps the observations of {source}, so they cannot be copied: lift its kept_data first"
     if commands := list(_open_commands(state, source, now_ms)):
         yield f"commands are not copied, and {some_of(commands, MAX_NAMED)} have not ended: wait, or cancel them"
     if rollouts := sorted({*_open_rollouts(state, source, ancestor), *_updating(state, source)}):
         yield f"rollouts are not copied, and {some_of(rollouts, MAX_NAMED)} have not ended: wait, or abort them"
+
+
+def arrivals(state: State, domain: str) -> Iterator[str]:
+    """Yields an obstacle for each site that a domain has accepted as a child, and that is still on its way.
+
+    Only the domain's own controller asks. It knows the moves of all leaders, of which one may not believe the other.
+    """
+    for move in moves_in(state, domain):
+        is_accepted = move.parent == domain and reply_to(state, move, domain).HasField("offer")
+        is_open = move.phase != move_pb2.MOVE_PHASE_CANCELLED
+        if is_accepted and is_open and state.authority.path_of(move.successor) is None:
+            yield f"{move.source} is moving below {domain}: cancel that move at {move.leader}, or this one"
 
 
 def rotations(state: State, domain: str) -> Iterator[str]:

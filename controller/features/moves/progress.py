@@ -5,14 +5,18 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from controller.features.moves.obstacles import must_follow
+from controller.fleet.enrollment import enrollments
 from controller.fleet.facts import Facts
-from federation.events.aspects import TRUST_CHAIN
+from federation.events.aspects import ENROLLMENT, TRUST_CHAIN
 from federation.events.identifiers import Key, controller_id_of
 from federation.state.moves import reply_to
 from federation.state.state import State
 from federation.writes.moves import Phase, can_declare
 from souverix.internal.v1.moves_pb2 import DomainMove
-from souverix.v1 import move_pb2
+from souverix.v1 import enrollment_pb2, move_pb2
+
+#: Most characters of a text that another controller has written. An honest one needs a few hundred.
+MAX_TEXT_CHARACTERS = 1024
 
 
 def move_message(state: State, move: DomainMove) -> move_pb2.Move:
@@ -22,11 +26,12 @@ def move_message(state: State, move: DomainMove) -> move_pb2.Move:
         parent=move.parent,
         successor=move.successor,
         phase=move.phase,
-        waiting_for=_waiting_for(state, move),
+        waiting_for=_waiting_for(state, move)[:MAX_TEXT_CHARACTERS],
         controller=move.leader,
-        principal=move.principal,
-        reason=move.reason,
+        principal=move.principal[:MAX_TEXT_CHARACTERS],
+        reason=move.reason[:MAX_TEXT_CHARACTERS],
         start_time=move.start_time,
+        open_writers=move.open_writers,
     )
 
 
@@ -34,21 +39,45 @@ def absent_nodes(facts: Facts, move: DomainMove, subjects: list[str]) -> Iterato
     """Yields the ids of those nodes whose agents have not shown a certificate of the successor yet."""
     for subject in subjects:
         shown = facts.winner(Key(move.successor, subject, TRUST_CHAIN))
-        is_former = shown is not None and shown.event().HasField("moved_from")
+        node = subject.partition("/")[2]
+        is_former = (
+            shown.event().HasField("moved_from") if shown else _has_enrolled(facts, move, node)
+        )
         if is_former and must_follow(facts, move.successor, subject):
-            yield subject.partition("/")[2]
+            yield node
+
+
+def never_connected(state: State, move: DomainMove) -> Iterator[str]:
+    """Yields the ids of the machines that enrolled in the source as nodes, and are no nodes yet."""
+    for subject in state.subjects_of(move.successor, enrollments.COLLECTION):
+        node = subject.partition("/")[2]
+        if f"nodes/{node}" not in state.domains_of_subject and _has_enrolled(state, move, node):
+            yield node
+
+
+def _has_enrolled(facts: Facts, move: DomainMove, node: str) -> bool:
+    """Tells whether a node has got a certificate by enrolling in the source."""
+    write = facts.winner(Key(move.successor, f"{enrollments.COLLECTION}/{node}", ENROLLMENT))
+    return (
+        write is not None
+        and write.event().HasField("moved_from")
+        and write.body().kind != enrollment_pb2.ENROLLMENT_KIND_RELAY
+        and bool(write.body().certificate)
+    )
 
 
 def _waiting_for(state: State, move: DomainMove) -> str:
     match move.phase:
+        case Phase.ORDERED | Phase.OFFERED if move.leader == state.controller and not can_declare(
+            state, move
+        ):
+            return (
+                f"somebody to cancel it: the id {move.successor} is taken, or a domain is retired"
+            )
         case Phase.ORDERED:
             return _answer_of(state, move, move.parent, f"to accept {move.successor}")
         case Phase.OFFERED if not reply_to(state, move, move.source).HasField("closed"):
             return _answer_of(state, move, move.source, f"to reach {move.parent} and stop writing")
-        case Phase.OFFERED if move.leader == state.controller and not can_declare(state, move):
-            return (
-                f"somebody to cancel it: the id {move.successor} is taken, or a domain is retired"
-            )
         case Phase.OFFERED:
             return f"the last events of {move.source}"
         case Phase.COPYING:

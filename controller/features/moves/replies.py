@@ -1,4 +1,4 @@
-"""Answers a move as its new parent, its source or its successor."""
+"""Answers a move as its new parent, its source, its successor or a former parent."""
 
 from __future__ import annotations
 
@@ -10,17 +10,18 @@ from controller.features.moves.certificates import (
     controller_chain,
     successor_authority,
 )
-from controller.features.moves.obstacles import left_behind, obstacles, unable_to_follow
+from controller.features.moves.obstacles import arrivals, left_behind, obstacles, unable_to_follow
+from controller.features.moves.progress import MAX_TEXT_CHARACTERS
 from controller.features.moves.slices import over_nodes
 from controller.fleet.enrollment.errors import AuthorityNotHeld
 from controller.pki.issuing import Issuer
-from controller.replica.children import why_taken
+from controller.replica.children import why_successor_taken
 from controller.replica.directory import ReplicaDirectory
 from controller.replica.reconciler import Outcome, Reconciler
 from controller.replica.replica import Replica
 from controller.sync.dialer import CHANNEL_OPTIONS
 from federation.errors import WrongState
-from federation.events.aspects import COMMAND, DOMAIN_MOVE, ROLLOUT, ROLLOUT_ATTEMPT
+from federation.events.aspects import COMMAND, DOMAIN_MOVE, RETIREMENT, ROLLOUT, ROLLOUT_ATTEMPT
 from federation.events.identifiers import controller_id_of
 from federation.state.moves import known_moves, reply_to
 from federation.state.state import Applied
@@ -67,12 +68,14 @@ class MoveReplies(Reconciler[tuple[str, int]]):
 
     def note(self, applied: Applied) -> None:
         """Adds all moves if one has changed."""
-        if applied.of(DOMAIN_MOVE):
+        if applied.of(DOMAIN_MOVE, RETIREMENT):
             self.begin()
 
     async def reconcile(self, key: tuple[str, int]) -> Outcome:
         """See `Reconciler.reconcile`."""
         move = next((m for m in known_moves(self.state) if (m.leader, m.order_id) == key), None)
+        if move is not None and moves.owes_end(self.state, move, self._domain):
+            return partial(moves.state_end, move=move)
         if move is None or move.phase not in self._steps:
             return None
         asked, step = self._steps[move.phase]
@@ -83,14 +86,15 @@ class MoveReplies(Reconciler[tuple[str, int]]):
         try:
             return await step(move)
         except (WrongState, AuthorityNotHeld, TrustError) as error:
+            problem = str(error)[:MAX_TEXT_CHARACTERS]
             # What follows the colon may change with each try.
-            if str(error).partition(":")[0] == given.problem.partition(":")[0]:
+            if problem.partition(":")[0] == given.problem.partition(":")[0]:
                 return RETRY_S
-            return partial(moves.reply, move=move, answer=MoveReply(problem=str(error)))
+            return partial(moves.reply, move=move, answer=MoveReply(problem=problem))
 
     async def _offer(self, move: DomainMove) -> Answer:
         """Raises `WrongState`, `AuthorityNotHeld`, `TrustError`."""
-        if taken := why_taken(self.state, move.successor, controller_id_of(move.successor)):
+        if taken := why_successor_taken(self.state, move):
             raise WrongState(f"{taken}: cancel the move, and choose another id")
         addresses = (await ReplicaDirectory(self.replica).addresses()).controllers
         if not addresses:
@@ -147,7 +151,8 @@ class MoveReplies(Reconciler[tuple[str, int]]):
 
     def _obstacles(self, move: DomainMove, now_ms: int) -> list[str]:
         reader = self.state.authority.domain_served_by(move.leader) or move.ancestor
-        return list(obstacles(self.state, move.source, move.ancestor, reader, now_ms))
+        found = obstacles(self.state, move.source, move.ancestor, reader, now_ms)
+        return [*found, *arrivals(self.state, move.source)]
 
     def _required_issuer(self) -> Issuer:
         """Raises `WrongState` if this controller holds no authority."""

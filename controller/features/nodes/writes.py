@@ -26,6 +26,7 @@ from controller.replica.node_rules import (
     POLICIES,
     Permissions,
     check_etag,
+    check_not_retired,
     declare_desired,
     domain_to_write,
     draft_node,
@@ -200,6 +201,7 @@ def creation_of(
         accept_desired_state(desired)
         permissions = (*permissions, *permissions_to_declare(desired))
     subject = f"nodes/{node_id}"
+    check_not_retired(replica.state, subject, domain)
     # If the request is forwarded, the other controller must create the same node.
     request.domain, request.node_id = domain, node_id
 

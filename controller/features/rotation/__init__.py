@@ -7,6 +7,7 @@ from controller.features.rotation.follower import TrustFollower
 from controller.features.rotation.people import People
 from controller.features.rotation.reconciler import RotationReconciler
 from controller.features.rotation.stragglers import StragglerSearch
+from controller.features.rotation.successors import TheftsAfterMoves
 from controller.rpc.host import Host
 from souverix.v1 import rotation_pb2
 
@@ -16,6 +17,7 @@ def install(host: Host) -> None:
     replica, authenticator = host.replica, host.authenticator
     people = People(replica)
     host.serve(rotation_pb2, RotationService(replica, host.links, authenticator, people))
+    host.run_on_master(TheftsAfterMoves(replica))
     if authenticator is None:
         return
     authenticator.checks.append(people.note)

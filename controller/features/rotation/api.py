@@ -32,6 +32,7 @@ from controller.rpc.services import Part
 from controller.rpc.writes import generated_id, write
 from controller.scheduling.steady_clock import utc_now, wall_clock_ms
 from federation.errors import InvalidField, NotFound, OutOfReach, WrongState
+from federation.state.retirement import retirement_of
 from souverix.internal.v1.facts_pb2 import CertificateAuthority
 from souverix.trust.authority import requested_key
 from souverix.trust.certificates import (
@@ -218,7 +219,14 @@ class RotationService(Part):
         )
 
     def _known(self, domain: str) -> str:
-        if check_id(domain, "domain") not in self._state.authority.records:
+        retirement = retirement_of(self._state, check_id(domain, "domain"))
+        if retirement is not None and retirement.successor:
+            raise NotFound(
+                f"domain {domain} has moved, and {retirement.successor} has kept the key of its authority",
+                domain=domain,
+                next_step=f"repeat this for {retirement.successor}",
+            )
+        if domain not in self._state.authority.records:
             raise NotFound(f"domain {domain} is not known here", domain=domain)
         return domain
 

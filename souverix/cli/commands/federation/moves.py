@@ -26,8 +26,14 @@ COLUMNS: Columns = {
     "AS": "successor",
     "PHASE": "phase",
     "AGE": "start_time",
-    "WAITING FOR": lambda move: move.waiting_for or _absent(move),
+    "WAITING FOR": lambda move: move.waiting_for or "; ".join(_outstanding(move)),
 }
+
+
+def _outstanding(move: move_pb2.Move) -> list[str]:
+    """Returns what a move that is done still waits for."""
+    unconfirmed = move.open_writers and f"{', '.join(move.open_writers)} to confirm the end"
+    return [each for each in (_absent(move), unconfirmed) if each]
 
 
 def _absent(move: move_pb2.Move) -> str:
@@ -43,7 +49,7 @@ def _absent(move: move_pb2.Move) -> str:
 @click.argument("domain", metavar="DOMAIN")
 @listing.options(formats=[Format.CSV])
 def get_move(session: Session, domain: str) -> None:
-    """Show the last move of a domain, and the nodes that have not followed it yet.
+    """Show the last move of a domain, and who has not followed it yet.
 
     \b
     souverixctl get move zone-2
@@ -58,6 +64,10 @@ def get_move(session: Session, domain: str) -> None:
 @option("--as ID", "The id of the successor. It must be new.", "successor")
 @option("--reason TEXT", "The reason, for the audit log.")
 @option("--cancel", "Give the move up. This is possible until the successor exists.")
+@option(
+    "--close",
+    "Stop waiting for former parents to confirm the end. What they have not sent is not copied.",
+)
 @option("--wait-for-nodes", "Also wait until all nodes have followed.")
 @options.wait_timeout_option("10m")
 @confirmation.yes_option
@@ -72,14 +82,22 @@ def move(session: Session, **given: Any) -> None:
     souverixctl federation move zone-2 --below region-b --as zone-2b --dry-run
     souverixctl federation move zone-2 --below region-b --as zone-2b --yes
     souverixctl federation move zone-2 --cancel
+    souverixctl federation move zone-2 --close
     """
     domain = given["domain"]
+    if given["cancel"] and given["close"]:
+        raise BadInput("--cancel and --close exclude each other", "give one of them")
     if given["cancel"]:
         cancel = move_pb2.CancelMoveRequest()
         fill(cancel, given)
         present_write(
             session, session.connection.call(cancel), f"the move of {domain} is cancelled"
         )
+        return
+    if given["close"]:
+        close = move_pb2.CloseMoveRequest()
+        fill(close, given)
+        present_write(session, session.connection.call(close), f"the move of {domain} is closed")
         return
     if not (given["parent"] and given["successor"]):
         raise BadInput("a move needs --below and --as", "name the new parent, and the successor")
@@ -97,8 +115,8 @@ def move(session: Session, **given: Any) -> None:
 
     def show() -> None:
         session.output.line(f"{domain} is below {request.parent} now, as {request.successor}")
-        if absent := _absent(reply.move):
-            session.output.note(f"{absent}; see: souverixctl get move {domain}")
+        for awaited in _outstanding(reply.move):
+            session.output.note(f"waiting for {awaited}; see: souverixctl get move {domain}")
 
     present(session, reply, show)
 
@@ -113,7 +131,7 @@ def _follow(
             move_pb2.GetMoveRequest(domain=domain)
         )
         if reply.move.phase == move_pb2.MOVE_PHASE_CANCELLED:
-            raise BadInput(f"somebody has cancelled the move of {domain}", "nothing has changed")
+            raise BadInput(f"somebody has cancelled the move of {domain}", "it stays where it was")
         awaited = reply.move.waiting_for or (_absent(reply.move) if with_nodes else "")
         if not awaited:
             return reply

@@ -19,22 +19,29 @@ from controller.fleet.facts import timestamp
 from controller.replica.children import why_taken
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.bundle.peers import peer_of
+from controller.telemetry import catalogue
 from federation.errors import AlreadyExists, InvalidWrite, NotFound, WrongState
 from federation.events.aspects import POLICY, ROLLOUT_RUN
 from federation.events.identifiers import Key
+from souverix.client import AsyncClient, Context
+from souverix.client.errors import Refused
+from souverix.console.app import Console, Renderer
 from souverix.v1 import (
     attention_pb2,
     audit_pb2,
+    availability_pb2,
     command_pb2,
     conflict_pb2,
     domain_pb2,
+    enrollment_pb2,
     graph_pb2,
     node_pb2,
     policy_pb2,
     rollout_pb2,
 )
 from tests.isolation.neighbours import METHODS
-from tests.unit.controller.harness import Controller, as_caller
+from tests.unit.controller.features.metrics.gauged import gauging
+from tests.unit.controller.harness import PRINCIPAL, Controller, as_caller
 from tests.unit.controller.linked_federation import Tree, tree_in
 from tests.unit.controller.rpc.cut_off_zone import ADMIN, FLEET_ADMIN, ZONE, cut_off_zone
 from tests.unit.controller.single_controllers import root_served
@@ -156,6 +163,68 @@ async def test_a_closed_site_counts_nowhere_and_keeps_its_history(tree: Tree) ->
         assert not place.replica.nodes.columns.column("present").any()
 
 
+async def test_metrics_availability_and_the_console_leave_a_retired_zone_out(
+    tree: Tree, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    top = tree["global"]
+    monkeypatch.setattr("controller.features.metrics.gauges.MAX_POLL_INTERVAL_S", 0.1)
+    report = availability_pb2.ReportAvailabilityRequest(
+        domain="global", include_subtree=True, start_time=timestamp(wall_clock_ms() - 60_000)
+    )
+    context = Context(server=top.address, principal="user:alice")
+    async with gauging(top, tmp_path) as telemetry, AsyncClient(context) as client:
+        modes, console = telemetry.gauges[catalogue.NODE_MODES.name], Console(client, Renderer())
+
+        async def counted() -> list[bool]:
+            steps = [step async for step in top.stub.ReportAvailability(report)]
+            found = [bool(steps[-1].summary.nodes)]
+            for page, link in (
+                ("/", "/domains/zone"),
+                ("/domains/region", "/domains/zone"),
+                ("/nodes", "/nodes/n1"),
+            ):
+                view = await console._load(page)  # noqa: SLF001 it raises what a page hides
+                found.append(link in Renderer().render(view))
+            return found
+
+        await until(lambda: "zone" in str(modes()), "the zone's gauges")
+        assert await counted() == [True] * 4
+        await retire(top, "zone", force=True)
+        await until(lambda: "zone" not in str(modes()), "the end of the zone's gauges")
+        assert await counted() == [False] * 4
+
+
+async def test_retired_ids_are_refused_where_they_are_known_with_the_next_step(tree: Tree) -> None:
+    top = tree["global"]
+    await retire(top, "zone", force=True)
+    controller = {"kind": enrollment_pb2.ENROLLMENT_KIND_CONTROLLER, "name": "zone"}
+    new_id = "choose an id that was never used"
+    for method, request, step in (
+        (
+            "CreateJoinToken",
+            enrollment_pb2.CreateJoinTokenRequest(
+                domain="region", spec={"kind": enrollment_pb2.ENROLLMENT_KIND_NODE, "node": "n1"}
+            ),
+            new_id,
+        ),
+        (
+            "CreateJoinToken",
+            enrollment_pb2.CreateJoinTokenRequest(domain="region", spec=controller),
+            new_id,
+        ),
+        ("CreateNode", node_pb2.CreateNodeRequest(domain="region", node_id="n1", spec={}), new_id),
+        (
+            "CreateDomain",
+            domain_pb2.CreateDomainRequest(domain_id="zone", spec={"parent": "global"}),
+            new_id,
+        ),
+        ("GetNode", node_pb2.GetNodeRequest(name="nodes/n1"), "souverixctl get history n1"),
+    ):
+        with pytest.raises(grpc.aio.AioRpcError) as refused:
+            await getattr(top.stub, method)(request, metadata=PRINCIPAL)
+        assert step in Refused.of(refused.value, method, top.address).next_step, request
+
+
 async def test_rollouts_do_not_wait_for_a_retired_zone(tree: Tree) -> None:
     top = tree["global"]
     await close_zone(tree)
@@ -214,8 +283,8 @@ async def test_a_region_in_use_is_retired_only_by_force_and_with_its_subtree(tre
     request = domain_pb2.CreateDomainRequest(domain_id="zone", spec={"parent": "global"})
     with pytest.raises(AlreadyExists):
         await top.api.create_domain(request, ALICE)
-    assert "is retired" in why_taken(top.state, "zone", "other-control")
-    assert why_taken(top.state, "other", "zone-control")
+    assert "is retired" in why_taken(top.state, "zone", "other-control", "global")
+    assert why_taken(top.state, "other", "zone-control", "global")
 
 
 async def test_a_deleted_site_is_retired_and_a_new_one_with_its_name_is_refused(tree: Tree) -> None:

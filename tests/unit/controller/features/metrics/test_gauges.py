@@ -2,66 +2,23 @@
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
-from collections.abc import AsyncIterator, Sequence
 from datetime import timedelta
 from pathlib import Path
-from unittest.mock import Mock
 
 import pytest
 
-from controller.features.access.monitoring import CertificateExpiry
-from controller.features.alerts.receivers import SupervisedExport
-from controller.features.attention.conditions import Condition
-from controller.features.attention.feed import AttentionFeed
-from controller.features.attention.probes.storage import DISK_FULL
-from controller.features.metrics.gauges import Gauges
-from controller.features.rollouts.gauges import rollout_gauges
-from controller.fleet.attention.rules import Severity
-from controller.fleet.attention.signals import HeldCertificate, Signals
-from controller.replica.blobs import BlobStore
+from controller.fleet.attention.signals import HeldCertificate
 from controller.scheduling.steady_clock import utc_now
-from controller.sync.links import Links
 from controller.telemetry import catalogue
+from tests.unit.controller.features.metrics.gauged import gauging
 from tests.unit.controller.features.rollouts.rollout_steps import (
     V2,
     add_nodes,
     start,
     update,
 )
-from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import root_served
-from tests.unit.controller.telemetry.recorded import RecordingTelemetry
 from tools.lab.waiting import until
-
-FULL_DISK = Condition(DISK_FULL, "global", "controllers/c1", Severity.CRITICAL, 1, "", "")
-
-
-@contextlib.asynccontextmanager
-async def gauging(
-    root: Controller, directory: Path, certificates: Sequence[HeldCertificate] = ()
-) -> AsyncIterator[RecordingTelemetry]:
-    """Gauges a controller."""
-    telemetry = root.replica.telemetry = RecordingTelemetry()
-    links = Links()
-    links.attach(root.replica, BlobStore(directory / "values"), Mock())
-    attention = AttentionFeed(root.replica, list, Signals())
-    attention.queue.put("disk", [FULL_DISK])
-    attention.queue.refresh()
-    webhook = Mock(waits_s=lambda: 12.5)
-    webhook.name = "webhook/oncall"
-    readers = [
-        attention.gauges,
-        CertificateExpiry(lambda: certificates).gauges,
-        SupervisedExport(webhook, Mock()).gauges,
-        lambda: rollout_gauges(root.replica.state),
-    ]
-    gauges = Gauges(root.replica, links, ["n1", "n2"], readers)
-    looking = asyncio.create_task(gauges.run())
-    yield telemetry
-    looking.cancel()
-    await asyncio.gather(looking, return_exceptions=True)
 
 
 @pytest.fixture(autouse=True)

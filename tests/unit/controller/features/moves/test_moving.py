@@ -2,98 +2,47 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncIterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 import grpc
 import pytest
 
 from controller.config.moved import after_moves, read_moves
 from controller.features.moves import switch
-from controller.features.moves.switch import Moved, complete_switch
+from controller.features.moves.progress import move_message
+from controller.features.moves.switch import complete_switch
 from controller.fleet.facts import exists, home_of
 from controller.replica.directory import ReplicaDirectory
-from controller.replica.node_rules import freshness_of
-from federation.events.aspects import DESIRED_STATE, POLICY
+from federation.events.aspects import DESIRED_STATE, ENROLLMENT, LINK_STATE, POLICY, TRUST_CHAIN
 from federation.events.identifiers import Key
-from federation.state.moves import known_moves, move_key
-from souverix.internal.v1.moves_pb2 import DomainMove
+from federation.state.moves import known_moves, move_key, reply_key, reply_to
+from souverix.internal.v1.facts_pb2 import EnrollmentRecord
+from souverix.internal.v1.moves_pb2 import DomainMove, MoveReply
 from souverix.v1 import (
     access_pb2,
-    audit_pb2,
-    command_pb2,
-    domain_pb2,
+    connectivity_pb2,
+    enrollment_pb2,
     move_pb2,
     node_pb2,
     options_pb2,
     policy_pb2,
     replica_pb2,
-    rollout_pb2,
 )
-from tests.unit.controller.harness import PRINCIPAL, Controller
-from tests.unit.controller.linked_federation import Tree, tree_in
+from tests.unit.controller.features.moves.moving_zone import (
+    MOVE,
+    call,
+    closed,
+    in_sync,
+    move_when,
+    moved,
+    refusal,
+    start_successor,
+    stopped_for_the_switch,
+)
+from tests.unit.controller.harness import PRINCIPAL
+from tests.unit.controller.linked_federation import Tree
 from tools.lab.waiting import DEADLINE_S, until
-
-MODULES = (move_pb2, node_pb2, policy_pb2, domain_pb2, command_pb2, rollout_pb2, audit_pb2)
-MOVE = {"domain": "zone", "parent": "b", "successor": "zone-b"}
-
-
-async def call(place: Controller, method: str, user: str = "", **fields: Any) -> Any:
-    kind = next(getattr(m, f"{method}Request") for m in MODULES if hasattr(m, f"{method}Request"))
-    metadata = (("souverix-principal", user),) if user else PRINCIPAL
-    return await getattr(place.stub, method)(kind(**fields), timeout=DEADLINE_S, metadata=metadata)
-
-
-async def refusal(place: Controller, method: str, user: str = "", **fields: Any) -> str:
-    with pytest.raises(grpc.aio.AioRpcError) as refused:
-        await call(place, method, user, **fields)
-    return f"{refused.value.code().name}: {refused.value.details()}"
-
-
-async def move_when(root: Controller, said: str) -> move_pb2.Move:
-    """Waits until the move of the zone is in a phase, or waits for something."""
-    async with asyncio.timeout(DEADLINE_S):
-        while True:
-            with root.replica.changes.subscribe() as commits:
-                move: move_pb2.Move = (await call(root, "GetMove", domain="zone")).move
-                if said in f"{move_pb2.MovePhase.Name(move.phase)} {move.waiting_for}":
-                    return move
-                await commits.next(timeout_s=0.2)
-
-
-async def in_sync(root: Controller, domain: str) -> None:
-    await until(lambda: freshness_of(root.replica).reachable(domain), f"the link of {domain}")
-
-
-async def stopped_for_the_switch(zone: Controller) -> None:
-    assert isinstance(await asyncio.wait_for(asyncio.shield(zone.host.failure), DEADLINE_S), Moved)
-    await zone.stop()
-
-
-async def start_successor(tree: Tree, former: str = "zone") -> Controller:
-    """Does what the process of a controller does when its replica has ended with `Moved`."""
-    config = complete_switch(tree[former].config)
-    successor = tree.places[config.controller.domain] = Controller(config, tree[former].signer)
-    await successor.start()
-    return successor
-
-
-@pytest.fixture
-async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
-    """The zone has a node and a policy, and the root has both."""
-    async with tree_in(tmp_path) as tree:
-        for domain, parent in (("global", ""), ("a", "global"), ("b", "global"), ("zone", "a")):
-            tree.add(domain, parent)
-        await tree.start()
-        zone = tree["zone"]
-        await call(zone, "CreateNode", domain="zone", node_id="n1", spec={})
-        await zone.create_policy("zone", "own", durable_at="global")
-        await tree["b"].create_policy("b", "base", durable_at="global")
-        await in_sync(tree["global"], "zone")
-        yield tree
 
 
 async def test_nothing_that_was_acknowledged_is_lost_and_the_history_stays(tree: Tree) -> None:
@@ -128,14 +77,6 @@ async def test_nothing_that_was_acknowledged_is_lost_and_the_history_stays(tree:
     assert {event.domain for event in events} == {"zone", "zone-b"}
     assert (await call(root, "StartMove", **MOVE)).move.phase == move_pb2.MOVE_PHASE_DONE
 
-    # A controller above that had not heard of the move has taken a write.
-    late = policy_pb2.PolicySpec(version="late")
-    await tree["a"].write(Key("zone", "policies/own", POLICY), late, unconfirmed=True)
-    await until(lambda: successor.body("zone-b", "policies/own", POLICY) == late, "the late copy")
-    records = (each.write.body() for each in root.state.audits)
-    noted = [each for each in records if each.action == "move.late_writes_carried"]
-    assert [each.details["writers"] for each in noted] == ["a-control"]
-
 
 async def test_a_site_moves_twice_also_directly_below_the_leader(tree: Tree) -> None:
     root = tree["global"]
@@ -145,6 +86,7 @@ async def test_a_site_moves_twice_also_directly_below_the_leader(tree: Tree) -> 
     await move_when(root, "DONE")
     await successor.create_policy("zone-b", "between", durable_at="global")
     await in_sync(root, "zone-b")
+    await closed(root)
     await call(root, "StartMove", domain="zone-b", parent="global", successor="zone-c")
     await stopped_for_the_switch(successor)
     last = await start_successor(tree, "zone-b")
@@ -243,6 +185,22 @@ async def test_a_zone_that_cannot_reach_the_new_parent_works_on_and_the_move_can
     assert "wait for that, or cancel it" in await refusal(root, "StartMove", **other)
     await call(root, "CancelMove", domain="zone")
 
+    # The zone holds a certificate for the path of the successor. So nobody else gets that id.
+    region = tree["b"]
+    await until(
+        lambda: known_moves(region.state)[0].phase == move_pb2.MOVE_PHASE_CANCELLED, "the end"
+    )
+    for place in (root, region):
+        taken = await refusal(
+            place, "CreateDomain", domain_id="zone-b", spec={"parent": place.domain}
+        )
+        assert "was given to the successor of zone" in taken
+        token = enrollment_pb2.CreateJoinTokenRequest(
+            domain="b", spec={"kind": enrollment_pb2.ENROLLMENT_KIND_CONTROLLER, "name": "zone-b"}
+        )
+        with pytest.raises(grpc.aio.AioRpcError, match="successor of zone"):
+            await place.stub.CreateJoinToken(token, metadata=PRINCIPAL)
+
     await call(root, "StartMove", **MOVE)
     await move_when(root, "COPIED")
     assert "only until zone-b exists" in await refusal(root, "CancelMove", domain="zone")
@@ -262,18 +220,71 @@ async def test_rights_in_both_regions_are_not_enough(tree: Tree) -> None:
     assert "PERMISSION_DENIED" in await refusal(root, "StartMove", "user:bea", **MOVE)
 
 
-async def test_a_move_that_a_controller_has_made_up_stops_no_other(tree: Tree) -> None:
+@pytest.mark.parametrize("phase", [move_pb2.MOVE_PHASE_CANCELLED, move_pb2.MOVE_PHASE_ORDERED])
+async def test_a_move_that_a_controller_has_made_up_stops_no_other_and_takes_no_id(
+    tree: Tree, phase: move_pb2.MovePhase
+) -> None:
     root, region = tree["global"], tree["a"]
-    made_up = DomainMove(
+    for successor in ("zone-b", "wanted"):
+        made_up = DomainMove(
+            domain="zone",
+            source="zone",
+            parent="x",
+            successor=successor,
+            leader=region.name,
+            order_id=2**64 - len(successor) - (successor == "wanted"),
+            phase=phase,
+        )
+        await region.write(move_key("zone", made_up), made_up)
+    await until(lambda: len(known_moves(root.state)) == 2, "the facts at the root")
+    await call(root, "CreateDomain", domain_id="wanted", spec={"parent": "global"})
+    await call(root, "StartMove", **MOVE)
+    assert (await move_when(root, "COPIED")).controller == root.name
+
+
+async def test_a_zone_does_not_leave_while_a_site_moves_below_it(tree: Tree) -> None:
+    root, region, zone = tree["global"], tree["a"], tree["zone"]
+    arriving = DomainMove(
         domain="zone",
-        source="zone",
-        parent="x",
+        source="x",
+        parent="zone",
         successor="y",
         leader=region.name,
-        order_id=2**64 - 1,
-        phase=move_pb2.MOVE_PHASE_CANCELLED,
+        order_id=1,
+        phase=move_pb2.MOVE_PHASE_ORDERED,
     )
-    await region.write(move_key("zone", made_up), made_up)
-    await until(lambda: known_moves(root.state), "the fact at the root")
+    await region.write(move_key("zone", arriving), arriving)
+    await until(lambda: reply_to(zone.state, arriving, "zone").HasField("offer"), "the offer")
     await call(root, "StartMove", **MOVE)
-    await move_when(root, "COPIED")
+    await move_when(root, "but x is moving below zone")
+
+
+async def test_a_long_problem_of_another_controller_is_cut(tree: Tree) -> None:
+    root = tree["global"]
+    move = DomainMove(
+        source="zone", parent="b", successor="zone-b", order_id=1, phase=move_pb2.MOVE_PHASE_ORDERED
+    )
+    await tree["b"].write(reply_key("b", move), MoveReply(order_id=1, problem="x" * 100_000))
+    await until(lambda: reply_to(root.state, move, "b").problem, "the problem")
+    assert 100 < move_message(root.state, move).waiting_for.count("x") < 1024
+
+
+async def test_a_node_is_not_live_and_is_awaited_until_it_connects_to_the_successor(
+    tree: Tree,
+) -> None:
+    root, zone = tree["global"], tree["zone"]
+    live = connectivity_pb2.LinkState(mode=connectivity_pb2.CONNECTIVITY_MODE_LIVE)
+    await zone.write(Key("zone", "nodes/n1", LINK_STATE), live)
+    for node, certificate in (("n1", b"der"), ("no-node-yet", b"der"), ("not-approved", b"")):
+        record = EnrollmentRecord(kind=enrollment_pb2.ENROLLMENT_KIND_NODE, certificate=certificate)
+        await zone.write(Key("zone", f"enrollments/{node}", ENROLLMENT), record)
+    successor = await moved(tree)
+    link = (await call(successor, "GetNode", name="nodes/n1")).node.connectivity.link
+    assert (link.mode, link.reason) == (
+        connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS,
+        "domain_moved",
+    )
+    assert (await move_when(root, "DONE")).absent_nodes == ["n1", "no-node-yet"]
+    await successor.write(Key("zone-b", "nodes/n1", TRUST_CHAIN), TRUST_CHAIN.message())
+    await successor.create_policy("zone-b", "after", durable_at="global")
+    assert (await move_when(root, "DONE")).absent_nodes == ["no-node-yet"]

@@ -1,0 +1,59 @@
+"""Declares for the successor of a moved domain a theft that was declared for that domain: it has kept the key."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from controller.features.rotation import phases
+from controller.fleet.trust import DomainTrust, audit_record, trust_key, trust_of
+from controller.replica.reconciler import Outcome, Reconciler
+from controller.replica.writes import write_audit
+from federation.events.aspects import CERTIFICATE_AUTHORITY
+from federation.state.moves import is_in_time
+from federation.state.state import Applied
+from federation.writes.moves import COPYING_PHASES, Phase, led_moves
+from federation.writes.proposal import Proposal
+from souverix.internal.v1.moves_pb2 import DomainMove
+
+
+class TheftsAfterMoves(Reconciler[str]):
+    """Each key is the successor in a move that this controller leads."""
+
+    def begin(self) -> None:
+        """Adds all successors."""
+        self.queue.add_all(move.successor for move in led_moves(self.state))
+
+    def note(self, applied: Applied) -> None:
+        """Adds all successors after a change of an authority. The declaration of a successor is one."""
+        if applied.of(CERTIFICATE_AUTHORITY):
+            self.begin()
+
+    async def reconcile(self, key: str) -> Outcome:
+        """See `Reconciler.reconcile`."""
+        before = trust_of(self.state, key)
+        for move in led_moves(self.state):
+            has_kept_key = move.successor == key and Phase(move.phase) in COPYING_PHASES
+            if has_kept_key and before and (theft := self._undeclared(move, before)):
+                return partial(self._declare, before=before, theft=theft)
+        return None
+
+    def _undeclared(self, move: DomainMove, successor: DomainTrust) -> tuple[str, int] | None:
+        """Returns the id of the rotation and the time of a theft that the successor's fact lacks, or None."""
+        for write in self.state.siblings(trust_key(move.source)):
+            source = DomainTrust.of(write.body())
+            for key, withdrawn in source.withdrawn.items() if is_in_time(move, write) else ():
+                if withdrawn.stolen_ms is not None and successor.misses_theft(key):
+                    return source.rotation.id, withdrawn.stolen_ms
+        return None
+
+    def _declare(self, proposal: Proposal, before: DomainTrust, theft: tuple[str, int]) -> None:
+        present = trust_of(proposal, before.fact.domain)
+        if present is not None and present.fact == before.fact:
+            rotation_id, stolen_ms = theft
+            fact = phases.started(before, rotation_id, proposal.wall_ms, stolen_ms)
+            proposal.write(*trust_key(fact.domain), fact, principal=self.principal)
+            write_audit(
+                proposal,
+                audit_record(fact, self.principal, "move"),
+                domain=proposal.identity.domain,
+            )

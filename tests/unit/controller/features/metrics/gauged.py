@@ -1,0 +1,51 @@
+"""The gauges of a running controller, as a test reads them."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Sequence
+from pathlib import Path
+from unittest.mock import Mock
+
+from controller.features.access.monitoring import CertificateExpiry
+from controller.features.alerts.receivers import SupervisedExport
+from controller.features.attention.conditions import Condition
+from controller.features.attention.feed import AttentionFeed
+from controller.features.attention.probes.storage import DISK_FULL
+from controller.features.metrics.gauges import Gauges
+from controller.features.rollouts.gauges import rollout_gauges
+from controller.fleet.attention.rules import Severity
+from controller.fleet.attention.signals import HeldCertificate, Signals
+from controller.replica.blobs import BlobStore
+from controller.sync.links import Links
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.telemetry.recorded import RecordingTelemetry
+
+FULL_DISK = Condition(DISK_FULL, "global", "controllers/c1", Severity.CRITICAL, 1, "", "")
+
+
+@contextlib.asynccontextmanager
+async def gauging(
+    root: Controller, directory: Path, certificates: Sequence[HeldCertificate] = ()
+) -> AsyncIterator[RecordingTelemetry]:
+    """Gauges a controller."""
+    telemetry = root.replica.telemetry = RecordingTelemetry()
+    links = Links()
+    links.attach(root.replica, BlobStore(directory / "values"), Mock())
+    attention = AttentionFeed(root.replica, list, Signals())
+    attention.queue.put("disk", [FULL_DISK])
+    attention.queue.refresh()
+    webhook = Mock(waits_s=lambda: 12.5)
+    webhook.name = "webhook/oncall"
+    readers = [
+        attention.gauges,
+        CertificateExpiry(lambda: certificates).gauges,
+        SupervisedExport(webhook, Mock()).gauges,
+        lambda: rollout_gauges(root.replica.state),
+    ]
+    gauges = Gauges(root.replica, links, ["n1", "n2"], readers)
+    looking = asyncio.create_task(gauges.run())
+    yield telemetry
+    looking.cancel()
+    await asyncio.gather(looking, return_exceptions=True)

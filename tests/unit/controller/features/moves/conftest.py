@@ -1,0 +1,29 @@
+"""The tree in which a zone moves."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from tests.unit.controller.features.moves.moving_zone import (
+    call,
+    in_sync,
+)
+from tests.unit.controller.linked_federation import Tree, tree_in
+
+
+@pytest.fixture
+async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
+    """The zone has a node and a policy, and the root has both."""
+    async with tree_in(tmp_path) as tree:
+        for domain, parent in (("global", ""), ("a", "global"), ("b", "global"), ("zone", "a")):
+            tree.add(domain, parent)
+        await tree.start()
+        zone = tree["zone"]
+        await call(zone, "CreateNode", domain="zone", node_id="n1", spec={})
+        await zone.create_policy("zone", "own", durable_at="global")
+        await tree["b"].create_policy("b", "base", durable_at="global")
+        await in_sync(tree["global"], "zone")
+        yield tree

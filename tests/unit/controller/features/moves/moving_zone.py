@@ -1,0 +1,92 @@
+"""A zone that moves from region a below region b, with real controllers and sessions."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import grpc
+import pytest
+
+from controller.features.moves.switch import Moved, complete_switch
+from controller.replica.node_rules import freshness_of
+from federation.state.moves import known_moves
+from souverix.v1 import (
+    attention_pb2,
+    audit_pb2,
+    command_pb2,
+    domain_pb2,
+    move_pb2,
+    node_pb2,
+    policy_pb2,
+    rollout_pb2,
+)
+from tests.unit.controller.harness import PRINCIPAL, Controller
+from tests.unit.controller.linked_federation import Tree
+from tools.lab.waiting import DEADLINE_S, until
+
+MODULES = (
+    move_pb2,
+    node_pb2,
+    policy_pb2,
+    domain_pb2,
+    command_pb2,
+    rollout_pb2,
+    audit_pb2,
+    attention_pb2,
+)
+MOVE = {"domain": "zone", "parent": "b", "successor": "zone-b"}
+
+
+async def call(place: Controller, method: str, user: str = "", **fields: Any) -> Any:
+    kind = next(getattr(m, f"{method}Request") for m in MODULES if hasattr(m, f"{method}Request"))
+    metadata = (("souverix-principal", user),) if user else PRINCIPAL
+    return await getattr(place.stub, method)(kind(**fields), timeout=DEADLINE_S, metadata=metadata)
+
+
+async def refusal(place: Controller, method: str, user: str = "", **fields: Any) -> str:
+    with pytest.raises(grpc.aio.AioRpcError) as refused:
+        await call(place, method, user, **fields)
+    return f"{refused.value.code().name}: {refused.value.details()}"
+
+
+async def move_when(root: Controller, said: str) -> move_pb2.Move:
+    """Waits until the move of the zone is in a phase, or waits for something."""
+    async with asyncio.timeout(DEADLINE_S):
+        while True:
+            with root.replica.changes.subscribe() as commits:
+                move: move_pb2.Move = (await call(root, "GetMove", domain="zone")).move
+                if said in f"{move_pb2.MovePhase.Name(move.phase)} {move.waiting_for}":
+                    return move
+                await commits.next(timeout_s=0.2)
+
+
+async def in_sync(root: Controller, domain: str) -> None:
+    await until(lambda: freshness_of(root.replica).reachable(domain), f"the link of {domain}")
+
+
+async def stopped_for_the_switch(zone: Controller) -> None:
+    assert isinstance(await asyncio.wait_for(asyncio.shield(zone.host.failure), DEADLINE_S), Moved)
+    await zone.stop()
+
+
+async def start_successor(tree: Tree, former: str = "zone") -> Controller:
+    """Does what the process of a controller does when its replica has ended with `Moved`."""
+    config = complete_switch(tree[former].config)
+    successor = tree.places[config.controller.domain] = Controller(config, tree[former].signer)
+    await successor.start()
+    return successor
+
+
+async def moved(tree: Tree) -> Controller:
+    """Moves the zone, and returns its successor."""
+    await call(tree["global"], "StartMove", **MOVE)
+    await stopped_for_the_switch(tree["zone"])
+    successor = await start_successor(tree)
+    await move_when(tree["global"], "DONE")
+    return successor
+
+
+async def closed(root: Controller) -> None:
+    """Waits until no former parent can write for a successor."""
+    await until(lambda: not any(m.open_writers for m in known_moves(root.state)), "the ends")

@@ -1,0 +1,150 @@
+"""What the former parent of a moved zone can still write for its successor, and when that ends."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+
+import grpc
+import pytest
+
+from controller.features.attention.probes import moves as move_probes
+from controller.features.rotation import phases
+from controller.fleet.trust import DomainTrust, trust_key, trust_of
+from federation.events.aspects import DESIRED_STATE, PLACEMENT, POLICY
+from federation.events.identifiers import Key
+from federation.writes import moves
+from souverix.internal.v1.facts_pb2 import CertificateAuthority, Placement
+from souverix.trust.authority import new_root
+from souverix.trust.certificates import to_der
+from souverix.trust.keys import new_tls_key
+from souverix.v1 import attention_pb2, node_pb2, policy_pb2, rotation_pb2
+from tests.certificates import authority_below
+from tests.unit.controller.features.moves.moving_zone import (
+    call,
+    closed,
+    move_when,
+    moved,
+    refusal,
+)
+from tests.unit.controller.harness import PRINCIPAL, Controller
+from tests.unit.controller.linked_federation import Tree
+from tools.lab.waiting import until
+
+OWN, DESIRED = Key("zone", "policies/own", POLICY), Key("zone", "nodes/n1", DESIRED_STATE)
+
+
+@pytest.fixture
+async def unconfirmed(tree: Tree, monkeypatch: pytest.MonkeyPatch) -> Tree:
+    """The zone has moved. Region a does not confirm that, like one of an earlier release."""
+    monkeypatch.setattr(moves, "owes_end", lambda *_: False)
+    await moved(tree)
+    return tree
+
+
+async def write_versions(region: Controller, version: str) -> None:
+    """Writes in the retired domain: a new node, the desired state of a moved one, and a policy."""
+    await region.write(
+        Key("zone", f"nodes/{version}", PLACEMENT), Placement(domain="zone", epoch=1)
+    )
+    await region.write(DESIRED, node_pb2.DesiredState(target_version=version), unconfirmed=True)
+    await region.write(OWN, policy_pb2.PolicySpec(version=version), unconfirmed=True)
+
+
+def is_copied(root: Controller, version: str) -> list[bool]:
+    policies, desired = (root.state.siblings(k._replace(domain="zone-b")) for k in (OWN, DESIRED))
+    return [
+        any(each.body().version == version for each in policies),
+        any(each.body().target_version == version for each in desired),
+        f"nodes/{version}" in root.state.subjects_of("zone-b", "nodes"),
+    ]
+
+
+async def causes(root: Controller, kind: attention_pb2.AttentionKind, *, shown: bool = True) -> str:
+    """Lets time pass until there are items of a kind, or none. Returns their causes."""
+    for _ in range(60):
+        items = (await call(root, "ListAttentionItems")).items
+        if bool(found := [each.cause for each in items if each.kind == kind]) == shown:
+            return " ".join(found)
+        await root.clock.advance(seconds=1)
+    raise AssertionError(items)
+
+
+async def assert_shut_out(tree: Tree) -> None:
+    root = tree["global"]
+    await write_versions(tree["a"], "forged")
+    await until(lambda: root.body(*OWN).version == "forged", "the writes at the root")
+    await root.clock.advance(seconds=1)
+    assert is_copied(root, "forged") == [False] * 3
+    assert "a-control has written" in await causes(
+        root, attention_pb2.ATTENTION_KIND_WRITES_NOT_MOVED
+    )
+
+
+def writers_in(root: Controller, action: str) -> set[str]:
+    records = (each.write.body() for each in root.state.audits)
+    return {each.details["writers"] for each in records if each.action == action}
+
+
+async def test_once_the_former_parent_has_heard_of_the_end_nothing_of_it_is_copied(
+    tree: Tree,
+) -> None:
+    await moved(tree)
+    await closed(tree["global"])
+    await assert_shut_out(tree)
+    assert writers_in(tree["global"], "move.writers_ended") == {"a-control"}
+
+
+async def test_a_former_parent_that_does_not_confirm_is_shown_and_copied_until_the_move_is_closed(
+    unconfirmed: Tree, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    root, kind = unconfirmed["global"], attention_pb2.ATTENTION_KIND_MOVE_NOT_CLOSED
+    monkeypatch.setattr(move_probes, "CONFIRM_WITHIN_MS", 0)
+    await write_versions(unconfirmed["a"], "late")
+    await until(lambda: all(is_copied(root, "late")), "the late copies")
+    assert writers_in(root, "move.late_writes_carried") == {"a-control"}
+    assert (await move_when(root, "DONE")).open_writers == ["a-control"]
+    assert "a-control writes in zone" in await causes(root, kind)
+    again = {"domain": "zone-b", "parent": "global", "successor": "zone-c"}
+    assert "a-control may still write" in await refusal(root, "StartMove", **again)
+    assert "global-control leads" in await refusal(unconfirmed["a"], "CloseMove", domain="zone")
+
+    assert not (await call(root, "CloseMove", domain="zone")).move.open_writers
+    await causes(root, kind, shown=False)
+    await assert_shut_out(unconfirmed)
+
+
+async def test_a_former_parent_that_is_retired_need_not_confirm(unconfirmed: Tree) -> None:
+    root = unconfirmed["global"]
+    await call(root, "RetireDomain", name="domains/a", reason="closed", force=True)
+    await closed(root)
+
+
+async def test_a_theft_that_the_former_parent_declares_late_reaches_the_successor(
+    unconfirmed: Tree,
+) -> None:
+    root, now = unconfirmed["global"], datetime.now(UTC)
+    top = authority_below(new_root(new_tls_key(), "fleet.example", "global", now), "global", now)
+    key = new_tls_key().public_key()
+    zone, successor = (
+        CertificateAuthority(
+            domain=each, certificates=[to_der(top.issue_authority(key, each, now))]
+        )
+        for each in ("zone", "zone-b")
+    )
+    await root.write(trust_key("zone-b"), successor)
+    await unconfirmed["a"].write(
+        trust_key("zone"), phases.started(DomainTrust.of(zone), "r1", 2000, 1000)
+    )
+
+    def withdrawn() -> list[int | None]:
+        trust = trust_of(unconfirmed["zone-b"].state, "zone-b")
+        return (
+            [each.stolen_ms for each in trust.withdrawn.values()]
+            if trust and trust.is_rotating
+            else []
+        )
+
+    await until(lambda: withdrawn() == [1000], "the theft at the successor")
+    request = rotation_pb2.StartRotationRequest(domain="zone", stolen_time={"seconds": 1})
+    with pytest.raises(grpc.aio.AioRpcError, match="zone-b has kept the key"):
+        await root.stub.StartRotation(request, metadata=PRINCIPAL)

@@ -1,0 +1,145 @@
+"""Streams overtake each other. Each step of a move waits for all streams that the step before has named."""
+
+from __future__ import annotations
+
+import pytest
+
+from federation.events.aspects import ACTUAL_STATE, KEY_GRANT, PLACEMENT
+from federation.events.identifiers import Lane
+from federation.state.moves import MOVING_IN, known_moves, pause_reason
+from federation.writes import moves
+from federation.writes.move_copies import move_nodes
+from federation.writes.moves import Phase
+from souverix.internal.v1.facts_pb2 import KeyGrant, Placement
+from souverix.internal.v1.moves_pb2 import DomainMove, MoveReply, ParentOffer
+from souverix.v1.node_pb2 import ActualState
+from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
+
+NODE, REPORT = "nodes/n1", ActualState(reported_version="1.0")
+
+
+class Site:
+    """The zone below region a has a node, and has stopped writing to move below the root. The root has none of it."""
+
+    def __init__(self) -> None:
+        self.root = root = root_controller()
+        self.region = controller_below(root, "a-control", "a")
+        self.zone = zone = controller_below(self.region, "zone-control", "zone")
+        root.receive_from(self.region)
+        root.submit(
+            lambda p: moves.order(p, DomainMove(source="zone", parent=ROOT, successor="new"))
+        )
+        offer = MoveReply(offer=ParentOffer(controller=root.name))
+        root.submit(lambda p: moves.reply(p, self.move, offer))
+        assert self.lead() is Phase.OFFERED
+        zone.receive_from(root)
+        placed = Placement(domain="zone", epoch=1)
+        zone.submit(lambda p: p.write("zone", NODE, PLACEMENT, placed, principal="user:test"))
+        zone.submit(lambda p: p.write("zone", NODE, ACTUAL_STATE, REPORT, principal="node:n1"))
+        zone.submit(lambda p: moves.close(p, self.move, zone.signer.public_key))
+
+    @property
+    def move(self) -> DomainMove:
+        [move] = known_moves(self.root.state)
+        return move
+
+    def lead(self) -> Phase:
+        """Lets the root do all that is due."""
+        while True:
+            if Phase(self.move.phase) in moves.COPYING_PHASES:
+                self.root.submit(lambda p: move_nodes(p, self.move, [NODE]))
+            if not moves.is_due(self.root.state, self.move):
+                return Phase(self.move.phase)
+            self.root.submit(lambda p: moves.lead(p, self.move))
+
+    def successor(self) -> MemoryController:
+        """Returns the zone's controller after its switch, with an empty log."""
+        self.root.receive_from(self.zone)
+        assert self.lead() is Phase.COPIED
+        successor = MemoryController("new-control", "new", self.root.root_signer)
+        successor.signer = self.zone.signer
+        return successor
+
+    def finish(self) -> None:
+        """Takes all steps. The region hears of none."""
+        successor = self.successor()
+        successor.receive_from(self.root)
+        successor.submit(lambda p: moves.reply(p, self.move, MoveReply(serves={})))
+        self.root.receive_from(successor)
+        assert self.lead() is Phase.DONE
+
+
+@pytest.fixture
+def site() -> Site:
+    return Site()
+
+
+def receive_control_lane(to: MemoryController, sender: MemoryController, without: str = "") -> None:
+    """Receives what a link sends first; nothing of the domain `without`."""
+    for run in (run for commit in sender.commits for run in commit.runs):
+        stream = run.stream
+        if (
+            Lane(stream.lane) is Lane.CONTROL
+            and without != stream.domain
+            and to.name != stream.controller
+        ):
+            to.receive(sender.name, run)
+
+
+def test_the_leader_waits_for_reports_that_the_last_event_of_the_source_has_overtaken(
+    site: Site,
+) -> None:
+    receive_control_lane(site.root, site.zone)
+    assert site.lead() is Phase.OFFERED
+    site.root.receive_from(site.zone)
+    assert site.lead() is Phase.COPIED
+    assert ACTUAL_STATE.read(site.root.state, "new", NODE) == REPORT
+
+
+def test_the_successor_waits_for_copies_that_the_last_step_has_overtaken(site: Site) -> None:
+    successor = site.successor()
+    receive_control_lane(successor, site.root)
+    assert [Phase(move.phase) for move in known_moves(successor.state)] == [Phase.COPIED]
+    assert pause_reason(successor.state, "new") == MOVING_IN
+    successor.receive_from(site.root)
+    assert not pause_reason(successor.state, "new")
+    assert ACTUAL_STATE.read(successor.state, "new", NODE) == REPORT
+
+
+def test_the_leader_waits_for_writes_that_the_end_of_a_former_parent_has_overtaken(
+    site: Site,
+) -> None:
+    root, region = site.root, site.region
+    site.finish()
+    region.write_policy("zone", "cut off", unconfirmed=True)
+    region.receive_from(root)
+    region.submit(lambda p: moves.state_end(p, site.move))
+    receive_control_lane(root, region, without="zone")
+    site.lead()
+    assert list(site.move.open_writers) == [region.name]
+    root.receive_from(region)
+    site.lead()
+    assert not site.move.open_writers
+    assert "policies/p1" in root.state.subjects_of("new", "policies")
+
+
+def test_a_controller_that_a_former_parent_makes_up_writes_nothing_for_the_successor(
+    site: Site,
+) -> None:
+    site.finish()
+    stranger = MemoryController("x-control", "zone", site.root.root_signer)
+    grant = KeyGrant(
+        controller=stranger.name,
+        domain="zone",
+        key_id=stranger.signer.key_id,
+        public_key=stranger.signer.public_key,
+    )
+    site.region.submit(
+        lambda p: p.write("zone", "controllers/x-control", KEY_GRANT, grant, principal="user:thief")
+    )
+    stranger.receive_from(site.region)
+    stranger.write_policy("zone", "forged")
+    site.root.receive_from(stranger)
+    site.lead()
+    assert "policies/p1" in site.root.state.subjects_of("zone", "policies")
+    assert "policies/p1" not in site.root.state.subjects_of("new", "policies")
