@@ -21,7 +21,7 @@ from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.bundle.peers import peer_of
 from controller.telemetry import catalogue
 from federation.errors import AlreadyExists, InvalidWrite, NotFound, WrongState
-from federation.events.aspects import POLICY, ROLLOUT_RUN
+from federation.events.aspects import LINK_STATE, POLICY, ROLLOUT_RUN
 from federation.events.identifiers import Key
 from souverix.client import AsyncClient, Context
 from souverix.client.errors import Refused
@@ -32,6 +32,7 @@ from souverix.v1 import (
     availability_pb2,
     command_pb2,
     conflict_pb2,
+    connectivity_pb2,
     domain_pb2,
     enrollment_pb2,
     graph_pb2,
@@ -167,6 +168,8 @@ async def test_metrics_availability_and_the_console_leave_a_retired_zone_out(
     tree: Tree, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     top = tree["global"]
+    live = connectivity_pb2.LinkState(mode=connectivity_pb2.CONNECTIVITY_MODE_LIVE)
+    await top.write(Key("zone", "nodes/n1", LINK_STATE), live)
     monkeypatch.setattr("controller.features.metrics.gauges.MAX_POLL_INTERVAL_S", 0.1)
     report = availability_pb2.ReportAvailabilityRequest(
         domain="global", include_subtree=True, start_time=timestamp(wall_clock_ms() - 60_000)
@@ -181,7 +184,7 @@ async def test_metrics_availability_and_the_console_leave_a_retired_zone_out(
             for page, link in (
                 ("/", "/domains/zone"),
                 ("/domains/region", "/domains/zone"),
-                ("/nodes", "/nodes/n1"),
+                ("/domains/global/nodes", "/nodes/n1"),
             ):
                 view = await console._load(page)  # noqa: SLF001 it raises what a page hides
                 found.append(link in Renderer().render(view))
