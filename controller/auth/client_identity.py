@@ -14,6 +14,7 @@ import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager
 from contextvars import ContextVar
+from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import Any
 
@@ -23,9 +24,10 @@ from cryptography import x509
 from controller.auth.active_calls import ActiveCalls, ClientRefused
 from controller.auth.former_domains import FormerDomains
 from controller.auth.identities import ClientIdentity, TokenIdentity, VerifiedIdentity
+from controller.auth.key_proofs import is_proven, proofs_in
 from controller.config.moved import PastMove
 from controller.fleet.revocation.targets import Issued
-from controller.fleet.trust import Withdrawn, chain_above, has_rotated, root_fact, trust_of
+from controller.fleet.trust import Withdrawn, chain_above, trust_bundle_of, trust_of
 from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import CERTIFICATE_AUTHORITY, RETIREMENT, REVOCATION
 from federation.state.retirement import why_retired
@@ -144,7 +146,10 @@ class CertificateAuthenticator:
                 "CERTIFICATE_MISSING",
                 "this listener requires a client certificate",
             )
-        return self._admit(presented[0])
+        client = self._of_leaf(presented[0])
+        if client.identity.kind is Kind.CONTROLLER:
+            client = replace(client, key_proofs=proofs_in(context.invocation_metadata() or ()))
+        return self._run_checks(client)
 
     def of_certificate(self, leaf: bytes) -> ClientIdentity:
         """Returns the identity in a PEM certificate, without proof of the private key. Raises `ClientRefused`."""
@@ -177,7 +182,7 @@ class CertificateAuthenticator:
     def refusal_reason(self, client: ClientIdentity) -> str:
         """Returns why a client that was accepted earlier would be refused now. Empty: it would be accepted."""
         try:
-            self._check(self._of_leaf(client.leaf))
+            self._check_again(client)
         except ClientRefused as refusal:
             return str(refusal)
         return ""
@@ -188,8 +193,24 @@ class CertificateAuthenticator:
             client = self._verify(leaf)
         return client
 
+    def _check_again(self, client: ClientIdentity) -> None:
+        self._check(replace(self._of_leaf(client.leaf), key_proofs=client.key_proofs))
+
     def _check(self, client: ClientIdentity) -> None:
         self._check_not_retired(client.domain)
+        if client.identity.kind is Kind.CONTROLLER:
+            trust = trust_of(self._state, client.domain)
+            if (
+                trust
+                and client.issuer_key in trust.withdrawn
+                and not is_proven(self._state, client)
+            ):
+                raise ClientRefused(
+                    grpc.StatusCode.UNAUTHENTICATED,
+                    Reason.WITHDRAWN.value,
+                    f"the authority of {client.domain} was stolen; until {client.principal} has the new one, only "
+                    "its sync link is accepted, and only with proof of its signing key",
+                )
         for check in self.checks:
             check(client)
 
@@ -263,15 +284,7 @@ class CertificateAuthenticator:
 
     def trust_bundle(self) -> TrustBundle | None:
         """Returns what the holders of this domain's certificates should have. None if nothing was ever rotated."""
-        own, domain = self.credentials.current, self._own_domain
-        if not has_rotated(self._state, domain):
-            return None
-        above = (each for each in own.certificates[1:] if each not in own.roots)
-        bundle = TrustBundle(authorities=map(to_der, above))
-        if (root := root_fact(self._state, domain)) is not None:
-            bundle.roots.extend(root.fact.roots)
-            bundle.successions.extend(root.fact.successions)
-        return bundle
+        return trust_bundle_of(self._state, self.credentials.current)
 
     def published_authorities(self, domain: str) -> list[x509.Certificate]:
         """Returns the authorities of a domain that an authorised controller declared in the log."""
@@ -307,7 +320,7 @@ class CertificateAuthenticator:
         accepted = self.authorities_of(identity.domain) if withdrawn is None else [withdrawn]
         record = self._state.authority.records.get(identity.domain)
         if identity.kind is Kind.CONTROLLER and record and record.parent == self._own_domain:
-            # After a theft, a child needs its link to get the new authority. Its signing key proves its request.
+            # After a theft, a child needs its link to get the new authority. `_check` demands its signing key.
             accepted += self.published_authorities(identity.domain)
         try:
             return check_issued(certificate, accepted, at)
@@ -368,7 +381,7 @@ class CertificateAuthenticator:
     def recheck(self) -> None:
         """Checks the clients of active calls again, as authorities have changed, and ends calls of refused ones."""
         self._verified.clear()
-        self._calls.recheck(lambda client: self._check(self._of_leaf(client.leaf)))
+        self._calls.recheck(self._check_again)
         self._notify_rechecked()
 
     def note(self, applied: Applied) -> None:

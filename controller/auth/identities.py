@@ -28,6 +28,8 @@ class ClientIdentity:
     lineage: Lineage | None = None
     #: SHA-256 of the key that signed the certificate.
     issuer_key: bytes = b""
+    #: What a controller has sent with its call (`controller.auth.key_proofs`), unchecked.
+    key_proofs: tuple[bytes, ...] = field(default=(), repr=False)
     #: Certificates name no groups.
     groups: ClassVar[tuple[str, ...]] = ()
 

@@ -13,6 +13,7 @@ from functools import partial
 
 import grpc
 
+from controller.auth.key_proofs import proofs_of
 from controller.config.sections import ParentSection
 from controller.errors.status import reason_of
 from controller.fleet.attention.signals import RetirementNotice
@@ -31,6 +32,7 @@ from federation.sync.settings import HEARTBEAT_MS, PeerRole, Settings
 from souverix.dial import dialer as dial
 from souverix.internal.v1 import sync_pb2, sync_pb2_grpc
 from souverix.transport.path import MAX_WINDOW_BYTES
+from souverix.trust.certificates import fingerprint
 from souverix.trust.channels import ClientTls
 from souverix.trust.errors import Reason
 from souverix.trust.files import Credentials
@@ -214,9 +216,11 @@ class Dialer:
         self, driver: SessionDriver, strategy: Strategy, credentials: Credentials | None
     ) -> _SessionEnd:
         # The parent's certificate names the domain one level above that of our own certificate.
-        tls = None
+        tls, proofs, signer = None, [], self._replica.signer
         if credentials is not None:
             tls = ClientTls.of(credentials, credentials.controller_name(levels_up=1))
+            signers = (*signer.store.shared.signing_keys, signer.current)
+            proofs = proofs_of(signers, fingerprint(credentials.leaf))
 
         def end_when_changed(applied: Applied) -> None:
             # The first session of a domain delivers the record that contains its sync strategy.
@@ -231,7 +235,9 @@ class Dialer:
             async with await self._dialer.open(self._addresses.current, tls) as connection:
                 driver.on_replicas = partial(self._addresses.learn, route=connection.route)
                 driver.address, began_s = connection.route.address, time.monotonic()
-                call = sync_pb2_grpc.SyncServiceStub(connection.channel).Connect()
+                call = sync_pb2_grpc.SyncServiceStub(connection.channel).Connect(
+                    metadata=tuple(proofs)
+                )
                 sender = asyncio.create_task(_send_frames(call, driver))
                 try:
                     with self._replica.changes.listen(end_when_changed):

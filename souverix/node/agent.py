@@ -62,7 +62,6 @@ from souverix.trust.agent_proofs import (
     signed_frame_message,
 )
 from souverix.trust.files import Credentials
-from souverix.trust.succession import held_by
 from souverix.v1 import node_pb2, reconnect_pb2, replica_pb2
 
 T = TypeVar("T")
@@ -292,7 +291,8 @@ class Agent:
             case effects.Dial():
                 self._welcome, self._frames_signed = nodelink_pb2.Welcome(), 0
                 if self._credentials is not None:
-                    self._authenticator = Authenticator(self._credentials())
+                    withdrawn = self._certificate.withdrawn_keys if self._certificate else ()
+                    self._authenticator = Authenticator(self._credentials(), withdrawn)
                 self._log.info("dialling", controller=effect.address)
 
     def _handle_frame(self, frame: nodelink_pb2.ConnectResponse, delay_s: float) -> None:
@@ -305,6 +305,7 @@ class Agent:
             case "replicas" if self._learn is not None:
                 self._learn(frame.replicas)
             case "trust" if self._certificate is not None:
+                self._certificate.refuse(frame.trust.withdrawn_keys)
                 self._certificate.follow(frame.trust)
             case "custody_offer":
                 self._replay = Replay.for_relay_store(self._backlog, self._identity)
@@ -438,7 +439,7 @@ class Agent:
         if self._settings.connect_interval_s:
             hello.connect_interval.CopyFrom(duration(self._settings.connect_interval_s))
         if self._certificate is not None:
-            hello.trust.CopyFrom(held_by(self._certificate.current()))
+            hello.trust.CopyFrom(self._certificate.held())
         if self._authenticator is not None:
             self._authenticator.complete(hello)
         return hello

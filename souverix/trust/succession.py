@@ -22,12 +22,13 @@ from souverix.trust.certificates import (
     MAX_ROOTS,
     identity_of,
     issuer_among,
+    key_hash_of,
     parse_der,
     path_to_root,
     to_der,
     to_pem,
 )
-from souverix.trust.errors import CertificateRefused
+from souverix.trust.errors import CertificateRefused, Reason
 from souverix.trust.files import Credentials, TrustFiles, write_file
 from souverix.trust.keys import is_signed_by_tls_key, sign_with_tls_key
 from souverix.v1 import trust_pb2
@@ -37,6 +38,9 @@ MAX_SUCCESSIONS: Final = 16
 
 #: Bytes of the id by which a holder names a certificate. It tells certificates apart, and proves nothing.
 ID_BYTES: Final = 8
+
+#: Most withdrawn keys that a holder keeps: 16 for each domain of a long path.
+MAX_WITHDRAWN_KEYS: Final = 128
 
 _LABEL = b"souverix root certificate succession 1\0"
 
@@ -120,6 +124,21 @@ def must_renew(credentials: Credentials, bundle: trust_pb2.TrustBundle) -> bool:
     return issuer_among(credentials.leaf, [authority, root] if root else [authority]) is None
 
 
+def check_not_withdrawn(
+    authorities: Iterable[x509.Certificate], own: Credentials, withdrawn_keys: Sequence[bytes]
+) -> None:
+    """Raises `CertificateRefused` if one of the authorities has a withdrawn key that is not in the holder's own chain.
+
+    The exception lets an operator bring back a node that a thief has told to refuse the real authority.
+    """
+    refused = set(withdrawn_keys) - set(map(key_hash_of, own.authorities))
+    for each in authorities:
+        if key_hash_of(each) in refused:
+            raise CertificateRefused(
+                Reason.WITHDRAWN, f"this authority of {identity_of(each).domain} is withdrawn"
+            )
+
+
 def write_credentials(files: TrustFiles, before: Credentials, after: Credentials) -> None:
     """Writes what differs. The files are usable after each step. Raises `FilesUnusable`.
 
@@ -142,21 +161,27 @@ def certificate_id(certificate: x509.Certificate) -> bytes:
     return certificate.fingerprint(hashes.SHA256())[:ID_BYTES]
 
 
-def held_by(credentials: Credentials) -> trust_pb2.HeldTrust:
+def held_by(credentials: Credentials, withdrawn_keys: Sequence[bytes] = ()) -> trust_pb2.HeldTrust:
     """Returns what a holder tells its controller about its roots and authorities."""
     above = (each for each in credentials.certificates[1:] if each not in credentials.roots)
     return trust_pb2.HeldTrust(
-        roots=map(certificate_id, credentials.roots), authorities=map(certificate_id, above)
+        roots=map(certificate_id, credentials.roots),
+        authorities=map(certificate_id, above),
+        withdrawn_keys=_id_of_keys(withdrawn_keys),
     )
 
 
 def holds(held: trust_pb2.HeldTrust, bundle: trust_pb2.TrustBundle) -> bool:
-    """Tells whether a holder has the roots and the authorities of a bundle, and no others."""
+    """Tells whether a holder has the roots, authorities and withdrawn keys of a bundle, and no others."""
     roots, authorities = (
         [hashlib.sha256(der).digest()[:ID_BYTES] for der in each]
         for each in (bundle.roots, bundle.authorities)
     )
-    return held.authorities == authorities and (not roots or held.roots == roots)
+    return (
+        held.authorities == authorities
+        and (not roots or held.roots == roots)
+        and held.withdrawn_keys == _id_of_keys(bundle.withdrawn_keys)
+    )
 
 
 def bounded(held: trust_pb2.HeldTrust) -> trust_pb2.HeldTrust:
@@ -164,7 +189,12 @@ def bounded(held: trust_pb2.HeldTrust) -> trust_pb2.HeldTrust:
     return trust_pb2.HeldTrust(
         roots=[each[:ID_BYTES] for each in held.roots[:MAX_ROOTS]],
         authorities=[each[:ID_BYTES] for each in held.authorities[:MAX_CHAIN]],
+        withdrawn_keys=held.withdrawn_keys[:ID_BYTES],
     )
+
+
+def _id_of_keys(keys: Sequence[bytes]) -> bytes:
+    return hashlib.sha256(b"".join(keys)).digest()[:ID_BYTES] if keys else b""
 
 
 def _signed(previous: x509.Certificate, successor: x509.Certificate) -> bytes:

@@ -8,7 +8,12 @@ from controller.fleet.facts import Facts, authority_in
 from controller.fleet.trust import DomainTrust
 from federation.events.aspects import TRUST_REPORT
 from federation.events.identifiers import Key
+from federation.rules.authority import AuthorityTable
 from souverix.internal.v1.facts_pb2 import RotationProgress, TrustReport
+from souverix.trust.authority import requested_key
+from souverix.trust.certificates import key_hash_of
+from souverix.trust.errors import CertificateRefused
+from souverix.trust.keys import public_key_hash
 from souverix.v1 import rotation_pb2
 from souverix.v1.rotation_pb2 import Straggler, Stragglers
 
@@ -21,6 +26,9 @@ MAX_TEXT = 256
 #: Largest count that is taken from a report, so that sums fit their fields.
 MAX_COUNT = 10_000_000
 
+#: How the names of those begin on whom a controller reports, besides itself.
+_REPORTED = ("node:", "user:", "listen.people_address")
+
 
 def report_key(domain: str) -> Key[TrustReport]:
     """Returns the key of the report of a domain's controller."""
@@ -29,8 +37,12 @@ def report_key(domain: str) -> Key[TrustReport]:
 
 def progress_of(facts: Facts, domain: str, trust: DomainTrust) -> RotationProgress | None:
     """Returns what a domain's controller has reported on the present phase of a rotation, or None."""
-    report, rotation = report_key(domain).read(facts), trust.rotation
-    for each in report.rotations if report is not None else ():
+    write, rotation = facts.winner(report_key(domain)), trust.rotation
+    record = authority_in(facts).records.get(domain)
+    # Controllers above may write in the domain too. Only its own one knows who follows, and which key it has made.
+    if write is None or record is None or write.origin.controller != record.controller:
+        return None
+    for each in write.body().rotations:
         # The domain's own controller gets its certificate with the switch. That saves an air gap one round trip.
         knows_successor = each.signed == rotation.signed or domain == trust.fact.domain
         if knows_successor and (each.id, each.phase) == (rotation.id, rotation.phase):
@@ -39,9 +51,16 @@ def progress_of(facts: Facts, domain: str, trust: DomainTrust) -> RotationProgre
 
 
 def request_of(facts: Facts, trust: DomainTrust) -> bytes:
-    """Returns the certificate request that waits to be signed; empty if there is none."""
+    """Returns the certificate request that waits to be signed; empty if there is none that can be signed."""
     progress = progress_of(facts, trust.fact.domain, trust)
-    return progress.request if progress is not None and trust.awaits_signature else b""
+    if progress is None or not trust.awaits_signature:
+        return b""
+    try:
+        key_hash = public_key_hash(requested_key(progress.request))  # It also limits the size.
+    except CertificateRefused:
+        return b""
+    is_new = key_hash not in (*map(key_hash_of, trust.certificates), *trust.withdrawn)
+    return progress.request if is_new else b""
 
 
 def status_of(
@@ -96,7 +115,7 @@ def _parts(
         if progress is not None and (
             is_reachable(domain) or not progress.stragglers.blocking_count
         ):
-            yield _bounded(domain, progress.stragglers)
+            yield _bounded(table, domain, progress.stragglers)
         elif is_reachable(domain):
             reason = "has not reported on this phase yet; one of an earlier release never does"
             yield _one(domain, name, rotation_pb2.STRAGGLER_STATE_WAITING, reason)
@@ -104,7 +123,7 @@ def _parts(
             reason = "cannot be reached; it follows and reports over its link, or by bundles"
             yield _one(domain, name, rotation_pb2.STRAGGLER_STATE_UNKNOWN, reason)
             if progress is not None:
-                yield _bounded(domain, progress.stragglers)
+                yield _bounded(table, domain, progress.stragglers)
 
 
 def _one(
@@ -114,11 +133,13 @@ def _one(
     return Stragglers(listed=[straggler], count=1, blocking_count=1)
 
 
-def _bounded(domain: str, reported: Stragglers) -> Stragglers:
+def _bounded(table: AuthorityTable, domain: str, reported: Stragglers) -> Stragglers:
+    """Returns what the controller of a domain may say: it names no other controller, and no domain outside its own."""
+    own = f"controller:{table.records[domain].controller}"
     listed = (
         Straggler(
-            domain=each.domain[:MAX_TEXT] or domain,
-            principal=each.principal[:MAX_TEXT],
+            domain=each.domain if table.is_within(each.domain, domain) else domain,
+            principal=each.principal[:MAX_TEXT] if each.principal.startswith(_REPORTED) else own,
             state=each.state,
             reason=each.reason[:MAX_TEXT],
         )

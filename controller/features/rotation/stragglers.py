@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Iterable, Iterator
 from dataclasses import dataclass
 from functools import cached_property
+from typing import NamedTuple
 
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.features.rotation.people import People
@@ -58,9 +59,18 @@ class Demand:
         """The hashes of the keys whose certificates must be replaced."""
         if self.is_preparing:
             return frozenset()
-        # A node that a thief has planted may have stayed away from a rotation since.
-        earlier = self.trust.withdrawn if self.is_theft else ()
-        return frozenset((*map(key_hash_of, outgoing(self.trust)), *earlier))
+        return frozenset((*map(key_hash_of, outgoing(self.trust)), *self.trust.withdrawn))
+
+    def is_refused(self, issuer_key: bytes) -> bool:
+        """Tells whether a holder is locked out already, so that a step need not wait for it."""
+        return self.is_theft or issuer_key in self.trust.withdrawn
+
+    def stolen_ms(self, issuer_key: bytes) -> int | None:
+        """Returns the time before which a holder's key must have been pinned; None if any time will do."""
+        withdrawn = self.trust.withdrawn
+        if issuer_key in withdrawn:
+            return withdrawn[issuer_key].first_theft_ms(withdrawn.values())
+        return self.trust.rotation.stolen_time.ToMilliseconds() if self.is_theft else None
 
     @cached_property
     def authority(self) -> bytes:
@@ -77,7 +87,8 @@ class Demand:
     def lacks(self, issuer_key: bytes, held: HeldTrust | None) -> str:
         """Returns what a holder lacks; empty if nothing. `held` is None if it has not told what it has."""
         if issuer_key in self.outgoing_keys:
-            return "has a certificate of the authority that goes"
+            is_gone = issuer_key in self.trust.withdrawn
+            return f"has a certificate of {'a withdrawn authority' if is_gone else 'the authority that goes'}"
         if not self._root:
             return ""
         if held is None:
@@ -87,6 +98,12 @@ class Demand:
         if not self.is_preparing and held.authorities and self.authority not in held.authorities:
             return "presents a chain to the root that goes"
         return ""
+
+
+class _Found(NamedTuple):
+    straggler: Straggler
+    #: Hash of the key that has issued its certificate; empty if that is not known.
+    issuer_key: bytes = b""
 
 
 class StragglerSearch:
@@ -115,9 +132,9 @@ class StragglerSearch:
         """
         demand = Demand(trust)
         controller = list(self._controller(demand, lacks_key))
-        others = [*self._people(demand), *[each async for each in self._machines(demand)]]
-        # After a theft the others are refused already. To wait for them would only serve the thief.
-        counted = [] if demand.is_theft else others
+        found = [*self._people(demand), *[each async for each in self._machines(demand)]]
+        others = [each.straggler for each in found]
+        counted = [each.straggler for each in found if not demand.is_refused(each.issuer_key)]
         offline_count = sum(each.state == OFFLINE for each in counted)
         others.sort(key=lambda each: each.state != MANUAL)
         return Stragglers(
@@ -135,24 +152,29 @@ class StragglerSearch:
         if lacks_key:
             state, reason = MANUAL, "does not have the key of its new authority; roll back"
         elif issuer_key in demand.outgoing_keys and not renews:
-            state, reason = MANUAL, f"{reason}; issue it another: souverixctl pki issue --replace"
+            state, reason = (
+                MANUAL,
+                f"{reason}; issue each replica another: souverixctl pki issue --replace",
+            )
         elif not (reason or demand.is_preparing or demand.authority in held.authorities):
             reason = f"its authority is not signed by the one of {demand.trust.fact.domain} yet"
         if reason:
             yield _straggler(self._domain, f"controller:{config.controller.id}", state, reason)
 
-    def _people(self, demand: Demand) -> Iterator[Straggler]:
-        cure = "needs a new certificate" if demand.is_theft else "runs `souverixctl auth renew`"
+    def _people(self, demand: Demand) -> Iterator[_Found]:
         for name, person in self.people.valid():
             held = person.held if person.HasField("held") else None
             if reason := demand.lacks(person.issuer_key, held):
-                yield _straggler(self._domain, name, MANUAL, f"{reason}; {cure}")
+                is_refused = demand.is_refused(person.issuer_key)
+                cure = "needs a new certificate" if is_refused else "runs `souverixctl auth renew`"
+                straggler = _straggler(self._domain, name, MANUAL, f"{reason}; {cure}")
+                yield _Found(straggler, person.issuer_key)
         has_tokens = self._replica.config.listen.people_address
         if has_tokens and demand.is_preparing and demand.trust.rotation.replaces_root:
             reason = "those who call with a token need the new root in their file `ca`, by hand"
-            yield _straggler(self._domain, "listen.people_address", MANUAL, reason)
+            yield _Found(_straggler(self._domain, "listen.people_address", MANUAL, reason))
 
-    async def _machines(self, demand: Demand) -> AsyncIterator[Straggler]:
+    async def _machines(self, demand: Demand) -> AsyncIterator[_Found]:
         if demand.is_preparing and not demand.trust.rotation.replaces_root:
             return
         state = self._state
@@ -160,14 +182,14 @@ class StragglerSearch:
             async for subject in _with_pauses(sorted(state.subjects_of(domain, "nodes"))):
                 chain = TRUST_CHAIN.read(state, domain, subject)
                 if chain is not None and (found := self._node(demand, domain, subject, chain)):
-                    yield found
+                    yield _Found(found, chain.issuer_key)
         enrolled = sorted(state.subjects_of(self._domain, enrollments.COLLECTION))
         async for subject in _with_pauses(enrolled if demand.outgoing_keys else ()):
             if self._is_stranded(demand, node := subject.partition("/")[2]):
                 reason = (
                     "has never connected, so it has no pinned key; start it, or enroll it again"
                 )
-                yield _straggler(self._domain, f"node:{node}", MANUAL, reason)
+                yield _Found(_straggler(self._domain, f"node:{node}", MANUAL, reason))
 
     def _node(
         self, demand: Demand, domain: str, subject: str, chain: TrustChain
@@ -191,14 +213,14 @@ class StragglerSearch:
             and is_bound_to_certificate(state, self._replica.revocations, domain, node)
         ):
             return None  # It has moved, or is deleted or revoked.
-        how, cure = self._cure(demand, domain, node, follows=held is not None)
+        how, cure = self._cure(demand, domain, node, chain)
         return _straggler(domain, f"node:{node}", how, f"{reason}; {cure}")
 
     def _cure(
-        self, demand: Demand, domain: str, node: str, *, follows: bool
+        self, demand: Demand, domain: str, node: str, chain: TrustChain
     ) -> tuple[StragglerState, str]:
         rotation, is_linked = demand.trust.rotation, self._links.get(node) is not None
-        if not follows:
+        if not chain.HasField("held"):
             if is_linked and not rotation.replaces_root:
                 return (
                     WAITING,
@@ -209,8 +231,8 @@ class StragglerSearch:
             return MANUAL, "after the switch, run `souverix-node recover --root-fingerprint` there"
         if self._issuer is None and not rotation.replaces_root:
             return MANUAL, "issue it another: souverixctl pki issue --replace"
-        stolen_ms = rotation.stolen_time.ToMilliseconds()
-        if demand.is_theft and not is_pinned_before(self._state, domain, node, stolen_ms):
+        stolen_ms = demand.stolen_ms(chain.issuer_key)
+        if stolen_ms is not None and not is_pinned_before(self._state, domain, node, stolen_ms):
             return MANUAL, "its key was pinned after the theft: enroll it again"
         if is_linked:
             return WAITING, "it is connected"

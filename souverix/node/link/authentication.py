@@ -6,6 +6,7 @@ TLS does not decide this: the other end of the stream may be any relay of the do
 from __future__ import annotations
 
 import hmac
+from collections.abc import Sequence
 from datetime import UTC, datetime
 
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
@@ -19,6 +20,7 @@ from souverix.trust.errors import CertificateRefused
 from souverix.trust.files import Credentials
 from souverix.trust.identity import Kind
 from souverix.trust.keys import is_signed_by_tls_key
+from souverix.trust.succession import check_not_withdrawn
 
 Response = nodelink_pb2.ConnectResponse
 
@@ -26,8 +28,9 @@ Response = nodelink_pb2.ConnectResponse
 class Authenticator:
     """Opens the frames of one stream, in order. `credentials` are the node's; they tell its domain and its roots."""
 
-    def __init__(self, credentials: Credentials) -> None:
+    def __init__(self, credentials: Credentials, withdrawn_keys: Sequence[bytes] = ()) -> None:
         self._credentials = credentials
+        self._withdrawn_keys = withdrawn_keys
         self._own_key = X25519PrivateKey.generate()
         self._hello: bytes | None = None
         self._tags: FrameTags | None = None
@@ -83,6 +86,7 @@ class Authenticator:
             # A certificate that was issued shows that its time has come, if our clock is behind.
             now = max([datetime.now(UTC), *(each.not_valid_before_utc for each in presented)])
             chain = verify_chain(presented, own.roots, now)
+            check_not_withdrawn(presented, own, self._withdrawn_keys)
         except CertificateRefused as error:
             raise NotAuthentic(f"the certificate of the challenge: {error}") from error
         # The path, not the domain's name: any authority can name a domain below it like ours.

@@ -7,6 +7,7 @@ accepted a renewed certificate, so that the new connection is known to work befo
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Any
@@ -20,21 +21,31 @@ from souverix.dial.routes import Route
 from souverix.node.errors import SettingsInvalid
 from souverix.node.logs import EventLog
 from souverix.trust.agent_proofs import encryption_key_message
-from souverix.trust.certificates import parse_pem, to_der, verify_chain
+from souverix.trust.certificates import parse_der, parse_pem, to_der, verify_chain
 from souverix.trust.channels import ClientTls, ListenerTls
 from souverix.trust.errors import CertificateRefused, FilesUnusable, TrustError
-from souverix.trust.files import Credentials, ReloadedCredentials, TrustFiles
+from souverix.trust.files import Credentials, ReloadedCredentials, TrustFiles, write_file
 from souverix.trust.identity import Identity, Kind, nodes_name_of
 from souverix.trust.keys import sign_with_tls_key
-from souverix.trust.succession import adopted, must_renew, write_credentials
+from souverix.trust.succession import (
+    MAX_WITHDRAWN_KEYS,
+    adopted,
+    check_not_withdrawn,
+    held_by,
+    must_renew,
+    write_credentials,
+)
 from souverix.v1 import reconnect_pb2
-from souverix.v1.trust_pb2 import TrustBundle
+from souverix.v1.trust_pb2 import HeldTrust, TrustBundle
 
 POLL_S = 5.0
 """How often the files are checked, in seconds: a renewed certificate is in use within this time."""
 
 PROBE_TIMEOUT_S = 120.0
 """Time limit for the other side to accept a renewed certificate. It includes a new connection over a far, full line."""
+
+WITHDRAWN_FILE = "withdrawn-keys"
+"""Beside the roots: the hashes of the keys of withdrawn authorities, in hex, one on each line."""
 
 _LEAF, _CHAIN = "x509_pem_cert", "x509_pem_cert_chain"
 """gRPC's names for the certificates that a client presented, in PEM: its leaf, and the chain above it."""
@@ -65,6 +76,11 @@ class AgentCertificate:
             self.identity: Identity = self._credentials.current.identity
         except (FilesUnusable, CertificateRefused) as error:
             raise SettingsInvalid(f"tls: {error}") from error
+        #: Hashes of the keys of withdrawn authorities. Without the file, the controller tells them again.
+        self.withdrawn_keys: tuple[bytes, ...] = ()
+        with contextlib.suppress(OSError, ValueError):
+            lines = files.roots.with_name(WITHDRAWN_FILE).read_text().split()
+            self.withdrawn_keys = tuple(map(bytes.fromhex, lines))
 
     def current(self) -> Credentials:
         """The credentials in use. Reads replaced files; files that cannot be used are logged and ignored."""
@@ -115,7 +131,8 @@ class AgentCertificate:
         )
 
     def replace(self, credentials: Credentials) -> None:
-        """Replaces the roots, and key and chain both or neither. Raises FilesUnusable."""
+        """Replaces the roots, and key and chain both or neither. Raises FilesUnusable, CertificateRefused."""
+        check_not_withdrawn(credentials.authorities, self.current(), self.withdrawn_keys)
         write_credentials(self.files, self.current(), credentials)
         self.is_outdated.clear()
         self.current()
@@ -123,11 +140,26 @@ class AgentCertificate:
     def follow(self, bundle: TrustBundle) -> None:
         """Takes the roots and authorities that the controller has sent. Failures are logged."""
         try:
+            offered = map(parse_der, bundle.authorities)
+            check_not_withdrawn(offered, self.current(), self.withdrawn_keys)
             self.replace(credentials := adopted(self.current(), bundle))
             if must_renew(credentials, bundle):
                 self.is_outdated.set()
         except TrustError as error:
             self._log.error("trust_update_failed", cause=error)
+
+    def refuse(self, withdrawn_keys: Sequence[bytes]) -> None:
+        """Keeps the withdrawn keys that a sealed frame has named. Failures are logged."""
+        if (keys := tuple(withdrawn_keys[:MAX_WITHDRAWN_KEYS])) != self.withdrawn_keys:
+            self.withdrawn_keys, path = keys, self.files.roots.with_name(WITHDRAWN_FILE)
+            try:
+                write_file(path, "".join(f"{key.hex()}\n" for key in keys).encode(), private=False)
+            except TrustError as error:
+                self._log.error("trust_update_failed", cause=error)
+
+    def held(self) -> HeldTrust:
+        """What an agent tells its controller about its trust."""
+        return held_by(self.current(), self.withdrawn_keys)
 
     @property
     def is_replaceable(self) -> bool:
