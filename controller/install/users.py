@@ -7,6 +7,7 @@ from pathlib import Path
 import click
 
 from controller.config.file import load_config
+from controller.features.enrollment.issued_users import leave_for_audit
 from controller.install.host import reported
 from controller.pki.credentials import read_credentials
 from controller.pki.key_store import KeyStore
@@ -28,8 +29,8 @@ from souverix.trust.keys import new_tls_key, to_pem
 def issue_user_command(name: str, config: Path, out: Path) -> None:
     """Issue a certificate for the person NAME, with the authority in this controller's data_dir.
 
-    Use it if no administrator has a valid certificate, and so nobody can make a token. It grants no role, and the audit
-    log does not have it.
+    Use it if no administrator has a valid certificate, and so nobody can make a token. It grants no role. The audit
+    log gets it when this replica is master.
 
     \b
     souverix-controller issue-user alice --config /etc/souverix/global.toml --out alice
@@ -45,6 +46,7 @@ def issue_user_command(name: str, config: Path, out: Path) -> None:
         if (out / IDENTITY_FILE).exists():
             raise click.ClickException(f"{out / IDENTITY_FILE} exists already; nothing was changed")
         leaf, own = authority.issue(key.public_key(), Kind.USER, name, now), credentials.current
+        leave_for_audit(settings.controller.data_dir, leaf)
         out.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_roots(out, own.roots)
         write_identity(out, to_pem(key), (leaf, *authority.intermediates))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from controller.features.backup.making import BackupSources
 from controller.features.enrollment.api import EnrollmentMethods, JoinTokenMethods
 from controller.features.enrollment.children import ChildAdmission
+from controller.features.enrollment.issued_users import IssuedUserAudit
 from controller.features.enrollment.join import JoinService
 from controller.features.enrollment.listener import EnrollmentListener
 from controller.features.enrollment.renewal import Renewals, RenewalService
@@ -25,6 +26,7 @@ def install(host: Host) -> None:
     renewals = None
     if issuer is not None and authenticator is not None:
         renewals = Renewals(replica, issuer, authenticator)
+        host.run_on_master(IssuedUserAudit(replica))
         if host.config.listen.enrollment_address:
             children = ChildAdmission(replica, issuer, authenticator, host.links)
             users = UserAdmission(replica, issuer, authenticator)

@@ -14,6 +14,7 @@ from google.protobuf.message import Message
 from controller.auth.caller import Caller
 from controller.auth.roles import Role
 from controller.features.enrollment.children import DOMAIN_KINDS, check_can_delegate
+from controller.features.enrollment.makers import is_orphaned, role_for
 from controller.features.enrollment.replicas import shared_etcd_of
 from controller.fleet.enrollment import enrollments, tokens
 from controller.fleet.enrollment.enrollments import OpenCounts
@@ -37,7 +38,7 @@ from controller.replica.writes import WriteContext
 from controller.rpc.resources import ResourceMethods
 from controller.rpc.writes import generated_id
 from controller.scheduling.steady_clock import wall_clock_ms
-from federation.errors import AlreadyExists, InvalidField, WrongState
+from federation.errors import AlreadyExists, InvalidField, NotFound, WrongState
 from federation.events.aspects import ENROLLMENT, JOIN_TOKEN
 from federation.events.identifiers import controller_id_of
 from souverix.agent.v1 import join_pb2
@@ -107,15 +108,13 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
         domain = check_id(request.domain or self._own_domain, "domain")
         spec = request.spec
         check_spec(spec)
-        if spec.kind == enrollment_pb2.ENROLLMENT_KIND_USER:
-            # Its holder gets the roles of that name, whichever they are.
-            action = "a token for a user"
-            self._replica.authorizer.require(Role.FLEET_ADMIN, action, caller, domain)
-        elif spec.kind == enrollment_pb2.ENROLLMENT_KIND_REPLICA:
-            # Its holder gets the keys of the controller.
-            action = "a token for a replica"
-            self._replica.authorizer.require(Role.FLEET_ADMIN, action, caller, domain)
-        elif spec.kind == enrollment_pb2.ENROLLMENT_KIND_CONTROLLER:
+        authorizer = self._replica.authorizer
+        if role_for(spec) is Role.FLEET_ADMIN:
+            action = f"a token for a {enum_field_name(spec, 'kind').lower()}"
+            authorizer.require(Role.FLEET_ADMIN, action, caller, domain)
+        if domain != self._own_domain and domain not in self._state.authority.records:
+            raise NotFound(f"domain {domain} is not known here", domain=domain)
+        if spec.kind == enrollment_pb2.ENROLLMENT_KIND_CONTROLLER:
             # Before the call is forwarded: a controller above knows more domains than the parent does.
             self._check_is_free(spec.name, domain)
         elif spec.node:
@@ -138,7 +137,7 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
                     domain=domain,
                 )
             if spec.kind == enrollment_pb2.ENROLLMENT_KIND_REPLICA:
-                if not self._replica.authorizer.enforced:
+                if not authorizer.enforced:
                     raise WrongState(
                         f"a token for a replica hands out the private keys of {domain}, and roles are not enforced "
                         'there, so every node could make one: set access.mode = "enforce" first',
@@ -153,6 +152,9 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
                 secret_hash=tokens.hash_of(secret),
                 create_principal=caller.principal,
                 create_time=timestamp(now_ms),
+                needs_role=authorizer.enforced
+                and authorizer.allows(role_for(spec), caller, domain),
+                create_groups=caller.groups,
             )
             record.spec.expire_time.CopyFrom(timestamp(_expiry_ms(request.spec, now_ms)))
             context.write(domain, subject, JOIN_TOKEN, record)
@@ -196,6 +198,10 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
         """Adds the present state."""
         record = JOIN_TOKEN.require(facts, resource.domain, subject)
         resource.state = tokens.state_at(record, wall_clock_ms())
+        if resource.domain == self._own_domain and is_orphaned(
+            self._replica.authorizer, record, resource.domain
+        ):
+            resource.state = enrollment_pb2.JOIN_TOKEN_STATE_REVOKED
         resource.use_count = tokens.use_count(record)
 
     def matches(self, request: Any, resource: enrollment_pb2.JoinToken) -> bool:

@@ -15,16 +15,19 @@ import pytest
 from controller.auth.client_identity import published_authorities
 from controller.config.file import load_config
 from controller.features.enrollment.api import check_spec
+from controller.features.enrollment.issued_users import leave_for_audit
 from controller.pki.signing import Ed25519Signer
 from controller.replica.children import children_of
 from controller.scheduling.steady_clock import utc_now
+from controller.sync.child_budgets import ChildBudgets
+from controller.sync.downstream import Downstream
 from federation.errors import InvalidWrite
 from souverix.agent.v1 import join_pb2
 from souverix.join.child import ask_parent, grant_in
 from souverix.join.errors import JoinRefused
 from souverix.join.token import Token, find_token
 from souverix.trust.authority import new_request
-from souverix.trust.certificates import identity_of, parse_der
+from souverix.trust.certificates import fingerprint, identity_of, parse_der
 from souverix.trust.channels import ClientTls
 from souverix.trust.files import TrustFiles
 from souverix.trust.identity import Kind
@@ -35,6 +38,7 @@ from tests.unit.controller.enrolling import DOMAIN, NODE, Enrolling, enrolling, 
 from tests.unit.controller.single_controllers import refusal
 from tools.lab.channels import open_channel
 from tools.lab.stubs import Stub
+from tools.lab.waiting import until
 
 pytestmark = pytest.mark.usefixtures("outside")
 
@@ -100,6 +104,24 @@ async def test_a_child_is_a_fact_and_may_repeat_its_join_also_after_a_restart(
         assert list(grant.parent_addresses) == [federation.address(DOMAIN)]
         [audited] = parent.audited("controller.joined")
         assert audited.details["key_id"] == child.signer.key_id
+
+
+async def test_downstream_settings_and_limits_apply_to_a_child_that_has_joined(
+    tmp_path: Path,
+) -> None:
+    federation = laid_out(tmp_path)
+    with federation.config_path(DOMAIN).open("a") as settings:
+        settings.write('\n[[downstream.domains]]\ndomain = "zone-1"\nbatch_size = 7\n')
+    async with enrolling(federation) as parent:
+        for name in ("zone-1", "zone-2"):
+            await Child().join(await token_for(parent, CONTROLLER, name=name))
+        downstream = Downstream(parent.replica.config, children(parent))
+        spec = {"child_limits": [{"domain": "zone-1", "events_per_day": 12_345}]}
+        limited = domain_pb2.UpdateDomainRequest(domain={"name": f"domains/{DOMAIN}", "spec": spec})
+        await parent.stub.UpdateDomain(limited)
+        budgets = (ChildBudgets(parent.replica).of(f"zone-{n}-control") for n in (1, 2))
+        assert [12_345 in [use.limit for use in each.uses(0)] for each in budgets] == [True, False]
+    assert [downstream.batch_events(f"zone-{n}-control") for n in (1, 2)] == [7, 0]
 
 
 async def test_a_used_token_admits_no_other_keys(parent: Enrolling) -> None:
@@ -215,6 +237,42 @@ async def test_roles_limit_who_makes_which_token(parent: Enrolling) -> None:
         async with open_channel(federation.address(DOMAIN), (), tls) as channel:
             code, _, _ = await refusal(Stub(channel).CreateJoinToken(request))
         assert code == grpc.StatusCode.PERMISSION_DENIED, name
+
+
+async def test_a_token_ends_with_the_role_of_its_maker(parent: Enrolling) -> None:
+    spec = {"role": options_pb2.ROLE_DOMAIN_ADMIN, "members": ["user:gail"]}
+    binding = access_pb2.CreateRoleBindingRequest(domain=DOMAIN, binding_id="gail", spec=spec)
+    await parent.stub.CreateRoleBinding(binding)
+    federation = parent.federation
+    own = TrustFiles.in_directory(federation.certificates.leaf(DOMAIN, Kind.USER, "gail")).read()
+    tls = ClientTls.of(own, own.controller_name())
+    async with open_channel(federation.address(DOMAIN), (), tls) as channel:
+        token = (await Stub(channel).CreateJoinToken(request_for(NODE, max_uses=5))).secret
+    await parent.enroll(token, "edge-1", new_tls_key())
+
+    name = f"domains/{DOMAIN}/bindings/gail"
+    await parent.stub.DeleteRoleBinding(access_pb2.DeleteRoleBindingRequest(name=name))
+
+    assert await reason_of(parent.enroll(token, "edge-2", new_tls_key())) == "JOIN_TOKEN_REVOKED"
+    [listed] = (await parent.stub.ListJoinTokens(enrollment_pb2.ListJoinTokensRequest())).tokens
+    assert listed.state == enrollment_pb2.JOIN_TOKEN_STATE_REVOKED
+
+
+async def test_a_token_for_a_mistyped_domain_is_not_found(parent: Enrolling) -> None:
+    code, _, _ = await refusal(parent.stub.CreateJoinToken(request_for(NODE, "zone-l")))
+    assert code == grpc.StatusCode.NOT_FOUND
+
+
+async def test_a_certificate_that_was_issued_on_the_host_is_audited(tmp_path: Path) -> None:
+    federation = laid_out(tmp_path)
+    data_dir = load_config(federation.config_path(DOMAIN)).controller.data_dir
+    data_dir.mkdir(parents=True, exist_ok=True)
+    own = TrustFiles.in_directory(federation.certificates.leaf(DOMAIN, Kind.USER, "ida")).read()
+    leave_for_audit(data_dir, own.leaf)
+    async with enrolling(federation) as parent:
+        await until(lambda: not list(data_dir.glob("issued-user-*")), "the file gone")
+        [entry] = parent.audited("certificate.issued")
+    assert entry.details["fingerprint"] == fingerprint(own.leaf)
 
 
 async def test_without_roles_nobody_gets_a_token_for_the_keys(parent: Enrolling) -> None:

@@ -1,0 +1,64 @@
+"""Audits the certificates of `souverix-controller issue-user`. That command cannot write the log, and leaves a file."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from functools import partial
+from pathlib import Path
+
+from cryptography import x509
+
+from controller.errors.exceptions import JournalError
+from controller.eventlog.errors import LogError
+from controller.replica.journal import Journal
+from controller.replica.replica import Replica
+from controller.replica.writes import write_audit
+from souverix.trust.certificates import fingerprint, identity_of, parse_pem, to_pem
+from souverix.trust.errors import CertificateRefused
+from souverix.trust.files import write_file
+from souverix.v1 import audit_pb2
+
+#: Seconds between two looks for such files.
+POLL_INTERVAL_S = 5.0
+
+_PATTERN = "issued-user-*.pem"
+
+
+def leave_for_audit(data_dir: Path, certificate: x509.Certificate) -> None:
+    """Stores a certificate where its replica finds it. Raises `FilesUnusable`."""
+    path = data_dir / _PATTERN.replace("*", fingerprint(certificate))
+    write_file(path, to_pem([certificate]), private=False)
+
+
+class IssuedUserAudit:
+    """Runs on the master. A crash between the entry and the removal of its file repeats the entry."""
+
+    def __init__(self, replica: Replica) -> None:
+        self._controller = replica.config.controller
+
+    async def run(self, journal: Journal) -> None:
+        """Writes an audit entry for each file, until cancelled."""
+        data_dir, domain = self._controller.data_dir, self._controller.domain
+        while True:
+            for path in sorted(data_dir.glob(_PATTERN)):
+                with contextlib.suppress(OSError, CertificateRefused, JournalError, LogError):
+                    record = self._record_of(parse_pem(path.read_bytes())[0])
+                    await journal.submit(partial(write_audit, record=record, domain=domain))
+                    path.unlink()
+            await asyncio.sleep(POLL_INTERVAL_S)
+
+    def _record_of(self, certificate: x509.Certificate) -> audit_pb2.AuditRecord:
+        identity = identity_of(certificate)
+        return audit_pb2.AuditRecord(
+            principal=f"controller:{self._controller.id}",
+            action="certificate.issued",
+            resource=f"domains/{identity.domain}/users/{identity.name}",
+            source=f"souverix-controller issue-user at replica {self._controller.replica}",
+            outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
+            details={
+                "bearer": identity.principal,
+                "fingerprint": fingerprint(certificate),
+                "valid_from": f"{certificate.not_valid_before_utc:%Y-%m-%dT%H:%M:%SZ}",
+            },
+        )

@@ -1,0 +1,51 @@
+"""A token is good only while its maker has the role that it took to make it."""
+
+from __future__ import annotations
+
+import hmac
+
+from controller.auth.authorizer import Authorizer
+from controller.auth.caller import Caller
+from controller.auth.roles import Role
+from controller.fleet.enrollment import tokens
+from controller.fleet.enrollment.errors import EnrollmentRefused
+from controller.fleet.facts import resource_name
+from controller.replica.replica import Replica
+from controller.scheduling.steady_clock import wall_clock_ms
+from federation.events.aspects import JOIN_TOKEN
+from souverix.v1 import enrollment_pb2
+
+#: A person gets the roles of the name, whichever they are, and a replica gets the keys of the controller.
+_OF_FLEET_ADMINS = (enrollment_pb2.ENROLLMENT_KIND_USER, enrollment_pb2.ENROLLMENT_KIND_REPLICA)
+
+
+def role_for(spec: enrollment_pb2.JoinTokenSpec) -> Role:
+    """Returns the role that it takes to make a token."""
+    return Role.FLEET_ADMIN if spec.kind in _OF_FLEET_ADMINS else Role.DOMAIN_ADMIN
+
+
+def is_orphaned(authorizer: Authorizer, record: tokens.Record, domain: str) -> bool:
+    """Tells whether a token is open, and its maker has lost the role."""
+    maker = Caller(record.create_principal, "", groups=tuple(record.create_groups))
+    return (
+        record.needs_role
+        and tokens.state_at(record, wall_clock_ms()) == enrollment_pb2.JOIN_TOKEN_STATE_OPEN
+        and not authorizer.allows(role_for(record.spec), maker, domain)
+    )
+
+
+def check_maker(replica: Replica, token: str) -> None:
+    """Raises `EnrollmentRefused` for a token that is malformed or orphaned."""
+    presented, domain = tokens.read(token), replica.config.controller.domain
+    record = JOIN_TOKEN.read(replica.state, domain, presented.subject)
+    if (
+        record is not None
+        and hmac.compare_digest(record.secret_hash, presented.secret_hash)
+        and is_orphaned(replica.authorizer, record, domain)
+    ):
+        raise EnrollmentRefused(
+            "JOIN_TOKEN_REVOKED",
+            f"{record.create_principal} has made the token, and is no {role_for(record.spec).label} any more; ask "
+            "for another",
+            subject=resource_name(domain, presented.subject),
+        )
