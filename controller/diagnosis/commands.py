@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import sys
 from pathlib import Path
 
@@ -17,15 +18,36 @@ from controller.diagnosis.doctor import examine, load_as_service, service_of
 from controller.eventlog.errors import LogError
 from souverix.diagnosis.options import bundle_options, doctor_options, show_and_exit
 from souverix.diagnosis.redaction import Redaction
+from souverix.diagnosis.service import SETTINGS_DIRECTORY
 from souverix.diagnosis.support_bundle import settings_in, write_bundle
 from souverix.settings.options import option
 
+
+def _only_controller(context: click.Context, parameter: click.Parameter, path: Path | None) -> Path:
+    """Returns the given settings, or else those of this host's only controller. Raises `click.UsageError`."""
+    if path is not None:
+        return path
+    found = [each for each in sorted(SETTINGS_DIRECTORY.glob("*.toml")) if _is_of_controller(each)]
+    if len(found) != 1:
+        names = ", ".join(each.name for each in found) or "no controller that you may read"
+        raise click.UsageError(f"give --config: {SETTINGS_DIRECTORY} has the settings of {names}")
+    return found[0]
+
+
+def _is_of_controller(path: Path) -> bool:
+    """Does not parse the file: these commands are needed most when it is broken."""
+    try:
+        return re.search(rb"(?m)^\s*\[controller]", path.read_bytes()) is not None
+    except OSError:
+        return False
+
+
 _config_option = option(
     "--config FILE",
-    "The replica's settings.",
+    "The replica's settings. [those of the only controller in /etc/souverix]",
     "path",
     type=click.Path(path_type=Path),
-    required=True,
+    callback=_only_controller,
 )
 
 

@@ -39,6 +39,7 @@ _NEXT_STEPS: Mapping[grpc.StatusCode | str, str] = {
     grpc.StatusCode.DEADLINE_EXCEEDED: "repeat with a longer `timeout_s`",
     grpc.StatusCode.UNIMPLEMENTED: "this controller is of an earlier release, or does not serve this: compare the"
     " versions in `souverixctl --version` and `souverixctl federation status`",
+    "CERTIFICATE_AUTHORITY_WITHDRAWN": "ask a fleet-admin for a token, and give it to `souverixctl auth join`",
     "DOMAIN_OUT_OF_REACH": "use `server` to ask that domain's own controller, or one above it",
     "LINK_DOWN": "repeat when the link is up again (see `souverixctl federation status`), or use `server` to ask the"
     " controller on the other side of the link",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import ssl
 from pathlib import Path
 
@@ -18,6 +19,7 @@ from souverix.console.routes import application
 from souverix.console.sessions import Sessions
 from souverix.console.settings import ConsoleSettings, TlsSection
 from souverix.console.sign_in import RETURN_PATH, SignInAuthenticator
+from souverix.dial.proxies import httpx_options
 
 #: Open pages keep a connection. It is cut after this time when the program ends.
 GRACE_S = 1
@@ -58,7 +60,11 @@ class SharedConsole:
         """Serves until SIGTERM or SIGINT."""
         url, session_s = self.settings.public_url, self.settings.session_s
         renderer = Renderer()
-        async with httpx.AsyncClient(verify=self._provider_tls, timeout=PROVIDER_TIMEOUT_S) as http:
+        sign_in = self.settings.sign_in
+        proxy = httpx_options(sign_in.issuer if sign_in else "", os.environ)
+        async with httpx.AsyncClient(
+            verify=self._provider_tls, timeout=PROVIDER_TIMEOUT_S, **proxy
+        ) as http:
             provider = self._provider(http)
             sessions = Sessions(provider, self._context, renderer, session_s)
             authenticator = SignInAuthenticator(

@@ -6,6 +6,7 @@ import base64
 import ipaddress
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import Any
 from urllib.parse import unquote, urlsplit
 
 #: The first of these that is set names the proxy.
@@ -74,6 +75,26 @@ def proxy_for(address: str, environment: Mapping[str, str]) -> Proxy | None:
         return Proxy(join(host, port))
     credentials = f"{unquote(url.username)}:{unquote(url.password or '')}"
     return Proxy(join(host, port), f"Basic {base64.b64encode(credentials.encode()).decode()}")
+
+
+def httpx_options(url: str, environment: Mapping[str, str]) -> dict[str, Any]:
+    """Returns the options of an httpx client for a URL.
+
+    httpx makes no client at all if any variable names a SOCKS proxy. Such a variable is ignored, as for links.
+    """
+    usable = {
+        name: value for name, value in environment.items() if not value.lower().startswith("socks")
+    }
+    if not any(name.lower().endswith("_proxy") for name in environment.keys() - usable.keys()):
+        return {}
+    parts = urlsplit(url)
+    port = parts.port or (443 if parts.scheme == "https" else 80)
+    try:
+        proxy = proxy_for(join(parts.hostname or "", port), usable)
+    except ProxyInvalid:
+        proxy = None
+    named = next(filter(None, map(usable.get, PROXY_VARIABLES)), "").strip()
+    return {"trust_env": False, "proxy": proxy and f"http://{named.rpartition('://')[2]}"}
 
 
 def _is_exempt(address: str, exemption: str) -> bool:

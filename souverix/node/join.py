@@ -7,24 +7,26 @@ import json
 import socket
 import stat
 import time
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, TextIO
 
 import click
 
-from souverix.join.errors import JoinUnavailable
+from souverix.join.errors import JoinRefused, JoinUnavailable
 from souverix.join.listener import Pinned
 from souverix.join.service import SETTINGS_DIRECTORY, start_service
 from souverix.join.token import Token, given_token, token_options
 from souverix.node.errors import SettingsInvalid
-from souverix.node.link.joining import enroll_into
+from souverix.node.link.joining import enroll_into, own_controller
 from souverix.node.settings import load_settings, split_addresses
 from souverix.node.status import link_status
 from souverix.settings.options import option
 from souverix.settings.toml_file import read_toml
 from souverix.trust.certificates import fingerprint
 from souverix.trust.durable_files import write_durably
-from souverix.trust.files import TrustFiles
+from souverix.trust.files import Credentials, TrustFiles
+from souverix.trust.succession import must_renew
 from souverix.v1 import enrollment_pb2
 
 UNIT = "souverix-node"
@@ -102,7 +104,7 @@ def join(
     try:
         state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
         config.parent.mkdir(parents=True, exist_ok=True)
-        if replace or not _has_joined(files, given, settings.node):
+        if replace or not _has_joined(files, given, settings.node, settings.enrollment):
             directory, pinned = files.certificate.parent, Pinned.by(given)
             asyncio.run(
                 enroll_into(
@@ -149,8 +151,8 @@ def _missing_settings(
     }
 
 
-def _has_joined(files: TrustFiles, token: Token, node: str) -> bool:
-    """Tells whether an earlier run has got the certificate. Raises SettingsInvalid if there is another one."""
+def _has_joined(files: TrustFiles, token: Token, node: str, enrollment: Sequence[str]) -> bool:
+    """Tells whether an earlier run has got a certificate that still serves. Raises SettingsInvalid for another's."""
     if not files.certificate.exists():
         return False
     own, pinned = files.read(), Pinned.by(token)
@@ -160,8 +162,19 @@ def _has_joined(files: TrustFiles, token: Token, node: str) -> bool:
             f"this host has joined as {own.identity}, and the token is for another node, domain or federation. Add "
             "--replace to give that certificate up"
         )
+    if _is_replaced(own, enrollment):
+        click.echo(f"the authority of {node}'s certificate was replaced; the token gets a new one")
+        return False
     click.echo(f"{node} has its certificate already; --replace gets a new one")
     return True
+
+
+def _is_replaced(own: Credentials, enrollment: Sequence[str]) -> bool:
+    """Tells whether the controller answers, and has another authority than the one of a certificate."""
+    try:
+        return must_renew(own, asyncio.run(own_controller(enrollment, own)).bundle)
+    except (JoinRefused, JoinUnavailable):
+        return False  # The agent says what is wrong with the way to its controller.
 
 
 def _add_settings(config: Path, missing: dict[str, Any]) -> None:

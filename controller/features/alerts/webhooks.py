@@ -12,6 +12,7 @@ import hashlib
 import hmac
 import json
 import logging
+import os
 import random
 import ssl
 import time
@@ -36,6 +37,7 @@ from controller.replica.node_rules import freshness_of
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.sync.backoff import Backoff
+from souverix.dial.proxies import httpx_options
 from souverix.internal.v1 import receivers_pb2
 
 _log = logging.getLogger(__name__)
@@ -122,7 +124,8 @@ class Webhook:
         webhook_record = receivers_pb2.WebhookRecord.FromString(await record.load())
         announced = self._announced = Announcements(webhook_record, self._settings.delay_s)
         failures, next_s, logged_error = 0, 0.0, ""
-        async with httpx.AsyncClient(verify=self._tls_context, timeout=TIMEOUT_S) as http:
+        proxy = httpx_options(self._settings.url, os.environ)
+        async with httpx.AsyncClient(verify=self._tls_context, timeout=TIMEOUT_S, **proxy) as http:
             while True:
                 if self._enqueue_changes():
                     await record.store(announced.record().SerializeToString())

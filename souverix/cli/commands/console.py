@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import secrets
 import socket
 import ssl
@@ -16,6 +17,7 @@ import click
 from souverix.cli.session import Session, Verb
 from souverix.client import AsyncClient, Context
 from souverix.client.errors import BadInput
+from souverix.dial.proxies import httpx_options
 from souverix.settings.addresses import is_private_url
 from souverix.settings.options import option
 from souverix.trust.certificate_tokens import sign_token
@@ -107,8 +109,9 @@ def _request_login_code(url: str, token: str) -> str:
     ssl_context = ssl.create_default_context()
     headers = {"Authorization": f"Bearer {token}"}
     try:
-        response = httpx.post(f"{url}/hand-over", headers=headers, verify=ssl_context)
-    except (httpx.HTTPError, httpx.InvalidURL) as error:
+        proxy = httpx_options(url, os.environ)
+        response = httpx.post(f"{url}/hand-over", headers=headers, verify=ssl_context, **proxy)
+    except (httpx.HTTPError, httpx.InvalidURL, ValueError) as error:
         raise BadInput(f"{url} does not answer: {error}", _NO_ANSWER) from error
     if not response.is_success:
         raise BadInput(

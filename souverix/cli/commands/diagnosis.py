@@ -87,7 +87,7 @@ def _destination(context: Context) -> Destination:
         tls = ClientTls(roots or b"", context.server_name or None, key, chain)
     return Destination(
         name="controller",
-        setting="--server and --server-name",
+        setting="the context (souverixctl config set-context), or in --server and --server-name",
         addresses=tuple(addresses),
         tls=tls,
         renewal="sign in at your provider again"

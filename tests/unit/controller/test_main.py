@@ -11,6 +11,7 @@ from click.testing import CliRunner, Result
 
 from controller import app
 from controller.config.sections import ControllerConfig
+from controller.diagnosis.commands import check_command
 from controller.eventlog.errors import LogRefused
 from controller.main import EXIT_CONFIG, EXIT_NOT_NOW, main
 from souverix.internal.v1 import facts_pb2
@@ -158,3 +159,14 @@ def test_summaries_in_the_list_are_those_of_the_commands() -> None:
         assert command is not None
         for limit in (45, 200):  # of completion, and more than any
             assert listed.get_short_help_str(limit) == command.get_short_help_str(limit)
+
+
+def test_check_finds_the_only_controller_of_a_host(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("controller.diagnosis.commands.SETTINGS_DIRECTORY", tmp_path)
+    (tmp_path / "node.toml").write_text('controllers = ["hq:7443"]')
+    (tmp_path / "zone-1.toml").write_text("[controller]\nbroken")
+    assert "zone-1.toml" in CliRunner().invoke(check_command).output
+    (tmp_path / "zone-2.toml").write_text("[controller]")
+    assert "give --config" in CliRunner().invoke(check_command).output

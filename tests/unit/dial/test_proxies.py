@@ -1,8 +1,11 @@
 from __future__ import annotations
 
+import os
+
+import httpx
 import pytest
 
-from souverix.dial.proxies import Proxy, ProxyInvalid, proxy_for
+from souverix.dial.proxies import Proxy, ProxyInvalid, httpx_options, proxy_for
 
 PROXY = {"https_proxy": "http://proxy.example:3128"}
 
@@ -47,3 +50,13 @@ def test_an_unusable_value_is_not_quoted(url: str) -> None:
     with pytest.raises(ProxyInvalid, match="https_proxy is ignored") as invalid:
         proxy_for("hub.example:7400", {"https_proxy": url})
     assert "secret" not in str(invalid.value)
+
+
+def test_httpx_ignores_a_socks_proxy_and_keeps_another(monkeypatch: pytest.MonkeyPatch) -> None:
+    url, socks = "https://hooks.example/a", {"all_proxy": "socks5://gate.invalid"}
+    assert httpx_options(url, PROXY) == {}
+    assert httpx_options(url, socks)["proxy"] is None
+    assert httpx_options(url, socks | PROXY)["proxy"] == PROXY["https_proxy"]
+    assert httpx_options(url, socks | PROXY | {"no_proxy": "hooks.example"})["proxy"] is None
+    monkeypatch.setenv("all_proxy", socks["all_proxy"])
+    httpx.Client(**httpx_options(url, os.environ)).close()

@@ -1,0 +1,170 @@
+"""What a stolen or withdrawn authority can still do, and what the status says of those who hold its certificates."""
+
+from __future__ import annotations
+
+from asyncio import to_thread
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import grpc
+import pytest
+
+from controller.auth.key_proofs import proofs_of
+from controller.features.rotation.status import report_key, request_of, status_of
+from controller.fleet.trust import trust_of
+from controller.pki.signing import Ed25519Signer
+from federation.writes.proposal import Proposal
+from souverix.cli.renewal import follow_rotations, renew
+from souverix.client import Context
+from souverix.internal.v1 import sync_pb2_grpc
+from souverix.internal.v1.facts_pb2 import TrustReport
+from souverix.node.join import _is_replaced
+from souverix.node.link.certificates import AgentCertificate
+from souverix.node.logs import EventLog
+from souverix.trust.authority import new_request
+from souverix.trust.certificates import fingerprint, key_hash_of
+from souverix.trust.channels import ClientTls
+from souverix.trust.errors import CertificateRefused
+from souverix.trust.files import Credentials, TrustFiles
+from souverix.trust.identity import Kind
+from souverix.trust.keys import new_tls_key
+from souverix.trust.succession import holds
+from souverix.v1.rotation_pb2 import STRAGGLER_STATE_MANUAL as MANUAL
+from souverix.v1.rotation_pb2 import STRAGGLER_STATE_OFFLINE as OFFLINE
+from souverix.v1.rotation_pb2 import StartRotationRequest
+from tests.unit.controller.features.rotation.rotating import REGION, ZONE, Tree, refusal, tree_in
+from tests.unit.controller.features.rotation.test_rotation import WHO_AM_I, recovered
+from tools.lab.channels import open_channel
+from tools.lab.rotation import FINISH, SWITCH, Operator
+from tools.lab.waiting import until
+
+pytestmark = pytest.mark.usefixtures("outside")
+
+CHILD = f"{ZONE}-control"
+
+
+@pytest.fixture
+async def tree(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Tree]:
+    async with tree_in(tmp_path, monkeypatch) as running:
+        running.operator = Operator(running.federation, REGION)
+        yield running
+
+
+async def test_a_link_by_a_stolen_authority_needs_the_signing_key(tree: Tree) -> None:
+    key, stolen = new_tls_key(), tree.federation.certificates.issuer(ZONE)
+    real, signer = tree.credentials(ZONE), tree.hosts[ZONE].replica.signer.current
+    leaf = stolen.issue(key.public_key(), Kind.CONTROLLER, CHILD, real.leaf.not_valid_before_utc)
+    thief = Credentials(key, (leaf, *stolen.intermediates), real.roots)
+    tls = ClientTls.of(thief, thief.controller_name(levels_up=1))
+    authenticator = tree.hosts[REGION].authenticator
+    assert authenticator is not None
+    since = StartRotationRequest().stolen_time
+    since.GetCurrentTime()
+
+    async with open_channel(tree.federation.address(REGION), (), tls) as channel:
+        connect = sync_pb2_grpc.SyncServiceStub(channel).Connect
+        earlier = connect()
+        await until(
+            lambda: fingerprint(leaf) in [c.fingerprint for c in authenticator.active_clients()],
+            "the thief's session",
+        )
+        await to_thread(tree.operator.start, ZONE, stolen_time=since)
+        copied = proofs_of([signer], fingerprint(real.leaf))
+        by_own_key = proofs_of([Ed25519Signer.generate()], fingerprint(leaf))
+        for call in (
+            earlier,
+            *(connect(metadata=tuple(each)) for each in ([], copied, by_own_key)),
+        ):
+            assert await call.code() == grpc.StatusCode.UNAUTHENTICATED
+            assert "proof of its signing key" in await call.details()
+
+    await tree.stop(ZONE)
+    await tree.start(ZONE)
+    await to_thread(tree.operator.advance, ZONE, SWITCH)
+    await to_thread(tree.operator.advance, ZONE, FINISH)
+
+
+async def test_a_report_counts_only_for_its_own_domain_and_from_its_own_controller(
+    tree: Tree,
+) -> None:
+    await tree.stop(ZONE)
+    await to_thread(tree.operator.start, ZONE)
+    region = tree.hosts[REGION].replica
+    trust = trust_of(region.state, ZONE)
+    assert trust is not None
+    report = TrustReport()
+    progress = report.rotations.add(
+        id=trust.rotation.id, phase=trust.rotation.phase, request=new_request(new_tls_key())
+    )
+
+    def by_another(proposal: Proposal) -> bytes:
+        proposal.write(*report_key(ZONE), report, principal="user:mallory")
+        return request_of(proposal, trust)
+
+    assert not (await region.journal().submit(by_another)).value
+
+    progress.request = bytes(100_000)
+    progress.stragglers.listed.add(domain=REGION, principal="controller:global-control")
+
+    def by_a_taken_one(proposal: Proposal) -> None:
+        proposal.write(*report_key(ZONE), report, principal="user:mallory")
+        status = status_of(proposal, trust, lambda _: True)
+        named = {(each.domain, each.principal) for each in status.stragglers.listed}
+        assert named == {(ZONE, f"ca:{ZONE}"), (ZONE, f"controller:{CHILD}")}
+        assert not status.request
+
+    await tree.start(ZONE)
+    await tree.hosts[ZONE].replica.journal().submit(by_a_taken_one)
+
+
+async def test_those_who_were_left_behind_are_listed_and_hold_up_no_later_rotation(
+    tree: Tree,
+) -> None:
+    operator, bob = tree.operator, Operator(tree.federation, ZONE)
+    old, agent_key = await tree.add_node(ZONE, "away")
+    addresses = [tree.federation.enrollment_address(ZONE)]
+    assert not await to_thread(_is_replaced, old, addresses)
+    await to_thread(bob.follow)
+    await to_thread(operator.start, ZONE)
+    await to_thread(operator.advance, ZONE, SWITCH)
+    await tree.until_stragglers(ZONE, {"node:away": OFFLINE, "user:operator": MANUAL})
+    await to_thread(operator.advance, ZONE, FINISH, force=True)
+
+    await to_thread(operator.start, ZONE)
+    await to_thread(operator.advance, ZONE, SWITCH)
+    await tree.until_stragglers(ZONE, {"node:away": OFFLINE, "user:operator": MANUAL})
+    assert "souverixctl auth join" in (await refusal(bob.call, WHO_AM_I)).next_step
+    await to_thread(operator.advance, ZONE, FINISH)
+    assert await to_thread(_is_replaced, old, addresses)
+
+    authenticator = tree.hosts[ZONE].authenticator
+    assert authenticator is not None
+    bundle = authenticator.trust_bundle()
+    assert bundle is not None
+    assert key_hash_of(old.authorities[0]) in bundle.withdrawn_keys
+    files = TrustFiles.in_directory(tree.federation.certificates.leaf(ZONE, Kind.NODE, "away"))
+    certificate = AgentCertificate(files, EventLog("away"))
+    certificate.replace(await recovered(tree, old, agent_key))
+    assert not holds(certificate.held(), bundle)
+    certificate.refuse(bundle.withdrawn_keys)
+    restarted = AgentCertificate(files, EventLog("away"))
+    assert holds(restarted.held(), bundle)
+    with pytest.raises(CertificateRefused, match="is withdrawn"):
+        restarted.replace(old)
+
+
+async def test_a_person_who_renews_before_the_controller_has_followed(
+    tree: Tree, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    bob, issuer = Operator(tree.federation, ZONE), tree.hosts[ZONE].issuer
+    name = tree.federation.certificates.server_name(ZONE)
+    context = Context(server=tree.federation.server(ZONE), tls=str(bob.directory), server_name=name)
+    assert issuer is not None
+    monkeypatch.setattr("controller.pki.own_renewal.OwnRenewal._is_due", lambda _: False)
+    await to_thread(tree.operator.start, ZONE)
+    await to_thread(tree.operator.advance, ZONE, SWITCH)
+    await until(lambda: issuer.has_replaced(tree.credentials(ZONE).leaf), "the new authority")
+    await to_thread(renew, context)
+    notes: list[str] = []
+    await to_thread(follow_rotations, context, notes.append)
+    assert not notes
