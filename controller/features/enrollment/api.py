@@ -104,7 +104,7 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
         self._open_counts = waiting
 
     async def create(self, request: Any, caller: Caller) -> Any:
-        """Creates a token. The secret is generated here and not stored."""
+        """Creates a token. The secret is generated here and not stored. Raises `NotFound` for an unknown domain."""
         domain = check_id(request.domain or self._own_domain, "domain")
         spec = request.spec
         check_spec(spec)
