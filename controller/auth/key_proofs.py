@@ -9,8 +9,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from controller.auth.identities import ClientIdentity
-from controller.pki.signing import Ed25519Signer
-from federation.events.chain import key_id_of
+from federation.events.chain import Signer, key_id_of
 from federation.events.identifiers import Lane, Origin, StreamId
 from federation.state.state import State
 
@@ -27,7 +26,7 @@ _KEY_BYTES = 32
 _LAST_INCARNATION = 2**32 - 1
 
 
-def proofs_of(signers: Sequence[Ed25519Signer], fingerprint: str) -> list[tuple[str, bytes]]:
+def proofs_of(signers: Sequence[Signer], fingerprint: str) -> list[tuple[str, bytes]]:
     """Returns the metadata of a call with the certificate of that fingerprint. The newest key is the last."""
     message = _LABEL + bytes.fromhex(fingerprint)
     latest = list({each.key_id: each for each in signers}.values())[-MAX_PROOFS:]
