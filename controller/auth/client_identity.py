@@ -25,9 +25,10 @@ from controller.auth.active_calls import ActiveCalls, ClientRefused
 from controller.auth.former_domains import FormerDomains
 from controller.auth.identities import ClientIdentity, TokenIdentity, VerifiedIdentity
 from controller.auth.key_proofs import is_proven, proofs_in
+from controller.auth.trust_bundle import trust_bundle_of
 from controller.config.moved import PastMove
 from controller.fleet.revocation.targets import Issued
-from controller.fleet.trust import Withdrawn, chain_above, trust_bundle_of, trust_of
+from controller.fleet.trust import Withdrawn, chain_above, trust_of
 from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import CERTIFICATE_AUTHORITY, RETIREMENT, REVOCATION
 from federation.state.retirement import why_retired

@@ -9,18 +9,18 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from controller.auth.identities import ClientIdentity
-from federation.events.chain import Signer, key_id_of
+from federation.events.chain import Signer
 from federation.events.identifiers import Lane, Origin, StreamId
 from federation.state.state import State
 
-#: The metadata with a proof: the public key, then its signature.
+#: The metadata with a proof: the signature, then the id of its key.
 METADATA_KEY = "souverix-key-proof-bin"
 
 #: Most proofs of one call. The parent may not have heard of the child's last changes of key, so earlier keys sign too.
 MAX_PROOFS = 8
 
 _LABEL = b"souverix child certificate 1\0"
-_KEY_BYTES = 32
+_SIGNATURE_BYTES = 64
 
 #: A key that may sign for this incarnation is neither replaced nor revoked.
 _LAST_INCARNATION = 2**32 - 1
@@ -30,7 +30,7 @@ def proofs_of(signers: Sequence[Signer], fingerprint: str) -> list[tuple[str, by
     """Returns the metadata of a call with the certificate of that fingerprint. The newest key is the last."""
     message = _LABEL + bytes.fromhex(fingerprint)
     latest = list({each.key_id: each for each in signers}.values())[-MAX_PROOFS:]
-    return [(METADATA_KEY, each.public_key + each.sign(message)) for each in latest]
+    return [(METADATA_KEY, each.sign(message) + each.key_id.encode()) for each in latest]
 
 
 def proofs_in(metadata: Iterable[tuple[str, Any]]) -> tuple[bytes, ...]:
@@ -44,10 +44,10 @@ def is_proven(state: State, client: ClientIdentity) -> bool:
     stream = StreamId(client.domain, Origin(controller, _LAST_INCARNATION), Lane.CONTROL)
     message = _LABEL + bytes.fromhex(client.fingerprint)
     for proof in client.key_proofs:
-        public_key, signature = proof[:_KEY_BYTES], proof[_KEY_BYTES:]
-        key_id = key_id_of(public_key)
+        signature, key_id = proof[:_SIGNATURE_BYTES], proof[_SIGNATURE_BYTES:].decode("latin-1")
+        public_key = keys.public_key(controller, key_id)
         if (
-            keys.public_key(controller, key_id) == public_key
+            public_key is not None
             and not keys.check_entitlement(stream, client.domain, 1, 1, key_id, state.authority)
             and keys.verifier.verify(public_key, message, signature)
         ):

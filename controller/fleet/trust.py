@@ -26,13 +26,9 @@ from souverix.trust.certificates import (
     issuers_above,
     key_hash_of,
     parse_der,
-    to_der,
 )
 from souverix.trust.errors import CertificateRefused
-from souverix.trust.files import Credentials
-from souverix.trust.succession import MAX_WITHDRAWN_KEYS
 from souverix.v1 import audit_pb2, rotation_pb2
-from souverix.v1.trust_pb2 import TrustBundle
 
 #: Authorities that one domain may have at once. Two are needed during a rotation; the rest is reserve.
 MAX_AUTHORITIES = 4
@@ -169,26 +165,6 @@ def chain_above(
     in_force = [each for trust in along for each in (*trust.certificates, *trust.roots)]
     withdrawn = [each.certificate for trust in along for each in trust.withdrawn.values()]
     return tuple(issuers_above(certificate, [*in_force, *withdrawn, *known]))
-
-
-def trust_bundle_of(facts: Facts, own: Credentials) -> TrustBundle | None:
-    """Returns what a controller tells the holders of its domain's certificates. None if nothing was ever rotated."""
-    domain = own.identity.domain
-    if not has_rotated(facts, domain):
-        return None
-    bundle, trust = TrustBundle(), trust_of(facts, domain)
-    own_keys = [key_hash_of(each) for each in own.authorities]
-    # A controller issues with a new authority before its own certificate is of it. Its chain is outdated meanwhile.
-    if not (trust and trust.is_rotating) or own_keys[0] in map(key_hash_of, trust.certificates[:1]):
-        bundle.authorities.extend(to_der(c) for c in own.certificates[1:] if c not in own.roots)
-    if (root := root_fact(facts, domain)) is not None:
-        bundle.roots.extend(root.fact.roots)
-        bundle.successions.extend(root.fact.successions)
-    withdrawn = (key for each in trust_along(facts, domain) for key in each.withdrawn)
-    bundle.withdrawn_keys.extend(
-        [key for key in withdrawn if key not in own_keys][-MAX_WITHDRAWN_KEYS:]
-    )
-    return bundle
 
 
 def was_exposed(facts: Facts, domain: str, at_ms: int) -> bool:
