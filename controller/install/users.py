@@ -10,6 +10,7 @@ from controller.config.file import load_config
 from controller.features.enrollment.issued_users import leave_for_audit
 from controller.install.host import reported
 from controller.pki.credentials import read_credentials
+from controller.pki.issuing import configured_authority
 from controller.pki.key_store import KeyStore
 from controller.scheduling.steady_clock import utc_now
 from souverix.settings.options import option
@@ -27,7 +28,7 @@ from souverix.trust.keys import new_tls_key, to_pem
     "--out DIR", "For identity.pem and roots.pem.", type=click.Path(path_type=Path), required=True
 )
 def issue_user_command(name: str, config: Path, out: Path) -> None:
-    """Issue a certificate for the person NAME, with the authority in this controller's data_dir.
+    """Issue a certificate for the person NAME, with the authority that this controller uses now.
 
     Use it if no administrator has a valid certificate, and so nobody can make a token. It grants no role. The audit
     log gets it when this replica is master.
@@ -39,9 +40,15 @@ def issue_user_command(name: str, config: Path, out: Path) -> None:
         settings, now, key = load_config(config), utc_now(), new_tls_key()
         credentials = read_credentials(settings)
         authority = KeyStore(settings.controller.data_dir).authority(now)
+        if (
+            authority is None
+            and settings.authority
+            and (files := configured_authority(settings.authority))
+        ):
+            authority = files.current(now)
         if authority is None or credentials is None:
             raise click.ClickException(
-                f"{settings.controller.data_dir} has no authority: use `souverixctl pki issue user` with its directory"
+                f"{settings.controller.id} has no authority: use `souverixctl pki issue user` with its directory"
             )
         if (out / IDENTITY_FILE).exists():
             raise click.ClickException(f"{out / IDENTITY_FILE} exists already; nothing was changed")

@@ -40,11 +40,8 @@ class Issuer:
         store: KeyStore,
         now: Callable[[], datetime] = utc_now,
     ) -> None:
-        passphrase = Path(section.passphrase_file) if section.passphrase_file else None
         self._store = store
-        self._files = (
-            ReloadedAuthority(Path(section.directory), passphrase) if section.directory else None
-        )
+        self._files = configured_authority(section)
         self.own_domain = own_domain
         self._authenticator = authenticator
         self._machine_life = timedelta(hours=section.machine_life_h)
@@ -188,6 +185,12 @@ class Issuer:
                 f"`souverixctl get rotation {self.own_domain}` shows those that it does",
                 domain=self.own_domain,
             ) from error
+
+
+def configured_authority(section: AuthoritySection) -> ReloadedAuthority | None:
+    """Returns the files of the authority, if the settings name some. They count until the key store has one."""
+    passphrase = Path(section.passphrase_file) if section.passphrase_file else None
+    return ReloadedAuthority(Path(section.directory), passphrase) if section.directory else None
 
 
 def load_issuer(

@@ -10,8 +10,11 @@ from click.testing import CliRunner, Result
 
 from controller.config.file import load_config
 from controller.main import main
+from controller.pki.key_store import AUTHORITY, KeyStore, authority_pem
+from controller.pki.signing import Ed25519Signer
+from controller.scheduling.steady_clock import utc_now
 from souverix.trust.errors import KeyUnreadable
-from souverix.trust.files import TrustFiles
+from souverix.trust.files import ReloadedAuthority, TrustFiles
 from souverix.trust.keys import read_signing_key, read_tls_key
 
 PASSPHRASE = "a long passphrase"
@@ -95,3 +98,24 @@ def test_what_is_wrong_is_said_and_nothing_is_made(
     assert done.exit_code != 0
     assert cause in done.output
     assert not [*directory.iterdir()]
+
+
+def test_a_person_gets_a_certificate_of_the_authority_in_force(directory: Path) -> None:
+    def issuer(out: str) -> object:
+        done = CliRunner().invoke(main, ["issue-user", "a", "--config", str(file), "--out", out])
+        assert done.exit_code == 0, done.output
+        return TrustFiles.in_directory(directory / out).read().certificates[1]
+
+    for arguments in (BEGIN, REGION):
+        assert setup(*arguments).exit_code == 0
+    file = directory / "global" / "global.toml"
+    text = file.read_text().replace("/etc/souverix", str(file.parent))
+    file.write_text(text.replace("/var/lib/souverix", str(directory / "lib")))
+    first, other = (
+        ReloadedAuthority(directory / name / "ca", None).current(utc_now())
+        for name in ("global", "region-a")
+    )
+    assert issuer("before") == first.certificate
+    store = KeyStore(load_config(file).controller.data_dir)
+    store.begin(Ed25519Signer.generate(), {AUTHORITY: authority_pem(other)})
+    assert issuer("after") == other.certificate

@@ -26,7 +26,7 @@
           set -e
           directory=$(mktemp --directory)
           trap 'rm -r "$directory"' EXIT
-          souverixctl pki issue user ansible --life 5m --authority /etc/souverix/ca --out "$directory" > /dev/null
+          souverix-controller issue-user ansible --config /etc/souverix/{{ souverix_domain }}.toml --out "$directory" > /dev/null
           souverixctl --tls "$directory" --server {{ souverix_servers | join(',') }} --output json \
             create token {{ souverix_domain }} --node {{ souverix_node }} --valid-for 1h
       delegate_to: "{{ groups.souverix_controllers | first }}"
