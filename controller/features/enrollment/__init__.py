@@ -32,7 +32,7 @@ def install(host: Host) -> None:
             users = UserAdmission(replica, issuer, authenticator)
             host.run_on_master(users)
             sources = BackupSources(replica, host.blobs, host.payloads.store, host.config_file)
-            replicas = ReplicaAdmission(sources, issuer)
+            replicas = ReplicaAdmission(sources, issuer, authenticator)
             join = JoinService(
                 replica, issuer, authenticator, renewals, waiting.get, children, users, replicas
             )

@@ -119,7 +119,11 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
             self._check_is_free(spec.name, domain)
         elif spec.node:
             check_not_retired(self._state, f"nodes/{spec.node}", domain)
-        addresses = await ReplicaDirectory(self._replica).addresses()
+        directory = ReplicaDirectory(self._replica)
+        addresses = await directory.addresses()
+        replicas = (
+            await directory.read() if spec.kind == enrollment_pb2.ENROLLMENT_KIND_REPLICA else {}
+        )
         is_reachable = bool(addresses.controllers and addresses.enrollment)
         secret = os.urandom(tokens.SECRET_BYTES)
         token_id = generated_id(caller, request.request_id, 2 * tokens.ID_BYTES)
@@ -144,6 +148,12 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
                         domain=domain,
                     )
                 shared_etcd_of(self._replica)
+                if spec.name in replicas:
+                    raise AlreadyExists(
+                        f"{domain} has a replica {spec.name}; choose another id. If it is gone for good, run "
+                        f"`souverixctl delete replica {spec.name}`",
+                        domain=domain,
+                    )
             if spec.kind == enrollment_pb2.ENROLLMENT_KIND_CONTROLLER and self._issuer is not None:
                 check_autonomy(context, OPERATE)
                 check_can_delegate(self._issuer, spec.name)
@@ -182,8 +192,7 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
         """Revokes a token."""
 
         def revoke(context: WriteContext, join_token_record: tokens.Record) -> tokens.Record:
-            state = tokens.state_at(join_token_record, context.proposal.wall_ms)
-            if state != enrollment_pb2.JOIN_TOKEN_STATE_OPEN:
+            if not tokens.is_revocable(join_token_record, context.proposal.wall_ms):
                 raise WrongState(
                     f"{request.name} cannot be used any more, so there is nothing to take back",
                     subject=request.name,

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import AsyncGenerator
-from contextlib import aclosing
+import math
+import time
+from collections.abc import AsyncGenerator, Iterator
+from contextlib import aclosing, contextmanager
 
 import grpc
 
+from controller.auth.client_identity import CertificateAuthenticator
 from controller.errors.exceptions import ServiceError
 from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.eventlog.etcd_replicas import EtcdReplicas
@@ -30,7 +33,7 @@ from federation.writes.proposal import Proposal
 from souverix.agent.v1 import join_pb2
 from souverix.dial.learning import MAX_REPLICAS
 from souverix.formats.backup.keys import is_recipient
-from souverix.formats.backup.layout import MEMBERSHIP
+from souverix.formats.backup.layout import MEMBERSHIP, TRUST_BUNDLE
 from souverix.settings.addresses import address_of, is_host
 from souverix.v1 import audit_pb2, enrollment_pb2, replica_pb2
 
@@ -39,6 +42,10 @@ DATA_BYTES = 60 * 1024
 
 #: When a replica that must wait for another one should ask again.
 RETRY_MS = 2_000
+
+#: A newcomer must read so many bytes per second, and may fall so many seconds behind that. Others wait for it.
+MIN_BYTES_PER_S = 256 * 1024
+PATIENCE_S = 30.0
 
 _KIND = enrollment_pb2.ENROLLMENT_KIND_REPLICA
 
@@ -55,16 +62,42 @@ def shared_etcd_of(replica: Replica) -> EtcdReplicas:
     return etcd
 
 
+class _Turn:
+    """The turn of one newcomer. Only the time for which it keeps the master waiting counts."""
+
+    def __init__(self) -> None:
+        #: From this monotonic time on, another one may begin.
+        self.ends_s = math.inf
+        self._left_s = PATIENCE_S
+
+    @contextmanager
+    def waiting_for(self, size_bytes: int) -> Iterator[None]:
+        """The newcomer reads during the block. Raises `ServiceError` if its turn has ended."""
+        self.ends_s = time.monotonic() + self._left_s
+        yield
+        if (left_s := self.ends_s - time.monotonic()) <= 0:
+            raise ServiceError(
+                grpc.StatusCode.DEADLINE_EXCEEDED,
+                "REPLICA_TOO_SLOW",
+                f"the backup is read too slowly: the link must carry {MIN_BYTES_PER_S // 1024} KiB/s",
+            )
+        self._left_s = min(PATIENCE_S, left_s + size_bytes / MIN_BYTES_PER_S)
+        self.ends_s = math.inf
+
+
 class ReplicaAdmission:
     """Admits replicas at one replica."""
 
-    def __init__(self, sources: BackupSources, issuer: Issuer) -> None:
+    def __init__(
+        self, sources: BackupSources, issuer: Issuer, authenticator: CertificateAuthenticator
+    ) -> None:
+        self._authenticator = authenticator
         self._sources = sources
         self._replica = sources.replica
         self._issuer = issuer
         self._own_domain = sources.replica.config.controller.domain
         #: One at a time: each reads the whole log, and etcd takes one learner.
-        self._admitting = asyncio.Lock()
+        self._turn: _Turn | None = None
 
     async def admit(
         self, request: join_pb2.JoinReplicaRequest, source: str
@@ -73,9 +106,10 @@ class ReplicaAdmission:
         replica, journal = self._replica, self._replica.journal()
         record, is_repeat = self._redeem(replica.state, request)
         newcomer, etcd = self._newcomer(request, record.spec.name), shared_etcd_of(replica)
-        if self._admitting.locked():
+        if self._turn is not None and time.monotonic() < self._turn.ends_s:
             raise _busy("another replica is joining")
-        async with self._admitting:
+        turn = self._turn = _Turn()
+        try:
             await self._check_place(etcd, newcomer, is_repeat=is_repeat)
             # Registered first: a used token whose replica is not there has been deleted.
             await etcd.put(newcomer.id, newcomer.SerializeToString())
@@ -86,6 +120,8 @@ class ReplicaAdmission:
             files = {"keys.shared": await replica.keys.export(journal, self._issuer.authority())}
             if replica.credentials is not None:
                 files["keys.roots"] = replica.credentials.current.roots_pem
+            if (bundle := self._authenticator.trust_bundle()) is not None:
+                files[TRUST_BUNDLE] = bundle.SerializeToString()
             if newcomer.member_address:
                 files[MEMBERSHIP] = await self._add_member(etcd, newcomer.member_address)
             backup = BackupMaker(self._sources, request.recipient_public_key, replica_files=files)
@@ -93,7 +129,13 @@ class ReplicaAdmission:
             async with aclosing(backup.pieces()) as pieces:
                 async for piece in pieces:
                     for offset in range(0, len(piece), DATA_BYTES):
-                        yield join_pb2.JoinReplicaResponse(data=piece[offset : offset + DATA_BYTES])
+                        data = piece[offset : offset + DATA_BYTES]
+                        with turn.waiting_for(len(data)):
+                            yield join_pb2.JoinReplicaResponse(data=data)
+                        self._redeem(replica.state, request)  # It may be revoked by now.
+        finally:
+            if self._turn is turn:
+                self._turn = None
 
     def _redeem(
         self, facts: Facts, request: join_pb2.JoinReplicaRequest
@@ -104,7 +146,8 @@ class ReplicaAdmission:
         record, is_repeat = tokens.redeem(
             facts, presented, self._own_domain, _KIND, request_hash, now_ms
         )
-        if record.revoked or now_ms >= record.spec.expire_time.ToMilliseconds():
+        if not tokens.is_revocable(record, now_ms):
+            tokens.check_open(record, presented, now_ms)
             raise tokens.used_up(record, presented)
         return record, is_repeat
 

@@ -110,6 +110,13 @@ def state_at(record: Record, now_ms: int) -> enrollment_pb2.JoinTokenState:
     return enrollment_pb2.JOIN_TOKEN_STATE_OPEN
 
 
+def is_revocable(record: Record, now_ms: int) -> bool:
+    """Tells whether a token still gives anything new. That of a replica does after its use: the present keys."""
+    if record.revoked or now_ms >= record.spec.expire_time.ToMilliseconds():
+        return False
+    return record.spec.kind == enrollment_pb2.ENROLLMENT_KIND_REPLICA or not is_used_up(record)
+
+
 def required_record(
     facts: Facts, presented: PresentedToken, own_domain: str, *kinds: enrollment_pb2.EnrollmentKind
 ) -> Record:

@@ -22,6 +22,9 @@ CONFIGURATION = f"{FILES}configuration"
 #: Among the files of a backup for a new replica: its membership in the replicas' own etcd cluster.
 MEMBERSHIP = "log.membership"
 
+#: Below `FILES`, only for a new replica: the roots that have succeeded the one of its token.
+TRUST_BUNDLE = "trust-bundle"
+
 #: The member that says which domains own the blobs and payloads. Backups of earlier releases have none.
 OWNERS = "owners"
 
