@@ -260,7 +260,7 @@ for deferred in (
     ),
     DeferredCommand(
         "restore",
-        "controller.features.backup.command_line:restore_command",
+        "controller.install.restore:restore_command",
         "Restore a backup that `souverixctl backup create` or the schedule made.",
     ),
     DeferredCommand(

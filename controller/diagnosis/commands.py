@@ -14,7 +14,8 @@ from google.protobuf.json_format import MessageToDict
 from controller.config.file import load_config
 from controller.config.named_files import named_files
 from controller.config.sections import ConfigError, ControllerConfig
-from controller.diagnosis.doctor import examine, load_as_service, service_of
+from controller.config.service import service_of
+from controller.diagnosis.doctor import examine, load_as_service
 from controller.eventlog.errors import LogError
 from souverix.diagnosis.options import bundle_options, doctor_options, show_and_exit
 from souverix.diagnosis.redaction import Redaction

@@ -47,14 +47,6 @@ class Examination:
     peers: controller_pb2.ListPeersResponse | None = None
 
 
-def service_of(path: Path) -> Service:
-    """Returns how the replica with a configuration file runs on this host."""
-    data_dir = None
-    with contextlib.suppress(ConfigError):
-        data_dir = load_config(path).controller.data_dir
-    return Service.find(f"souverix-controller@{path.stem}.service", path, data_dir)
-
-
 def load_as_service(path: Path, service: Service) -> tuple[ControllerConfig, Loaded]:
     """Loads everything with the rights of the service. The first finding says so.
 

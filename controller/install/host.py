@@ -24,7 +24,7 @@ import click
 from cryptography import x509
 
 from controller.config.file import load_config
-from controller.config.named_files import KEY_DIRECTORY
+from controller.config.named_files import KEY_DIRECTORY, NamedFile
 from controller.config.sections import ConfigError, ControllerConfig
 from controller.pki.key_store import AUTHORITY, KeyStore, authority_pem
 from controller.pki.signing import Ed25519Signer
@@ -45,6 +45,12 @@ from souverix.trust.keys import new_tls_key, to_pem
 
 #: The user of the service, as the packages create it.
 SERVICE_USER = "souverix"
+
+#: The directory that the unit lets the service write.
+DATA_ROOT = Path("/var/lib/souverix")
+
+#: The units of the packages take settings and variables from such files. That of the agent runs as root.
+_READ_BY_UNITS = (".toml", ".env")
 
 #: Pause between two questions while a command waits, in seconds.
 PAUSE_S = 0.5
@@ -111,7 +117,7 @@ installation_options = combined(
         "--data-root DIR",
         "For log and keys, which get a directory with the domain's id in it.",
         type=_DIRECTORY,
-        default="/var/lib/souverix",
+        default=str(DATA_ROOT),
     ),
     option(
         "--backup-dir DIR",
@@ -189,7 +195,7 @@ class Installation:
         for directory in (self.config_dir, self.data_root, self.backup_dir.parent):
             make_public_directory(directory)
         for directory in (self.data_dir, self.backup_dir):
-            _make_for_service(directory)
+            make_for_service(directory, service_user_id())
         with as_service():
             self.unfinished.mkdir(mode=0o700, exist_ok=True)
 
@@ -250,7 +256,7 @@ class Installation:
         if not self.unfinished.exists():
             return
         # Not for all users: the settings that a replica gets may have secret URLs.
-        let_service_read(self.settings_file)
+        let_service_read(self.settings_file, service_user_id())
         with as_service():
             shutil.rmtree(self.unfinished)
 
@@ -294,25 +300,61 @@ class Installation:
         return address_of(self.host if is_loopback(self.host) else _ALL_ADDRESSES, port)
 
 
-def _service_user() -> pwd.struct_passwd | None:
+def service_user_id() -> int | None:
     """Returns the service's user. None if we are not root, or if there is no package, and so no such user."""
     try:
-        return pwd.getpwnam(SERVICE_USER) if os.geteuid() == 0 else None
+        return pwd.getpwnam(SERVICE_USER).pw_uid if os.geteuid() == 0 else None
     except KeyError:
         return None
 
 
 def as_service() -> contextlib.AbstractContextManager[str]:
     """Runs a block with the rights of the service's user, if we are root."""
-    user = _service_user()
-    return Service("", user.pw_uid if user else None, {}).as_user()
+    return Service("", service_user_id(), {}).as_user()
 
 
-def let_service_read(file: Path) -> None:
+def let_service_read(file: Path, user_id: int | None) -> None:
     """Lets the service read a file in a directory of root, and no other user. Raises `OSError`."""
-    if user := _service_user():
-        os.chown(file, -1, user.pw_gid)
+    if user_id is not None:
+        os.chown(file, -1, _group_of(user_id))
     file.chmod(0o640)
+
+
+def write_beside_settings(
+    file: NamedFile, data: bytes, config_dir: Path, user_id: int | None
+) -> bool:
+    """Writes a new file for the service to read. Returns False if its place would give rights to whoever has chosen it.
+
+    Raises `OSError`.
+    """
+    if not _is_beside_settings(file.path, config_dir):
+        return False
+    make_public_directory(file.path.parent)
+    write_file(file.path, data, private=file.is_secret, replace=False)
+    if file.is_secret:
+        let_service_read(file.path, user_id)
+    else:
+        file.path.chmod(0o644)
+    return True
+
+
+def _is_beside_settings(path: Path, config_dir: Path) -> bool:
+    """Tells whether a path is in or below `config_dir`, behind directories of ours alone, and is read by no unit."""
+    below = [each for each in path.parents if each.is_relative_to(config_dir)]
+    return (
+        bool(below)
+        and ".." not in path.parts
+        and path.suffix not in _READ_BY_UNITS
+        and not any(each.is_symlink() for each in below)
+        and all(each.stat().st_uid == os.geteuid() for each in below if each.exists())
+    )
+
+
+def _group_of(user_id: int) -> int:
+    try:
+        return pwd.getpwuid(user_id).pw_gid
+    except KeyError:
+        return user_id
 
 
 def make_public_directory(directory: Path) -> None:
@@ -324,14 +366,14 @@ def make_public_directory(directory: Path) -> None:
         os.umask(umask)
 
 
-def _make_for_service(directory: Path) -> None:
+def make_for_service(directory: Path, user_id: int | None) -> None:
     """Makes a directory, and gives it to the service's user if it is empty. Follows no link. Raises `OSError`."""
     directory.mkdir(mode=0o700, exist_ok=True)
-    if (user := _service_user()) and not directory.is_symlink():
+    if user_id is not None and not directory.is_symlink():
         descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
         try:
             if not os.listdir(descriptor):
-                os.fchown(descriptor, user.pw_uid, user.pw_gid)
+                os.fchown(descriptor, user_id, _group_of(user_id))
         finally:
             os.close(descriptor)
 

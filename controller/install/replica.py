@@ -8,11 +8,12 @@ authority.
 from __future__ import annotations
 
 import asyncio
-import os
 import shutil
 import tomllib
 from pathlib import Path
 from typing import Any, BinaryIO
+
+from google.protobuf.message import DecodeError
 
 from controller.config.editing import with_settings
 from controller.config.named_files import KEY_DIRECTORY, named_files
@@ -25,9 +26,9 @@ from controller.features.backup.restoring import restore_content
 from controller.install.host import (
     Installation,
     as_service,
-    let_service_read,
-    make_public_directory,
     say,
+    service_user_id,
+    write_beside_settings,
 )
 from controller.pki.credentials import read_credentials
 from controller.pki.key_store import KeyStore
@@ -36,7 +37,7 @@ from controller.replica.configured_log import open_store
 from controller.scheduling.steady_clock import utc_now
 from souverix.agent.v1 import join_pb2
 from souverix.diagnosis.service import why_unwritable
-from souverix.formats.backup.layout import FILES, MEMBERSHIP, BackupRefused
+from souverix.formats.backup.layout import FILES, MEMBERSHIP, TRUST_BUNDLE, BackupRefused
 from souverix.formats.backup.reader import BackupReader
 from souverix.join.child import request_text
 from souverix.join.errors import JoinRefused
@@ -49,6 +50,7 @@ from souverix.trust.authority import Authority
 from souverix.trust.certificates import fingerprint, parse_pem
 from souverix.trust.files import write_file
 from souverix.trust.keys import EncryptionKey, read_encryption_key, to_pem
+from souverix.v1.trust_pb2 import TrustBundle
 
 #: Listeners that `Installation` has no option for. They keep their ports.
 _OTHER_LISTENERS = (
@@ -56,9 +58,6 @@ _OTHER_LISTENERS = (
     ("listen", "health_address"),
     ("telemetry", "prometheus_address"),
 )
-
-#: The units of the packages take settings and variables from such files. That of the agent runs as root.
-_READ_BY_UNITS = (".toml", ".env")
 
 
 def join_as_replica(
@@ -96,7 +95,7 @@ def join_as_replica(
             try:
                 reader = BackupReader(file, key)
                 _install(reader, token, installation, member_port, was_carried=answer is not None)
-            except (BackupRefused, LogError, BlobStoreError, PayloadError) as error:
+            except (BackupRefused, DecodeError, LogError, BlobStoreError, PayloadError) as error:
                 raise JoinRefused(f"the answer cannot be installed: {error}") from error
     installation.finish()
     say(f"replica {token.details.name} of {token.domain} has joined: {installation.settings_file}")
@@ -145,13 +144,19 @@ def _install(
         authority = _write_keys(files, token, installation, reader.manifest.controller)
     # Over the network, TLS has proved the origin, also under a root that has succeeded the token's.
     if was_carried:
-        Pinned.by(token).of(authority.certificates[-1:])
+        check_origin(authority, files, token)
     text = _settings(files["configuration"].decode(), token, installation, member_port)
     write_named_files(files, installation.load_draft(text), installation.config_dir)
     config = installation.load_draft(text)  # Some of these files count as settings.
     with as_service():
         _write_data(reader, files, config)
     write_file(installation.settings_file, text.encode(), private=True, replace=False)
+
+
+def check_origin(authority: Authority, files: dict[str, bytes], token: Token) -> None:
+    """Raises `JoinRefused` unless an authority is below the token's root, or below one that has succeeded it."""
+    bundle = TrustBundle.FromString(files.get(TRUST_BUNDLE, b""))
+    Pinned.by(token).of(authority.certificates[-1:], bundle.successions)
 
 
 def _write_data(reader: BackupReader, files: dict[str, bytes], config: ControllerConfig) -> None:
@@ -222,37 +227,20 @@ def write_named_files(files: dict[str, bytes], config: ControllerConfig, config_
 
     The master has chosen paths and content. That must not make it root on this host.
     """
-    for setting, path, is_secret in named_files(config):
+    for file in named_files(config):
+        setting, path = file.setting, file.path
         if setting not in files or path.exists():
             continue
         with as_service():
             if not why_unwritable(path.parent):
                 path.parent.mkdir(parents=True, exist_ok=True)
-                write_file(path, files[setting], private=is_secret)
+                write_file(path, files[setting], private=file.is_secret)
                 continue
-        if not _is_beside_settings(path, config_dir):
+        if not write_beside_settings(file, files[setting], config_dir, service_user_id()):
             raise JoinRefused(
                 f"{setting} names {path}, which this command does not write: copy it from another replica, and repeat "
                 "this command"
             )
-        make_public_directory(path.parent)
-        write_file(path, files[setting], private=is_secret, replace=False)
-        if is_secret:
-            let_service_read(path)
-        else:
-            path.chmod(0o644)
-
-
-def _is_beside_settings(path: Path, config_dir: Path) -> bool:
-    """Tells whether a path is in or below `config_dir`, behind directories of ours alone, and is read by no unit."""
-    below = [each for each in path.parents if each.is_relative_to(config_dir)]
-    return (
-        bool(below)
-        and ".." not in path.parts
-        and path.suffix not in _READ_BY_UNITS
-        and not any(each.is_symlink() for each in below)
-        and all(each.stat().st_uid == os.geteuid() for each in below if each.exists())
-    )
 
 
 async def _check_etcd(config: ControllerConfig, nonce: bytes) -> None:

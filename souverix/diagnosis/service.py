@@ -10,6 +10,7 @@ import os
 import pwd
 import shlex
 import socket
+import stat
 import subprocess
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
@@ -24,6 +25,9 @@ PROXY_FILE = SETTINGS_DIRECTORY / "proxy.env"
 
 #: Time limit for systemd's answer, in seconds.
 SYSTEMCTL_TIMEOUT_S = 10.0
+
+#: Most parts of a path that are looked at: links can form a loop.
+MAX_PATH_PARTS = 256
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,8 +48,7 @@ class Service:
         is_packaged = settings_file.absolute().parent == SETTINGS_DIRECTORY
         properties = _properties_of(unit) if is_packaged else {}
         if properties.get("LoadState") != "loaded":
-            is_there = data_dir is not None and os.path.exists(data_dir)
-            return cls("", data_dir.stat().st_uid if data_dir and is_there else None, os.environ)
+            return cls("", _owner_of(data_dir) if data_dir else None, os.environ)
         lines = shlex.split(properties.get("Environment", ""))
         with contextlib.suppress(OSError):
             lines += PROXY_FILE.read_text(errors="replace").splitlines()
@@ -53,26 +56,32 @@ class Service:
         environment = {name.strip(): value.strip().strip("\"'") for name, _, value in pairs}
         return cls(unit, _id_of(properties.get("User") or "0"), environment)
 
+    @property
+    def is_other_user(self) -> bool:
+        """Whether we are root, and the service is known not to be."""
+        return os.geteuid() == 0 and bool(self.user_id)
+
     @contextlib.contextmanager
     def as_user(self) -> Iterator[str]:
         """Runs the block with the rights of the service's user, if we are root. Yields the user that it runs as."""
-        if os.geteuid() != 0 or not self.user_id:
+        if self.user_id is None or not self.is_other_user:
             yield _name_of(os.geteuid())
             return
-        group_id, groups = os.getegid(), os.getgroups()
+        user_ids, group_ids, groups = os.getresuid(), os.getresgid(), os.getgroups()
         try:
             user = pwd.getpwuid(self.user_id)
             its_groups = os.getgrouplist(user.pw_name, user.pw_gid)
         except KeyError:
             its_groups = [self.user_id]
         os.setgroups(its_groups)
-        os.setegid(its_groups[0])
-        os.seteuid(self.user_id)
+        # Also the real ids, for an etcd that is started. Only this process keeps the saved one, to come back.
+        os.setresgid(its_groups[0], its_groups[0], 0)
+        os.setresuid(self.user_id, self.user_id, 0)
         try:
             yield _name_of(self.user_id)
         finally:
-            os.seteuid(0)
-            os.setegid(group_id)
+            os.setresuid(*user_ids)
+            os.setresgid(*group_ids)
             os.setgroups(groups)
 
 
@@ -105,6 +114,26 @@ def why_not_here(address: str) -> str:
             probe.bind((ip, 0))
             return ""
     return f"this host does not have the address {host}"
+
+
+def _owner_of(directory: Path) -> int:
+    """Returns the last user other than root who owns a part of a path, or else root. Follows only the links of root.
+
+    Whoever owns a directory on the way chooses where the path leads, and must not get another user's rights by that.
+    """
+    owner, reached, left = 0, Path("/"), list(directory.absolute().parts)
+    with contextlib.suppress(OSError):  # The rest does not exist yet.
+        for _ in range(MAX_PATH_PARTS):
+            if not left:
+                break
+            reached /= left.pop(0)
+            found = reached.lstat()
+            owner = found.st_uid or owner
+            if stat.S_ISLNK(found.st_mode):
+                if owner:
+                    break
+                left[:0] = (reached.parent / reached.readlink()).parts
+    return owner
 
 
 def _properties_of(unit: str) -> dict[str, str]:

@@ -5,10 +5,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import os
-import pwd
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import click
@@ -16,6 +13,7 @@ import click
 from controller.config.editing import with_settings
 from controller.config.file import load_config
 from controller.config.sections import ConfigError, ControllerConfig
+from controller.config.service import service_of
 from controller.eventlog.errors import LogError
 from controller.features.replicas.moving import MOVED_SUFFIX, move_log
 from controller.readmodel.store.connections import StoreInUse
@@ -65,7 +63,7 @@ def move_log_command(path: Path, member_port: int | None, etcd_binary: str | Non
         binary = etcd_binary or config.log.etcd_binary
         log = dataclasses.replace(config.log, etcd_binary=binary, **changes)  # type: ignore[arg-type]
         data_dir = config.controller.data_dir
-        with as_owner_of(data_dir):
+        with service_of(path).as_user():
             moved = asyncio.run(move_log(dataclasses.replace(config, log=log), progress))
         if changes:
             _replace(path.resolve(), text)
@@ -92,29 +90,6 @@ def _member_settings(config: ControllerConfig, port: int) -> dict[str, str]:
     if config.log.member_address not in ("", address):
         raise ConfigError(f"log.member_address is {config.log.member_address}, and cannot change")
     return {"kind": "etcd", "member_address": address}
-
-
-@contextmanager
-def as_owner_of(directory: Path) -> Iterator[None]:
-    """If we are root, runs the block as the owner of a directory, who must be able to use what is written there."""
-    found = directory.stat()
-    if os.geteuid() != 0 or not found.st_uid:
-        yield
-        return
-    users, group_ids, groups = os.getresuid(), os.getresgid(), os.getgroups()
-    its_groups = [found.st_gid]
-    with suppress(KeyError):
-        its_groups = os.getgrouplist(pwd.getpwuid(found.st_uid).pw_name, found.st_gid)
-    os.setgroups(its_groups)
-    # Also the real ids, for the etcd that is started. Only this process keeps the saved one, to come back.
-    os.setresgid(found.st_gid, found.st_gid, 0)
-    os.setresuid(found.st_uid, found.st_uid, 0)
-    try:
-        yield
-    finally:
-        os.setresuid(*users)
-        os.setresgid(*group_ids)
-        os.setgroups(groups)
 
 
 def _replace(path: Path, text: str) -> None:

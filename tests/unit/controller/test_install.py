@@ -1,9 +1,11 @@
-"""`init` and `join` run as root. Neither the service's user nor the master of a replica gets root's rights by them."""
+"""`init`, `join` and `restore` run as root. Neither the service's user nor a replica's master gets root's rights."""
 
 from __future__ import annotations
 
+import asyncio
 import os
 import pwd
+import shutil
 import stat
 import tempfile
 from collections.abc import Iterator
@@ -13,12 +15,16 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
+from controller.app import assemble
 from controller.config.file import load_config
-from controller.diagnosis.doctor import load_as_service, service_of
-from controller.install import host
+from controller.config.service import service_of
+from controller.diagnosis.doctor import load_as_service
+from controller.features.backup.making import BackupMaker, BackupSources
+from controller.install import host, restore
 from controller.install.init import init_command
 from controller.install.replica import write_named_files
 from souverix.join.errors import JoinRefused
+from tools.lab.waiting import until
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can take another's rights")
 
@@ -95,3 +101,56 @@ def test_a_master_has_root_write_only_beside_the_settings(root: Path) -> None:
         assert not file.stat().st_mode & stat.S_IRWXO
         with host.as_service():
             assert file.read_bytes() == b"key"
+
+
+def test_the_service_chooses_no_other_user_by_a_link(root: Path) -> None:
+    assert init(root).exit_code == 0
+    settings, data_dir = root / "etc/global.toml", root / "lib/global"
+    (root / "lib").rename(root / "disk")
+    (root / "lib").symlink_to("disk")
+    assert service_of(settings).user_id == SERVICE.pw_uid
+    data_dir.rename(root / "away")
+    data_dir.symlink_to(root / "etc")
+    os.chown(data_dir, SERVICE.pw_uid, SERVICE.pw_gid, follow_symlinks=False)
+    assert service_of(settings).user_id == SERVICE.pw_uid
+
+
+@pytest.mark.usefixtures("outside")
+def test_a_restore_leaves_the_data_to_the_service_and_names_its_unit(
+    root: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def back_up() -> None:
+        config = load_config(settings)
+        listen = replace(config.listen, address="localhost:0", enrollment_address="")
+        async with assemble(replace(config, listen=listen)) as running:
+            running.start()
+            await until(lambda: running.replica.state.next_offset, "the genesis")
+            sources = BackupSources(
+                running.replica, running.blobs, running.payloads.store, settings
+            )
+            maker = BackupMaker(sources, None)
+            await maker.begin()
+            (root / "backup").write_bytes(b"".join([each async for each in maker.pieces()]))
+
+    assert init(root).exit_code == 0
+    settings, secret = root / "etc/global.toml", root / "etc/hook.secret"
+    secret.write_text("a" * 32)
+    hook = f'\n[[webhooks]]\nname = "a"\nurl = "https://localhost:1"\nsecret_file = "{secret}"\n'
+    settings.write_text(settings.read_text() + hook)
+    asyncio.run(back_up())
+    for lost in ("etc", "lib"):
+        shutil.rmtree(root / lost)
+
+    unit = {"LoadState": "loaded", "User": SERVICE.pw_name}
+    monkeypatch.setattr("souverix.diagnosis.service._properties_of", lambda _: unit)
+    monkeypatch.setattr("souverix.diagnosis.service.SETTINGS_DIRECTORY", root / "etc")
+    monkeypatch.setattr(restore, "DATA_ROOT", root / "lib")
+    [key] = (root / "offline").glob("backup-key*")
+    words = [root / "backup", "--config", settings, "--key-file", key]
+    restored = CliRunner().invoke(restore.restore_command, list(map(str, words)))
+    assert "next step: systemctl enable --now souverix-controller@global\n" in restored.output
+    assert {each.stat().st_uid for each in (root / "lib").rglob("*")} == {SERVICE.pw_uid}
+    assert {each.stat().st_uid for each in (root / "etc").iterdir()} == {0}
+    assert stat.S_IMODE(secret.stat().st_mode) == 0o640
+    [loaded] = load_as_service(settings, service_of(settings))[1].findings
+    assert loaded.message.endswith("loaded as user nobody")

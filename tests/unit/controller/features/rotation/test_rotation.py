@@ -12,10 +12,12 @@ import pytest
 from controller.features.rotation.reconciler import SPARE
 from controller.fleet.trust import trust_of
 from controller.install.join import trust_in
+from controller.install.replica import check_origin
 from controller.pki.authority_files import authority_differences
 from controller.pki.signing import Ed25519Signer
 from souverix.agent.v1 import join_pb2
 from souverix.client import Refused
+from souverix.formats.backup.layout import TRUST_BUNDLE
 from souverix.join.child import ask_parent, grant_in
 from souverix.join.errors import JoinRefused
 from souverix.join.listener import Pinned
@@ -162,6 +164,15 @@ async def test_a_cut_off_zone_is_unknown_and_an_earlier_agent_is_named(tree: Tre
         signing_key=Ed25519Signer.generate().public_key,
     )
     assert trust_in(grant_in(await ask_parent(for_child, request, 0)), for_child, key)[1] == only
+    # So does a replica that joins by files.
+    region = tree.hosts[REGION]
+    assert region.issuer is not None
+    assert region.authenticator is not None
+    bundle = region.authenticator.trust_bundle()
+    assert bundle is not None
+    check_origin(region.issuer.authority(), {TRUST_BUNDLE: bundle.SerializeToString()}, for_child)
+    with pytest.raises(JoinRefused):
+        check_origin(region.issuer.authority(), {}, for_child)
 
 
 async def test_the_switch_waits_for_a_zone_that_was_cut_off_before_the_signature(

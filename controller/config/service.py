@@ -1,0 +1,18 @@
+"""The service that runs a configuration file."""
+
+from __future__ import annotations
+
+import contextlib
+from pathlib import Path
+
+from controller.config.file import load_config
+from controller.config.sections import ConfigError
+from souverix.diagnosis.service import Service
+
+
+def service_of(path: Path) -> Service:
+    """Returns how the replica with a configuration file runs on this host."""
+    data_dir = None
+    with contextlib.suppress(ConfigError):
+        data_dir = load_config(path).controller.data_dir
+    return Service.find(f"souverix-controller@{path.stem}.service", path, data_dir)
