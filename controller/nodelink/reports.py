@@ -214,6 +214,8 @@ class ReportIntake:
             batch = self._ready()
             if not batch:
                 continue
+            if any(each.report.inventory.blobs for each in batch):
+                await self._blobs.additions.copied()
             await wait_for_log_space(self._storage)
             newest = newest_values(waiting.checked for waiting in self._waiting)
             drafted = await commit(journal, partial(draft, reports=batch, newest=newest))

@@ -16,7 +16,9 @@ import re
 from collections.abc import Iterable
 from pathlib import Path
 
+from controller.replica.additions import Additions, Item
 from controller.replica.owners import Owned, Ownership
+from souverix.internal.v1.content_pb2 import CONTENT_KIND_CHUNK
 from souverix.trust.documents import sha256_digest
 from souverix.trust.durable_files import sync_directory, write_durably
 from souverix.v1 import observation_pb2
@@ -55,7 +57,9 @@ class BlobStore:
     """The chunks below one directory. Disk operations run in worker threads."""
 
     def __init__(self, directory: Path, max_bytes: int = MAX_STORE_BYTES) -> None:
-        self.owners = Ownership(directory / "owners")
+        #: Wait for their copies before anything that needs them is committed or acknowledged.
+        self.additions = Additions()
+        self.owners = Ownership(directory / "owners", self.additions)
         self.directory = directory
         self._max_bytes = max_bytes
         self._size_bytes: int | None = None
@@ -121,6 +125,7 @@ class BlobStore:
         async with self._writing:
             try:
                 await asyncio.to_thread(self._write, path, data)
+                self.additions.add([Item(kind=CONTENT_KIND_CHUNK, digest=digest)])
                 if reported_by:
                     await self.owners.reported.add([Owned(reported_by, digest)])
             except OSError as error:
@@ -128,9 +133,9 @@ class BlobStore:
                     f"{self.directory} cannot store blobs ({error.strerror}); make room on its disk"
                 ) from error
 
-    def digests(self) -> list[str]:
-        """Returns the digests of all chunks. Blocks."""
-        digests = (f"sha256:{path.name}" for path in self.directory.glob("??/*"))
+    def digests(self, prefix: str = "??") -> list[str]:
+        """Returns the digests of all chunks, or of those whose first two digits match a pattern. Blocks."""
+        digests = (f"sha256:{path.name}" for path in self.directory.glob(f"{prefix}/*"))
         return sorted(filter(DIGEST_PATTERN.fullmatch, digests))
 
     def size_bytes(self) -> int:

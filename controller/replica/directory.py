@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import socket
 from collections.abc import Sequence
+from contextlib import suppress
+from itertools import product
 
 from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.eventlog.errors import LogError
 from controller.eventlog.etcd_log import EtcdLog
 from controller.replica.replica import Replica
 from souverix.dial.learning import MAX_REPLICAS
+from souverix.dial.proxies import split
+from souverix.settings.addresses import address_of
 from souverix.v1 import replica_pb2
 
 _log = logging.getLogger(__name__)
@@ -56,7 +61,12 @@ class ReplicaDirectory:
         """Registers this replica once its log is read."""
         await self._replica.replayed()
         logged_error = ""
+        config = self._replica.config
         while self.etcd is not None:
+            if not self._own.address:
+                self._own.local_address = await asyncio.to_thread(
+                    _local_address, config.log.endpoints, config.listen.address
+                )
             try:
                 await self.etcd.put(self._own.id, self._own.SerializeToString())
                 return
@@ -65,6 +75,15 @@ class ReplicaDirectory:
                     logged_error = str(error)
                     _log.warning("failed to register this replica", extra={"error": logged_error})
             await asyncio.sleep(RETRY_S)
+
+
+def _local_address(endpoints: Sequence[str], listen_address: str) -> str:
+    """Returns where others in the network of etcd reach a listener on all addresses; empty if unknown. Blocks."""
+    for endpoint, family in product(endpoints, (socket.AF_INET, socket.AF_INET6)):
+        with suppress(OSError, ValueError), socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.connect(split(endpoint.rpartition("://")[2]))  # This only chooses the route.
+            return address_of(probe.getsockname()[0], split(listen_address)[1])
+    return ""
 
 
 def _distinct(addresses: Sequence[str]) -> list[str]:

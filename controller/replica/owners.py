@@ -7,12 +7,14 @@ empty file, named by digest and domain. So replicas can share the directory, and
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
+from controller.replica.additions import Additions, Item
 from federation.events.identifiers import is_valid_id
+from souverix.internal.v1 import content_pb2
 from souverix.payloads.files import is_digest
 from souverix.trust.durable_files import sync_directory, write_durably
 
@@ -39,13 +41,24 @@ class Owned(NamedTuple):
 class Owners:
     """The records of one kind of content. Queries wait for `complete`. All methods raise `OSError`."""
 
-    def __init__(self, directory: Path, complete: asyncio.Event) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        complete: asyncio.Event,
+        kind: content_pb2.ContentKind,
+        additions: Additions,
+    ) -> None:
+        self.kind = kind
+        self._additions = additions
         self._directory = directory
         self._complete = complete
 
     async def add(self, owned: Iterable[Owned]) -> None:
         """Records owners durably."""
-        await asyncio.get_running_loop().run_in_executor(_THREAD, self._add, list(owned))
+        claims = [each for each in owned if each.is_valid]
+        # Offered first: the thread goes on if this task is cancelled.
+        self._additions.add(Item(kind=self.kind, **each._asdict()) for each in claims)
+        await asyncio.get_running_loop().run_in_executor(_THREAD, self._add, claims)
 
     def share(self, owned: Iterable[Owned], domain: str) -> Future[None]:
         """Starts to record `domain` as a further owner, for each claim that has a record. Later queries see it."""
@@ -66,9 +79,9 @@ class Owners:
         claims = list(claimed)
         return await self._query(lambda: {each for each in claims if not self._has(each)})
 
-    async def all(self) -> list[Owned]:
-        """Returns all records."""
-        return await self._find("??/*")
+    async def all(self, prefix: str = "??") -> list[Owned]:
+        """Returns all records, or those of the digests whose first two digits match a pattern."""
+        return await self._find(f"{prefix}/*")
 
     async def _find(self, pattern: str) -> list[Owned]:
         names = await self._query(lambda: [path.name for path in self._directory.glob(pattern)])
@@ -102,15 +115,34 @@ class Owners:
 class Ownership:
     """The owners of all content of one replica. All methods raise `OSError`."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, additions: Additions) -> None:
         #: Cleared while content from a release that recorded no owners is being adopted.
         self.complete = asyncio.Event()
         self.complete.set()
         #: Blobs and their chunks, by the domains whose nodes have sent them.
-        self.reported = Owners(directory / "reported", self.complete)
+        self.reported = Owners(
+            directory / "reported", self.complete, content_pb2.CONTENT_KIND_REPORTED, additions
+        )
         #: Payloads and SBOMs of artifacts, by the domains for which they were uploaded or declared.
-        self.uploaded = Owners(directory / "uploaded", self.complete)
+        self.uploaded = Owners(
+            directory / "uploaded", self.complete, content_pb2.CONTENT_KIND_UPLOADED, additions
+        )
         self._kinds = {"reported": self.reported, "uploaded": self.uploaded}
+
+    async def index(self, prefix: str) -> list[Item]:
+        """Returns the records of the digests whose first two digits match a pattern, for another replica."""
+        return [
+            Item(kind=owners.kind, **each._asdict())
+            for owners in self._kinds.values()
+            for each in await owners.all(prefix)
+        ]
+
+    async def copy(self, items: Sequence[Item]) -> None:
+        """Adds those records among the items of another replica that are new here."""
+        for owners in self._kinds.values():
+            claims = (Owned(each.domain, each.digest) for each in items if each.kind == owners.kind)
+            if new := await owners.unproven(claims):
+                await owners.add(new)
 
     async def dump(self) -> bytes:
         """Returns all records for a backup, one in each line: kind, domain, digest."""

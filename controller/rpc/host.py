@@ -31,6 +31,7 @@ from controller.rpc.calls import RefusalAudit
 from controller.rpc.listeners import Listeners
 from controller.rpc.services import LocalCalls, Part
 from controller.scheduling.tasks import cancel_and_wait
+from controller.sync.kept_payloads import KeptPayloads
 from controller.sync.links import Links
 from controller.sync.payload_rights import PayloadRights
 from controller.sync.payloads import PayloadsOfParent
@@ -38,7 +39,6 @@ from controller.telemetry.catalogue import GaugeValue
 from souverix.agent.v1 import nodelink_pb2_grpc, relay_pb2_grpc
 from souverix.payloads.files import PayloadStore
 from souverix.payloads.limited_link import limited
-from souverix.payloads.transfers import Payloads
 
 _log = logging.getLogger(__name__)
 
@@ -225,7 +225,7 @@ def _authenticator_of(replica: Replica) -> CertificateAuthenticator | None:
 
 def _payloads_of(
     replica: Replica, links: Links, blobs: BlobStore
-) -> tuple[Payloads, PayloadRights]:
+) -> tuple[KeptPayloads, PayloadRights]:
     config, data_dir = replica.config, replica.config.controller.data_dir
     source, ask_parent = None, None
     if config.parent is not None:
@@ -233,4 +233,5 @@ def _payloads_of(
         source = limited(parent.fetch, config.uplink, data_dir)
         ask_parent = parent.owners
     store = PayloadStore(data_dir / "payloads", int(config.payloads.max_gib * 1024**3))
-    return Payloads(store, source), PayloadRights(replica, blobs.owners.uploaded, ask_parent)
+    payloads = KeptPayloads(store, source, data_dir / "payload-changes")
+    return payloads, PayloadRights(replica, blobs.owners.uploaded, ask_parent)

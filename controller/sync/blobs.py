@@ -156,6 +156,7 @@ class BlobExchange:
                 requests.expected.update(missing)
                 self._request(driver, requests, missing)
                 await asyncio.sleep(0)
+        await self._blobs.additions.copied()
         requests.compared = True
         driver.values_compared()
         for owned in [each for each in self._waiters if not self._may_still_arrive(each)]:
@@ -165,6 +166,7 @@ class BlobExchange:
         self, driver: SessionDriver, requests: _Requests, chunks: Sequence[Owned]
     ) -> None:
         missing = await self._blobs.missing_for_owners(chunks)
+        await self._blobs.additions.copied()
         for owned in set(chunks).difference(missing):
             requests.expected.discard(owned)
             driver.value_settled(owned)
@@ -236,6 +238,7 @@ class BlobExchange:
         except BlobStoreError as error:
             _log.warning("failed to store a blob chunk", extra={**fields, "error": str(error)})
             return False
+        await self._blobs.additions.copied()
         return True
 
     async def _answer(self, driver: SessionDriver, domain: str, chunks: Sequence[Owned]) -> None:

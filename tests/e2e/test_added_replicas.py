@@ -5,11 +5,13 @@ from __future__ import annotations
 import json
 import os
 import re
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from controller.config.file import load_config
 from souverix.node.link.addresses import FILE
 from tests.e2e.joined_fleet import Fleet
 from tools.lab.processes import free_port
@@ -78,14 +80,19 @@ def learned(fleet: Fleet, machine: str) -> list[str]:
     return json.loads(file.read_text())["learned"]["controllers"] if file.exists() else []
 
 
+def upload(fleet: Fleet, name: str) -> str:
+    (fleet.directory / name).write_bytes(os.urandom(200_000))
+    said = fleet.ctl("create", "payload", fleet.directory / name).stdout
+    return str(re.findall(r"sha256:\w+", said)[0])
+
+
 def test_a_controller_grows_to_three_replicas_and_loses_its_first(fleet: Fleet) -> None:
     directory, settings = fleet.directory, fleet.settings("global")
     fleet.install("zone", "join", "--token-file", fleet.token("zone", "--child", "zone"))
     fleet.start("zone")
     start_machines(fleet)
     fleet.ctl("create", "policy", "global/before", "--target-version", "1")
-    (directory / "payload").write_bytes(os.urandom(200_000))
-    digest = re.findall(r"sha256:\w+", fleet.ctl("create", "payload", directory / "payload").stdout)
+    digests = {"before": upload(fleet, "before")}
     wait_until(lambda: fleet.ctl("get", "nodes").stdout.count(" LIVE ") == 3, "the nodes")
     assert "move-log" in fleet.ctl("create", "token", "--replica", "r2", code=None).stderr
 
@@ -96,14 +103,12 @@ def test_a_controller_grows_to_three_replicas_and_loses_its_first(fleet: Fleet) 
     fleet.run("controller.main", *move)
     fleet.start("global")
 
-    token = fleet.token("r2", "--replica", "r2")
+    token, twin = (fleet.token(name, "--replica", "r2") for name in ("r2", "twin"))
     join(fleet, "r2", token)
     assert "JOIN_TOKEN_USED" in join(fleet, "thief", token, code=1)
     assert re.search(r"^r2 .* LEARNER", fleet.ctl("get", "replicas").stdout, re.MULTILINE)
     start_replica(fleet, "r2")
-    assert "delete replica r2" in join(
-        fleet, "twin", fleet.token("twin", "--replica", "r2"), code=1
-    )
+    assert "delete replica r2" in join(fleet, "twin", twin, code=1)
 
     token, request, answer = fleet.token("r3", "--replica", "r3"), directory / "q", directory / "a"
     join(fleet, "r3", token, "--request-out", request)
@@ -116,8 +121,10 @@ def test_a_controller_grows_to_three_replicas_and_loses_its_first(fleet: Fleet) 
     others = [address(fleet, "r2"), address(fleet, "r3")]
     wait_until(lambda: learned(fleet, "direct") == learned(fleet, "relay") == others, "addresses")
     assert learned(fleet, "behind") == []
+    digests["after"] = upload(fleet, "after")
     for name in ("direct", "global"):
         fleet.processes[name].kill()
+    shutil.rmtree(load_config(settings).controller.data_dir)
     fleet.start("direct", AGENT, directory / "direct.toml")
     fleet.ctl("config", "set-context", "global", "--server", ",".join(others))
 
@@ -129,8 +136,9 @@ def test_a_controller_grows_to_three_replicas_and_loses_its_first(fleet: Fleet) 
         ctl("command", "ping", node, "--wait")
     ctl("create", "node", "in-zone", "--domain", "zone")
     assert "before" in ctl("get", "policies")
-    ctl("get", "payload", digest[0], "--out", directory / "fetched")
-    assert (directory / "fetched").read_bytes() == (directory / "payload").read_bytes()
+    for name, digest in digests.items():
+        ctl("get", "payload", digest, "--out", directory / f"{name}.fetched")
+        assert (directory / f"{name}.fetched").read_bytes() == (directory / name).read_bytes()
     assert "log-set-back" not in ctl("get", "attention")
 
     ctl("delete", "replica", "r1")

@@ -17,7 +17,7 @@ import math
 import time
 from bisect import bisect_right
 from collections import OrderedDict
-from collections.abc import AsyncGenerator, Container, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Container, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
 
@@ -112,6 +112,9 @@ class ArchivedLog:
         self._segments: list[Segment] = []
         self._contents: OrderedDict[int, SegmentContent] = OrderedDict()
         self._refreshed_s = 0.0
+        #: Returns the file of another archive that holds a commit, if there is one. Raises LogError.
+        self.fetch_segment: Callable[[int], Awaitable[bytes | None]] | None = None
+        self._fetching = asyncio.Lock()
 
     # Implements Log.
 
@@ -330,6 +333,32 @@ class ArchivedLog:
                 raise
             return await self.file_at(offset)
 
+    async def fetch_back_to(self, offset: int) -> None:
+        """Fetch the missing files from an offset on, as far as other archives have them. Raises LogError.
+
+        The newest comes first, because a file is trusted only if the log continues from it.
+        """
+        async with self._fetching:
+            while self.fetch_segment is not None and (first := self._first_held) > offset:
+                if (data := await self.fetch_segment(first - 1)) is None:
+                    return
+                try:
+                    await asyncio.to_thread(self.directory.add, data)
+                except OSError as error:
+                    raise LogUnavailable(f"{self.directory.path}: {error}") from error
+                await self._refresh()
+                if self._first_held >= first:
+                    return
+
+    @property
+    def _first_held(self) -> int:
+        """The offset from which on archive and store hold the log without a gap."""
+        return (
+            self._segments[0].first
+            if self.archived_to >= self.start and self._segments
+            else self.start
+        )
+
     async def _content(self, offset: int) -> SegmentContent:
         """Return the segment that holds an offset before the start. Raises LogCorrupt, LogUnavailable."""
         try:
@@ -346,6 +375,9 @@ class ArchivedLog:
         segment = self._segment_at(offset)
         if segment is None and time.monotonic() - self._refreshed_s > REFRESH_INTERVAL_S:
             await self._refresh()
+            segment = self._segment_at(offset)
+        if segment is None:
+            await self.fetch_back_to(offset)
             segment = self._segment_at(offset)
         if segment is None:
             raise LogCorrupt(

@@ -1,19 +1,34 @@
-"""The replicas of this controller: who they are, and what agents and children are told about them."""
+"""The replicas of this controller: who they are, what they copy, and what agents and children are told about them."""
 
 from __future__ import annotations
 
+from controller.eventlog.archive.archived_log import ArchivedLog
+from controller.eventlog.local_log import is_shared
 from controller.features.replicas.api import ReplicaMethods
+from controller.features.replicas.content import ContentMethods
+from controller.features.replicas.copying import Copying
 from controller.features.replicas.reconciler import ReplicaReconciler
+from controller.fleet.attention.signals import CopiesSignal
 from controller.replica.directory import ReplicaDirectory
 from controller.rpc.host import Host
+from souverix.internal.v1 import content_pb2
 from souverix.v1 import replica_pb2
 
 
 def install(host: Host) -> None:
-    """Registers this replica, serves the list of all, and tells their addresses over the links."""
+    """Registers this replica, serves the list of all, copies their content, and tells their addresses over the links."""
     directory = ReplicaDirectory(host.replica)
     host.run_always(directory)
     listeners = (host.node_links.links.advertise, host.links.advertise)
     reconciler = ReplicaReconciler(directory, listeners, bool(host.config.log.member_address))
     host.run_on_master(reconciler, needs_signing_key=False)
-    host.serve(replica_pb2, ReplicaMethods(host.replica, directory))
+    content = ContentMethods(host.replica, host.blobs, host.payloads)
+    host.serve(content_pb2, content, machines_only=True)
+    host.serve(replica_pb2, ReplicaMethods(host.replica, directory, content))
+    if is_shared(host.config):
+        copying = Copying(host.replica, directory, host.blobs, host.payloads)
+        host.run_always(copying)
+        host.before_serving(copying.begin)
+        host.signals.provide(CopiesSignal, content.signals)
+        if isinstance(host.replica.log, ArchivedLog):
+            host.replica.log.fetch_segment = copying.segment

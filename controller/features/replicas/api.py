@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from controller.auth.caller import Caller
 from controller.eventlog.errors import LogError
+from controller.features.replicas.content import ContentMethods
 from controller.replica.directory import ReplicaDirectory
 from controller.replica.replica import Replica
 from controller.replica.writes import write_audit
@@ -15,8 +16,11 @@ from souverix.v1 import audit_pb2, replica_pb2
 class ReplicaMethods(Part):
     """The methods of one replica."""
 
-    def __init__(self, replica: Replica, directory: ReplicaDirectory) -> None:
+    def __init__(
+        self, replica: Replica, directory: ReplicaDirectory, content: ContentMethods
+    ) -> None:
         super().__init__(replica)
+        self._content = content
         self._directory = directory
 
     async def list_replicas(
@@ -30,7 +34,9 @@ class ReplicaMethods(Part):
         response = replica_pb2.ListReplicasResponse(
             replicas=(await self._directory.read()).values()
         )
+        lacking = self._content.lacking()
         for each in response.replicas:
+            each.lacks_content = lacking.get(each.id, "")
             each.is_master = each.id == master
             if (member := members.get(each.member_address)) is not None:
                 learner, voter = replica_pb2.MEMBER_STATE_LEARNER, replica_pb2.MEMBER_STATE_VOTER

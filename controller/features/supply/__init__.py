@@ -28,4 +28,4 @@ def install(host: Host) -> None:
         ArtifactMethods(replica, verifier, blobs.owners.uploaded),
         SbomUploads(replica, blobs),
     )
-    host.serve(payload_pb2, PayloadMethods(replica, host.payloads, host.payload_rights))
+    host.serve(payload_pb2, PayloadMethods(replica, host.payloads, host.payload_rights, blobs))

@@ -232,6 +232,7 @@ class SbomUploads(Part):
             ) from error
         reference = await self._store(content)
         await record_owner(self._blobs.owners.uploaded, owner, [reference.digest])
+        await self._blobs.additions.copied()
         return artifact_pb2.UploadSbomResponse(
             sbom=reference,
             spec_version=sbom.spec_version,

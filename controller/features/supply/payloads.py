@@ -15,17 +15,19 @@ from controller.errors.exceptions import AccessDenied, ServiceError
 from controller.features.supply.uploads import owner_of_upload, record_owner
 from controller.fleet.command.targets import delivered_domains, delivering_controller
 from controller.fleet.facts import home_of
+from controller.replica.blobs import BlobStore
 from controller.replica.replica import Replica
 from controller.rpc.blobs import check_digest
 from controller.rpc.kept_data import check_reader
 from controller.rpc.services import Part
+from controller.sync.kept_payloads import KeptPayloads
 from controller.sync.payload_rights import PayloadRights
 from federation.errors import InvalidField, NotFound
 from federation.state.data_policy import PAYLOADS
 from souverix.payloads.errors import PayloadError
 from souverix.payloads.files import PIECE_BYTES, Piece, Pieces
 from souverix.payloads.pacing import next_grant, paced
-from souverix.payloads.transfers import MAX_RECENT, Payloads
+from souverix.payloads.transfers import MAX_RECENT
 from souverix.v1 import payload_pb2
 
 #: Time in seconds after which a silent upload ends. Its user may begin again, and would be refused until then.
@@ -37,8 +39,11 @@ _MACHINES = METHODS[method_of(payload_pb2.DownloadPayloadRequest())].machines
 class PayloadMethods(Part):
     """The payloads of one replica."""
 
-    def __init__(self, replica: Replica, payloads: Payloads, rights: PayloadRights) -> None:
+    def __init__(
+        self, replica: Replica, payloads: KeptPayloads, rights: PayloadRights, blobs: BlobStore
+    ) -> None:
         super().__init__(replica)
+        self._blobs = blobs
         self._payloads = payloads
         self._rights = rights
 
@@ -71,8 +76,12 @@ class PayloadMethods(Part):
                 request = await _next(requests)
 
         await self._payloads.take(first.digest, pieces)
+        lacking = self._payloads.additions.lacking()
         await record_owner(self._rights.owners, owner, [first.digest])
-        return payload_pb2.UploadPayloadResponse(payload=await self._payloads.stat(first.digest))
+        await self._blobs.additions.copied()
+        return payload_pb2.UploadPayloadResponse(
+            payload=await self._payloads.stat(first.digest), lacking_replicas=lacking
+        )
 
     async def download_payload(
         self, request: payload_pb2.DownloadPayloadRequest, caller: Caller
@@ -159,7 +168,7 @@ class PayloadMethods(Part):
     async def delete_payload(
         self, request: payload_pb2.DeletePayloadRequest, caller: Caller
     ) -> payload_pb2.DeletePayloadResponse:
-        """Deletes what is here of a payload. Raises `NotFound` if nothing is here."""
+        """Deletes a payload at all replicas. Raises `NotFound` if nothing is here."""
         check_digest(request.digest, "digest")
         if not (await self._payloads.stat(request.digest)).held_bytes:
             raise NotFound(f"nothing of {request.digest} is here", digest=request.digest)

@@ -37,6 +37,13 @@ class BackupSignal(NamedTuple):
     problem: str = ""
 
 
+class CopiesSignal(NamedTuple):
+    """Another replica is not known to have all blobs and payloads of this one."""
+
+    replica: str
+    reason: str
+
+
 class ProviderKeysSignal(NamedTuple):
     """The keys of the OpenID provider at a replica."""
 

@@ -394,6 +394,7 @@ class Importer:
                     "BUNDLE_VALUE_REFUSED",
                     f"failed to store a blob of the bundle: {error}",
                 ) from error
+        await self._blobs.additions.copied()
 
     async def _acknowledge(
         self, manifest: bundle_pb2.Manifest, result: controller_pb2.ImportResult

@@ -1,4 +1,4 @@
-"""Full disks, and backups that are missing."""
+"""Full disks, and backups and copies that are missing."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from controller.eventlog.disk import space_at
 from controller.features.attention.conditions import AttentionKind, Condition
 from controller.features.attention.probe import ProbeContext, probe
 from controller.fleet.attention.rules import Severity
-from controller.fleet.attention.signals import BackupSignal
+from controller.fleet.attention.signals import BackupSignal, CopiesSignal
 from souverix.v1 import attention_pb2
 
 DISK_FULL = AttentionKind(
@@ -111,3 +111,29 @@ def check_backups(
         subject = f"controllers/{controller}"
         step = "souverixctl backup create"
         yield Condition(BACKUP_OVERDUE, domain, subject, Severity.HIGH, now_ms, message, step)
+
+
+COPIES_MISSING = AttentionKind(
+    attention_pb2.ATTENTION_KIND_COPIES_MISSING,
+    weight=15,
+    group="{count} replicas may lack blobs or payloads in {domain}",
+    group_step="get replicas",
+    dated=False,
+    from_log=False,
+)
+
+
+@probe()
+def probe_copies(context: ProbeContext) -> Iterator[Condition]:
+    """Yields the replicas that could not replace this one without a loss."""
+    own = context.replica.config.controller.replica
+    for replica, reason in context.signals.read(CopiesSignal):
+        yield Condition(
+            COPIES_MISSING,
+            context.domain,
+            f"controllers/{context.controller}/replicas/{replica}",
+            Severity.HIGH,
+            context.now_ms,
+            f"replica {replica} may lack blobs or payloads that {own} has: {reason}",
+            "souverixctl get replicas",
+        )

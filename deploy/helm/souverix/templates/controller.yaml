@@ -267,6 +267,12 @@ spec:
       {{- with $own.allowFrom }}
       from: {{- toYaml . | nindent 8 }}
       {{- end }}
+    {{- if $own.allowFrom }}
+    - ports: [{port: 7400}]
+      from:
+        - podSelector:
+            matchLabels: {{- include "souverix.selector" (list . "controller") | nindent 14 }}
+    {{- end }}
     {{- if and $own.allowFrom .Values.console.enabled }}
     - ports: [{port: 7443}]
       from:

@@ -19,6 +19,7 @@ REPLICAS: Columns = {
     "ADDRESS": "address",
     "ENROLLMENT": "enrollment_address",
     "ETCD": "member_state",
+    "LACKS CONTENT": "lacks_content",
 }
 
 
@@ -27,7 +28,8 @@ REPLICAS: Columns = {
 def list_replicas(session: Session, **given: Any) -> None:
     """List the replicas of the controller that you ask, with the addresses that its agents and children learn.
 
-    A replica is listed until it is deleted, also while it does not run.
+    A replica is listed until it is deleted, also while it does not run. LACKS CONTENT says why one is not known to have
+    all blobs and payloads of the replica that answers.
 
     \b
     souverixctl get replicas

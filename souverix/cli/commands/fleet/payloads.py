@@ -110,13 +110,17 @@ def _upload(
                 progress.update(task, completed=position)
 
         try:
-            return session.connection.call(pieces).payload
+            reply = session.connection.call(pieces)
         except Refused as refused:
             stalls += 1
             is_retryable = refused.is_retryable_elsewhere or refused.reason in _RESUMABLE
             is_waiting = held_bytes > 0 and time.monotonic() < moved_s + RETRY_FOR_S
             if not is_retryable or (stalls > MAX_BREAKS and not is_waiting):
                 raise
+        else:
+            for replica, reason in sorted(reply.lacking_replicas.items()):
+                session.output.warn(f"replica {replica} may not have it yet: {reason}")
+            return reply.payload
 
 
 class _PacedUpload:

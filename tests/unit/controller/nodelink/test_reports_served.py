@@ -27,6 +27,7 @@ from tests.unit.controller.agent_controllers import Directory
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.report_steps import inventory, reports_written
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
+from tests.unit.controller.replica.following import Following
 from tools.lab.waiting import until
 
 PROTOCOL_ERROR = nodelink_pb2.LINK_END_PROTOCOL_ERROR
@@ -203,6 +204,24 @@ async def test_an_inventory_waits_for_its_chunks_and_everything_behind_it_waits_
     assert version_of(served) == "2.0"
     blobs = served.host.node_links.link_manager.blobs
     assert await asyncio.gather(*(blobs.get(sha256_digest(c)) for c in CHUNKS)) == list(CHUNKS)
+
+
+async def test_an_inventory_waits_until_another_replica_has_its_chunks(
+    served: Controller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("controller.replica.additions.POLL_S", 0)
+    monkeypatch.setattr("controller.replica.additions.SILENCE_S", 3600)
+    other, (agent, _) = Following(served.host.blobs.additions), await linked(served)
+    await served.host.blobs.put(sha256_digest(CHUNKS[0]), CHUNKS[0], ROOT)
+    await agent.report_version(1, "2.0")
+    assert (await agent.hear("report_ack")).report_ack.sequence == 1
+    await agent.report(2, inventory=inventory(CHUNKS[0]))
+    await agent.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
+    await agent.hear("heartbeat_ack")
+    await served.idle()
+    assert served.body(ROOT, "nodes/n1", INVENTORY) is None
+    await other.copy_all()
+    assert (await agent.hear("report_ack")).report_ack.sequence == 2
 
 
 async def test_a_value_that_there_is_no_room_for_waits_and_the_link_stands(

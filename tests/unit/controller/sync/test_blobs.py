@@ -17,6 +17,7 @@ from souverix.trust.documents import sha256_digest
 from souverix.v1 import child_limit_pb2, domain_pb2
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.linked_federation import Tree
+from tests.unit.controller.replica.following import Following
 from tests.unit.controller.sync.blob_steps import acknowledged, describe, observe, store_of
 from tools.lab.tcp_proxy import TcpProxy
 from tools.lab.waiting import until
@@ -87,6 +88,23 @@ async def test_an_event_whose_chunk_cannot_be_stored_is_acknowledged_once_there_
     await until(lambda: acknowledged(zone, stream) == 3, "the acknowledgement")
     assert zone.links.parent.session is session
     assert blocked.read_bytes() == b"blocked"
+
+
+async def test_an_event_is_acknowledged_once_another_replica_has_its_chunk(
+    pair: Tree, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("controller.replica.additions.POLL_S", 0)
+    monkeypatch.setattr("controller.replica.additions.SILENCE_S", 3600)
+    zone, top = pair["zone"], pair["global"]
+    other = Following(top.host.blobs.additions)
+    stream = await observe(zone, "n1", b"one")
+    await until(path_of(top, sha256_digest(b"one")).exists, "the chunk")
+    await zone.create_policy("zone", "later")
+    await until(lambda: top.knows("zone", "later"), "what comes later")
+    await store_of(top).put(sha256_digest(b"two"), b"two")  # It waits for the earlier write.
+    assert not acknowledged(zone, stream)
+    await other.copy_all()
+    await until(lambda: acknowledged(zone, stream) == 1, "the acknowledgement")
 
 
 async def test_a_chunk_that_the_origin_has_lost_does_not_hold_up_its_stream(pair: Tree) -> None:

@@ -15,8 +15,7 @@ from controller.errors.exceptions import AccessDenied
 from controller.features.supply.payloads import PayloadMethods
 from controller.sync.payload_rights import PayloadRights
 from souverix.payloads.errors import PayloadAbsent
-from souverix.payloads.files import PIECE_BYTES, PayloadStore
-from souverix.payloads.transfers import Payloads
+from souverix.payloads.files import PIECE_BYTES
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import payload_pb2
 from tests.unit.controller.harness import Controller
@@ -110,11 +109,9 @@ async def test_machines_may_read_and_operators_may_upload(
         assert code is uploaded
 
 
-async def test_machines_of_other_parts_of_the_tree_get_nothing(
-    root: Controller, tmp_path: Path
-) -> None:
+async def test_machines_of_other_parts_of_the_tree_get_nothing(root: Controller) -> None:
     rights = PayloadRights(root.replica, root.host.blobs.owners.uploaded)
-    methods = PayloadMethods(root.replica, Payloads(PayloadStore(tmp_path, 2**30), None), rights)
+    methods = PayloadMethods(root.replica, root.host.payloads, rights, root.host.blobs)
     request = payload_pb2.DownloadPayloadRequest(digest=DIGEST)
     with pytest.raises(AccessDenied, match="is not below global"):
         await anext(methods.download_payload(request, Caller("node:n1", "", issued_by="other")))

@@ -1,0 +1,107 @@
+"""Replicas of one controller in this process: a real etcd, mutual TLS, and a directory for each."""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from controller.app import assemble
+from controller.config.file import load_config
+from controller.features.replicas import copying
+from controller.replica import additions
+from controller.rpc.host import Host
+from tests.etcd_process import EtcdProcess
+from tests.processes import ProcessStarter
+from tests.unit.controller.enrolling import DOMAIN, laid_out
+from tools.lab.channels import open_channel
+from tools.lab.processes import free_port
+from tools.lab.stubs import Stub
+from tools.lab.waiting import until
+
+
+class Replicas:
+    """The replicas, by id. All but the first listen on all addresses, like those of the chart."""
+
+    def __init__(self, directory: Path, endpoint: str) -> None:
+        self.federation = laid_out(directory / "federation")
+        self.hosts: dict[str, Host] = {}
+        #: Each calls as an administrator.
+        self.stubs: dict[str, Stub] = {}
+        self._directory, self._endpoint = directory, endpoint
+        self._running: dict[str, contextlib.AsyncExitStack] = {}
+
+    async def start(self, name: str) -> Host:
+        path = self.federation.config_path(DOMAIN)
+        config = load_config(path)
+        if name != "r1":
+            address = f"0.0.0.0:{free_port(())}"
+            listen = replace(config.listen, address=address, enrollment_address="")
+            config = replace(config, listen=listen)
+        config = replace(
+            config,
+            controller=replace(config.controller, replica=name, data_dir=self._directory / name),
+            log=replace(
+                config.log,
+                kind="etcd",
+                endpoints=(self._endpoint,),
+                prefix="/x",
+                budget_mib=0.02,
+                lease_ttl_s=60,
+            ),
+        )
+        stack = self._running[name] = contextlib.AsyncExitStack()
+        host = self.hosts[name] = await stack.enter_async_context(
+            assemble(config, config_file=path)
+        )
+        host.start()
+        await host.serving()
+        address, tls = f"127.0.0.1:{host.listeners.port}", self.federation.client_tls(DOMAIN)
+        self.stubs[name] = Stub(await stack.enter_async_context(open_channel(address, (), tls)))
+        await until(lambda: DOMAIN in host.replica.state.authority.records, "the genesis")
+        return host
+
+    async def stop(self, *names: str) -> None:
+        for name in names or list(self._running):
+            self.hosts.pop(name, None)
+            await self._running.pop(name).aclose()
+
+    async def lose(self, name: str) -> None:
+        """Stops a replica, and erases its disk."""
+        await self.stop(name)
+        shutil.rmtree(self._directory / name)
+
+    async def in_step(self, name: str) -> None:
+        """Waits until the others have all that a replica has, and it knows that."""
+        for store in (self.hosts[name].blobs, self.hosts[name].payloads):
+            await until(lambda s=store: self._are_in_step(name, s.additions), "the copies")  # type: ignore[misc]
+
+    def _are_in_step(self, name: str, added: additions.Additions) -> bool:
+        known = added._followers.keys()  # noqa: SLF001
+        others = self.hosts.keys() - {name}
+        return others <= known and not others & added.lacking().keys()
+
+
+@pytest.fixture
+async def replicas(
+    tmp_path: Path,
+    etcd_binary: Path,
+    start_process: ProcessStarter,
+    monkeypatch: pytest.MonkeyPatch,
+) -> AsyncIterator[Replicas]:
+    monkeypatch.setattr(additions, "POLL_S", 0.3)
+    monkeypatch.setattr(additions, "SILENCE_S", 60)
+    monkeypatch.setattr(copying, "INTERVAL_S", 0.3)
+    monkeypatch.setattr(copying, "STORE_RETRY_S", 0.1)
+    etcd = EtcdProcess(start_process, etcd_binary, tmp_path / "etcd")
+    etcd.start()
+    made = Replicas(tmp_path, etcd.endpoint)
+    try:
+        await made.start("r1")
+        yield made
+    finally:
+        await made.stop()

@@ -1,0 +1,26 @@
+"""Another replica, which copies only when a test says so."""
+
+from __future__ import annotations
+
+from controller.replica.additions import Additions
+from souverix.internal.v1.content_pb2 import GetAdditionsRequest, GetAdditionsResponse
+
+
+class Following:
+    """The replica r2. It is waited for from now on."""
+
+    def __init__(self, added: Additions) -> None:
+        self._added = added
+        self._request = GetAdditionsRequest(replica="r2", has_index=True)
+        added.expect(["r2"])
+
+    async def ask(self) -> GetAdditionsResponse:
+        """Confirms the last reply, and gets the next one."""
+        reply = await self._added.after(self._request)
+        self._request.epoch, self._request.position = reply.epoch, reply.position
+        return reply
+
+    async def copy_all(self) -> None:
+        """Gets and confirms all additions."""
+        while (await self.ask()).items:
+            pass

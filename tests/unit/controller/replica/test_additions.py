@@ -1,0 +1,46 @@
+"""The additions to a store, as other replicas ask for them."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from controller.replica import additions
+from controller.replica.additions import Additions, Item
+from tests.unit.controller.replica.following import Following
+
+
+@pytest.fixture(autouse=True)
+def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(additions, "POLL_S", 0)
+    monkeypatch.setattr(additions, "OTHERS_S", 0.01)
+
+
+async def test_a_replica_that_is_too_far_behind_learns_of_the_gap(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(additions, "MAX_REMEMBERED", 2)
+    added = Additions()
+    other = Following(added)
+    assert (await other.ask()).has_gap
+    for digests, has_gap in (("ab", False), ("cde", True), ("f", False)):
+        added.add(Item(digest=each) for each in digests)
+        reply = await other.ask()
+        assert ("".join(each.digest for each in reply.items), reply.has_gap) == (
+            digests[-2:],
+            has_gap,
+        )
+
+
+async def test_one_copy_is_waited_for_and_the_slower_replica_is_named() -> None:
+    added = Additions()
+    other = Following(added)
+    added.expect(["r2", "r3"])
+    added.add([Item()])
+    copied = asyncio.create_task(added.copied())
+    await other.ask()
+    assert not copied.done()
+    await other.ask()
+    await copied
+    assert added.lacking() == {"r3": "it is still copying"}
