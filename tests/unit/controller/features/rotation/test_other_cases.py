@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from controller.features.backup.command_line import restore_command
+from controller.install.restore import restore_command
 from souverix.cli.exit_codes import ExitCode
 from souverix.node.link.joining import wipe_order
 from souverix.trust.certificates import key_hash_of, parse_pem
