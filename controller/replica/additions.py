@@ -1,4 +1,4 @@
-"""What a replica has lately added to one of its stores, and how far the other replicas have copied it (decision 134)."""
+"""What a replica has lately added to one of its stores, and how far the others have copied it (decision 134)."""
 
 from __future__ import annotations
 

@@ -119,9 +119,8 @@ def test_a_node_that_was_cut_off_returns_and_replays_what_it_recorded(running: R
         wait_until(lambda: mode_at(zone) == LIVE, "the node is live again")
         went = modes_through(zone)
         back = went[went.index(AUTONOMOUS) + 1 :]
-        assert back[0] == RETURNING
-        assert back[-1] == LIVE
-        assert set(back[1:-1]) <= {REPLAYING}
+        # Of the modes between two commits, only the last is recorded.
+        assert back in ([RETURNING, REPLAYING, LIVE], [RETURNING, LIVE], [REPLAYING, LIVE], [LIVE])
         node = node_at(zone)
         assert node is not None
         assert node.connectivity.link.reason == "replay_completed"

@@ -16,7 +16,7 @@ from souverix.v1 import replica_pb2
 
 
 def install(host: Host) -> None:
-    """Registers this replica, serves the list of all, copies their content, and tells their addresses over the links."""
+    """Registers this replica, lists all replicas, copies their content, and tells their addresses over the links."""
     directory = ReplicaDirectory(host.replica)
     host.run_always(directory)
     listeners = (host.node_links.links.advertise, host.links.advertise)
