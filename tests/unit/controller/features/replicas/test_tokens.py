@@ -65,6 +65,16 @@ async def test_a_used_token_is_repeated_until_it_is_revoked(replicas: Replicas) 
                 await drained(replies)
 
 
+async def test_a_used_token_gives_no_keys_once_its_maker_has_lost_the_role(
+    replicas: Replicas, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    request = request_with(await token_for(replicas, "r2"), "127.0.0.2")
+    assert await drained(join(replicas, request))
+    monkeypatch.setattr(replicas.hosts["r1"].replica.authorizer, "allows", lambda *_: False)
+    with pytest.raises(EnrollmentRefused, match="is no fleet-admin any more"):
+        await drained(join(replicas, request))
+
+
 async def test_the_answer_has_the_successions_of_the_root(
     replicas: Replicas, monkeypatch: pytest.MonkeyPatch
 ) -> None:
