@@ -7,6 +7,7 @@ from pathlib import Path
 import click
 
 from controller.config.file import load_config
+from controller.config.service import service_of
 from controller.features.enrollment.issued_users import leave_for_audit
 from controller.install.host import reported
 from controller.pki.credentials import read_credentials
@@ -53,7 +54,8 @@ def issue_user_command(name: str, config: Path, out: Path) -> None:
         if (out / IDENTITY_FILE).exists():
             raise click.ClickException(f"{out / IDENTITY_FILE} exists already; nothing was changed")
         leaf, own = authority.issue(key.public_key(), Kind.USER, name, now), credentials.current
-        leave_for_audit(settings.controller.data_dir, leaf)
+        with service_of(config).as_user():
+            leave_for_audit(settings.controller.data_dir, leaf)
         out.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_roots(out, own.roots)
         write_identity(out, to_pem(key), (leaf, *authority.intermediates))

@@ -23,6 +23,7 @@ from controller.features.backup.making import BackupMaker, BackupSources
 from controller.install import host, restore
 from controller.install.init import init_command
 from controller.install.replica import write_named_files
+from controller.install.users import issue_user_command
 from souverix.join.errors import JoinRefused
 from tools.lab.waiting import until
 
@@ -101,6 +102,15 @@ def test_a_master_has_root_write_only_beside_the_settings(root: Path) -> None:
         assert not file.stat().st_mode & stat.S_IRWXO
         with host.as_service():
             assert file.read_bytes() == b"key"
+
+
+def test_the_service_can_read_the_certificate_that_it_must_audit(root: Path) -> None:
+    assert init(root).exit_code == 0
+    words = ["ida", "--config", str(root / "etc/global.toml"), "--out", str(root / "ida")]
+    assert CliRunner().invoke(issue_user_command, words).exit_code == 0
+    [left] = (root / "lib/global").glob("issued-user-*")
+    with host.as_service():
+        assert left.read_bytes()
 
 
 def test_the_service_chooses_no_other_user_by_a_link(root: Path) -> None:
