@@ -7,6 +7,7 @@ that was away would bring a deleted payload back.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
@@ -20,6 +21,11 @@ from souverix.payloads.errors import PayloadAbsent
 from souverix.payloads.files import PayloadStore, is_digest, name_of, on_disk
 from souverix.payloads.transfers import Payloads
 from souverix.trust.durable_files import sync_directory, write_durably
+
+
+def deletions_first(items: Iterable[Item]) -> list[Item]:
+    """Orders changes for copying. A payload that does not fit stops those after it, and a deletion may make room."""
+    return sorted(items, key=lambda each: each.kind != CONTENT_KIND_DELETED)
 
 
 class KeptPayloads(Payloads):
@@ -64,14 +70,19 @@ class KeptPayloads(Payloads):
                     return  # Its upload has failed, or it is deleted.
             elif not is_later:
                 return
-            self.additions.add([await on_disk(self._record, item)])
+            last = await on_disk(self._record, item)
+            if (item.kind, last.kind) == (CONTENT_KIND_PAYLOAD, CONTENT_KIND_DELETED):
+                await super().delete(digest)  # It was deleted here meanwhile.
+            self.additions.add([last])
 
     def index(self) -> list[Item]:
-        """Returns the kept payloads and the deletions. Blocks."""
+        """Returns the deletions, and then the kept payloads. Blocks."""
         kept = self.store.kept()
         recorded = filter(is_digest, (f"sha256:{path.name}" for path in self._records.glob("*")))
         items = map(self._last, sorted({*kept, *recorded}))
-        return [each for each in items if each.kind == CONTENT_KIND_DELETED or each.digest in kept]
+        return deletions_first(
+            each for each in items if each.kind == CONTENT_KIND_DELETED or each.digest in kept
+        )
 
     def _last(self, digest: str) -> Item:
         with suppress(FileNotFoundError, DecodeError):

@@ -49,11 +49,12 @@ class ContentMethods(Part):
         self, request: content_pb2.GetAdditionsRequest, caller: Caller
     ) -> content_pb2.GetAdditionsResponse:
         """Returns the next additions to a store. Raises `WrongState`, `InvalidField`."""
-        self._admit(caller, request.replica)
+        self._admit(caller)
         if request.source != (own := self._replica.config.controller.replica):
             raise WrongState(f"replica {own} answers at this address: set listen.host at each one")
         if request.store not in self._additions:
             raise InvalidField("store", "is required")
+        self._heard(request.replica, for_blobs=request.store == content_pb2.CONTENT_STORE_BLOBS)
         return await self._additions[request.store].after(request)
 
     async def download_index(
@@ -69,11 +70,12 @@ class ContentMethods(Part):
         self, request: content_pb2.DownloadContentRequest, caller: Caller
     ) -> AsyncIterator[content_pb2.DownloadContentResponse]:
         """Yields a file in pieces. Raises `NotFound`, `PayloadError`, `LogError`, `OSError`."""
-        self._admit(caller, request.replica)
+        self._admit(caller)
+        self._heard(request.replica, for_blobs=bool(request.chunk))
         if request.payload and (await self._payloads.stat(request.payload)).uploaded:
             async with aclosing(self._payloads.read(request.payload, request.offset)) as pieces:
                 async for _, data, size_bytes in pieces:
-                    self._admit(caller, request.replica)
+                    self._heard(request.replica, for_blobs=False)
                     yield content_pb2.DownloadContentResponse(data=data, size_bytes=size_bytes)
             return
         data = await self._small_file(request)
@@ -103,13 +105,20 @@ class ContentMethods(Part):
             chunks = [Item(kind=content_pb2.CONTENT_KIND_CHUNK, digest=each) for each in digests]
             yield [*chunks, *await self._blobs.owners.index(prefix)]
 
-    def _admit(self, caller: Caller, replica: str = "") -> None:
-        """Also notes that the calling replica is alive. Without TLS, a replica gives no name."""
+    def _admit(self, caller: Caller) -> None:
+        """Without TLS, a replica gives no name."""
         own = (f"controller:{self._replica.config.controller.id}", self._own_domain)
         expected = own if self._replica.credentials is not None else (ANONYMOUS, "")
         if (caller.principal, caller.issued_by) != expected:
             raise AccessDenied(
                 f"{caller.principal} is no replica of this controller", principal=caller.principal
             )
-        for additions in self._additions.values():
-            additions.heard(replica)
+
+    def _heard(self, replica: str, *, for_blobs: bool) -> None:
+        """Notes that a replica is alive.
+
+        For payloads any call counts: to store a large one takes long. Reports must not wait for a disk that hangs.
+        """
+        self._payloads.additions.heard(replica)
+        if for_blobs:
+            self._blobs.additions.heard(replica)

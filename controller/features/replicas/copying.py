@@ -21,7 +21,7 @@ from controller.replica.blobs import BlobStore, BlobStoreError
 from controller.replica.directory import ReplicaDirectory
 from controller.replica.replica import Replica
 from controller.scheduling.tasks import cancel_and_wait
-from controller.sync.kept_payloads import KeptPayloads
+from controller.sync.kept_payloads import KeptPayloads, deletions_first
 from souverix.dial.dialer import Connection, Dialer
 from souverix.internal.v1 import content_pb2, content_pb2_grpc
 from souverix.payloads.download import OPTIONS
@@ -178,7 +178,7 @@ class Copying:
             return self._pieces(stub, payload=digest, offset=offset)
 
         if store == content_pb2.CONTENT_STORE_PAYLOADS:
-            for item in items:
+            for item in deletions_first(items):
                 await self._payloads.copy(item, payload)
         elif items:
             chunks = [each.digest for each in items if each.kind == content_pb2.CONTENT_KIND_CHUNK]

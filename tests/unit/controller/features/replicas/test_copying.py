@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 from typing import Any
@@ -115,6 +116,35 @@ async def test_a_full_replica_stops_no_upload_and_is_named(
         assert messages() == ["replica r2 may lack blobs or payloads that r1 has: the disk is full"]
     await until(lambda: not messages(), "the copy")
     assert list(second.payloads.store.kept()) == [sha256_digest(b"large")]
+
+
+async def test_a_deletion_makes_room_at_a_replica_that_is_full(
+    replicas: Replicas, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store, stub = (await replicas.start("r2")).payloads.store, replicas.stubs["r1"]
+    await replicas.in_step("r1")
+    monkeypatch.setattr(store, "_max_bytes", 5)
+    assert not (await upload(stub, b"old")).lacking_replicas
+    assert (await upload(stub, b"new")).lacking_replicas
+    await stub.DeletePayload(payload_pb2.DeletePayloadRequest(digest=sha256_digest(b"old")))
+    await until(lambda: list(store.kept()) == [sha256_digest(b"new")], "the copy")
+
+
+async def test_blobs_do_not_wait_for_a_replica_that_hangs_and_only_asks_for_payloads(
+    replicas: Replicas, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    second = await replicas.start("r2")
+    await replicas.in_step("r1")
+    monkeypatch.setattr(second.blobs, "put", lambda *_: asyncio.Event().wait())
+    monkeypatch.setattr("controller.replica.additions.SILENCE_S", 0.9)
+    stub = replicas.stubs["r1"]
+    uploading = asyncio.ensure_future(
+        stub.UploadSbom(iter([artifact_pb2.UploadSbomRequest(data=SBOM)]))
+    )
+    await until(uploading.done, "the acknowledgement")
+    assert uploading.result().sbom.digest == sha256_digest(SBOM)
+    listed = await stub.ListReplicas(replica_pb2.ListReplicasRequest())
+    assert [each.lacks_content for each in listed.replicas] == ["", "it does not ask for copies"]
 
 
 async def test_a_new_replica_fetches_the_archive_of_a_compacted_log(
