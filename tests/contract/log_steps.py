@@ -11,7 +11,8 @@ from controller.eventlog.port import (
     Mastership,
 )
 
-TTL_S = 2.0
+#: A lease is renewed after a third of its time. With this one, a test that stands still for 3 s keeps it.
+TTL_S = 6.0
 PATIENCE_S = 60.0
 
 

@@ -213,9 +213,9 @@ async def test_a_cancelled_campaign_leaves_nothing_behind(open_log: OpenLog) -> 
 
 async def test_a_lease_is_kept_alive_beyond_its_time_to_live(open_log: OpenLog) -> None:
     log = await open_log()
-    lease = await log.campaign("a", 1.0)
+    lease = await log.campaign("a", TTL_S)
     losing = asyncio.create_task(lease.lost())
-    done, _ = await asyncio.wait({losing}, timeout=2.5)
+    done, _ = await asyncio.wait({losing}, timeout=TTL_S + 1)
     assert not done
     assert lease.valid
     await log.append(lease.mastership, await log.head(), b"still master")

@@ -15,7 +15,8 @@ from controller.eventlog.port import CommitAt, Log
 
 NONCE = bytes(range(16))
 PREFIX = "/souverix/zone-a1"
-TTL_S = 2.0
+#: A lease is renewed after a third of its time. With this one, a test that stands still for 3 s keeps it.
+TTL_S = 6.0
 PATIENCE_S = 60.0
 POLL_S = 0.005
 

@@ -32,7 +32,7 @@ from souverix.internal.v1 import event_pb2
 from souverix.node.work.event_socket import send_event
 from souverix.v1 import command_pb2, node_pb2, observation_pb2
 from tests import forked_programs
-from tools.lab.clients import PRINCIPAL, Clients
+from tools.lab.clients import PRINCIPAL, STEADY_LEASE_TTL_S, Clients
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.link_proxy import LinkProxy
@@ -154,7 +154,9 @@ def fleet(tmp_path_factory: pytest.TempPathFactory, etcd_binary: Path) -> Iterat
         DomainPlan(ZONE, TOP, replicas=2),
         DomainPlan(STRICT_ZONE, TOP, log="sqlite"),
     ]
-    federation = LocalFederation(tmp_path_factory.mktemp("federation"), plans)
+    federation = LocalFederation(
+        tmp_path_factory.mktemp("federation"), plans, lease_ttl_s=STEADY_LEASE_TTL_S
+    )
     with federation, Clients(federation.address(TOP)) as top:
         strict = federation.config_path(STRICT_ZONE)
         strict.write_text(strict.read_text().replace('"open"', '"known"'))
@@ -220,10 +222,14 @@ def test_reports_made_while_cut_off_arrive_in_order_and_once(fleet: Fleet) -> No
     wait_until(lambda: fleet.link.swallowed_bytes, "acknowledgements lost")
     fleet.link.heal()
     wait_until(lambda: _count(fleet) >= cut_at + waiting, "the backlog at the top")
-    lanes = fleet.reports().values()
-    assert all(numbers == sorted(numbers) for numbers in lanes)
-    everything = sorted(number for numbers in lanes for number in numbers)
-    assert everything == list(range(1, len(everything) + 1))
+
+    def has_all_once() -> bool:
+        """One lane may reach the top before another, so there can be gaps for a moment."""
+        everything = sorted(number for numbers in fleet.reports().values() for number in numbers)
+        return everything == list(range(1, len(everything) + 1))
+
+    wait_until(has_all_once, "each report once at the top")
+    assert all(numbers == sorted(numbers) for numbers in fleet.reports().values())
     wait_until(
         lambda: fleet.status()["backlog"]["waiting"] <= 2, "the backlog acknowledged to the node"
     )
@@ -269,8 +275,8 @@ def test_an_agent_started_while_no_controller_answers_begins_from_what_it_kept(
     fleet: Fleet,
 ) -> None:
     fleet.link.cut()
-    before = fleet.status()
     fleet.federation.processes[f"agent/{NODE}"].stop()
+    before = fleet.status()
     fleet.start_agent()
     numbered = before["backlog"]["numbered"]
     wait_until(

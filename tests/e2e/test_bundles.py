@@ -72,6 +72,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
             federation.start_processes()
             federation.wait_for_master(TOP)
             federation.wait_for_master(ZONE)
+            federation.wait_for_child(ZONE)
             yield Running(federation, top, zone, directory / "stick")
 
 

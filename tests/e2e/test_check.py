@@ -88,6 +88,7 @@ def test_it_changes_nothing_and_compares_with_the_log(federation: LocalFederatio
 
     process = federation.start_controller(ROOT)
     federation.wait_for_master(ROOT)
+    federation.wait_for_child(ZONE)
     assert controller(federation).returncode == 0
     process.stop()
     before = files_in(federation.directory)

@@ -11,7 +11,7 @@ import grpc
 import pytest
 
 from souverix.v1 import audit_pb2, conflict_pb2, controller_pb2, node_pb2
-from tools.lab.clients import PRINCIPAL, Clients, reason_of
+from tools.lab.clients import PRINCIPAL, STEADY_LEASE_TTL_S, Clients, reason_of
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.link_proxy import LinkProxy
@@ -28,7 +28,7 @@ def link_and_federation(
         DomainPlan("region-a", kind="global", level="global"),
         DomainPlan(ZONE, "region-a"),
     ]
-    federation = LocalFederation(tmp_path, plans)
+    federation = LocalFederation(tmp_path, plans, lease_ttl_s=STEADY_LEASE_TTL_S)
     with LinkProxy(federation.address("region-a")) as link:
         federation.parent_addresses[f"{ZONE}-control"] = [link.endpoint]
         with federation as running:

@@ -9,6 +9,7 @@ import pytest
 
 from souverix.trust.identity import Kind
 from tests.e2e.ctl import Ctl
+from tools.lab.clients import STEADY_LEASE_TTL_S
 from tools.lab.federation import LocalFederation
 from tools.lab.http_proxy import HttpProxy
 from tools.lab.layout import DomainPlan
@@ -22,7 +23,9 @@ def federation_in(directory: Path, root_log: str, replicas: int) -> LocalFederat
         DomainPlan(ROOT, kind="global", level="global", log=root_log, replicas=replicas),
         DomainPlan(ZONE, ROOT, log="sqlite"),
     ]
-    return LocalFederation(directory, plans, secured=True, admins=["user:operator"])
+    return LocalFederation(
+        directory, plans, secured=True, admins=["user:operator"], lease_ttl_s=STEADY_LEASE_TTL_S
+    )
 
 
 def ctl_at(federation: LocalFederation, domain: str, server: str, **environment: str) -> Ctl:

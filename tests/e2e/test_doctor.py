@@ -19,6 +19,7 @@ from souverix.trust.identity import Kind
 from tests import forked_programs
 from tests.processes import free_port
 from tools.lab.certificates import LocalCertificates
+from tools.lab.clients import STEADY_LEASE_TTL_S
 from tools.lab.federation import LocalFederation
 from tools.lab.http_proxy import HttpProxy
 from tools.lab.layout import DomainPlan
@@ -101,8 +102,15 @@ class Site:
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     directory = tmp_path_factory.mktemp("doctor")
+    # The agent must not lose its link because it or its controller stands still for 3 s.
     with LocalFederation(
-        directory, TREE, secured=True, admins=["user:operator"], enrolling=[ZONE]
+        directory,
+        TREE,
+        lease_ttl_s=STEADY_LEASE_TTL_S,
+        heartbeat_interval_s=2.5,
+        secured=True,
+        admins=["user:operator"],
+        enrolling=[ZONE],
     ) as federation:
         federation.start_all()
         federation.start_agent(ZONE, "edge-1")

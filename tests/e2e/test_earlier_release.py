@@ -71,7 +71,11 @@ def test_an_agent_at_intervals_visits_a_controller_of_the_last_release(
     release: Path, tmp_path: Path
 ) -> None:
     with MixedFederation(
-        tmp_path / "federation", [TOP], secured=True, release=release
+        tmp_path / "federation",
+        [TOP],
+        lease_ttl_s=STEADY_LEASE_TTL_S,
+        secured=True,
+        release=release,
     ) as federation:
         federation.earlier = {"global/r1"}
         federation.start_all()

@@ -188,19 +188,18 @@ async def test_a_lease_is_no_longer_valid_when_etcd_might_give_it_to_another(
     etcd: EtcdProcess,
 ) -> None:
     async with opened(etcd.endpoint) as log, opened(etcd.endpoint) as other:
-        lease = await log.campaign("a", 1.0)
+        lease = await log.campaign("a", 3.0)
         head = await log.append(lease.mastership, await log.head(), b"one")
         etcd.pause()
-        paused_s = time.monotonic()
+        # It was renewed before the pause, which takes a moment to take effect.
+        end_s = time.monotonic() + 3.5
+        await until(lambda: time.monotonic() > end_s, "the end of its time")
+        assert not lease.valid
         async with asyncio.timeout(PATIENCE_S):
             await lease.lost()
-        assert not lease.valid
-        # Renewed at the latest just before the pause, so it cannot have outlived its time from
-        # there.
-        assert time.monotonic() - paused_s < 2.0
         etcd.resume()
         async with asyncio.timeout(PATIENCE_S):
-            successor = await other.campaign("b", 1.0)
+            successor = await other.campaign("b", TTL_S)
         assert not lease.valid
         with pytest.raises(Fenced):
             await log.append(lease.mastership, head, b"two")
@@ -259,7 +258,7 @@ async def test_a_log_set_back_to_an_older_copy_is_recognised(
 ) -> None:
     data, copy = tmp_path / "data", tmp_path / "copy"
     async with opened(etcd.endpoint) as log:
-        lease = await log.campaign("a", 1.0)
+        lease = await log.campaign("a", TTL_S)
         head = await log.append(lease.mastership, await log.head(), b"one")
         etcd.kill()
         await asyncio.to_thread(shutil.copytree, data, copy)

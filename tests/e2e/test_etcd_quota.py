@@ -43,7 +43,7 @@ async def test_a_used_up_quota_refuses_appends_and_keeps_the_mastership(
         with pytest.raises(LogUnavailable, match="alarm"):
             await log.append(lease.mastership, head, b"refused")
         assert await read_all(log) == [(0, b"before")]
-        await asyncio.sleep(1.5 * TTL_S)
+        await asyncio.sleep(TTL_S + 1)
         assert lease.valid
         waiting = asyncio.create_task(standby.campaign("b", TTL_S))
         await etcdctl("compact", "--physical", str(revision))

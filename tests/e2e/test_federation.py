@@ -12,7 +12,7 @@ import pytest
 from google.protobuf import struct_pb2
 
 from souverix.v1 import audit_pb2, command_pb2, domain_pb2, node_pb2
-from tools.lab.clients import PRINCIPAL, Clients, reason_of
+from tools.lab.clients import PRINCIPAL, STEADY_LEASE_TTL_S, Clients, reason_of
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.waiting import DEADLINE_S, wait_until
@@ -40,7 +40,9 @@ def federation(
         DomainPlan("region-a", "global", kind="region", level="regional"),
         DomainPlan("edge-zone-a1", "region-a"),
     ]
-    with LocalFederation(tmp_path_factory.mktemp("federation"), plans) as running:
+    with LocalFederation(
+        tmp_path_factory.mktemp("federation"), plans, lease_ttl_s=STEADY_LEASE_TTL_S
+    ) as running:
         running.start_all()
         running.start_simulated_agents("edge-zone-a1", 3)
         yield running

@@ -16,6 +16,7 @@ from souverix.trust.errors import KeyUnreadable
 from souverix.trust.identity import Kind
 from souverix.trust.keys import read_signing_key, read_tls_key
 from tests.e2e.joined_fleet import Fleet
+from tools.lab.clients import STEADY_LEASE_TTL_S
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.waiting import DEADLINE_S, wait_until
@@ -194,7 +195,12 @@ def test_a_zone_joins_and_syncs_by_files_alone(fleet: Fleet) -> None:
 def test_a_parent_that_was_set_up_by_hand_admits_a_child_after_a_fail_over(tmp_path: Path) -> None:
     plan = DomainPlan("global", kind="global", level="global", replicas=2)
     parent = LocalFederation(
-        tmp_path / "parent", [plan], secured=True, admins=["user:operator"], enrolling=["global"]
+        tmp_path / "parent",
+        [plan],
+        lease_ttl_s=STEADY_LEASE_TTL_S,
+        secured=True,
+        admins=["user:operator"],
+        enrolling=["global"],
     )
     fleet = Fleet(tmp_path)
     with parent:

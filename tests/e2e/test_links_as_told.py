@@ -9,7 +9,7 @@ import grpc
 import pytest
 
 from souverix.v1 import controller_pb2
-from tools.lab.clients import Clients, reason_of
+from tools.lab.clients import STEADY_LEASE_TTL_S, Clients, reason_of
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.waiting import DEADLINE_S, wait_until
@@ -30,7 +30,9 @@ def periodic(tmp_path: Path) -> Iterator[LocalFederation]:
 
 @pytest.fixture
 def replicated(tmp_path: Path, etcd_binary: Path) -> Iterator[LocalFederation]:
-    with LocalFederation(tmp_path, [DomainPlan("region-a", replicas=2)]) as running:
+    with LocalFederation(
+        tmp_path, [DomainPlan("region-a", replicas=2)], lease_ttl_s=STEADY_LEASE_TTL_S
+    ) as running:
         running.start_all()
         yield running
 

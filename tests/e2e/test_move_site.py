@@ -9,6 +9,7 @@ from pathlib import Path
 from souverix.trust.files import TrustFiles
 from souverix.trust.identity import Kind
 from tests import forked_programs
+from tools.lab.clients import STEADY_LEASE_TTL_S
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.waiting import wait_until
@@ -28,7 +29,12 @@ FOLLOW_S = 120
 
 def test_a_zone_moves_and_its_replicas_relay_and_nodes_follow(tmp_path: Path) -> None:
     federation = LocalFederation(
-        tmp_path, TREE, secured=True, admins=["user:operator"], enrolling=[ZONE, "region-b"]
+        tmp_path,
+        TREE,
+        lease_ttl_s=STEADY_LEASE_TTL_S,
+        secured=True,
+        admins=["user:operator"],
+        enrolling=[ZONE, "region-b"],
     )
 
     def ctl(*words: str) -> subprocess.CompletedProcess[str]:

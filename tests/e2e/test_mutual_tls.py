@@ -283,10 +283,11 @@ def test_a_revoked_node_is_gone_at_once_and_back_with_a_new_certificate(secured:
 
     wait_until(lambda: "nodes/n5" in callers(), "a caller that is refused, raised")
     wait_until(lambda: time.time() >= good_from_s, "the second after the revocation")
-    certificates.issue(ZONE, Kind.NODE, "n5")
     log = federation.processes[f"{ZONE}/r1"].log_path
     opened = '"message": "link opened", "node": "n5"'
-    wait_until(lambda: log.read_text().count(opened) == 2, "the node let in")
+    earlier_links = log.read_text().count(opened)
+    certificates.issue(ZONE, Kind.NODE, "n5")
+    wait_until(lambda: log.read_text().count(opened) > earlier_links, "the node let in")
     wait_until(lambda: secured.is_live("n5"), "the node live with its new certificate")
     assert secured.is_live(RELAY)
 

@@ -122,11 +122,14 @@ def test_a_fleet_that_is_too_large_to_be_read_back_leads_to_its_domains(tmp_path
                 request = node_pb2.BatchCreateNodesRequest(items=items)
                 top.stub.BatchCreateNodes(request, timeout=DEADLINE_S, metadata=PRINCIPAL)
         then = moment()
-        with showing(ctl) as address, httpx.Client(follow_redirects=True) as browser:
+        with (
+            showing(ctl) as address,
+            httpx.Client(follow_redirects=True, timeout=DEADLINE_S) as browser,
+        ):
             browser.get(address)
             for page in ("", f"domains/{TOP}/nodes"):
                 page = f"{address.partition('?')[0]}{page}"
-                found = browser.get(page, params={"at": then}, timeout=DEADLINE_S)
+                found = browser.get(page, params={"at": then})
                 assert f"more than {MAX_PAST_NODES} nodes" in found.text
                 assert '<a href="/domains/small?at=' in found.text
             small = browser.get(f"{address.partition('?')[0]}domains/small", params={"at": then})

@@ -42,6 +42,8 @@ def top(federation: LocalFederation) -> Iterator[Clients]:
             lambda: len(found(clients, "mode = LIVE AND config_hash:* OR version:*")) == AGENTS,
             "the agents are live and have reported",
         )
+        # Until then, their etags change by themselves.
+        wait_until(lambda: len(found(clients, "phase = ACTIVE")) == AGENTS, "the nodes are active")
         yield clients
 
 

@@ -18,6 +18,7 @@ from souverix.trust.keys import to_pem
 from souverix.v1 import connectivity_pb2, node_pb2, policy_pb2
 from tests.e2e.ctl import Ctl
 from tools.lab.certificates import TRUST_DOMAIN
+from tools.lab.clients import STEADY_LEASE_TTL_S
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.rotation import Operator
@@ -37,6 +38,7 @@ def federation(tmp_path: Path) -> Iterator[LocalFederation]:
     running = LocalFederation(
         tmp_path / "federation",
         TREE,
+        lease_ttl_s=STEADY_LEASE_TTL_S,
         secured=True,
         admins=["user:operator"],
         enrolling=[ROOT, ZONE],

@@ -231,6 +231,7 @@ def test_an_island_is_repaired_by_the_files_that_are_carried_anyway(tmp_path: Pa
         federation.start_processes()
         for domain in (ROOT, ZONE):
             federation.wait_for_master(domain)
+        federation.wait_for_child(ZONE)
         carry(root_ctl, zone_ctl)
         federation.wait_for_authority(ZONE)
         zone.create_policy(ZONE, "p", "v1")

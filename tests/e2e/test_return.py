@@ -31,7 +31,7 @@ from souverix.v1 import (
     node_pb2,
     reconnect_pb2,
 )
-from tools.lab.clients import PRINCIPAL, Clients
+from tools.lab.clients import PRINCIPAL, STEADY_LEASE_TTL_S, Clients
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.link_proxy import LinkProxy
@@ -125,7 +125,7 @@ def zone(tmp_path: Path) -> Iterator[Zone]:
         DomainPlan("region-a", kind="global", level="global", log="sqlite"),
         DomainPlan(ZONE, "region-a", log="sqlite"),
     ]
-    federation = LocalFederation(tmp_path, plans)
+    federation = LocalFederation(tmp_path, plans, lease_ttl_s=STEADY_LEASE_TTL_S)
     address = federation.address(ZONE)
     with LinkProxy(address) as link, federation as laid_out:
         path = laid_out.config_path(ZONE)
@@ -209,15 +209,15 @@ def test_a_backlog_that_takes_the_line_longer_than_a_lease_comes_in_one_go(zone:
     agent = zone.start()
     wait_until(lambda: zone.mode() == LIVE, "the node is live")
     agent.stop()
-    record_more(zone, 40, 10_000)
-    # Four seconds for the backlog, where two of silence end a link.
+    record_more(zone, 80, 10_000)
+    # Eight seconds for the backlog, where six of silence end a link.
     zone.link.slow(100_000)
     zone.start("--report-interval", "3600")
-    wait_until(lambda: zone.replay().reports_total >= 40, "the node returns")
+    wait_until(lambda: zone.replay().reports_total >= 80, "the node returns")
     wait_until(lambda: zone.mode() == LIVE, "the node is live again")
     replay = zone.replay()
     assert (replay.state, replay.resumed_reports) == (reconnect_pb2.SESSION_STATE_LIVE, 0)
-    assert replay.reports_applied >= 40
+    assert replay.reports_applied >= 80
 
 
 def forged_backlog(zone: Zone) -> nodelink_pb2.ConnectResponse:
@@ -361,15 +361,23 @@ import sys, time
 began, later_s = time.monotonic_ns(), sys.argv.pop(1)
 time.time_ns = lambda: time.monotonic_ns() - began + int(open(later_s).read()) * 10**9
 from souverix.node.main import main
+from tools.lab.clients import STEADY_LEASE_TTL_S
 main()
 """
 
 DAY_S = 86_400
 
 
+def set_clock(later_s: Path, seconds: int) -> None:
+    """Replaces the file in one step, because the agent reads it all the time."""
+    staged = later_s.with_suffix(".new")
+    staged.write_text(str(seconds))
+    staged.replace(later_s)
+
+
 @contextlib.contextmanager
 def agent_with_set_clock(zone: Zone, later_s: Path) -> Iterator[None]:
-    later_s.write_text("0")
+    set_clock(later_s, 0)
     command = [sys.executable, "-c", SET_CLOCK, str(later_s), "run", "--node", NODE, *OFTEN]
     command += ["--controller", zone.link.endpoint, "--state-dir", str(zone.state_dir)]
     with subprocess.Popen(command, stderr=subprocess.DEVNULL) as agent:
@@ -406,7 +414,7 @@ def test_an_agent_whose_clock_says_1970_or_jumps_is_a_node_like_any_other(
         )
         wait_until(lambda: clock_items(zone), "a clock far behind is raised")
 
-        later_s.write_text(str(now_s + 2 * DAY_S))
+        set_clock(later_s, now_s + 2 * DAY_S)
         wait_until(
             lambda: zone.node().actual_state.report_time.seconds > now_s + DAY_S,
             "a report after the jump ahead",
@@ -414,7 +422,7 @@ def test_an_agent_whose_clock_says_1970_or_jumps_is_a_node_like_any_other(
         assert zone.mode() == LIVE
         wait_until(lambda: "ahead" in "".join(clock_items(zone)), "a clock far ahead is raised")
 
-        later_s.write_text(str(now_s))
+        set_clock(later_s, now_s)
         wait_until(
             lambda: 0 < zone.node().actual_state.report_time.seconds < now_s + DAY_S,
             "a report after the jump back",

@@ -227,7 +227,7 @@ def test_signing_out_ends_this_session_only(shared: Shared) -> None:
 def test_a_session_lasts_as_long_as_the_provider_renews_its_token(
     shared: Shared, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(shared.provider, "life_s", 2)
+    monkeypatch.setattr(shared.provider, "life_s", 5)
     monkeypatch.setattr(shared.provider, "not_renewed", ["bob"])
     with shared.browser("alice") as alice, shared.browser("bob") as bob:
         wait_until(lambda: bob.get("/").status_code == 403, "the end of the session")

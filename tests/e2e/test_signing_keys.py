@@ -142,9 +142,14 @@ def test_a_zone_that_was_taken_over_is_sealed_and_goes_on_with_a_new_key(levels:
         wait_until(lambda c=clients: stands_at(c, "v1"), f"the honest value at {clients.address}")  # type: ignore[misc]
         void = [run for run in held(clients) if run.state == controller_pb2.BATCH_STATE_VOID]
         assert {run.reason for run in void} == {"STREAM_SEALED"}
-    with pytest.raises(grpc.RpcError) as refused:
-        levels.zone.create_policy(ZONE, "not-yet", "v1")
-    assert reason_of(refused.value) == "SIGNING_KEY_NOT_IN_FORCE"
+
+    def refusal() -> str:
+        with pytest.raises(grpc.RpcError) as refused:
+            levels.zone.create_policy(ZONE, "not-yet", "v1")
+        return reason_of(refused.value)
+
+    # The zone answers reads before it is the master again.
+    wait_until(lambda: refusal() == "SIGNING_KEY_NOT_IN_FORCE", "the refusal of a write")
 
     grant = signing_key_pb2.GrantSigningKeyRequest(
         controller=ZONE_CONTROL, public_key=fresh.public_key

@@ -4,6 +4,7 @@ leave, a zone cut off from its region, whose nodes are unknown above; and a life
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,11 +16,12 @@ from google.protobuf.json_format import MessageToDict, ParseDict
 
 from souverix.v1 import connectivity_pb2, domain_pb2, lifecycle_pb2, node_pb2
 from tests.e2e.proxied_agents import CONNECTIVITY, ZONE, AgentsByProxy
-from tools.lab.clients import PRINCIPAL, Clients, reason_of
+from tools.lab.clients import PRINCIPAL, STEADY_LEASE_TTL_S, Clients, reason_of
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.link_proxy import LinkProxy
 from tools.lab.waiting import DEADLINE_S, wait_until
+from tools.tour.agent_disk import backlog_of
 
 NODE = "a1-gw-1"
 LIVE = connectivity_pb2.CONNECTIVITY_MODE_LIVE
@@ -49,7 +51,7 @@ def running(tmp_path: Path) -> Iterator[Running]:
         DomainPlan("region-a", kind="global", level="global", log="sqlite"),
         DomainPlan(ZONE, "region-a", log="sqlite"),
     ]
-    federation = AgentsByProxy(tmp_path, plans)
+    federation = AgentsByProxy(tmp_path, plans, lease_ttl_s=STEADY_LEASE_TTL_S)
     with (
         LinkProxy(federation.address("region-a")) as zone_link,
         LinkProxy(federation.address(ZONE)) as agent_link,
@@ -113,8 +115,11 @@ def test_a_node_that_was_cut_off_returns_and_replays_what_it_recorded(running: R
         away = node_at(zone)
         assert away is not None
         assert away.connectivity.link.reason == "connection_lost"
-        assert "limit 1 s" in away.connectivity.link.evidence
+        # The limit grows with the round trips that were measured.
+        assert re.search(r"no link for [\d.]+ s, limit \d s", away.connectivity.link.evidence)
         assert away.connectivity.sync_debt.HasField("behind")
+        state_dir = federation.directory / f"agent-{NODE}"
+        wait_until(lambda: backlog_of(state_dir, NODE).kept_back >= 2, "a backlog at the node")
         running.agent_link.heal()
         wait_until(lambda: mode_at(zone) == LIVE, "the node is live again")
         went = modes_through(zone)

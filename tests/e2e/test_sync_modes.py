@@ -119,8 +119,8 @@ def test_a_manual_link_waits_for_the_operator_and_ends_level(tmp_path: Path) -> 
     with pair_in(tmp_path, "manual") as pair:
         wait_until(lambda: not pair.connected(), "the end of the first contact")
         assert pair.sync_now(20)[-1].in_sync
-        pair.zone.create_policy(ZONE, "kept-back", "v1")
         wait_until(lambda: not pair.connected(), "the end of the session")
+        pair.zone.create_policy(ZONE, "kept-back", "v1")
         # Any other mode would have brought it while these are asked.
         for _ in range(200):
             assert not pair.connected()

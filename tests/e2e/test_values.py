@@ -162,7 +162,7 @@ def test_a_value_whose_upload_was_cut_off_comes_with_the_next_session(levels: Le
     levels.federation.start_simulated_agents(ZONE, 1)
     node = f"{ZONE}-n1"
     value = _wait_for_packages(levels.top, node)
-    assert _download(levels.zone, value.digest)
+    wait_until(partial(_download, levels.zone, value.digest), "the packages at the zone")
     assert _download(levels.region, value.digest) is None
     assert _download(levels.top, value.digest) is None
     assert _debt(levels.zone) > 0

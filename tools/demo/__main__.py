@@ -19,7 +19,7 @@ from typing import IO
 import click
 
 from tools.demo.federation import NODES, TREE, Demo, running_demo
-from tools.lab.waiting import DEADLINE_S
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 PROJECT = Path(__file__).resolve().parents[2]
 
@@ -120,8 +120,10 @@ def _shell_file() -> Iterator[IO[str]]:
 
 def _check(demo: Demo) -> None:
     """Runs what the screen and the README tell the user to run."""
-    *_, conflicts = _run([line for line in TO_TRY.splitlines() if line[:1].isalpha()])
-    assert "radio" in conflicts, f"the cut has led to no conflict:\n{conflicts}"
+    *lines, get_conflicts = [line for line in TO_TRY.splitlines() if line[:1].isalpha()]
+    _run(lines)
+    # The zone is in sync with its region before the root has heard of the conflict.
+    wait_until(lambda: "radio" in _run([get_conflicts])[0], "the conflict that the cut has led to")
     readme = (PROJECT / "README.md").read_text()
     examples = re.findall(r"(?m)^(?:souverixctl|demo-link) .*", readme)
     assert examples, "the README has no examples"

@@ -22,6 +22,7 @@ from souverix.v1 import controller_pb2, controller_pb2_grpc, domain_pb2, domain_
 from tools.lab.channels import open_blocking_channel
 from tools.lab.layout import LocalLayout
 from tools.lab.processes import RunningProcess, allocator_environment, find_program, start_process
+from tools.lab.waiting import wait_until
 
 #: Longest wait until a process is ready. A start takes about a second, and five times that on a loaded machine.
 START_TIMEOUT_S = 60.0
@@ -244,8 +245,13 @@ class LocalFederation(LocalLayout):
             time.sleep(0.05)
         raise TimeoutError(f"{domain} did not learn its authority; {self.last_lines(domain)}")
 
-    def _knows_authority(self, domain: str, replica: int) -> bool:
-        request = domain_pb2.GetDomainRequest(name=f"domains/{domain}")
+    def wait_for_child(self, domain: str) -> None:
+        """Waits until a domain's parent has declared it, which it does after its start. Raises `AssertionError`."""
+        parent = self.plan(domain).parent
+        wait_until(lambda: self._knows_authority(parent, 1, of=domain), f"{domain} at {parent}")
+
+    def _knows_authority(self, domain: str, replica: int, of: str = "") -> bool:
+        request = domain_pb2.GetDomainRequest(name=f"domains/{of or domain}")
         with contextlib.suppress(grpc.RpcError), self.channel(domain, replica) as channel:
             domains = domain_pb2_grpc.DomainServiceStub(channel)
             return bool(domains.GetDomain(request, timeout=2).domain.authority.term_path)

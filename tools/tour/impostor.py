@@ -61,13 +61,18 @@ async def _by_another_root(stage: Stage, top: AsyncClient) -> None:
 
     The TLS handshake fails, so no call is made.
     """
-    before = len(await refusals_at(top, ZONE_A2))
+    before = await _other_refusals(top)
     why = await _turned_away(stage, "stranger", _forged(stage))
     expect("node:" not in why, f"the stranger was heard: {why}")
     expect("VERIFY" not in why.upper(), f"the stranger did not believe the controller: {why}")
     stage.display.happened(f"with its own name by another root: no handshake. {why}")
-    after = len(await refusals_at(top, ZONE_A2))
+    after = await _other_refusals(top)
     expect(after == before, "who cannot shake hands must not reach the audit")
+
+
+async def _other_refusals(client: AsyncClient) -> int:
+    """Counts the audited refusals, except those of the first impostor: more of these may be on their way up."""
+    return sum(each.reason != "WRONG_CERTIFICATE" for each in await refusals_at(client, ZONE_A2))
 
 
 async def _turned_away(stage: Stage, name: str, certificate: Path) -> str:

@@ -97,7 +97,8 @@ async def go_off_and_return(stage: Stage) -> str:
     _, returned_s = await stage.until(
         f"{FIELD_NODE} replays its backlog", lambda: in_mode(top, LIVE)
     )
-    _show_progress(stage, await progress)
+    steps = await progress
+    _show_progress(stage, steps)
     stage.field_link.heal()
     stage.display.happened("its link is back, its backlog replayed: LIVE again", returned_s)
     moves = [link for link in await _ledger(zone) if _moment(link.since) >= cut_time]
@@ -106,11 +107,13 @@ async def go_off_and_return(stage: Stage) -> str:
         [(_name(link.mode), link.reason, link.evidence) for link in moves],
     )
     went = [link.mode for link in moves]
+    # Of the modes between two commits, only the last is recorded.
+    passing = [mode for mode in (RETURNING, REPLAYING) if mode in went]
     expect(
-        went == [AUTONOMOUS, RETURNING, REPLAYING, LIVE],
+        went == [AUTONOMOUS, *passing, LIVE],
         f"the node went {', '.join(map(_name, went))}",
     )
-    replayed = moves[1].backlog_messages
+    replayed = steps[-1].reports_total
     expect(
         replayed >= BACKLOG_REPORTS, f"{replayed} reports waited at the node, not {BACKLOG_REPORTS}"
     )
