@@ -53,6 +53,10 @@ def issue_user_command(name: str, config: Path, out: Path) -> None:
             )
         if (out / IDENTITY_FILE).exists():
             raise click.ClickException(f"{out / IDENTITY_FILE} exists already; nothing was changed")
+        if not settings.controller.data_dir.is_dir():
+            raise click.ClickException(
+                f"{settings.controller.id} has not run here, and could not audit the certificate: start it first"
+            )
         leaf, own = authority.issue(key.public_key(), Kind.USER, name, now), credentials.current
         with service_of(config).as_user():
             leave_for_audit(settings.controller.data_dir, leaf)

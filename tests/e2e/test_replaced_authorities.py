@@ -105,17 +105,20 @@ def test_root_and_authorities_are_replaced_under_load(
         return ctl("pki", "rotation", name, domain, *options, code=code).out
 
     def has_followed(domain: str) -> bool:
-        """The zone's own user, by whom the lab asks for the master, follows on another machine."""
+        """The zone's own user, by whom the lab asks for the master, follows on another machine.
+
+        The relayed node counts as offline while its relay dials anew. It must not be skipped: it cannot recover.
+        """
         Operator(federation, ZONE).follow()
         listed = operator.status(domain).stragglers.listed
-        return all(each.domain != ZONE or each.principal.startswith("node:") for each in listed)
+        return all(each.domain != ZONE or each.principal == f"node:{AWAY}" for each in listed)
 
     with Writer(operator) as writer:
         step("start", ZONE)
         step("switch", ZONE)
         master = federation.wait_for_master(ZONE)
         federation.processes[f"{ZONE}/r{master}"].stop()
-        wait_until(lambda: has_followed(ZONE), "the zone's user")
+        wait_until(lambda: has_followed(ZONE), "all but the node that is away")
         step("finish", ZONE, "--wait-timeout", "0s", code=7)
         step("finish", ZONE, "--skip-offline")
 
@@ -128,7 +131,7 @@ def test_root_and_authorities_are_replaced_under_load(
         new_root = ("--new-root", str(successor), "--new-root-passphrase-file", str(passphrase))
         step("start", ROOT, "--authority", str(offline), *new_root)
         for name in ("switch", "finish"):
-            wait_until(lambda: has_followed(ROOT), "the zone's user")
+            wait_until(lambda: has_followed(ROOT), "all but the node that is away")
             step(name, ROOT, "--skip-offline")
 
         # The replica that was down for most of it takes over, and the node returns to that one.

@@ -21,6 +21,10 @@ FEW, MANY = 25, 1000
 #: few.
 SEEDS_A_BUG = 1000
 
+#: Where the search for a rare bug begins: at the seed that found it last. This only saves time. After a change of the
+#: simulation the search goes on from there, and prints the new seed.
+FIRST_SEEDS: dict[str, int] = {}
+
 #: Bugs that appear only after a restore. Their fleets always have restores.
 AFTER_A_RESTORE = {"not-reappended", "old-versions-return", "versions-refused"}
 
@@ -97,12 +101,14 @@ def test_a_planted_bug_is_found_by_the_check_of_its_invariant(
         for share, value in {"MOVING": 1, "RETIRING": 0, "RESTORED": 0, "NAMESAKES": 0}.items():
             monkeypatch.setattr(f"tests.simulation.run.{share}", value)
         monkeypatch.setattr("tests.simulation.rollouts.SHARE", 0.0)
+    first = FIRST_SEEDS.get(name, 0)
     with planted(name) as bug:
-        for seed in range(SEEDS_A_BUG):
+        for seed in range(first, first + SEEDS_A_BUG):
             try:
                 simulate(seed)
             except InvariantViolated as violated:
                 if violated.invariant == bug.invariant:
+                    print(f"seed {seed} finds {name}")
                     return
     pytest.fail(f"{SEEDS_A_BUG} fleets with {name} planted hold {bug.invariant}")
 

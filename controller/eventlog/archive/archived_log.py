@@ -112,9 +112,12 @@ class ArchivedLog:
         self._segments: list[Segment] = []
         self._contents: OrderedDict[int, SegmentContent] = OrderedDict()
         self._refreshed_s = 0.0
-        #: Returns the file of another archive that holds a commit, if there is one. Raises LogError.
-        self.fetch_segment: Callable[[int], Awaitable[bytes | None]] | None = None
+        self._fetch_segment: Callable[[int], Awaitable[bytes | None]] | None = None
         self._fetching = asyncio.Lock()
+
+    def complete_from(self, fetch_segment: Callable[[int], Awaitable[bytes | None]]) -> None:
+        """Names what returns the file of another archive that holds a commit, if there is one. It raises LogError."""
+        self._fetch_segment = fetch_segment
 
     # Implements Log.
 
@@ -339,8 +342,8 @@ class ArchivedLog:
         The newest comes first, because a file is trusted only if the log continues from it.
         """
         async with self._fetching:
-            while self.fetch_segment is not None and (first := self._first_held) > offset:
-                if (data := await self.fetch_segment(first - 1)) is None:
+            while self._fetch_segment is not None and (first := self._first_held) > offset:
+                if (data := await self._fetch_segment(first - 1)) is None:
                     return
                 try:
                     await asyncio.to_thread(self.directory.add, data)

@@ -31,4 +31,4 @@ def install(host: Host) -> None:
         host.before_serving(copying.begin)
         host.signals.provide(CopiesSignal, content.signals)
         if isinstance(host.replica.log, ArchivedLog):
-            host.replica.log.fetch_segment = copying.segment
+            host.replica.log.complete_from(copying.segment)

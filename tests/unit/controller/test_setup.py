@@ -115,6 +115,9 @@ def test_a_person_gets_a_certificate_of_the_authority_in_force(directory: Path) 
         ReloadedAuthority(directory / name / "ca", None).current(utc_now())
         for name in ("global", "region-a")
     )
+    with pytest.raises(AssertionError, match="start it first"):
+        issuer("before")
+    load_config(file).controller.data_dir.mkdir(parents=True)
     assert issuer("before") == first.certificate
     store = KeyStore(load_config(file).controller.data_dir)
     store.begin(Ed25519Signer.generate(), {AUTHORITY: authority_pem(other)})

@@ -17,12 +17,13 @@ from controller.nodelink.agent_keys import draft_pin, draft_trust_chain
 from controller.rpc.host import Host
 from federation.writes.proposal import Proposal
 from souverix.client import Refused
+from souverix.node.link.joining import recover
 from souverix.trust.certificates import to_der
 from souverix.trust.files import Credentials, TrustFiles
 from souverix.trust.identity import Kind
-from souverix.trust.keys import SigningKey
+from souverix.trust.keys import SigningKey, new_tls_key
 from souverix.trust.succession import held_by
-from souverix.v1 import node_pb2, reconnect_pb2
+from souverix.v1 import access_pb2, node_pb2, reconnect_pb2
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.rotation import Operator
@@ -34,6 +35,7 @@ PLANS = [
     DomainPlan(REGION, ROOT, kind="region", level="regional", log="sqlite"),
     DomainPlan(ZONE, REGION, log="sqlite"),
 ]
+WHO_AM_I = access_pb2.WhoAmIRequest()
 _INTERVALS = (
     "controller.features.access.certificates.POLL_INTERVAL_S",
     "controller.features.rotation.people.WRITE_INTERVAL_S",
@@ -139,3 +141,9 @@ async def refusal(call: Callable[..., object], *arguments: Any, **fields: Any) -
     with pytest.raises(Refused) as caught:
         await asyncio.to_thread(call, *arguments, **fields)
     return caught.value
+
+
+async def recovered(tree: Tree, own: Credentials, agent_key: SigningKey | None) -> Credentials:
+    key, addresses = new_tls_key(), [tree.federation.enrollment_address(own.identity.domain)]
+    issued = await recover(addresses, own, key, agent_key.sign if agent_key else None)
+    return Credentials(key, issued.certificates, issued.roots)

@@ -37,8 +37,10 @@ from souverix.v1.rotation_pb2 import AdvanceRotationRequest, StartRotationReques
 from tests.unit.controller.features.rotation.rotating import (
     REGION,
     ROOT,
+    WHO_AM_I,
     ZONE,
     Tree,
+    recovered,
     refusal,
     tree_in,
 )
@@ -47,7 +49,6 @@ from tools.lab.waiting import until
 
 pytestmark = pytest.mark.usefixtures("outside")
 
-WHO_AM_I = access_pb2.WhoAmIRequest()
 WITHDRAWN = "CERTIFICATE_AUTHORITY_WITHDRAWN"
 
 
@@ -70,12 +71,6 @@ async def until_refused(person: Operator, at: str) -> None:
         return False
 
     await until(lambda: to_thread(is_refused), f"the old certificate refused at {at}")
-
-
-async def recovered(tree: Tree, own: Credentials, agent_key: SigningKey | None) -> Credentials:
-    key, addresses = new_tls_key(), [tree.federation.enrollment_address(own.identity.domain)]
-    issued = await recover(addresses, own, key, agent_key.sign if agent_key else None)
-    return Credentials(key, issued.certificates, issued.roots)
 
 
 async def test_a_parent_and_its_child_rotate_at_once_and_the_old_authority_counts_nowhere(

@@ -32,8 +32,15 @@ from souverix.trust.succession import holds
 from souverix.v1.rotation_pb2 import STRAGGLER_STATE_MANUAL as MANUAL
 from souverix.v1.rotation_pb2 import STRAGGLER_STATE_OFFLINE as OFFLINE
 from souverix.v1.rotation_pb2 import StartRotationRequest
-from tests.unit.controller.features.rotation.rotating import REGION, ZONE, Tree, refusal, tree_in
-from tests.unit.controller.features.rotation.test_rotation import WHO_AM_I, recovered
+from tests.unit.controller.features.rotation.rotating import (
+    REGION,
+    WHO_AM_I,
+    ZONE,
+    Tree,
+    recovered,
+    refusal,
+    tree_in,
+)
 from tools.lab.channels import open_channel
 from tools.lab.rotation import FINISH, SWITCH, Operator
 from tools.lab.waiting import until
