@@ -6,19 +6,17 @@ import asyncio
 import hashlib
 import json
 import logging
+import os
 import ssl
 import time
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
 
+from souverix.dial.proxies import httpx_options
 from souverix.settings.addresses import is_private_url
 from souverix.trust.durable_files import write_durably
 from souverix.trust.errors import FilesUnusable
 from souverix.trust.tokens import MAX_ERROR_CHARS, MAX_KEYS_BYTES, TokenKeys, parse_keys, read_keys
-
-if TYPE_CHECKING:
-    import httpx
 
 _log = logging.getLogger(__name__)
 
@@ -86,8 +84,7 @@ class FetchedKeys:
 
         try:
             async with asyncio.timeout(TIMEOUT_S):
-                async with httpx.AsyncClient(verify=self._tls, timeout=TIMEOUT_S) as http:
-                    data = await self._fetch(http)
+                data = await self._fetch()
             keys = parse_keys(data)
             if keys != self.current:
                 self.current, self._is_stored = keys, False
@@ -99,7 +96,6 @@ class FetchedKeys:
             FilesUnusable,
             httpx.HTTPError,
             httpx.InvalidURL,
-            ImportError,  # The variables name a SOCKS proxy.
             OSError,
             ValueError,
         ) as error:
@@ -110,10 +106,10 @@ class FetchedKeys:
         else:
             self.problem = ""
 
-    async def _fetch(self, http: httpx.AsyncClient) -> bytes:
+    async def _fetch(self) -> bytes:
         url = f"{self._issuer.rstrip('/')}/.well-known/openid-configuration"
         try:
-            document = json.loads(await _get(http, url))
+            document = json.loads(await _get(url, self._tls))
             issuer, keys_url = document["issuer"], str(document["jwks_uri"])
         except (ValueError, RecursionError, LookupError, TypeError) as error:
             raise _FetchFailed(f"{url} is no discovery document") from error
@@ -121,16 +117,19 @@ class FetchedKeys:
             raise _FetchFailed(f"the provider calls itself {issuer!r:.200}")
         if not is_private_url(keys_url):
             raise _FetchFailed(f"the provider has its keys at {keys_url!r:.200}, without TLS")
-        return await _get(http, keys_url)
+        return await _get(keys_url, self._tls)
 
 
-async def _get(http: httpx.AsyncClient, url: str) -> bytes:
+async def _get(url: str, tls: ssl.SSLContext) -> bytes:
     """Returns a body of bounded size. Follows no redirect, and unpacks nothing."""
-    if (
-        not 0 <= (http.build_request("GET", url).url.port or 0) <= MAX_PORT
-    ):  # httpx passes it on to the socket.
+    import httpx
+
+    if not 0 <= (httpx.URL(url).port or 0) <= MAX_PORT:  # httpx passes it on to the socket.
         raise _FetchFailed(f"{url!r:.200} has no valid port")
-    async with http.stream("GET", url, headers={"Accept-Encoding": "identity"}) as response:
+    async with (
+        httpx.AsyncClient(verify=tls, timeout=TIMEOUT_S, **httpx_options(url, os.environ)) as http,
+        http.stream("GET", url, headers={"Accept-Encoding": "identity"}) as response,
+    ):
         if not response.is_success:
             raise _FetchFailed(f"{url} answers {response.status_code}")
         body = b""

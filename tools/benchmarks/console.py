@@ -176,7 +176,11 @@ async def _cost(console: RunningProcess, home: str, sessions: int) -> tuple[floa
     limits = httpx.Limits(max_connections=None)
     async with (
         httpx.AsyncClient(
-            base_url=home.partition("?")[0], limits=limits, timeout=OPEN_S, follow_redirects=True
+            base_url=home.partition("?")[0],
+            limits=limits,
+            timeout=OPEN_S,
+            follow_redirects=True,
+            trust_env=False,
         ) as client,
         asyncio.TaskGroup() as tasks,
     ):

@@ -50,7 +50,9 @@ def _running(directory: Path) -> Iterator[str]:
     command = [find_program("consul"), "agent", "-dev", "-ui", *options, *unused]
     consul = start_process(directory, "consul", command)
     try:
-        with httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=_TIMEOUT_S) as client:
+        with httpx.Client(
+            base_url=f"http://127.0.0.1:{port}", timeout=_TIMEOUT_S, trust_env=False
+        ) as client:
             _wait_for_leader(client)
             for first in range(0, NODES, _BATCH):
                 _register(client, range(first, min(first + _BATCH, NODES)))

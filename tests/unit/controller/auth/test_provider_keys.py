@@ -162,11 +162,21 @@ async def test_an_answer_that_cannot_be_trusted_gives_no_keys(
 async def test_a_proxy_that_cannot_be_used_is_an_item_and_stops_nothing(
     provider: OidcProvider, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("http_proxy", "socks5://gate.invalid")
+    monkeypatch.setenv("http_proxy", "ftp://gate.invalid")
     monkeypatch.setenv("no_proxy", "")
     async with running(provider, tmp_path) as site:
         [(_, message)] = await until(site.items, "the item")
         assert "cannot be fetched" in message
+
+
+@pytest.mark.parametrize("variable", ["all_proxy", "http_proxy"])
+async def test_a_socks_proxy_is_ignored(
+    provider: OidcProvider, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, variable: str
+) -> None:
+    monkeypatch.setenv(variable, "socks5://gate.invalid")
+    monkeypatch.setenv("no_proxy", "")
+    async with running(provider, tmp_path) as site:
+        await until(site.accepts, "the keys")
 
 
 async def test_a_private_authority_counts_only_if_it_is_named(
