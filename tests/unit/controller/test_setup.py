@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import stat
+import subprocess
 from pathlib import Path
 
 import pytest
+import yaml
 from click.testing import CliRunner, Result
 
 from controller.config.file import load_config
+from controller.features.rotation.reconciler import SPARE
 from controller.main import main
 from controller.pki.key_store import AUTHORITY, KeyStore, authority_pem
 from controller.pki.signing import Ed25519Signer
@@ -122,3 +125,17 @@ def test_a_person_gets_a_certificate_of_the_authority_in_force(directory: Path) 
     store = KeyStore(load_config(file).controller.data_dir)
     store.begin(Ed25519Signer.generate(), {AUTHORITY: authority_pem(other)})
     assert issuer("after") == other.certificate
+
+
+@pytest.mark.parametrize(("entry", "says"), [(AUTHORITY, "rotated\n"), (f"{SPARE}1", "")])
+@pytest.mark.usefixtures("outside")
+def test_the_ansible_role_sees_that_the_key_store_has_the_authority(
+    tmp_path: Path, entry: str, says: str
+) -> None:
+    tasks = Path(__file__).parents[3] / "deploy/ansible/roles/souverix/tasks/log_kind.yml"
+    script = yaml.safe_load(tasks.read_text())[0]["ansible.builtin.shell"]["cmd"]
+    script = script.replace("{{ souverix_data_dir }}", str(tmp_path))
+    script = script.replace("{{ souverix_domain }}", "no-such-domain")
+    KeyStore(tmp_path).begin(Ed25519Signer.generate(), {entry: b"pem"})
+    ran = subprocess.run(["sh", "-c", script], capture_output=True, text=True, check=False)
+    assert ran.stdout == says

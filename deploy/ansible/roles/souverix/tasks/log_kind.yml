@@ -6,6 +6,7 @@
     cmd: |
       test -e {{ souverix_data_dir }}/log.sqlite && echo sqlite
       test -e {{ souverix_data_dir }}/witness.json && echo started
+      grep -qs '"authority":' {{ souverix_data_dir }}/keys/shared.json && echo rotated
       test -e /etc/souverix/{{ souverix_domain }}.toml || exit 1
       grep -Eq '^[^#]*\bkind\s*=\s*.sqlite' /etc/souverix/{{ souverix_domain }}.toml || echo etcd
   delegate_to: "{{ item }}"
@@ -41,6 +42,20 @@
       {{ souverix_sqlite_hosts | join(', ') }} has the log of the region in SQLite. No host was changed. It moves to etcd
       only if there are several controllers, and this host is the first of them and part of the run.
   any_errors_fatal: true
+
+# The role knows only the first authority. After a rotation, the controllers have the one in force in their key store.
+- name: Refuse to give a new controller an authority that was replaced
+  ansible.builtin.assert:
+    that: souverix_rotated | length == 0 or souverix_new | length == 0
+    quiet: true
+    fail_msg: >-
+      {{ souverix_rotated | join(', ') }} no longer uses the authority in {{ souverix_fleet }}, so the role cannot issue a
+      certificate for {{ souverix_new | join(', ') }}. No host was changed. Take the new controllers out of the
+      inventory, and let them join with a token (docs/how-to/add-replicas.md).
+  any_errors_fatal: true
+  vars:
+    souverix_rotated: "{{ souverix_answers | selectattr('stdout', 'search', 'rotated') | map(attribute='item') | list }}"
+    souverix_new: "{{ groups.souverix_controllers | intersect(ansible_play_hosts) | difference(souverix_started_hosts) }}"
 
 - name: Refuse to begin a log while a controller may have one
   ansible.builtin.assert:
