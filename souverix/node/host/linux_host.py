@@ -18,7 +18,13 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from souverix.node.clock import duration
 from souverix.node.host.measurements import Register, file_part, program_register, text_part
-from souverix.node.host.packages import DebianPackage, Packages, parse_dpkg_status, python_packages
+from souverix.node.host.packages import (
+    DebianPackage,
+    Packages,
+    interpreter_packages,
+    parse_dpkg_status,
+    python_packages,
+)
 from souverix.v1 import node_pb2, observation_pb2, supply_chain_pb2
 
 SECTOR_BYTES = 512
@@ -64,13 +70,14 @@ class LinuxHost:
         )
 
     def packages(self) -> Packages:
-        """Debian packages from dpkg's status, Python distributions from this interpreter's path."""
+        """Debian packages from dpkg's status, Python distributions from this interpreter's path, and its own pins."""
         debian: list[DebianPackage] = []
         status = self._root / "var/lib/dpkg/status"
         # Read line by line: the file has megabytes, and a process keeps much of the memory that it once needed.
         with contextlib.suppress(OSError), status.open(encoding="utf-8", errors="replace") as lines:
             debian = parse_dpkg_status(lines)
-        return Packages(tuple(debian), tuple(python_packages()))
+        conda = interpreter_packages(Path(sys.prefix, "share/interpreter.toml"), os.uname().machine)
+        return Packages(tuple(debian), tuple(python_packages()), tuple(conda))
 
     def hardware(self) -> supply_chain_pb2.HardwareIdentity | None:
         """From DMI on PCs and servers, from the device tree on boards."""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import sys
+import tomllib
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -52,12 +53,23 @@ class PythonPackage:
     version: str
 
 
+@dataclass(frozen=True, slots=True, order=True)
+class CondaPackage:
+    """One build of conda-forge: the interpreter that the agent's package brings, or one of its libraries."""
+
+    name: str
+    version: str
+    build: str
+    platform: str
+
+
 @dataclass(frozen=True, slots=True)
 class Packages:
     """The packages installed on a host."""
 
     debian: tuple[DebianPackage, ...] = ()
     python: tuple[PythonPackage, ...] = ()
+    conda: tuple[CondaPackage, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,6 +118,19 @@ def packages_in(directory: Path) -> Iterator[PythonPackage]:
                 head = next(_stanzas(lines), {})
                 if "name" in head and "version" in head:
                     yield PythonPackage(head["name"], head["version"])
+
+
+def interpreter_packages(pins: Path, machine: str) -> list[CondaPackage]:
+    """The builds for one kind of processor in a copy of `deploy/debian/interpreter.toml`. Empty without that file."""
+    with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
+        for table in tomllib.loads(pins.read_text(encoding="utf-8")).values():
+            if table["machine"] == machine:
+                pinned = (each.split("=") for each in table["builds"])
+                return sorted(
+                    CondaPackage(name, version, build, table["platform"])
+                    for name, version, build in pinned
+                )
+    return []
 
 
 def packages_value(packages: Packages) -> Blob | None:

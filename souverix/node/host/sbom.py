@@ -11,6 +11,7 @@ from packageurl import PackageURL
 
 from souverix.node.host.packages import (
     Blob,
+    CondaPackage,
     DebianPackage,
     Packages,
     PythonPackage,
@@ -36,7 +37,7 @@ COVERS_PROPERTY = "souverix:covers"
 """Property with the type of package URLs for which the document is complete.
 
 It then lists all installed packages of this type, with their sources. Empty: it is complete for no type. Python
-distributions are never complete: only those of the agent's interpreter are read, and a host may have more.
+distributions and conda packages are never complete: only those of the agent's interpreter are read.
 """
 
 
@@ -46,6 +47,7 @@ def sbom_value(packages: Packages, os: observation_pb2.OperatingSystem) -> Blob 
     for component in (
         *(_debian(each, os) for each in packages.debian),
         *map(_python, packages.python),
+        *map(_conda, packages.conda),
     ):
         components.setdefault(str(component["bom-ref"]), component)
     document: Json = {
@@ -89,6 +91,13 @@ def _python(distribution: PythonPackage) -> dict[str, Json]:
     return _component(distribution, purl)
 
 
-def _component(package: DebianPackage | PythonPackage, purl: PackageURL) -> dict[str, Json]:
+def _conda(package: CondaPackage) -> dict[str, Json]:
+    qualifiers = {"build": package.build, "channel": "conda-forge", "subdir": package.platform}
+    return _component(package, PackageURL("conda", None, package.name, package.version, qualifiers))
+
+
+def _component(
+    package: DebianPackage | PythonPackage | CondaPackage, purl: PackageURL
+) -> dict[str, Json]:
     url, name, version = purl.to_string(), package.name, package.version
     return {"type": "library", "bom-ref": url, "name": name, "version": version, "purl": url}

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shutil
+import sys
+from pathlib import Path
 from typing import Any
 
 import grpc
 import pytest
 
+from souverix.node.host.linux_host import LinuxHost
 from souverix.node.host.packages import DebianPackage, Packages, PythonPackage
 from souverix.node.host.sbom import sbom_value
 from souverix.v1 import artifact_pb2, observation_pb2
@@ -16,6 +20,7 @@ from tests.unit.controller.features.supply.supplied import report
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import refusal
 from tools.lab.waiting import DEADLINE_S
+from tools.packages.interpreter import PINS
 
 NODE = "host-1"
 
@@ -87,6 +92,25 @@ async def test_kinds_of_packages_that_nobody_looked_for_are_unknown(root: Contro
     assert await exposure(root, "pkg:pypi/django", "<4") == "UNKNOWN_NOT_COVERED"
     assert await exposure(root, "pkg:pypi/zope-interface", "<6") == "UNKNOWN_NOT_COVERED"
     assert await exposure(root, "pkg:pypi/zope-interface", "<7") == "AFFECTED"
+
+
+async def test_the_interpreter_that_the_package_brings_is_found(
+    root: Controller, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as patched:
+        patched.setattr(sys, "prefix", str(tmp_path))
+        assert not LinuxHost(tmp_path).packages().conda
+        (tmp_path / "share").mkdir()
+        shutil.copy(PINS, tmp_path / "share")
+        packages = LinuxHost(tmp_path).packages()
+    await read(root, agents_document(packages))
+
+    versions = {each.name: each.version for each in packages.conda}
+    for name in ("python", "openssl"):
+        assert await exposure(root, f"pkg:conda/{name}@{versions[name]}") == "AFFECTED"
+        assert await exposure(root, f"pkg:conda/{name}") == "AFFECTED"
+    # The host may have other environments.
+    assert await exposure(root, "pkg:conda/numpy") == "UNKNOWN_NOT_COVERED"
 
 
 async def test_source_packages_find_what_was_built_from_them(root: Controller) -> None:
