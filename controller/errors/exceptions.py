@@ -44,6 +44,19 @@ class ServiceError(Exception):
         self.retry_after_ms = retry_after_ms
 
 
+class ContentNotCopied(ServiceError):
+    """A blob or a payload is not at this replica, and may be at another one."""
+
+    def __init__(self, digest: str, why: str) -> None:
+        super().__init__(
+            grpc.StatusCode.UNAVAILABLE,
+            "CONTENT_NOT_COPIED",
+            f"it is not known whether {digest} exists: {why}",
+            {"digest": digest},
+            retry_after_ms=1000,
+        )
+
+
 class NoRoute(ServiceError):
     """No link leads towards the controller that must make the write. The write was not sent and not carried out."""
 

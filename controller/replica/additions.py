@@ -45,6 +45,8 @@ class _Follower:
     position: int = 0
     has_index: bool = False
     problem: str = ""
+    #: Whether this replica has gone through that one's index, and copied what it lacked.
+    is_compared: bool = False
 
 
 class Additions:
@@ -75,6 +77,15 @@ class Additions:
         """Notes that a replica is alive."""
         if (follower := self._followers.get(replica)) is not None:
             follower.heard_s = time.monotonic()
+
+    def note_compared(self, replica: str) -> None:
+        """Notes that this replica has copied all that is in the index of another."""
+        if (follower := self._followers.get(replica)) is not None:
+            follower.is_compared = True
+
+    def uncompared(self) -> set[str]:
+        """Returns the replicas that may have content from before the start of this one, which is not here yet."""
+        return {replica for replica, each in self._followers.items() if not each.is_compared}
 
     async def after(
         self, request: content_pb2.GetAdditionsRequest
@@ -146,3 +157,11 @@ class Additions:
             async with asyncio.timeout(timeout_s):
                 while not holds():
                     await self._changed.wait()
+
+
+def why_incomplete(*stores: Additions) -> str:
+    """Returns why content that is not in some stores may exist nevertheless; empty if there is no such doubt."""
+    others = sorted({replica for each in stores for replica in each.uncompared()})
+    if not others:
+        return ""
+    return f"this replica has not compared its content with that of {', '.join(others)} since its start"

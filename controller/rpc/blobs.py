@@ -7,7 +7,9 @@ from functools import cache
 
 from controller.auth.authorizer import DomainVisibility
 from controller.auth.caller import Caller
+from controller.errors.exceptions import ContentNotCopied
 from controller.fleet.twin.node_flags import HAS_BLOBS, may_be
+from controller.replica.additions import why_incomplete
 from controller.replica.blobs import DIGEST_PATTERN, BlobStore, ChunkMissing, chunks_in
 from controller.replica.owners import Owned
 from controller.replica.replica import Replica
@@ -34,7 +36,7 @@ class BlobDownloads(Part):
     ) -> AsyncIterator[node_pb2.DownloadBlobResponse]:
         """Yields a blob in pieces.
 
-        Raises `NotFound` if the blob is not here, and `InvalidField` if the offset is beyond its end.
+        Raises `NotFound` or `ContentNotCopied` if it is not here, and `InvalidField` if the offset is beyond its end.
         """
         check_digest(request.digest, "digest")
         check_reader(self._replica, caller, BLOBS)
@@ -81,7 +83,7 @@ class BlobDownloads(Part):
         # Content that no domain has reported belongs to the controller's own domain.
         return referring_domain, None, any(map(sees, (reporters or {self._own_domain}) | uploaders))
 
-    def _not_found(self, digest: str, domain: str) -> NotFound:
+    def _not_found(self, digest: str, domain: str) -> NotFound | ContentNotCopied:
         """Returns the error for an unavailable blob. `domain` is that of a visible inventory that names it, if any."""
         if restricted_by := restricting_domain(self._state, BLOBS, domain, self._own_domain):
             return NotFound(
@@ -89,6 +91,8 @@ class BlobDownloads(Part):
                 digest=digest,
                 domain=restricted_by,
             )
+        if why := why_incomplete(self._blobs.additions):
+            return ContentNotCopied(digest, why)
         return NotFound(
             f"{digest} is not held here for a domain that you may read, or not whole; ask the controller of the node "
             "that reported it",

@@ -26,7 +26,7 @@ def install(host: Host) -> None:
     host.serve(content_pb2, content, machines_only=True)
     host.serve(replica_pb2, ReplicaMethods(host.replica, directory, content))
     if is_shared(host.config):
-        copying = Copying(host.replica, directory, host.blobs, host.payloads)
+        copying = Copying(host.replica, directory, host.blobs, host.payloads, host.issuer)
         host.run_always(copying)
         host.before_serving(copying.begin)
         host.signals.provide(CopiesSignal, content.signals)

@@ -16,6 +16,9 @@ import grpc
 
 from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.eventlog.errors import LogError
+from controller.fleet.enrollment.errors import AuthorityNotHeld
+from controller.pki.issuing import Issuer
+from controller.pki.key_store import AUTHORITY
 from controller.replica.additions import Item
 from controller.replica.blobs import BlobStore, BlobStoreError
 from controller.replica.directory import ReplicaDirectory
@@ -28,6 +31,9 @@ from souverix.payloads.download import OPTIONS
 from souverix.payloads.errors import PayloadAbsent, PayloadError
 from souverix.payloads.files import Piece, Pieces
 from souverix.trust.channels import ClientTls
+from souverix.trust.errors import TrustError
+from souverix.trust.files import Credentials
+from souverix.trust.keys import new_tls_key
 
 _log = logging.getLogger(__name__)
 
@@ -49,7 +55,7 @@ _STORE_ERRORS = (BlobStoreError, PayloadError, OSError)
 
 
 class Copying:
-    """The copying at one replica."""
+    """The copying at one replica. `issuer` is None if the controller holds no authority."""
 
     def __init__(
         self,
@@ -57,12 +63,14 @@ class Copying:
         directory: ReplicaDirectory,
         blobs: BlobStore,
         payloads: KeptPayloads,
+        issuer: Issuer | None,
     ) -> None:
         self._replica = replica
         self._own = replica.config.controller.replica
         self._directory = directory
         self._blobs = blobs
         self._payloads = payloads
+        self._issuer = issuer
 
     async def run(self) -> None:
         """Follows the replicas in the directory, until cancelled."""
@@ -98,6 +106,7 @@ class Copying:
     async def segment(self, commit: int) -> bytes | None:
         """Returns the file of another replica's archive that holds a commit, or None. Raises `LogError`."""
         for address in filter(None, (await self._others()).values()):
+            await self._replica.keys.fetch()
             with suppress(*_LINK_ERRORS, PayloadAbsent):
                 async with Dialer(OPTIONS) as dialer, await self._open(dialer, address) as opened:
                     stub = content_pb2_grpc.ContentServiceStub(opened.channel)
@@ -113,9 +122,24 @@ class Copying:
             await asyncio.sleep(SILENCE_S)
 
     async def _open(self, dialer: Dialer, address: str) -> Connection:
-        own = self._replica.credentials.current if self._replica.credentials else None
+        own = self._credentials()
         tls = ClientTls.of(own, own.controller_name()) if own else None
         return await dialer.open([address], tls, CONNECT_TIMEOUT_S)
+
+    def _credentials(self) -> Credentials | None:
+        """Returns the own credentials; or, if a rotation has left them behind, some that are made for one connection.
+
+        A replica learns of a rotation from the log. After a long absence, it needs the archive of another to read that.
+        """
+        own = self._replica.credentials.current if self._replica.credentials else None
+        if own is None or self._issuer is None or self._replica.keys.store.get(AUTHORITY) is None:
+            return own
+        with suppress(AuthorityNotHeld, TrustError):  # The renewal reports these.
+            chain = self._issuer.authority().certificates
+            if chain != own.authorities:
+                key, roots = new_tls_key(), tuple(dict.fromkeys((*own.roots, chain[-1])))
+                return Credentials(key, self._issuer.issue_own(key.public_key()), roots)
+        return own
 
     async def _follow(self, source: str, address: str, store: Any) -> None:
         """Copies one store of a replica, until cancelled."""
@@ -151,7 +175,9 @@ class Copying:
                 if reply.has_gap or (indexing is None and not request.has_index):
                     await cancel_and_wait(*filter(None, [indexing]))
                     request.has_index = False
-                    indexing = asyncio.create_task(self._copy_index(stub, request.store))
+                    indexing = asyncio.create_task(
+                        self._copy_index(stub, request.source, request.store)
+                    )
                 try:
                     await self._copy(stub, request.store, reply.items)
                 except _LINK_ERRORS as error:
@@ -167,11 +193,13 @@ class Copying:
         finally:
             await cancel_and_wait(*filter(None, [indexing]))
 
-    async def _copy_index(self, stub: Any, store: Any) -> None:
+    async def _copy_index(self, stub: Any, source: str, store: Any) -> None:
         call = stub.DownloadIndex(content_pb2.DownloadIndexRequest(store=store))
         async with aclosing(_messages(call)) as pages:
             async for page in pages:
                 await self._copy(stub, store, page.items)
+        is_payloads = store == content_pb2.CONTENT_STORE_PAYLOADS
+        (self._payloads if is_payloads else self._blobs).additions.note_compared(source)
 
     async def _copy(self, stub: Any, store: int, items: Sequence[Item]) -> None:
         def payload(digest: str, offset: int) -> Pieces:

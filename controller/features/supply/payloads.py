@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator
+from contextlib import aclosing, contextmanager
 from functools import lru_cache
 
 import grpc
 
 from controller.auth.caller import Caller
 from controller.auth.methods import METHODS, method_of
-from controller.errors.exceptions import AccessDenied, ServiceError
+from controller.errors.exceptions import AccessDenied, ContentNotCopied, ServiceError
 from controller.features.supply.uploads import owner_of_upload, record_owner
 from controller.fleet.command.targets import delivered_domains, delivering_controller
 from controller.fleet.facts import home_of
+from controller.replica.additions import why_incomplete
 from controller.replica.blobs import BlobStore
 from controller.replica.replica import Replica
 from controller.rpc.blobs import check_digest
@@ -24,7 +25,7 @@ from controller.sync.kept_payloads import KeptPayloads
 from controller.sync.payload_rights import PayloadRights
 from federation.errors import InvalidField, NotFound
 from federation.state.data_policy import PAYLOADS
-from souverix.payloads.errors import PayloadError
+from souverix.payloads.errors import PayloadAbsent, PayloadError
 from souverix.payloads.files import PIECE_BYTES, Piece, Pieces
 from souverix.payloads.pacing import next_grant, paced
 from souverix.payloads.transfers import MAX_RECENT
@@ -87,22 +88,36 @@ class PayloadMethods(Part):
         self, request: payload_pb2.DownloadPayloadRequest, caller: Caller
     ) -> AsyncGenerator[bytes]:
         """Yields a payload in encoded pieces. It may be arriving from the parent at the same time."""
-        await self._check_download(request.digest, caller)
-        arguments = (request.digest, request.offset, request.piece_bytes)
-        async with aclosing(self._payloads.read(*arguments)) as pieces:
-            async for piece in pieces:
-                yield _encoded(piece)
+        with self._doubting_absence(request.digest):
+            await self._check_download(request.digest, caller)
+            arguments = (request.digest, request.offset, request.piece_bytes)
+            async with aclosing(self._payloads.read(*arguments)) as pieces:
+                async for piece in pieces:
+                    yield _encoded(piece)
 
     async def download_payload_paced(
         self, grants: AsyncIterator[payload_pb2.DownloadPayloadPacedRequest], caller: Caller
     ) -> AsyncGenerator[bytes]:
         """Like `download_payload`, as far as the caller grants."""
         first = await next_grant(grants)
-        await self._check_download(first.digest, caller)
-        whole = self._payloads.read(first.digest, first.offset)
-        async with aclosing(paced(whole, first, grants)) as pieces:
-            async for piece in pieces:
-                yield _encoded(piece)
+        with self._doubting_absence(first.digest):
+            await self._check_download(first.digest, caller)
+            whole = self._payloads.read(first.digest, first.offset)
+            async with aclosing(paced(whole, first, grants)) as pieces:
+                async for piece in pieces:
+                    yield _encoded(piece)
+
+    @contextmanager
+    def _doubting_absence(self, digest: str) -> Iterator[None]:
+        """Raises `ContentNotCopied` in place of an absence, if another replica may have had the payload."""
+        # Asked first, because the copy may end during the look-up. The owners of payloads are copied with the blobs.
+        why = why_incomplete(self._payloads.additions, self._blobs.additions)
+        try:
+            yield
+        except (PayloadAbsent, NotFound) as error:
+            if why:
+                raise ContentNotCopied(digest, why) from error
+            raise
 
     async def _check_download(self, digest: str, caller: Caller) -> None:
         """Raises `InvalidField`, `AccessDenied` and `PayloadError` unless the caller may have a payload."""
@@ -122,7 +137,7 @@ class PayloadMethods(Part):
         """Tells a child controller which domains of its subtree own a payload."""
         check_digest(request.digest, "digest")
         self._check_below(caller)
-        problem = await self._rights.learn(request.digest)
+        problem = await self._rights.learn(request.digest) or why_incomplete(self._blobs.additions)
         below = caller.issued_by or self._own_domain
         return payload_pb2.GetPayloadOwnersResponse(
             domains=await self._rights.owners_within(below, request.digest), problem=problem
@@ -168,10 +183,11 @@ class PayloadMethods(Part):
     async def delete_payload(
         self, request: payload_pb2.DeletePayloadRequest, caller: Caller
     ) -> payload_pb2.DeletePayloadResponse:
-        """Deletes a payload at all replicas. Raises `NotFound` if nothing is here."""
+        """Deletes a payload at all replicas. Raises `NotFound` or `ContentNotCopied` if nothing is here."""
         check_digest(request.digest, "digest")
-        if not (await self._payloads.stat(request.digest)).held_bytes:
-            raise NotFound(f"nothing of {request.digest} is here", digest=request.digest)
+        with self._doubting_absence(request.digest):
+            if not (await self._payloads.stat(request.digest)).held_bytes:
+                raise NotFound(f"nothing of {request.digest} is here", digest=request.digest)
         await self._payloads.delete(request.digest)
         return payload_pb2.DeletePayloadResponse()
 

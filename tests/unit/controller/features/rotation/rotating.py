@@ -36,7 +36,7 @@ PLANS = [
     DomainPlan(ZONE, REGION, log="sqlite"),
 ]
 WHO_AM_I = access_pb2.WhoAmIRequest()
-_INTERVALS = (
+INTERVALS = (
     "controller.features.access.certificates.POLL_INTERVAL_S",
     "controller.features.rotation.people.WRITE_INTERVAL_S",
     "controller.features.rotation.reconciler.SEARCH_INTERVAL_S",
@@ -115,7 +115,7 @@ class Tree:
 @contextlib.asynccontextmanager
 async def tree_in(directory: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Tree]:
     """Runs all three. The root's file of its authority is also its list of trusted ones, as `setup` has made it."""
-    for interval in _INTERVALS:
+    for interval in INTERVALS:
         monkeypatch.setattr(interval, 0.03)
     domains = [plan.domain for plan in PLANS]
     federation = LocalFederation(
