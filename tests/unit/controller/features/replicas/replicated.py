@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import shutil
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -15,6 +17,8 @@ from controller.config.file import load_config
 from controller.features.replicas import copying
 from controller.replica import additions
 from controller.rpc.host import Host
+from souverix.trust.documents import sha256_digest
+from souverix.v1 import payload_pb2
 from tests.etcd_process import EtcdProcess
 from tests.processes import ProcessStarter
 from tests.unit.controller.enrolling import DOMAIN, laid_out
@@ -22,6 +26,19 @@ from tools.lab.channels import open_channel
 from tools.lab.processes import free_port
 from tools.lab.stubs import Stub
 from tools.lab.waiting import until
+
+SBOM = json.dumps({"bomFormat": "CycloneDX", "specVersion": "1.5", "components": []}).encode()
+
+
+async def upload(stub: Stub, data: bytes) -> Any:
+    first = payload_pb2.UploadPayloadRequest(digest=sha256_digest(data), size_bytes=len(data))
+    pieces = (data[at : at + 500_000] for at in range(0, len(data), 500_000))
+    rest = (payload_pb2.UploadPayloadRequest(data=piece) for piece in pieces)
+    return await stub.UploadPayload(iter([first, *rest]))
+
+
+async def joined(call: Any) -> bytes:
+    return b"".join([each.data async for each in call])
 
 
 class Replicas:

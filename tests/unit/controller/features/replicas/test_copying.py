@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import os
 from typing import Any
 
@@ -27,23 +26,9 @@ from souverix.trust.files import TrustFiles
 from souverix.trust.identity import Kind
 from souverix.v1 import artifact_pb2, audit_pb2, node_pb2, payload_pb2, replica_pb2
 from tests.unit.controller.enrolling import DOMAIN
-from tests.unit.controller.features.replicas.replicated import Replicas
+from tests.unit.controller.features.replicas.replicated import SBOM, Replicas, joined, upload
 from tools.lab.channels import open_channel
-from tools.lab.stubs import Stub
 from tools.lab.waiting import until
-
-SBOM = json.dumps({"bomFormat": "CycloneDX", "specVersion": "1.5", "components": []}).encode()
-
-
-async def upload(stub: Stub, data: bytes) -> Any:
-    first = payload_pb2.UploadPayloadRequest(digest=sha256_digest(data), size_bytes=len(data))
-    pieces = (data[at : at + 500_000] for at in range(0, len(data), 500_000))
-    rest = (payload_pb2.UploadPayloadRequest(data=piece) for piece in pieces)
-    return await stub.UploadPayload(iter([first, *rest]))
-
-
-async def joined(call: Any) -> bytes:
-    return b"".join([each.data async for each in call])
 
 
 async def test_what_was_acknowledged_outlasts_the_disk_of_the_master(replicas: Replicas) -> None:

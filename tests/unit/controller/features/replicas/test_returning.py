@@ -18,8 +18,7 @@ from souverix.trust.files import TrustFiles
 from souverix.trust.identity import Kind
 from souverix.v1 import artifact_pb2, audit_pb2, node_pb2, payload_pb2
 from tests.unit.controller.enrolling import DOMAIN
-from tests.unit.controller.features.replicas.replicated import Replicas
-from tests.unit.controller.features.replicas.test_copying import SBOM, joined, upload
+from tests.unit.controller.features.replicas.replicated import SBOM, Replicas, joined, upload
 from tests.unit.controller.features.rotation.rotating import INTERVALS
 from tools.lab.channels import open_channel
 from tools.lab.rotation import FINISH, SWITCH, Operator
