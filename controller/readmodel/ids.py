@@ -117,6 +117,13 @@ class IdIndex:
         self.order()
         return self._search(node_id.encode(), "right")
 
+    def next_rows(self, mask: npt.NDArray[np.bool_], after: str, limit: int) -> _Order:
+        """Returns the next `limit` rows of a mask after an id, in the order of ids."""
+        rest = self.order()[self.position_after(after) if after else 0 :]
+        rest = rest[rest < len(mask)]
+        rows: _Order = rest[mask[rest]][:limit]
+        return rows
+
     def position_of(self, node_id: str) -> int:
         """Returns the number of ids before this one. It need not exist."""
         self.order()

@@ -21,11 +21,11 @@ from typing import Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from controller.features.supply.exposure import NodeDocuments
-from controller.features.supply.purls import Package, read_range
-from controller.features.supply.sbom import Component, Sbom, read_sbom
-from controller.features.supply.sbom_store import SbomStore
-from controller.features.supply.version_ranges import InRange
+from controller.features.sboms.exposure import NodeDocuments
+from controller.features.sboms.purls import Package, read_range
+from controller.features.sboms.sbom import Component, Sbom, read_sbom
+from controller.features.sboms.store import SbomStore
+from controller.features.sboms.version_ranges import InRange
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.node_summary import NodeSummary
 from tools.benchmarks.report import percentile, report, rounded, say
@@ -181,7 +181,7 @@ def _ask(
     """Returns the number of nodes in the query, the number of affected nodes, and the first page."""
     found = store.find(question.package, read_range(question.text, question.package))
     result = nodes.evaluate(found, {f"zone-{zone}" for zone in question.zones})
-    rows = nodes.next_rows(result.affected, "", PAGE)
+    rows = columns.ids.next_rows(result.affected, "", PAGE)
     return (
         int(np.count_nonzero(result.selected)),
         int(np.count_nonzero(result.affected)),

@@ -2,28 +2,27 @@
 
 from __future__ import annotations
 
+from controller.features.sboms.api import SbomQueries
+from controller.features.sboms.index import LiveSboms
 from controller.features.supply.api import SupplyQueries
 from controller.features.supply.artifacts import ArtifactMethods, SbomUploads, SupplyPolicyMethods
 from controller.features.supply.content_owners import ContentOwners
 from controller.features.supply.payloads import PayloadMethods
-from controller.features.supply.sbom_index import LiveSboms
 from controller.features.supply.verifier import ArtifactVerifier
 from controller.rpc.host import Host
 from souverix.v1 import artifact_pb2, payload_pb2
 
 
 def install(host: Host) -> None:
-    """Serves artifacts and payloads, verifies artifacts, and indexes SBOMs."""
+    """Serves artifacts and payloads, and verifies artifacts."""
     replica, blobs = host.replica, host.blobs
     host.before_serving(ContentOwners(replica, blobs, host.payloads.store).start)
-    sboms = LiveSboms(replica, blobs, host.config.controller.data_dir / "sboms.sqlite")
-    host.run_always(sboms)
-    host.run_on_master(sboms.lineage)
     verifier = ArtifactVerifier(replica, blobs)
     host.run_on_master(verifier)
     host.serve(
         artifact_pb2,
-        SupplyQueries(replica, sboms),
+        SupplyQueries(replica),
+        SbomQueries(replica, host.get(LiveSboms)),
         SupplyPolicyMethods(replica),
         ArtifactMethods(replica, verifier, blobs.owners.uploaded),
         SbomUploads(replica, blobs),

@@ -12,14 +12,13 @@ from controller.auth.caller import Caller
 from controller.auth.methods import method_of
 from controller.auth.roles import Role
 from controller.errors.exceptions import ServiceError
-from controller.features.supply.documents import BadDocument
+from controller.features.sboms.sbom import MAX_SBOM_BYTES, MEDIA_TYPE, read_sbom
 from controller.features.supply.fields import (
     check_artifact_spec,
     check_envelope,
     check_envelopes,
     check_supply_policy,
 )
-from controller.features.supply.sbom import MAX_SBOM_BYTES, MEDIA_TYPE, read_sbom
 from controller.features.supply.uploads import owner_of_upload, record_owner
 from controller.features.supply.verifier import ArtifactVerifier
 from controller.fleet.command.targets import delivering_controller
@@ -27,6 +26,7 @@ from controller.fleet.facts import Facts
 from controller.fleet.resource import ResourceKind, SingletonKind
 from controller.fleet.supply.admission_policy import is_stale, recorded_verdict
 from controller.fleet.supply.content_rights import digests_in
+from controller.fleet.supply.documents import BadDocument
 from controller.fleet.supply.trust import effective_policy, trust_digest
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_id

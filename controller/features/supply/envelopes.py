@@ -24,8 +24,8 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding
 from cryptography.hazmat.primitives.asymmetric.utils import Prehashed
 
-from controller.features.supply.documents import BadDocument, read_json
 from controller.fleet.supply.certificates import PublicKey
+from controller.fleet.supply.documents import BadDocument, read_json
 from federation.events.chain import Signer
 from souverix.v1 import artifact_pb2
 

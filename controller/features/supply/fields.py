@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import Final
 
 from controller.features.attestation.api import check_register
-from controller.features.supply.documents import BadDocument
+from controller.features.sboms.purls import MAX_PURL_BYTES, read_purl
+from controller.features.sboms.sbom import MAX_SBOM_BYTES, MEDIA_TYPE
 from controller.features.supply.envelopes import MAX_ENVELOPE_BYTES, read_envelope
-from controller.features.supply.purls import MAX_PURL_BYTES, read_purl
-from controller.features.supply.sbom import MAX_SBOM_BYTES, MEDIA_TYPE
 from controller.fleet.attestation.baseline import CONFIGURATION, FILES, MAX_FILES
 from controller.fleet.supply.certificates import MAX_CHAIN
+from controller.fleet.supply.documents import BadDocument
 from controller.fleet.supply.trust import BadAnchor, read_signer
 from controller.fleet.twin.fields import MAX_WORD_BYTES, check_size, check_text
 from controller.rpc.blobs import check_digest

@@ -16,7 +16,8 @@ from typing import Any, Final
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric.utils import Prehashed
 
-from controller.features.supply.documents import BadDocument, read_json
+from controller.features.sboms.sbom import MAX_SBOM_BYTES, MEDIA_TYPE, read_sbom
+from controller.features.sboms.sbom import MAX_VALUES as MAX_SBOM_VALUES
 from controller.features.supply.envelopes import (
     SUMMARY_TYPE,
     Statement,
@@ -27,9 +28,8 @@ from controller.features.supply.envelopes import (
     signed_by,
     verifies,
 )
-from controller.features.supply.sbom import MAX_SBOM_BYTES, MEDIA_TYPE, read_sbom
-from controller.features.supply.sbom import MAX_VALUES as MAX_SBOM_VALUES
 from controller.fleet.supply.certificates import BadChain, PublicKey, verify_chain
+from controller.fleet.supply.documents import BadDocument, read_json
 from controller.fleet.supply.trust import Signer, Trust
 from controller.fleet.supply.verification import SummaryKey, Verification
 from souverix.formatting import enum_name

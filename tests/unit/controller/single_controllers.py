@@ -23,6 +23,7 @@ from controller.features import (
     nodes,
     policies,
     rollouts,
+    sboms,
     supply,
 )
 from controller.pki.signing import Ed25519Signer
@@ -48,6 +49,7 @@ FEATURES = tuple(
         policies,
         commands,
         rollouts,
+        sboms,
         supply,
         attestation,
         graph,

@@ -11,10 +11,10 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from securesystemslib.signer._crypto_signer import CryptoSigner
 
-from controller.features.supply.documents import BadDocument
+from controller.features.sboms.sbom import read_sbom
 from controller.features.supply.envelopes import read_envelope
-from controller.features.supply.sbom import read_sbom
 from controller.features.supply.verdict import verify_artifact
+from controller.fleet.supply.documents import BadDocument
 from controller.fleet.supply.trust import BASE_REQUIREMENTS, Trust, read_signer
 from souverix.v1 import artifact_pb2
 from tests.unit.controller.features.supply.signers import (

@@ -27,9 +27,9 @@ import numpy as np
 import numpy.typing as npt
 
 from controller.eventlog.disk import closed_on_error, refusal_at
-from controller.features.supply.purls import Package
-from controller.features.supply.sbom import EVERY_KIND, Component, Sbom
-from controller.features.supply.version_ranges import InRange, VersionRange
+from controller.features.sboms.purls import Package
+from controller.features.sboms.sbom import EVERY_KIND, Component, Sbom
+from controller.features.sboms.version_ranges import InRange, VersionRange
 
 Bits = npt.NDArray[np.bool_]
 

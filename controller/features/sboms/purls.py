@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 from packageurl import PackageURL
 
-from controller.features.supply.version_ranges import (
+from controller.features.sboms.version_ranges import (
     BadRange,
     VersionRange,
     every_version,
@@ -23,7 +23,7 @@ from controller.features.supply.version_ranges import (
     parse_constraints,
     parse_range,
 )
-from controller.features.supply.version_schemes import SCHEMES
+from controller.features.sboms.version_schemes import SCHEMES
 
 #: Longest package URL that is read.
 MAX_PURL_BYTES: Final = 1024

@@ -7,11 +7,9 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from controller.features.supply.sbom_store import PackageMatches
+from controller.features.sboms.store import PackageMatches
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.ids import FIRST_ROWS, GROWTH
-
-Rows = npt.NDArray[np.int64]
 
 #: Values in place of a document number: the node has no SBOM, its SBOM is not read yet, or it is invalid.
 NO_SBOM: Final = -1
@@ -95,16 +93,6 @@ class NodeDocuments:
         rows = len(result.selected)
         observed_ms = self._observed_ms[:rows][result.selected & (self._observed_ms[:rows] > NEVER)]
         return int(observed_ms.min()) if len(observed_ms) else None
-
-    def next_rows(self, mask: npt.NDArray[np.bool_], after: str, limit: int) -> Rows:
-        """Returns the next `limit` matching rows after an id, in the order of ids."""
-        ids = self._columns.ids
-        order = ids.order()
-        start = ids.position_after(after) if after else 0
-        rest = order[start:]
-        rest = rest[rest < len(mask)]
-        rows: Rows = rest[mask[rest]][:limit].astype(np.int64)
-        return rows
 
     def _reserve(self, rows: int) -> None:
         missing_rows = rows - len(self._document)

@@ -17,8 +17,9 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
-from controller.features.supply.exposure import INVALID, NO_SBOM, NOT_READ, NodeDocuments
-from controller.features.supply.sbom import (
+from controller.features.sboms.exposure import INVALID, NO_SBOM, NOT_READ, NodeDocuments
+from controller.features.sboms.lineage import Lineage
+from controller.features.sboms.sbom import (
     MAX_SBOM_BYTES,
     Reference,
     Sbom,
@@ -26,8 +27,7 @@ from controller.features.supply.sbom import (
     read_named,
     sbom_claim_in,
 )
-from controller.features.supply.sbom_lineage import Lineage
-from controller.features.supply.sbom_store import Document, SbomStore
+from controller.features.sboms.store import Document, SbomStore
 from controller.fleet.facts import domains_of, home_of
 from controller.fleet.twin.node_flags import HAS_BLOBS, may_be
 from controller.replica.blobs import BlobStore, BlobStoreError

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from controller.features.supply import sbom_store as tables
-from controller.features.supply.purls import Package, read_range
-from controller.features.supply.sbom import EVERY_KIND, Component, Sbom
-from controller.features.supply.sbom_store import SbomStore
+from controller.features.sboms import store as tables
+from controller.features.sboms.purls import Package, read_range
+from controller.features.sboms.sbom import EVERY_KIND, Component, Sbom
+from controller.features.sboms.store import SbomStore
 
 OPENSSL = Package("deb", "debian", "openssl")
 BASH = Package("deb", "debian", "bash")

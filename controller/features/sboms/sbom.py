@@ -17,8 +17,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
-from controller.features.supply.documents import BadDocument, read_json
-from controller.features.supply.purls import (
+from controller.features.sboms.purls import (
     DISTRIBUTION_TYPES,
     Package,
     Purl,
@@ -26,6 +25,7 @@ from controller.features.supply.purls import (
     unidentified,
     with_epoch,
 )
+from controller.fleet.supply.documents import BadDocument, read_json
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import observation_pb2
 

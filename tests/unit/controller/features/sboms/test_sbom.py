@@ -9,10 +9,10 @@ from cyclonedx.model.component import Component as BomComponent
 from cyclonedx.output.json import JsonV1Dot5, JsonV1Dot6
 from packageurl import PackageURL
 
-from controller.features.supply import sbom
-from controller.features.supply.documents import BadDocument
-from controller.features.supply.purls import Package
-from controller.features.supply.sbom import Component, read_sbom
+from controller.features.sboms import sbom
+from controller.features.sboms.purls import Package
+from controller.features.sboms.sbom import Component, read_sbom
+from controller.fleet.supply.documents import BadDocument
 
 
 def component(name: str, version: str = "1.0", **more: Any) -> dict[str, Any]:
