@@ -1,1 +1,1 @@
-"""The files that controllers and the command line exchange: bundles and backups."""
+"""The files that programs exchange: bundles, backups, container images and their signatures."""

@@ -1,0 +1,94 @@
+"""The chain from the digest of an image to its layers."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from souverix.formats import oci
+from tests.images import DOCKER_TYPES, Blobs
+
+
+def two_platforms(blobs: Blobs) -> str:
+    return blobs.index(
+        blobs.manifest("amd64", b"base", b"app", b"base"), blobs.manifest("arm64", b"other")
+    )
+
+
+def test_one_platform_is_read_without_the_blobs_of_another() -> None:
+    blobs = Blobs()
+    digest = two_platforms(blobs)
+    amd64, arm64 = oci.images_in(digest, blobs.__getitem__)
+    assert (amd64.architecture, arm64.architecture) == ("amd64", "arm64")
+    assert (len(amd64.layers), len(amd64.blobs), amd64.blobs[0].digest) == (3, 5, digest)
+    assert {blob.digest: blob.size_bytes for blob in amd64.blobs + arm64.blobs} == {
+        name: len(data) for name, data in blobs.items()
+    }
+    assert Blobs({b.digest: blobs[b.digest] for b in amd64.blobs}).image(digest, "amd64") == amd64
+
+
+@pytest.mark.parametrize("position", range(3), ids=["index", "manifest", "configuration"])
+def test_a_swapped_document_breaks_the_chain(position: int) -> None:
+    blobs = Blobs()
+    digest = two_platforms(blobs)
+    swapped = blobs.image(digest, "amd64").blobs[position].digest
+    blobs[swapped] = blobs[swapped].replace(b" ", b"\t")
+    with pytest.raises(oci.InvalidImage, match=f"{swapped} has another digest"):
+        blobs.image(digest, "amd64")
+
+
+def test_an_image_for_another_platform_is_refused() -> None:
+    blobs = Blobs()
+    single = blobs.manifest("arm64", b"layer", types=DOCKER_TYPES)
+    assert blobs.image(single["digest"], "arm64").index is None
+    with pytest.raises(oci.InvalidImage, match="is for arm64, not for amd64"):
+        blobs.image(single["digest"], "amd64")
+    with pytest.raises(oci.InvalidImage, match="is for amd64, arm64, not for riscv64"):
+        blobs.image(two_platforms(blobs), "riscv64")
+    mislabelled = blobs.index({**single, "platform": {"os": "linux", "architecture": "amd64"}})
+    with pytest.raises(oci.InvalidImage, match="listed for amd64, but is for arm64"):
+        blobs.image(mislabelled, "amd64")
+
+
+def test_entries_that_are_no_images_for_linux_are_passed_over() -> None:
+    blobs = Blobs()
+
+    def entry(system: str, architecture: str, variant: str = "") -> dict[str, Any]:
+        platform = {"os": system, "architecture": architecture, "variant": variant}
+        return {**blobs.manifest(architecture, system.encode()), "platform": platform}
+
+    digest = blobs.index(
+        entry("unknown", "unknown"),
+        entry("windows", "amd64"),
+        entry("linux", "arm", "v6"),
+        entry("linux", "arm", "v7"),
+        entry("linux", "arm64", "v8"),
+        entry("linux", "arm64"),
+    )
+    found = [image.architecture for image in oci.images_in(digest, blobs.__getitem__)]
+    assert found == ["arm/v6", "arm", "arm64"]
+
+
+VALUES = st.sampled_from([None, True, -1, 2, 1.5, "", "sha256:../x", [], [1], {}, {"os": 1}])
+
+
+@given(st.data())
+def test_a_malformed_document_raises_only_invalid_image(data: st.DataObject) -> None:
+    blobs = Blobs()
+    manifest = blobs.manifest("amd64", b"layer")
+    name = data.draw(st.sampled_from([manifest["digest"], blobs.index(manifest)]))
+    part = document = json.loads(blobs[name])
+    while True:
+        key = data.draw(st.sampled_from(list(part) if isinstance(part, dict) else [0]))
+        if not isinstance(part[key], dict | list) or data.draw(st.booleans()):
+            break
+        part = part[key]
+    part[key] = data.draw(VALUES)
+    with contextlib.suppress(oci.InvalidImage):
+        (image,) = oci.images_in(blobs.add("", document)["digest"], blobs.__getitem__)
+        assert {blob.digest for blob in image.blobs} <= set(blobs)
