@@ -433,6 +433,7 @@ class Agent:
             highest_fence=self._identity.fence,
             resumption=self._link.resumption,
             takes_heartbeat_timing=True,
+            takes_releases=True,
             takes_replicas=self._learn is not None,
             handshake_timeout=duration(HANDSHAKE_TIMEOUT_S),
         )

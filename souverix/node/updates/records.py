@@ -2,6 +2,10 @@
 
 `target.json` says what a component should be: the agent writes it. `record.json` says what it is, and which updates
 were made: the updating process writes it. It is also the journal from which that process continues after a crash.
+
+An agent and an updating process of different versions read the same files, and the first versions refuse a field that
+they do not know. So each object begins with a table of its later fields, under the name of a field that follows. Those
+versions keep only the last value of a repeated name. Unlike a second file, this is written in one step.
 """
 
 from __future__ import annotations
@@ -9,7 +13,7 @@ from __future__ import annotations
 import hashlib
 import json
 import re
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import Annotated, Any, TypeVar
 
@@ -39,13 +43,42 @@ _Digest = Annotated[str, Rule("a digest", re.compile(r"(sha256:[0-9a-f]{64})?").
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class PayloadRef:
+    """One payload of an image."""
+
+    digest: _Digest
+    size_bytes: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Release:
+    """What the controller says of the release of a version (`souverix.v1.Release`). None of it is verified."""
+
+    #: The digest that signatures name.
+    digest: _Digest = ""
+    #: Digest of the image's configuration. Empty: the content is a file.
+    image_id: _Digest = ""
+    #: All that the image consists of on this platform.
+    payloads: tuple[PayloadRef, ...] = ()
+    #: The list whose digest is `digest`, if the release has a file for each platform (`souverix.payloads.platforms`).
+    platform_list: str = ""
+    #: Signed documents, each in base64.
+    signatures: tuple[str, ...] = ()
+    #: True: the updater must not get the version by its name.
+    content_required: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Target:
     """What a component should be."""
 
     #: Empty: any version is right.
     version: _Version = ""
-    #: Digest of the version's content, "sha256:…". Empty: the updater gets the content by itself.
+    #: Digest of the version's content, "sha256:…": a file, or an image's manifest. Empty: the updater gets the content
+    #: by itself.
     payload: _Digest = ""
+    #: None: no artifact declares the version, or the controller or the agent is of an earlier version.
+    release: Release | None = None
     #: The configuration in canonical JSON; of finished updates only its digest, because it can be large. Empty: the
     #: component keeps the one that it has.
     config: str = ""
@@ -73,6 +106,11 @@ class Target:
         return f"sha256:{hashlib.sha256(self.config.encode()).hexdigest()}"
 
     @property
+    def installed_digest(self) -> str:
+        """What `Measured.digest` is once the content is installed; empty if that is not known."""
+        return (self.release.image_id if self.release else "") or self.payload
+
+    @property
     def is_restart(self) -> bool:
         """Whether the component should only restart."""
         return self.command.startswith(RESTART)
@@ -88,6 +126,8 @@ class Measured:
     """What an updater measured."""
 
     version: str = ""
+    #: What is installed: the digest of the file from which it came, or the id of the image. Empty: not known.
+    digest: _Digest = ""
     #: In canonical JSON. Empty: there is none.
     config: str = ""
     #: "ok", "degraded" or "failed". Empty: the component has no health of its own.
@@ -138,6 +178,23 @@ class Record:
     history: tuple[Update, ...] = ()
 
 
+#: The fields that every version knows. Never add one.
+_FIRST_FIELDS: dict[type, str] = {
+    Target: "version payload config command standing config_name policy policy_version",
+    Measured: "version config health reason values",
+    Update: "target previous state reason start_us change_us interruptions",
+    Record: "measured problem compared_with update history",
+}
+
+
+class _RepeatedName(str):
+    """A name that a dictionary keeps beside an equal one."""
+
+    __slots__ = ()
+    __hash__ = object.__hash__
+    __eq__ = object.__eq__
+
+
 def write_record(directory: Path, record: Target | Record) -> None:
     """Writes a target or a record, durable on return. Raises OSError."""
     name = TARGET_FILE if isinstance(record, Target) else RECORD_FILE
@@ -155,12 +212,38 @@ def read_record(directory: Path, kind: type[T]) -> T | None:
 
 def encode_record(record: Target | Record) -> bytes:
     """Returns the content of the file of a target or a record."""
-    return json.dumps(asdict(record), indent=1).encode()
+    return json.dumps(record, indent=1, default=_table_of).encode()
 
 
 def parse_record(content: bytes, kind: type[T], file: Path) -> T:
     """Reads the content of a file. Raises ValueError, which names `file`, if it is damaged."""
-    table: Any = json.loads(content)
+    table: Any = json.loads(content, object_pairs_hook=_with_later_fields)
     if not isinstance(table, dict):
         raise ValueError(f"{file} holds no record")
     return from_table(kind, table, f"{file}: ")
+
+
+def _table_of(value: Any) -> dict[str, Any]:
+    table = {each.name: getattr(value, each.name) for each in fields(value)}
+    first = _FIRST_FIELDS.get(type(value), "").split()
+    if not first:
+        return table
+    later = {name: table.pop(name) for name in [*table] if name not in first}
+    later = {name: each for name, each in later.items() if each != _default(value, name)}
+    return {_RepeatedName(first[0]): later, **table} if later else table
+
+
+def _default(value: Any, name: str) -> object:
+    return value.__dataclass_fields__[name].default
+
+
+def _with_later_fields(members: list[tuple[str, Any]]) -> dict[str, Any]:
+    """Returns an object with those of its later fields that this version knows."""
+    table = dict(members)
+    if len(table) == len(members) or not isinstance(members[0][1], dict):
+        return table
+    kind = next(
+        (kind for kind, first in _FIRST_FIELDS.items() if {*first.split()} == {*table}), None
+    )
+    known = {each.name for each in fields(kind)} if kind else set()
+    return table | {name: value for name, value in members[0][1].items() if name in known}

@@ -8,6 +8,7 @@ configuration belong to none of them, the configuration is kept as a file for ot
 from __future__ import annotations
 
 import asyncio
+import base64
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
@@ -19,7 +20,7 @@ from souverix.node.clock import first_done, first_set, timestamp
 from souverix.node.errors import AgentError, CommandRefused, UpdateFailed
 from souverix.node.logs import EventLog
 from souverix.node.storage.configuration import DEFAULT_NAME, Policy, check_document
-from souverix.node.updates.records import RESTART, Target, Update
+from souverix.node.updates.records import RESTART, PayloadRef, Release, Target, Update
 from souverix.node.updates.states import State
 from souverix.node.work.components import Components
 from souverix.node.work.local_events import WARNING
@@ -317,8 +318,11 @@ def _check_names(request: command_pb2.ApplyConfig) -> None:
                 f"policies and versions have at most {MAX_NAME_BYTES} bytes each, all printable"
             )
     for part in parts:
-        if part.payload_digest and not is_digest(part.payload_digest):
-            raise CommandRefused(f"{part.payload_digest[:80]!r} is not a digest of a payload")
+        content = part.release.content
+        named = filter(None, (part.payload_digest, part.release.digest, content.image_id))
+        for digest in (*named, *(payload.digest for payload in content.payloads)):
+            if not is_digest(digest):
+                raise CommandRefused(f"{digest[:80]!r} is not a digest of a payload")
 
 
 def canonical_document(document: Struct, name: str) -> bytes:
@@ -343,6 +347,7 @@ def targets_of(request: command_pb2.ApplyConfig, main: str, command: str = "") -
         component: Target(
             version=part.target_version,
             payload=part.payload_digest,
+            release=_release_in(part),
             config=canonical_document(part.document, name).decode()
             if part.HasField("document")
             else "",
@@ -353,6 +358,23 @@ def targets_of(request: command_pb2.ApplyConfig, main: str, command: str = "") -
         )
         for component, part in parts.items()
     }
+
+
+def _release_in(part: Part) -> Release | None:
+    if not part.HasField("release"):
+        return None
+    release = part.release
+    return Release(
+        digest=release.digest,
+        image_id=release.content.image_id,
+        payloads=tuple(
+            PayloadRef(digest=payload.digest, size_bytes=payload.size_bytes)
+            for payload in release.content.payloads
+        ),
+        platform_list=release.platform_list,
+        signatures=tuple(base64.b64encode(document).decode() for document in release.signatures),
+        content_required=release.content_required,
+    )
 
 
 def _is_about_node(request: command_pb2.ApplyConfig) -> bool:

@@ -381,7 +381,7 @@ def _fill(component: node_pb2.ComponentState, record: Record) -> None:
         why = f": {record.problem}" if record.problem else " yet"
         component.health, component.health_reason = _UNKNOWN, f"it cannot be inspected{why}"
     else:
-        component.version = measured.version
+        component.version, component.digest = measured.version, measured.digest
         component.health = _HEALTH.get(measured.health, node_pb2.RUNTIME_HEALTH_UNSPECIFIED)
         component.health_reason = measured.reason
         component.values.update(measured.values)
