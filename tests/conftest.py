@@ -23,6 +23,7 @@ from tests.clock import Clock
 from tests.confinement import confined
 from tests.leftovers import OwnedConnection, delete_large_files
 from tests.processes import ProcessStarter
+from tests.registry import Cosign, Registry, SignedImage, sign_images
 
 IN_CI = os.environ.get("CI") == "true"
 TOOLS_BIN = Path(__file__).resolve().parent.parent / ".tools" / "bin"
@@ -182,6 +183,32 @@ def grpcurl_binary(outside: None) -> Path:
 def buf_binary(outside: None) -> Path:
     """The protobuf linter. Its `buf curl` is also a gRPC command line."""
     return find_program("buf")
+
+
+@pytest.fixture(scope="session")
+def registry(outside: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Registry]:
+    """A registry of images without logins. Tests share it, so each takes a repository of its own."""
+    directory = tmp_path_factory.mktemp("registry")
+    starter = ProcessStarter(directory)
+    try:
+        yield Registry(find_program("docker-registry"), starter, directory / "storage")
+    finally:
+        starter.stop_all()
+
+
+@pytest.fixture(scope="session")
+def cosign(outside: None, tmp_path_factory: pytest.TempPathFactory) -> Cosign:
+    """cosign 2 and 3, with a key."""
+    programs = {major: find_program(f"cosign{major}") for major in (2, 3)}
+    return Cosign(programs, tmp_path_factory.mktemp("cosign"))
+
+
+@pytest.fixture(scope="session")
+def signed_images(
+    registry: Registry, cosign: Cosign, tmp_path_factory: pytest.TempPathFactory
+) -> dict[int, SignedImage]:
+    """Two images in the registry, by the major version of the cosign that signed them."""
+    return sign_images(registry, cosign, find_program("syft"), tmp_path_factory.mktemp("images"))
 
 
 @pytest.fixture

@@ -22,6 +22,7 @@ import tempfile
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -34,6 +35,9 @@ GRPCURL_VERSION = "v1.9.3"
 ETCD_GO_VERSION = "v3.5.35"
 ETCD_WHEEL_VERSION = "3.5.1"
 NEWEST_ETCD_VERSION = "v3.7.4"
+
+#: Programs from conda-forge: the name in `.tools/bin`, and the package, which is named like its program.
+CONDA_PACKAGES = {"cosign2": "cosign=2.6", "cosign3": "cosign=3.0", "syft": "syft=1.44"}
 
 ETCD_PROGRAMS = ("etcd", "etcdctl")
 ETCD_PACKAGES = ("etcd-server", "etcd-client")
@@ -96,8 +100,8 @@ def run(*command: str, cwd: Path | None = None, env: dict[str, str] | None = Non
 
 
 def version_of(program: Path) -> str:
-    """Returns the first line that the program prints about its version."""
-    option = "version" if program.name == "etcdctl" else "--version"
+    """Returns the line in which the program prints its version."""
+    option = "version" if program.name in ("etcdctl", "cosign2", "cosign3") else "--version"
     done = subprocess.run(
         [program, option],
         stdin=subprocess.DEVNULL,
@@ -108,19 +112,19 @@ def version_of(program: Path) -> str:
         check=False,
     )
     said = (done.stdout or done.stderr).strip().splitlines()
-    return said[0] if said else "unknown version"
+    return next((line for line in said if re.search(r"\d\.\d", line)), "unknown version")
 
 
 def place(source: Path, name: str, directory: Path = BIN, *, link: bool = False) -> None:
     """Moves a file into `.tools/bin` or another directory atomically, so that nobody sees half of it."""
-    partial = directory / f".{name}.partial"
-    partial.unlink(missing_ok=True)
+    unfinished = directory / f".{name}.partial"
+    unfinished.unlink(missing_ok=True)
     if link:
-        partial.symlink_to(source)
+        unfinished.symlink_to(source)
     else:
-        shutil.copyfile(source, partial)
-        partial.chmod(0o755)
-    partial.replace(directory / name)
+        shutil.copyfile(source, unfinished)
+        unfinished.chmod(0o755)
+    unfinished.replace(directory / name)
 
 
 def find_on_path(name: str) -> Path | None:
@@ -236,6 +240,21 @@ def promtool_from_debian() -> None:
         place(unpacked / "usr" / "bin" / "promtool", "promtool")
 
 
+def registry_from_debian() -> None:
+    """Extracts a registry of container images from Debian's package."""
+    with debian_packages("docker-registry") as unpacked:
+        place(unpacked / "usr" / "bin" / "docker-registry", "docker-registry")
+
+
+def from_conda_forge(name: str) -> None:
+    """Extracts one of `CONDA_PACKAGES`."""
+    package = CONDA_PACKAGES[name]
+    with tempfile.TemporaryDirectory(dir=TOOLS) as scratch:
+        prefix = Path(scratch) / "environment"
+        run("micromamba", "create", "--yes", f"--prefix={prefix}", "--channel=conda-forge", package)
+        place(prefix / "bin" / package.partition("=")[0], name)
+
+
 Source = tuple[str, Callable[[], None]]
 
 SOURCES: dict[tuple[str, ...], list[Source]] = {
@@ -249,9 +268,11 @@ SOURCES: dict[tuple[str, ...], list[Source]] = {
     ("grpcurl",): [(f"the Go module {GRPCURL_VERSION}", grpcurl_from_go)],
     ("promtool",): [("Debian's package", promtool_from_debian)],
 }
-#: Its build takes minutes.
+#: They are large, and the build of etcd takes minutes.
 SYSTEM_SOURCES: dict[tuple[str, ...], list[Source]] = {
     ("etcd-newest",): [(f"the Go module {NEWEST_ETCD_VERSION}", newest_etcd_from_go)],
+    ("docker-registry",): [("Debian's package", registry_from_debian)],
+    **{(name,): [("conda-forge", partial(from_conda_forge, name))] for name in CONDA_PACKAGES},
 }
 
 

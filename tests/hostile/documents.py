@@ -20,13 +20,13 @@ from securesystemslib.signer._crypto_signer import CryptoSigner
 
 from controller.features.sboms.sbom import read_sbom
 from controller.features.supply.verdict import verify_artifact
-from controller.fleet.supply.documents import BadDocument
 from controller.fleet.supply.trust import Trust, read_signer
 from controller.fleet.supply.verification import Verification
 from souverix.trust.authority import Authority, new_request, new_root, requested_key
 from souverix.trust.certificates import parse_der, parse_pem, to_der, to_pem, verify_chain
 from souverix.trust.documents import sha256_digest
 from souverix.trust.errors import CertificateRefused
+from souverix.trust.evidence.documents import BadDocument
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
 from souverix.v1 import artifact_pb2, observation_pb2, supply_chain_pb2

@@ -25,8 +25,8 @@ from controller.features.sboms.purls import (
     unidentified,
     with_epoch,
 )
-from controller.fleet.supply.documents import BadDocument, read_json
 from souverix.trust.documents import sha256_digest
+from souverix.trust.evidence.documents import BadDocument, read_json
 from souverix.v1 import observation_pb2
 
 MEDIA_TYPE: Final = "application/vnd.cyclonedx+json"

@@ -26,7 +26,6 @@ from controller.fleet.facts import Facts
 from controller.fleet.resource import ResourceKind, SingletonKind
 from controller.fleet.supply.admission_policy import is_stale, recorded_verdict
 from controller.fleet.supply.content_rights import digests_in
-from controller.fleet.supply.documents import BadDocument
 from controller.fleet.supply.trust import effective_policy, trust_digest
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_id
@@ -40,6 +39,7 @@ from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import AlreadyExists, InvalidWrite
 from federation.events.aspects import ARTIFACT, ARTIFACT_VERDICT, SUPPLY_POLICY
 from souverix.trust.documents import sha256_digest
+from souverix.trust.evidence.documents import BadDocument
 from souverix.v1 import artifact_pb2, observation_pb2
 
 #: Maximum number of uploads in progress. Each holds one document in memory.

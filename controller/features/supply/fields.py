@@ -7,15 +7,15 @@ from typing import Final
 from controller.features.attestation.api import check_register
 from controller.features.sboms.purls import MAX_PURL_BYTES, read_purl
 from controller.features.sboms.sbom import MAX_SBOM_BYTES, MEDIA_TYPE
-from controller.features.supply.envelopes import MAX_ENVELOPE_BYTES, read_envelope
 from controller.fleet.attestation.baseline import CONFIGURATION, FILES, MAX_FILES
 from controller.fleet.supply.certificates import MAX_CHAIN
-from controller.fleet.supply.documents import BadDocument
 from controller.fleet.supply.trust import BadAnchor, read_signer
 from controller.fleet.twin.fields import MAX_WORD_BYTES, check_size, check_text
 from controller.rpc.blobs import check_digest
 from federation.errors import InvalidField, InvalidWrite
 from souverix.trust.certificates import MAX_CERTIFICATE_BYTES
+from souverix.trust.evidence.documents import BadDocument
+from souverix.trust.evidence.envelopes import MAX_ENVELOPE_BYTES, read_envelope
 from souverix.v1 import artifact_pb2, attestation_pb2, supply_chain_pb2
 
 #: Maximum number of envelopes per artifact: build, SBOM, tests and reviews of one version, with room for

@@ -18,22 +18,21 @@ from cryptography.hazmat.primitives.asymmetric.utils import Prehashed
 
 from controller.features.sboms.sbom import MAX_SBOM_BYTES, MEDIA_TYPE, read_sbom
 from controller.features.sboms.sbom import MAX_VALUES as MAX_SBOM_VALUES
-from controller.features.supply.envelopes import (
-    SUMMARY_TYPE,
-    Statement,
-    read_envelope,
-    read_statement,
-    read_summary,
-    sha256_in,
-    signed_by,
-    verifies,
-)
-from controller.fleet.supply.certificates import BadChain, PublicKey, verify_chain
-from controller.fleet.supply.documents import BadDocument, read_json
+from controller.features.supply.summaries import SUMMARY_TYPE, read_summary
+from controller.fleet.supply.certificates import BadChain, verify_chain
 from controller.fleet.supply.trust import Signer, Trust
 from controller.fleet.supply.verification import SummaryKey, Verification
 from souverix.formatting import enum_name
 from souverix.trust.documents import sha256_digest
+from souverix.trust.evidence.documents import BadDocument, read_json
+from souverix.trust.evidence.envelopes import (
+    Statement,
+    read_envelope,
+    read_statement,
+    sha256_in,
+    signed_by,
+)
+from souverix.trust.evidence.keys import PublicKey, verifies
 from souverix.v1 import artifact_pb2
 
 PROVENANCE_TYPES: Final = ("https://slsa.dev/provenance/v1", "https://slsa.dev/provenance/v0.2")

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from functools import partial
 
 from controller.features.sboms.sbom import MAX_SBOM_BYTES
-from controller.features.supply.envelopes import sign_summary
+from controller.features.supply.summaries import sign_summary
 from controller.features.supply.verdict import verify_artifact
 from controller.fleet.facts import Facts, exists
 from controller.fleet.supply.admission_policy import (

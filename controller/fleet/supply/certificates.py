@@ -16,6 +16,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
 from souverix.trust.certificates import check_time, extension_of, parse_der
 from souverix.trust.errors import CertificateRefused
+from souverix.trust.evidence.keys import PublicKey
 from souverix.v1 import supply_chain_pb2
 
 #: Most certificates between signer and root, including the signer's.
@@ -23,8 +24,6 @@ MAX_CHAIN: Final = 6
 
 #: Shorter keys can be broken (NIST SP 800-57).
 MIN_RSA_BITS: Final = 2048
-
-PublicKey = ed25519.Ed25519PublicKey | ec.EllipticCurvePublicKey | rsa.RSAPublicKey
 
 
 class Chain(NamedTuple):

@@ -18,13 +18,14 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import load_pem_public_key
 
 from controller.fleet.facts import Facts, state_of
-from controller.fleet.supply.certificates import BadChain, PublicKey, accepted_key
+from controller.fleet.supply.certificates import BadChain, accepted_key
 from federation.events.aspects import SUPPLY_POLICY
 from federation.events.identifiers import Key
 from souverix.internal.v1 import event_pb2
 from souverix.trust.certificates import parse_pem
 from souverix.trust.documents import sha256_digest
 from souverix.trust.errors import CertificateRefused
+from souverix.trust.evidence.keys import PublicKey
 from souverix.v1 import artifact_pb2
 
 #: Size of the cache of combined policies, keyed by their events. Every write of a desired version needs one.

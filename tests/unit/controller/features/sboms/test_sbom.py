@@ -12,7 +12,7 @@ from packageurl import PackageURL
 from controller.features.sboms import sbom
 from controller.features.sboms.purls import Package
 from controller.features.sboms.sbom import Component, read_sbom
-from controller.fleet.supply.documents import BadDocument
+from souverix.trust.evidence.documents import BadDocument
 
 
 def component(name: str, version: str = "1.0", **more: Any) -> dict[str, Any]:

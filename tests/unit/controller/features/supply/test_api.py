@@ -14,7 +14,7 @@ import pytest
 from securesystemslib.signer._crypto_signer import CryptoSigner
 
 from controller.features.supply import artifacts as supply_artifacts
-from controller.features.supply.envelopes import sign_summary
+from controller.features.supply.summaries import sign_summary
 from controller.features.supply.verdict import verify_artifact
 from controller.fleet.supply.trust import effective_policy, trust_digest
 from controller.fleet.supply.verification import Verification

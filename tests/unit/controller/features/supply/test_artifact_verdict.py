@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding, rsa
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 from securesystemslib.signer._crypto_signer import CryptoSigner
 
-from controller.features.supply.envelopes import sign_summary
+from controller.features.supply.summaries import sign_summary
 from controller.features.supply.verdict import verify_artifact
 from controller.fleet.facts import timestamp
 from controller.fleet.supply.certificates import chain_of

@@ -12,10 +12,10 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from securesystemslib.signer._crypto_signer import CryptoSigner
 
 from controller.features.sboms.sbom import read_sbom
-from controller.features.supply.envelopes import read_envelope
 from controller.features.supply.verdict import verify_artifact
-from controller.fleet.supply.documents import BadDocument
 from controller.fleet.supply.trust import BASE_REQUIREMENTS, Trust, read_signer
+from souverix.trust.evidence.documents import BadDocument
+from souverix.trust.evidence.envelopes import read_envelope
 from souverix.v1 import artifact_pb2
 from tests.unit.controller.features.supply.signers import (
     NOW_MS,

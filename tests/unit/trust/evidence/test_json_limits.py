@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from controller.fleet.supply.documents import MAX_DEPTH, BadDocument, read_json
+from souverix.trust.evidence.documents import MAX_DEPTH, BadDocument, read_json
 
 
 def read(data: bytes, max_bytes: int = 10_000, max_values: int = 1_000) -> object:

@@ -1,0 +1,138 @@
+"""Verification summaries: statements that somebody has verified an artifact (SLSA VSA v1).
+
+A zone that trusts its region needs neither the SBOM nor the build's attestations: the summary, signed with the region's
+key, is enough.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+from collections.abc import Iterable
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Any, Final
+
+from federation.events.chain import Signer
+from souverix.trust.evidence.documents import BadDocument
+from souverix.trust.evidence.envelopes import PAYLOAD_TYPE, STATEMENT_TYPES, Statement, signed_form
+from souverix.v1 import artifact_pb2
+
+SUMMARY_TYPE: Final = "https://slsa.dev/verification_summary/v1"
+
+#: SLSA's names for levels, and our names for requirements that SLSA does not have.
+_LEVEL: Final = "SLSA_BUILD_LEVEL_"
+_REQUIREMENT_LEVELS: Final = {
+    artifact_pb2.REQUIREMENT_SIGNATURE: "SOUVERIX_SIGNATURE",
+    artifact_pb2.REQUIREMENT_PROVENANCE: "SOUVERIX_PROVENANCE",
+    artifact_pb2.REQUIREMENT_SBOM: "SOUVERIX_SBOM",
+}
+
+#: Most levels in one summary.
+MAX_LEVELS: Final = 64
+
+
+@dataclass(frozen=True, slots=True)
+class Summary:
+    """The content of a summary."""
+
+    passed: bool
+    fulfilled: frozenset[int]
+    slsa_build_level: int
+    #: When the summary expires. None: never.
+    expire_ms: int | None
+    #: The policy that was applied, and its trust digest without "sha256:".
+    policy_uri: str
+    policy_digest: str
+
+
+def resource_uri(spec: artifact_pb2.ArtifactSpec) -> str:
+    """Returns the resource that a summary is about: the package URL, or a URI of our own if the artifact has none."""
+    return spec.purl or f"souverix:{spec.component}@{spec.version}"
+
+
+def sign_summary(
+    spec: artifact_pb2.ArtifactSpec,
+    verdict: artifact_pb2.ArtifactVerdict,
+    policy_uri: str,
+    signer: Signer,
+) -> bytes:
+    """Returns the verdict on a verified artifact as a signed summary: a DSSE envelope in JSON."""
+    levels = [_REQUIREMENT_LEVELS[each] for each in verdict.fulfilled]
+    levels.append(f"{_LEVEL}{verdict.slsa_build_level}")
+    predicate: dict[str, Any] = {
+        "verifier": {"id": f"souverix:controllers/{verdict.verifier}"},
+        "timeVerified": verdict.verify_time.ToJsonString(),
+        "resourceUri": resource_uri(spec),
+        "policy": {"uri": policy_uri, "digest": {"sha256": verdict.trust_digest.partition(":")[2]}},
+        "verificationResult": "PASSED",
+        "verifiedLevels": levels,
+        "slsaVersion": "1.0",
+    }
+    if verdict.HasField("expire_time"):
+        predicate["souverixExpireTime"] = verdict.expire_time.ToJsonString()
+    statement = {
+        "_type": STATEMENT_TYPES[0],
+        "subject": [{"name": spec.component, "digest": {"sha256": spec.digest.partition(":")[2]}}],
+        "predicateType": SUMMARY_TYPE,
+        "predicate": predicate,
+    }
+    payload = json.dumps(statement, sort_keys=True, separators=(",", ":")).encode()
+    signature = signer.sign(signed_form(PAYLOAD_TYPE, payload))
+    envelope = {
+        "payload": base64.b64encode(payload).decode(),
+        "payloadType": PAYLOAD_TYPE,
+        "signatures": [{"keyid": signer.key_id, "sig": base64.b64encode(signature).decode()}],
+    }
+    return json.dumps(envelope, separators=(",", ":")).encode()
+
+
+def read_summary(statement: Statement, spec: artifact_pb2.ArtifactSpec) -> Summary:
+    """Reads a summary of an artifact. Raises `BadDocument` if it is malformed or about another resource."""
+    predicate = statement.predicate
+    levels = predicate.get("verifiedLevels", [])
+    if not isinstance(levels, list) or len(levels) > MAX_LEVELS:
+        raise BadDocument(
+            "STATEMENT_MALFORMED", f"verifiedLevels are a list of {MAX_LEVELS} at most"
+        )
+    if predicate.get("resourceUri") not in (resource_uri(spec), spec.purl or None):
+        raise BadDocument("RESOURCE_MISMATCH", f"it is not about {resource_uri(spec)}")
+    level = max(_levels(levels), default=0)
+    fulfilled = {each for each, level_name in _REQUIREMENT_LEVELS.items() if level_name in levels}
+    fulfilled.add(artifact_pb2.REQUIREMENT_SIGNATURE)
+    if level > 0:
+        fulfilled.add(artifact_pb2.REQUIREMENT_PROVENANCE)
+    return Summary(
+        predicate.get("verificationResult") == "PASSED",
+        frozenset(fulfilled),
+        level,
+        _expire_ms(predicate.get("souverixExpireTime")),
+        *_policy(predicate.get("policy")),
+    )
+
+
+def _policy(value: Any) -> tuple[str, str]:
+    policy = value if isinstance(value, dict) else {}
+    digest = policy.get("digest")
+    sha256 = digest.get("sha256") if isinstance(digest, dict) else None
+    return str(policy.get("uri", "")), str(sha256 or "")
+
+
+def _levels(names: Iterable[Any]) -> Iterable[int]:
+    for level_name in names:
+        if isinstance(level_name, str) and level_name.startswith(_LEVEL):
+            number = level_name[len(_LEVEL) :]
+            if number in ("0", "1", "2", "3", "4"):
+                yield int(number)
+
+
+def _expire_ms(text: Any) -> int | None:
+    if text is None:
+        return None
+    try:
+        parsed = datetime.fromisoformat(text) if isinstance(text, str) else None
+    except ValueError:
+        parsed = None
+    if parsed is None or parsed.tzinfo is None:
+        raise BadDocument("STATEMENT_MALFORMED", "souverixExpireTime is no time of RFC 3339")
+    return int(parsed.astimezone(UTC).timestamp() * 1000)

@@ -1,0 +1,177 @@
+"""A real registry, and images in it that cosign has signed. `tools/install.py --system` installs the programs."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import httpx
+
+from souverix.formats import oci
+from souverix.trust.evidence.envelopes import is_cosign_signature
+from tests.images import Blobs, layer
+from tests.processes import ProcessStarter, free_port
+
+ARCHITECTURES = ("amd64", "arm64")
+
+#: Packages in each signed image. With them, syft's attestation is larger than an envelope in the log may be.
+PACKAGES = 65
+
+_ACCEPT = {"Accept": ", ".join(oci.INDEX_TYPES + oci.MANIFEST_TYPES)}
+
+
+def run(*command: str | Path, home: Path) -> str:
+    """Runs cosign or syft without network and without the user's settings. Returns its output."""
+    quiet = {"COSIGN_PASSWORD": "", "SYFT_CHECK_FOR_APP_UPDATE": "false", "HOME": str(home)}
+    done = subprocess.run(
+        command, env=os.environ | quiet, cwd=home, capture_output=True, text=True, check=False
+    )
+    assert done.returncode == 0, f"{command}: {done.stderr}"
+    return done.stdout
+
+
+class Registry:
+    """The registry of the CNCF's Distribution 2.8. `storage` may be that of another one; `settings` are added."""
+
+    def __init__(
+        self, program: Path, start: ProcessStarter, storage: Path, **settings: Mapping[str, Any]
+    ) -> None:
+        port = free_port()
+        self.address = f"127.0.0.1:{port}"
+        self.storage = storage
+        configuration = storage.with_name(f"registry-{port}.yaml")
+        settings["http"] = {"addr": self.address, **settings.get("http", {})}
+        settings["storage"] = {"filesystem": {"rootdirectory": str(storage)}}
+        configuration.write_text(json.dumps({"version": "0.1", **settings}))
+        self.process = start("registry", [program, "serve", configuration])
+        self.process.wait_for_port(port)
+
+    def push(self, blobs: Blobs, digest: str, name: str) -> str:
+        """Pushes an index or a manifest as REPOSITORY:TAG. Returns HOST/REPOSITORY@DIGEST."""
+        repository, _, tag = name.partition(":")
+        with self._client(repository) as client:
+            self._push(client, blobs, digest, tag)
+        return f"{self.address}/{repository}@{digest}"
+
+    def file_of(self, digest: str) -> Path:
+        """Where the registry keeps a blob."""
+        digits = digest.partition(":")[2]
+        return self.storage / "docker/registry/v2/blobs/sha256" / digits[:2] / digits / "data"
+
+    def bundles(self, reference: str) -> list[bytes]:
+        """The Sigstore bundles that cosign 3 has stored for HOST/REPOSITORY@DIGEST."""
+        repository, _, digest = reference.partition("/")[2].partition("@")
+        with self._client(repository) as client:
+            index = client.get(f"manifests/{digest.replace(':', '-')}").json()
+        entries = index.get("manifests", ())
+        manifests = [json.loads(self.file_of(each["digest"]).read_bytes()) for each in entries]
+        return [self.file_of(each["layers"][0]["digest"]).read_bytes() for each in manifests]
+
+    def _client(self, repository: str) -> httpx.Client:
+        url = f"http://{self.address}/v2/{repository}/"
+        return httpx.Client(base_url=url, headers=_ACCEPT, trust_env=False, timeout=60)
+
+    def _push(self, client: httpx.Client, blobs: Blobs, digest: str, name: str) -> None:
+        document = oci.parse(blobs[digest])
+        if isinstance(document, oci.Index):
+            for entry in document.manifests:
+                self._push(client, blobs, entry.digest, entry.digest)
+        else:
+            for blob in (document.config, *document.layers):
+                place = httpx.URL(client.post("blobs/uploads/").headers["Location"])
+                place = place.copy_add_param("digest", blob.digest)
+                client.put(place, content=blobs[blob.digest]).raise_for_status()
+        kind = {"Content-Type": document.media_type}
+        client.put(f"manifests/{name}", content=blobs[digest], headers=kind).raise_for_status()
+
+
+class Cosign:
+    """cosign 2 and 3, with one new key. `programs` has them by major version."""
+
+    def __init__(self, programs: Mapping[int, Path], directory: Path) -> None:
+        self._programs = programs
+        self._directory = directory
+        self.public_key = directory / "cosign.pub"
+        self.run(3, "generate-key-pair")
+
+    def run(self, major: int, *arguments: str | Path) -> str:
+        """Runs cosign, and returns its output."""
+        return run(self._programs[major], *arguments, home=self._directory)
+
+    def sign(self, reference: str, major: int) -> None:
+        """Signs HOST/REPOSITORY@DIGEST."""
+        self.run(major, "sign", *self._offline(major), reference)
+
+    def attest(self, reference: str, major: int, kind: str, predicate: Path) -> None:
+        """Attaches an attestation. `kind` is such as cyclonedx, spdxjson or slsaprovenance1."""
+        options = (*self._offline(major), "--type", kind, "--predicate", predicate)
+        self.run(major, "attest", *options, reference)
+
+    def signatures(self, registry: Registry, reference: str, major: int) -> list[bytes]:
+        """The signatures of one kind of HOST/REPOSITORY@DIGEST, as an artifact holds them."""
+        if major == 2:
+            return self.run(2, "download", "signature", reference).encode().splitlines()
+        digest = reference.partition("@")[2]
+        return [each for each in registry.bundles(reference) if is_cosign_signature(each, digest)]
+
+    @staticmethod
+    def _offline(major: int) -> list[str]:
+        without_services = ["--use-signing-config=false"] if major == 3 else []
+        return ["--yes", "--key=cosign.key", "--tlog-upload=false", *without_services]
+
+
+class SignedImage(NamedTuple):
+    """An index with a manifest for each of `ARCHITECTURES`. It has packages, but no program."""
+
+    blobs: Blobs
+    digest: str
+    #: HOST/REPOSITORY:TAG. Tests leave this repository as it is.
+    reference: str
+    signatures: list[bytes]
+    #: What syft found, by architecture. Each is attested for its manifest.
+    sboms: dict[str, Path]
+
+
+def sign_images(
+    registry: Registry, cosign: Cosign, syft: Path, directory: Path
+) -> dict[int, SignedImage]:
+    """Makes two versions of an image, which share a layer: 2.0 with cosign 2 and CycloneDX, 3.0 with 3 and SPDX."""
+    formats = {2: ("cyclonedx-json", "cyclonedx"), 3: ("spdx-json", "spdxjson")}
+    images = {}
+    for major, (form, kind) in formats.items():
+        blobs, version = Blobs(), layer({"version": b"%d.0" % major})
+        manifests = {
+            each: blobs.manifest(each, layer(_system_files(each)), version)
+            for each in ARCHITECTURES
+        }
+        digest, name = blobs.index(*manifests.values()), f"signed/gateway:{major}.0"
+        reference = registry.push(blobs, digest, name)
+        cosign.sign(reference, major)
+        sboms = {each: directory / f"{each}.{form}" for each in ARCHITECTURES}
+        for each, manifest in manifests.items():
+            subject = reference.replace(digest, manifest["digest"])
+            if not sboms[each].exists():  # Both versions have the same packages.
+                outputs = [f"--output={form}={each}.{form}" for form, _ in formats.values()]
+                only = "--override-default-catalogers=dpkg-db-cataloger"
+                run(syft, "scan", only, *outputs, f"registry:{subject}", home=directory)
+            cosign.attest(subject, major, kind, sboms[each])
+        signatures = cosign.signatures(registry, reference, major)
+        images[major] = SignedImage(blobs, digest, f"{registry.address}/{name}", signatures, sboms)
+    return images
+
+
+def _system_files(architecture: str) -> dict[str, bytes]:
+    """What makes syft see Debian 12 with the packages `sample-0` and so on, each in version 1.0-1."""
+    status = "".join(
+        f"Package: sample-{number}\nStatus: install ok installed\nArchitecture: {architecture}\n"
+        f"Maintainer: Nobody <nobody@example.org>\nVersion: 1.0-1\nDescription: A sample\n\n"
+        for number in range(PACKAGES)
+    )
+    return {
+        "etc/os-release": b'ID=debian\nVERSION_ID="12"\n',
+        "var/lib/dpkg/status": status.encode(),
+    }
