@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from controller.fleet.facts import exists
+from controller.fleet.supply.platforms import payloads_of
 from federation.events.aspects import ARTIFACT
 from federation.events.identifiers import Key
 from federation.state.state import State
@@ -18,7 +19,9 @@ from souverix.v1 import artifact_pb2
 
 def digests_in(spec: artifact_pb2.ArtifactSpec) -> set[str]:
     """Returns the digests of the content that an artifact names."""
-    return {spec.digest, spec.sbom.digest} - {""}
+    payloads = (digest for content in spec.platforms for digest in payloads_of(content))
+    sboms = (content.sbom.digest for content in spec.platforms)
+    return {spec.digest, spec.sbom.digest, *payloads, *sboms} - {""}
 
 
 def may_have(

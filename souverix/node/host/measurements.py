@@ -25,6 +25,7 @@ PROGRAM_PACKAGES = (
     "agent",
     "diagnosis",
     "dial",
+    "formats",
     "join",
     "node",
     "payloads",

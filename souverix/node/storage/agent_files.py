@@ -29,17 +29,17 @@ class AgentFiles:
     """
 
     def __init__(self, state_dir: Path, *names: str) -> None:
-        self._state_dir = state_dir
+        self.state_dir = state_dir
         self._names = tuple(map(_checked, names))
         self.path = state_dir.joinpath(*names)
 
     def below(self, name: str) -> AgentFiles:
         """Returns a subdirectory."""
-        return AgentFiles(self._state_dir, *self._names, name)
+        return AgentFiles(self.state_dir, *self._names, name)
 
     def create(self) -> None:
         """Creates the directory and those above it, private, unless they exist."""
-        self._state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self.state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
         with self._entered(create=True):
             pass
 
@@ -122,7 +122,7 @@ class AgentFiles:
     def _entered(self, *, create: bool = False) -> Iterator[int]:
         """Yields a descriptor of the directory. Unlike a path, it cannot be made to lead elsewhere."""
         flags = os.O_RDONLY | os.O_DIRECTORY
-        directory = os.open(self._state_dir, flags)
+        directory = os.open(self.state_dir, flags)
         try:
             for name in self._names:
                 if create:

@@ -41,7 +41,7 @@ from souverix.node.updates.updater import (
     kill_orphans,
     measured_in,
 )
-from souverix.node.updates.work_directory import PayloadUnusable, WorkDirectory
+from souverix.node.updates.work_directory import ImageRefused, PayloadUnusable, WorkDirectory
 from souverix.trust.errors import SecretUnreadable
 
 INSPECT_TIMEOUT_S = 30.0
@@ -243,7 +243,7 @@ class Component:
         except PayloadUnusable as damage:
             if not desired.command:
                 # The agent fetches it again, as soon as a controller answers.
-                self._work.discard_fetched(desired.payload)
+                self._work.discard_fetched(desired)
                 return self._wait(update, desired, str(damage))
             result = CallResult(EXIT_REFUSED, str(damage))
         # Whoever killed the updater, such as a kernel without memory, has nothing against the version.
@@ -337,12 +337,14 @@ class Component:
         if not desired.payload:
             return None
         if state is not State.STAGING:
-            if not self._work.payload_file(desired.payload).exists():
+            if not self._work.payload_file(desired).exists():
                 with contextlib.suppress(PayloadUnusable, OSError):
-                    self._work.provide_payload(desired.payload)
+                    self._work.provide_payload(desired)
             return None
         try:
-            self._work.provide_payload(desired.payload)
+            self._work.provide_payload(desired)
+        except ImageRefused as error:
+            return CallResult(EXIT_REFUSED, str(error))
         except OSError as error:
             return CallResult(EXIT_TEMPFAIL, f"the content cannot be copied: {error.strerror}")
         return None
@@ -365,12 +367,13 @@ class Component:
         self, verb: str, desired: Target, timeout_s: float, more: Mapping[str, str] = NOTHING
     ) -> CallResult:
         directory = self._work.updater_directory()
-        payload = self._work.payload_file(desired.payload) if desired.payload else ""
+        payload = self._work.payload_file(desired) if desired.payload else ""
         environment = {
             **self._settings.environment,
             "SOUVERIX_COMPONENT": self.name,
             "SOUVERIX_VERSION": desired.version,
             "SOUVERIX_PAYLOAD": str(payload),
+            "SOUVERIX_IMAGE_ID": desired.image_id,
             "SOUVERIX_CONFIG": str(self._work.config_file) if desired.config else "",
             "SOUVERIX_DIR": str(directory),
             "SOUVERIX_UPDATERS": str(SHIPPED),

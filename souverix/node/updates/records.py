@@ -106,9 +106,20 @@ class Target:
         return f"sha256:{hashlib.sha256(self.config.encode()).hexdigest()}"
 
     @property
+    def image_id(self) -> str:
+        """Digest of the image's configuration; empty if the content is no image."""
+        return self.release.image_id if self.release else ""
+
+    @property
+    def payloads(self) -> list[str]:
+        """Digests of all payloads that the content consists of."""
+        of_image = [payload.digest for payload in self.release.payloads] if self.release else []
+        return (of_image or [self.payload]) if self.payload else []
+
+    @property
     def installed_digest(self) -> str:
         """What `Measured.digest` is once the content is installed; empty if that is not known."""
-        return (self.release.image_id if self.release else "") or self.payload
+        return self.image_id or self.payload
 
     @property
     def is_restart(self) -> bool:

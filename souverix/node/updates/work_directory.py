@@ -1,7 +1,7 @@
 """The files that an updater gets: its own directory, the configuration, and the content of a version.
 
 Updaters open them by their paths. So a service with more rights than the agent keeps them where the agent cannot write,
-and copies each payload there before it checks the digest.
+and copies each payload there before it checks the digest. An image becomes one archive (`image_archive`).
 """
 
 from __future__ import annotations
@@ -9,6 +9,8 @@ from __future__ import annotations
 import hashlib
 import os
 import shutil
+import subprocess
+import sys
 from collections.abc import Iterable
 from pathlib import Path
 from typing import BinaryIO
@@ -16,13 +18,24 @@ from typing import BinaryIO
 from souverix.node.host.erasing import erase
 from souverix.node.storage.agent_files import AgentFiles
 from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, PAYLOADS_DIRECTORY
+from souverix.node.updates.records import Target
+from souverix.node.updates.updater import EXIT_REFUSED, MAX_REASON
 from souverix.trust.durable_files import write_durably
 
 UPDATER_DIRECTORY = "files"
 
+IMAGES_DIRECTORY = "images"
+
+PACK_TIMEOUT_S = 3_600.0
+"""How long packing an image may take: 10 GB on a memory card."""
+
 
 class PayloadUnusable(Exception):
     """The agent's file of a payload is missing or damaged."""
+
+
+class ImageRefused(PayloadUnusable):
+    """The image is for another platform, or is not what the target says. Fetching it again would not help."""
 
 
 class WorkDirectory:
@@ -30,6 +43,7 @@ class WorkDirectory:
 
     def __init__(self, path: Path, shared: AgentFiles) -> None:
         self._path = path
+        self._state_dir = shared.state_dir
         self._is_separate = path != shared.path
         self._fetched = shared.below(PAYLOADS_DIRECTORY)
         self.config_file = path / "config.json"
@@ -45,13 +59,21 @@ class WorkDirectory:
         self.updater_directory()
         write_durably(self.config_file, config.encode(), private=True)
 
-    def payload_file(self, digest: str) -> Path:
-        """Returns where the updater finds a payload."""
-        return self._path / PAYLOADS_DIRECTORY / _name_of(digest)
+    def payload_file(self, target: Target) -> Path:
+        """Returns where the updater finds the content of a target."""
+        if target.release is not None and target.image_id:
+            # The name says what was checked, so an archive that exists is the right one.
+            name = f"{_name_of(target.release.digest)}-{_name_of(target.image_id)}.tar"
+            return self._path / IMAGES_DIRECTORY / name
+        return self._path / PAYLOADS_DIRECTORY / _name_of(target.payload)
 
-    def provide_payload(self, digest: str) -> None:
-        """Makes sure that `payload_file` has this digest. Raises PayloadUnusable, and OSError if the copy fails."""
-        if self._is_separate and self.payload_file(digest).exists():
+    def provide_payload(self, target: Target) -> None:
+        """Makes sure that `payload_file` is that content. Raises PayloadUnusable, and OSError if the copy fails."""
+        file, digest = self.payload_file(target), target.payload
+        if (self._is_separate or target.image_id) and file.exists():
+            return
+        if target.release is not None and target.image_id:
+            self._pack(target.release.digest, target.image_id, file)
             return
         try:
             fetched = self._fetched.open(_name_of(digest))
@@ -60,16 +82,18 @@ class WorkDirectory:
             raise PayloadUnusable(problem) from error
         with fetched:
             if self._is_separate:
-                self._copy(fetched, digest)
+                self._copy(fetched, digest, file)
             else:
                 _check(fetched, digest)
 
-    def discard_fetched(self, digest: str) -> None:
-        """Deletes the agent's file of a payload, so that the agent fetches it again. Raises OSError."""
-        self._fetched.remove(_name_of(digest))
+    def discard_fetched(self, target: Target) -> None:
+        """Deletes the agent's file of a content, so that the agent fetches it again. Raises OSError."""
+        if not target.image_id:  # Packing has deleted the one payload that is damaged.
+            self._fetched.remove(_name_of(target.payload))
 
     def remove_copies(self) -> None:
         """Deletes the copies of payloads."""
+        shutil.rmtree(self._path / IMAGES_DIRECTORY, ignore_errors=True)
         if self._is_separate:
             shutil.rmtree(self._path / PAYLOADS_DIRECTORY, ignore_errors=True)
 
@@ -78,8 +102,25 @@ class WorkDirectory:
         if self._is_separate and self._path.exists():
             erase(self._path)
 
-    def _copy(self, fetched: BinaryIO, digest: str) -> None:
-        file = self.payload_file(digest)
+    def _pack(self, digest: str, image_id: str, file: Path) -> None:
+        file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        program = (sys.executable, "-P", "-m", "souverix.node.updates.image_archive")
+        try:
+            done = subprocess.run(
+                [*program, self._state_dir, self._path.name, digest, image_id, file],
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                errors="replace",
+                timeout=PACK_TIMEOUT_S,
+                check=False,
+            )
+        except subprocess.TimeoutExpired as error:
+            raise PayloadUnusable("packing the image took too long") from error
+        if done.returncode:
+            kind = ImageRefused if done.returncode == EXIT_REFUSED else PayloadUnusable
+            raise kind(done.stdout.strip()[:MAX_REASON] or "packing the image failed")
+
+    def _copy(self, fetched: BinaryIO, digest: str, file: Path) -> None:
         file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         temporary = file.with_name("draft")
         try:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import math
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
@@ -219,7 +220,7 @@ class Applier:
     async def _wait_for_content(self, name: str, target: Target) -> Target:
         """Like `_with_content`, but outlasts a cut, or the restart of a relay or controller. Raises UpdateFailed."""
         directory = self._components.payloads(name)
-        most_bytes, pause_s, stalled_s, progress_s = -1, 0.0, 0.0, 0.0
+        furthest, pause_s, stalled_s, progress_s = (-math.inf, 0), 0.0, 0.0, 0.0
         counted_s = time.monotonic()
         while True:
             try:
@@ -227,8 +228,10 @@ class Applier:
             except UpdateFailed as error:
                 now_s = time.monotonic()
                 stalled_s, counted_s = stalled_s + (now_s - counted_s) * self._is_linked(), now_s
-                if (held := held_bytes(target.payload, directory)) > most_bytes:
-                    most_bytes, pause_s, stalled_s, progress_s = held, 0.5, 0.0, now_s
+                missing = self._components.missing_payloads(name, target)
+                reached = -len(missing), sum(held_bytes(each, directory) for each in missing)
+                if reached > furthest:
+                    furthest, pause_s, stalled_s, progress_s = reached, 0.5, 0.0, now_s
                 is_over = stalled_s > MAX_STALL_S or now_s - progress_s > MAX_OUTAGE_S
                 cause = error.__cause__
                 may_come = isinstance(cause, PayloadUnavailable)
@@ -252,7 +255,8 @@ class Applier:
             fetching = Update(target=target, previous=Target(), start_us=now_us, change_us=now_us)
             self._components.fetching[name] = fetching
         try:
-            await self._fetch(target.payload, self._components.payloads(name))
+            for digest in target.payloads:
+                await self._fetch(digest, self._components.payloads(name))
         except PayloadAbsent:
             return replace(target, payload="")
         except (PayloadError, OSError) as error:

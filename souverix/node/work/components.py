@@ -28,6 +28,7 @@ from souverix.node.updates.declaration import (
 )
 from souverix.node.updates.records import Record, Target, Update, read_record, write_record
 from souverix.node.updates.states import State
+from souverix.payloads.files import name_of
 from souverix.trust.documents import sha256_digest, struct_of
 from souverix.trust.durable_files import write_durably
 from souverix.v1 import node_pb2
@@ -52,6 +53,9 @@ END_GRACE_S = 5.0
 STEADY_S = 300.0
 """A measured value that was the same for so long is reported at once when it changes. Others wait for the next report:
 a counter or a temperature would cause one after each inspection."""
+
+KEPT_RELEASES = 2
+"""Releases whose content stays after they were installed: the one that runs, and the one before."""
 
 MAX_REPORTED_UPDATES = 3
 """Newest updates of a component in a report."""
@@ -107,7 +111,12 @@ class Components:
         """Whether a component may need the content of a target, and does not have it."""
         if not target.payload or self.has_version(name, target.version):
             return False
-        return not (self.payloads(name) / target.payload.removeprefix("sha256:")).exists()
+        return bool(self.missing_payloads(name, target))
+
+    def missing_payloads(self, name: str, target: Target) -> list[str]:
+        """The payloads of a target that have not arrived."""
+        directory = self.payloads(name)
+        return [each for each in target.payloads if not (directory / name_of(each)).exists()]
 
     def has_version(self, name: str, version: str) -> bool:
         """Whether a component has this version already."""
@@ -142,14 +151,16 @@ class Components:
     def remove_old_payloads(self, name: str, next_target: Target) -> None:
         """Deletes the content of versions to which a component will not be brought again.
 
-        Of the next target, a part may be here already.
+        Of the next target, a part may be here already. The last releases stay for the way back, and for the layers
+        that images share.
         """
         record = self._record(name)
-        good = (update for update in record.history if update.state is State.SUCCEEDED)
-        needed = [next_target, self.target(name), *(update.target for update in islice(good, 2))]
+        good = (update.target for update in record.history if update.state is State.SUCCEEDED)
+        releases = {target.payload: target for target in good if target.payload}
+        needed = [next_target, self.target(name), *islice(releases.values(), KEPT_RELEASES)]
         if record.update is not None:
             needed += [record.update.target, record.update.previous]
-        in_use = {target.payload.removeprefix("sha256:") for target in needed}
+        in_use = {name_of(digest) for target in needed for digest in target.payloads}
         with contextlib.suppress(OSError):  # The next time, then.
             for file in self.payloads(name).iterdir():
                 if file.stem not in in_use:

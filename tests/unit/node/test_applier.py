@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -21,9 +22,12 @@ from souverix.node.updates.records import Measured, Record, Target, Update, writ
 from souverix.node.updates.states import State
 from souverix.node.work.applier import MAX_OUTAGE_S, MAX_STALL_S, Applier
 from souverix.node.work.components import Components
+from souverix.node.work.payloads import fetch
 from souverix.node.work.reporter import Reporter
 from souverix.payloads.errors import NoRoom, PayloadError, PayloadPostponed, PayloadUnavailable
+from souverix.payloads.files import Piece, Pieces
 from souverix.v1 import command_pb2, node_pb2
+from tests.images import Blobs
 from tests.unit.node.made_up import NODE, SetClock, database
 from tools.lab.waiting import until
 
@@ -190,3 +194,39 @@ async def test_a_restart_keeps_what_is_known_of_the_component(
     node.components.describe(shown)
     assert (shown.reported_version, shown.policy) == ("1", "base")
     assert not shown.components[0].updates, "a restart is no update"
+
+
+async def test_only_new_layers_are_fetched_and_two_installed_images_are_kept(
+    tmp_path: Path,
+) -> None:
+    node, blobs, sent = Node(tmp_path), Blobs(), list[str]()
+
+    async def source(digest: str, offset: int) -> Pieces:
+        sent.append(digest)
+        yield Piece(offset, blobs[digest][offset:], len(blobs[digest]))
+
+    applier = Applier(
+        node.applier.reporter, node.components, partial(fetch, source=source), lambda: True
+    )
+    node.applier, payloads = applier, node.components.payloads("gateway")
+    images, history = [], list[Update]()
+    async with node.running():
+        for version in "1234":
+            digest = blobs.index(blobs.manifest("amd64", b"base", version.encode()))
+            image = blobs.image(digest, "amd64")
+            desired = wanted(version, image.manifest.digest)
+            desired.release.digest, desired.release.content.image_id = digest, image.id
+            for blob in image.blobs:
+                desired.release.content.payloads.add(digest=blob.digest)
+            sent.clear()
+            applier.receive(desired)
+            await until(lambda: node.components.target("gateway").version == version)  # noqa: B023 called at once
+            base = [image.layers[0]] if images else []
+            assert sent == [blob.digest for blob in image.blobs if blob not in base]
+            images.append(image)
+            # A change of the configuration follows each release.
+            for target in (node.components.target("gateway"), Target(config="{}")):
+                history.insert(0, Update(target=target, previous=Target(), state=State.SUCCEEDED))
+            write_record(payloads.parent, Record(history=tuple(history)))
+    kept = {f"sha256:{file.name}" for file in payloads.iterdir()}
+    assert kept == {blob.digest for image in images[1:] for blob in image.blobs}
