@@ -214,6 +214,12 @@ class Machine:
         (init,) = children_of(self._process.pid)
         return ("nsenter", "--all", f"--target={init}")
 
+    @property
+    def root(self) -> Path:
+        """Where this machine sees its files."""
+        (init,) = children_of(self._process.pid)
+        return Path(f"/proc/{init}/root")
+
     def call(self, *command: str | Path) -> subprocess.CompletedProcess[str]:
         """Runs a command within the machine."""
         return subprocess.run(

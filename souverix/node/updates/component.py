@@ -18,7 +18,9 @@ from typing import TypeVar
 from souverix.node.logs import EventLog
 from souverix.node.storage.agent_files import AgentFiles
 from souverix.node.storage.node_secrets import NodeSecrets
+from souverix.node.updates.comparison import content_variables, difference, new_update
 from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, SHIPPED, ComponentSettings
+from souverix.node.updates.file_list import FileChecker
 from souverix.node.updates.records import (
     MAX_HISTORY,
     RECORD_FILE,
@@ -112,6 +114,9 @@ class Component:
         self._target: Target | None = None
         self._target_version: tuple[int, int] | None = None
         self._next_s = 0.0
+        self._files = FileChecker(monotonic_s)
+        #: Key of the last target with whose content the updater was to compare what is installed.
+        self._adopted = ""
         #: For the present state: when it began, whether its verb is done, and since when the component is as
         #: it should be.
         self._start_s = monotonic_s()
@@ -158,13 +163,13 @@ class Component:
         """Goes on with the update, or inspects the component. Returns the pause until the next act."""
         if update is None:
             target = self._target or Target()
-            measured = self._measure(target)
+            measured = self._adopt(target, self._measure(target))
             record = replace(self._record, measured=measured, compared_with=target.key)
             if not self._is_needed(target, record):
                 self._write(record)
                 return self._settings.inspect_interval_s
             # One write: the agent must not see a comparison without the update that follows from it.
-            self._enter(self._new_update(target, record), record)
+            self._enter(new_update(target, record, self._wall_us()), record)
             return 0.0
         is_replaced = self._target is not None and self._target.key != update.target.key
         if update.state is State.STAGING and is_replaced:
@@ -191,7 +196,7 @@ class Component:
         measured = record.measured
         if target.is_empty or measured is None:
             return False
-        if measured.fits(target) and not target.is_restart:
+        if measured.fits(target) and not (target.is_restart or measured.needs_content(target)):
             return False
         same = (update.state for update in record.history if update.target.key == target.key)
         last = next(same, None)
@@ -211,17 +216,18 @@ class Component:
         )
         return sum(done) >= MAX_REPEATS
 
-    def _new_update(self, target: Target, record: Record) -> Update:
-        now_us, measured = self._wall_us(), record.measured or Measured()
-        payloads = (
-            update.target.payload
-            for update in record.history
-            if update.state is State.SUCCEEDED and update.target.version == measured.version
-        )
-        previous = Target(
-            version=measured.version, payload=next(payloads, ""), config=measured.config
-        )
-        return Update(target=target, previous=previous, start_us=now_us, change_us=now_us)
+    def _adopt(self, target: Target, measured: Measured | None) -> Measured | None:
+        """Has the updater compare what it did not install with the target's content, once. Nothing restarts."""
+        if measured is None or not measured.is_adoptable or self._adopted == target.key:
+            return measured
+        if not (target.payload and measured.has_release(target)):
+            return measured
+        self._adopted = target.key
+        with contextlib.suppress(PayloadUnusable, OSError):  # The content stays unknown.
+            self._work.provide_payload(target.payload)
+            self._call("adopt", replace(target, config=""), self._settings.verb_timeout_s)
+        self._work.remove_copies()
+        return self._measure(target)
 
     # Doing.
 
@@ -235,9 +241,10 @@ class Component:
             return 0.0
         desired = update.previous if update.state is State.ROLLING_BACK else update.target
         if update.target.is_restart and update.state is State.APPLYING:
-            desired = replace(desired, version="", payload="", config="")
-        if update.state is State.STAGING and update.previous.version == desired.version:
-            desired = replace(desired, version="", payload="")  # It is installed already.
+            desired = replace(desired, version="", payload="", release=None, config="")
+        is_installed = update.previous.version == desired.version and not update.reinstalls
+        if update.state is State.STAGING and is_installed:
+            desired = replace(desired, version="", payload="", release=None)
         try:
             result = self._provide_payload(update.state, desired) or self._change(verb, desired)
         except PayloadUnusable as damage:
@@ -283,12 +290,8 @@ class Component:
         desired = update.previous if update.state is State.ROLLING_BACK else update.target
         measured, now_s = self._measure(desired), self._monotonic_s()
         self._write(replace(self._record, measured=measured))
-        # What was there before can have been degraded already, and there is nothing better to go back to.
-        healthy_states = (
-            ("", "ok", "degraded") if update.state is State.ROLLING_BACK else ("", "ok")
-        )
-        is_healthy = measured is not None and measured.health in healthy_states
-        if measured is not None and measured.fits(desired) and is_healthy:
+        problem = self._problem if measured is None else difference(measured, update)
+        if measured is not None and not problem:
             self._good_since_s = now_s if self._good_since_s is None else self._good_since_s
             if now_s - self._good_since_s >= self._settings.healthy_s:
                 self._end_state(update, Outcome.DONE)
@@ -296,7 +299,6 @@ class Component:
             return CHECK_PAUSE_S
         self._good_since_s = None
         if now_s - self._start_s > self._settings.start_timeout_s:
-            problem = self._problem or _missing(measured, desired)
             reason = "; ".join(filter(None, (update.reason, problem)))
             self._end_state(replace(update, reason=reason), Outcome.FAILED)
             return 0.0
@@ -308,7 +310,7 @@ class Component:
         measured, problem = None, result.reason
         if result.exit_code == 0:
             try:
-                measured = self._without_secrets(measured_in(result.output), expected)
+                measured = self._without_secrets(measured_in(result.output, self._files), expected)
                 problem = ""
             except (ValueError, SecretUnreadable) as error:
                 problem = str(error)
@@ -335,6 +337,8 @@ class Component:
         their own copy.
         """
         if not desired.payload:
+            if state is State.STAGING and desired.version and desired.requires_content:
+                return CallResult(EXIT_REFUSED, "the version has no content, and must have one")
             return None
         if state is not State.STAGING:
             if not self._work.payload_file(desired).exists():
@@ -377,6 +381,7 @@ class Component:
             "SOUVERIX_CONFIG": str(self._work.config_file) if desired.config else "",
             "SOUVERIX_DIR": str(directory),
             "SOUVERIX_UPDATERS": str(SHIPPED),
+            **content_variables(verb, desired, self._record.update),
             **more,
         }
         return call(self._settings.program, verb, environment, directory, timeout_s)
@@ -423,14 +428,3 @@ class Component:
         if record != self._record or self._shared.version_of(RECORD_FILE) != self._record_version:
             self._shared.write(RECORD_FILE, encode_record(record))
             self._record, self._record_version = record, self._shared.version_of(RECORD_FILE)
-
-
-def _missing(measured: Measured | None, desired: Target) -> str:
-    """Says in which way the component is not as it should be."""
-    if measured is None:
-        return "it cannot be inspected"
-    if measured.version != desired.version and desired.version:
-        return f"version {measured.version or 'none'} is there, not {desired.version}"
-    if not measured.fits(desired):
-        return "it does not use the configuration"
-    return f"it is {measured.health}: {measured.reason or 'no reason given'}"

@@ -122,6 +122,11 @@ class Target:
         return self.image_id or self.payload
 
     @property
+    def requires_content(self) -> bool:
+        """Whether the updater must not fetch anything by its name."""
+        return self.release is not None and self.release.content_required
+
+    @property
     def is_restart(self) -> bool:
         """Whether the component should only restart."""
         return self.command.startswith(RESTART)
@@ -139,6 +144,10 @@ class Measured:
     version: str = ""
     #: What is installed: the digest of the file from which it came, or the id of the image. Empty: not known.
     digest: _Digest = ""
+    #: What is wrong with the installed files. Then there is no digest. Empty: nothing that is known.
+    damage: str = ""
+    #: The updater does not know the digest, but can compare what is installed with a content.
+    is_adoptable: bool = False
     #: In canonical JSON. Empty: there is none.
     config: str = ""
     #: "ok", "degraded" or "failed". Empty: the component has no health of its own.
@@ -147,8 +156,21 @@ class Measured:
     values: dict[str, str] = field(default_factory=dict)
 
     def fits(self, target: Target) -> bool:
-        """Whether version and configuration are those of the target."""
-        return target.version in ("", self.version) and target.config in ("", self.config)
+        """Whether release and configuration are those of the target."""
+        return self.has_release(target) and target.config in ("", self.config)
+
+    def has_release(self, target: Target) -> bool:
+        """Whether the version is that of the target, and nothing shows that the content is another."""
+        if not target.version:
+            return True
+        digest = target.installed_digest
+        is_other = bool(self.damage or (digest and self.digest not in ("", digest)))
+        return self.version == target.version and not is_other
+
+    def needs_content(self, target: Target) -> bool:
+        """Whether the target's content must be installed. A command also asks for it if the content is not known."""
+        is_asked_for = bool(target.command and target.payload) and not target.is_restart
+        return not self.has_release(target) or (is_asked_for and self.is_adoptable)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -158,6 +180,10 @@ class Update:
     target: Target
     #: What was there before, for the way back.
     previous: Target
+    #: The digest that was measured before. Empty: not known.
+    previous_digest: _Digest = ""
+    #: The version was there before, but damaged or with another content.
+    reinstalls: bool = False
     state: State = State.STAGING
     reason: str = ""
     start_us: int = 0

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import re
 import signal
 import subprocess
 import time
@@ -14,6 +15,7 @@ from pathlib import Path
 from tempfile import TemporaryFile
 from typing import Final
 
+from souverix.node.updates.file_list import FileChecker, FileList
 from souverix.node.updates.records import Measured
 from souverix.trust.canonical_json import canonical_object
 
@@ -28,6 +30,8 @@ TIMED_OUT: Final = 256
 
 _TEMPORARY: Final = (errno.EAGAIN, errno.ENOMEM, errno.EMFILE, errno.ENFILE, errno.ETXTBSY)
 """Why a program cannot be started only now: too little memory, too many processes or files, or it is being written."""
+
+_DIGEST: Final = re.compile(r"sha256:[0-9a-f]{64}")
 
 END_TIMEOUT_S = 5.0
 """Time that an updater has to end by itself when it is stopped."""
@@ -146,11 +150,11 @@ def _end(process: subprocess.Popen[bytes]) -> None:
     process.wait()
 
 
-def measured_in(output: str) -> Measured:
+def measured_in(output: str, checker: FileChecker) -> Measured:
     """What `inspect` printed. Lines that are not of the form `name=value` are ignored.
 
     A component with a damaged configuration has failed, and has none. So it gets the declared one again. Raises
-    ValueError if the configuration cannot be read.
+    ValueError if the configuration or the list of files cannot be read.
     """
     fields = dict(line.split("=", 1) for line in output.splitlines() if "=" in line)
     values = {
@@ -158,8 +162,14 @@ def measured_in(output: str) -> Measured:
         for name, value in fields.items()
         if name.startswith("value.")
     }
+    digest, damage = fields.get("digest", "").strip(), ""
+    if "file_list" in fields:
+        damage = checker.damage(FileList(fields["file_list"], fields.get("file_root", "/")))
     measured = Measured(
         version=fields.get("version", "").strip()[:MAX_REASON],
+        digest=digest if _DIGEST.fullmatch(digest) and not damage else "",
+        damage=damage[-MAX_REASON:],
+        is_adoptable=digest == "unknown",
         health=fields.get("health", "").strip(),
         reason=fields.get("reason", "").strip()[:MAX_REASON],
         values=dict(sorted(values.items())[:MAX_VALUES]),

@@ -243,10 +243,10 @@ class Applier:
     async def _with_content(self, name: str, target: Target) -> Target:
         """Fetches the content of a version that the component does not have.
 
-        If nobody has uploaded it, the target is returned without it: the updater may get it by itself. Raises
-        UpdateFailed.
+        If nobody has uploaded it and it is not required, the target is returned without it: the updater may get it by
+        itself. Raises UpdateFailed.
         """
-        if not target.payload or self._components.has_version(name, target.version):
+        if not target.payload or not self._components.needs_content(name, target):
             return target
         self._components.remove_old_payloads(name, target)
         fetching = self._components.fetching.get(name)
@@ -257,9 +257,9 @@ class Applier:
         try:
             for digest in target.payloads:
                 await self._fetch(digest, self._components.payloads(name))
-        except PayloadAbsent:
-            return replace(target, payload="")
         except (PayloadError, OSError) as error:
+            if isinstance(error, PayloadAbsent) and not target.requires_content:
+                return replace(target, payload="")
             reason = f"the content of {target.version} is not here: {error}"
             self._components.fetching[name] = replace(fetching, reason=reason)
             raise UpdateFailed(reason) from error

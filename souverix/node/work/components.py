@@ -109,7 +109,7 @@ class Components:
 
     def lacks_content(self, name: str, target: Target) -> bool:
         """Whether a component may need the content of a target, and does not have it."""
-        if not target.payload or self.has_version(name, target.version):
+        if not target.payload or not self.needs_content(name, target):
             return False
         return bool(self.missing_payloads(name, target))
 
@@ -118,10 +118,10 @@ class Components:
         directory = self.payloads(name)
         return [each for each in target.payloads if not (directory / name_of(each)).exists()]
 
-    def has_version(self, name: str, version: str) -> bool:
-        """Whether a component has this version already."""
+    def needs_content(self, name: str, target: Target) -> bool:
+        """Whether the content of a target may have to be installed, also to repair the version that is there."""
         measured = self._record(name).measured
-        return measured is not None and measured.version == version
+        return measured is None or measured.needs_content(target)
 
     def fits(self, name: str, target: Target) -> bool:
         """Whether a component is like a target."""
@@ -393,6 +393,7 @@ def _fill(component: node_pb2.ComponentState, record: Record) -> None:
         component.health, component.health_reason = _UNKNOWN, f"it cannot be inspected{why}"
     else:
         component.version, component.digest = measured.version, measured.digest
+        component.damage = measured.damage
         component.health = _HEALTH.get(measured.health, node_pb2.RUNTIME_HEALTH_UNSPECIFIED)
         component.health_reason = measured.reason
         component.values.update(measured.values)

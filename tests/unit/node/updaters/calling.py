@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 import shutil
@@ -12,6 +13,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import souverix.node
+from souverix.node.updates.file_list import FileChecker
+from souverix.node.updates.records import Measured
+from souverix.node.updates.updater import measured_in
 from tests.machine import Machine
 from tests.processes import ProcessStarter
 
@@ -37,6 +41,13 @@ class Target:
     payload: Path | None = None
     config: Path | None = None
 
+    @property
+    def digest(self) -> str:
+        """The digest of the content; empty if there is none."""
+        if self.payload is None or not self.payload.is_file():
+            return ""
+        return f"sha256:{hashlib.sha256(self.payload.read_bytes()).hexdigest()}"
+
 
 @dataclass
 class Updater:
@@ -54,6 +65,7 @@ class Updater:
             "PATH": os.environ["PATH"],
             "SOUVERIX_VERSION": target.version,
             "SOUVERIX_PAYLOAD": str(target.payload or ""),
+            "SOUVERIX_DIGEST": target.digest,
             "SOUVERIX_CONFIG": str(target.config or ""),
             "SOUVERIX_DIR": str(self.own_directory),
             "SOUVERIX_UPDATERS": str(UPDATERS),
@@ -105,7 +117,14 @@ class Updater:
         """Returns what `inspect` prints."""
         code, output = self.call("inspect")
         assert code == DONE, output
-        return dict(line.split("=", 1) for line in output.splitlines())
+        lines = (line for line in output.splitlines() if not line.startswith("file_"))
+        return dict(line.split("=", 1) for line in lines)
+
+    def measure(self) -> Measured:
+        """Returns what the updating process makes of `inspect`. The files are those that the updater sees."""
+        root = self.machine.root if self.machine else ""
+        output = self.call("inspect")[1].replace("file_root=", f"file_root={root}")
+        return measured_in(output, FileChecker(lambda: 0.0))
 
     def cut_at_every_step(self, verb: str, target: Target, scratch: Path) -> Iterator[int]:
         """Calls the verb again and again. Each time it is killed one program later, until it gets to its end.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -63,11 +64,15 @@ def place(shared: Path, machine: Machine, request: pytest.FixtureRequest) -> Pat
     return path
 
 
-def package(place: Path, version: str, postinst: str = STARTS, name: str = "gateway") -> Target:
+def package(
+    place: Path, version: str, postinst: str = STARTS, name: str = "gateway", control: str = ""
+) -> Target:
     """Makes a package, with its configuration."""
     content = place / f"{name}-{version}"
     for name_in_package, text in {
-        "DEBIAN/control": CONTROL.format(name=name, version=version),
+        "DEBIAN/control": CONTROL.format(name=name, version=version) + control,
+        "DEBIAN/conffiles": f"/etc/{name}.conf\n",
+        f"etc/{name}.conf": "",
         "DEBIAN/postinst": f"#!/bin/sh\n{postinst.format(place=place)}\n",
         f"opt/{name}/version": version,
     }.items():
@@ -107,10 +112,12 @@ def test_an_update_and_the_way_back(updater: Updater, place: Path, old: Target) 
     assert running(place) == '2.0{"version": "2.0"}'
     assert updater.inspect() == {
         "version": "2.0",
+        "digest": new.digest,
         "config_file": f"{place}/config.json",
         "health": "ok",
     }
     updater.do("rollback", target=Target(old.version, config=old.config))
+    assert updater.measure().digest == old.digest
     assert running(place) == '1:1.0~rc1{"version": "1:1.0~rc1"}'
 
 
@@ -175,20 +182,68 @@ def test_other_packages_are_refused(updater: Updater, place: Path) -> None:
     assert updater.call("stage", Target("3.0", other.config))[0] == REFUSED
 
 
+def test_a_damaged_package_is_installed_again(
+    updater: Updater, machine: Machine, old: Target
+) -> None:
+    machine.write("/etc/gateway.conf", "changed by its owner")
+    assert updater.measure().digest == old.digest
+    machine.write("/opt/gateway/version", "changed")
+    assert updater.measure().damage == "opt/gateway/version was changed"
+    updater.do("stage", "apply", "commit", target=old)
+    assert updater.measure().digest == old.digest
+
+
+def test_the_same_version_with_another_content(updater: Updater, place: Path, old: Target) -> None:
+    other = package(place / "other", old.version, ":")
+    updater.do("stage", "apply", target=other)
+    assert updater.measure().digest == other.digest
+    updater.do("rollback", target=Target(old.version))
+    assert updater.measure().digest == old.digest
+
+
+def test_a_package_that_others_installed_is_compared_with_the_content(
+    updater: Updater, machine: Machine, place: Path
+) -> None:
+    new = package(place, "2.0")
+    machine.run("dpkg", "--install", str(new.payload))
+    assert updater.measure().is_adoptable
+    for change in ("echo other > /opt/gateway/version", "rm /opt/gateway/version"):
+        machine.run("sh", "-c", change)
+        assert updater.call("adopt", new) == (1, "other files are installed\n")
+    machine.run("dpkg", "--install", str(new.payload))
+    updater.do("adopt", target=new)
+    assert updater.measure().digest == new.digest
+
+
 def test_versions_from_a_repository(
-    updater: Updater, place: Path, shared: Path, old: Target
+    updater: Updater, machine: Machine, place: Path, shared: Path, old: Target
 ) -> None:
     repository = shared / "repository"
     repository.mkdir()
     new = package(place, "2.0")
     assert updater.call("stage", Target("2.0"))[0] == NOT_NOW
     assert new.payload is not None
-    new.payload.rename(repository / "gateway.deb")
+    shutil.copy(new.payload, repository / "gateway.deb")
+    shutil.copy(str(package(place, "1.0", ":", "library").payload), repository / "library.deb")
     listed = subprocess.run(
         ["dpkg-scanpackages", "."], cwd=repository, check=True, capture_output=True
     )
     repository.joinpath("Packages").write_bytes(listed.stdout)
     updater.do("stage", "apply", target=Target("2.0"))
-    assert updater.inspect()["version"] == "2.0"
+    assert (updater.measure().version, updater.measure().digest) == ("2.0", new.digest)
     updater.do("rollback", target=Target(old.version))
     assert updater.inspect()["version"] == old.version
+
+    # Where the content is required, neither the version, nor what it depends on, nor the way back is downloaded.
+    updater.environment["SOUVERIX_CONTENT_REQUIRED"] = "yes"
+    assert updater.call("stage", Target("2.0"))[0] == REFUSED
+    dependent = package(place, "3.0", control="Depends: library\n")
+    code, output = updater.call("stage", dependent)
+    assert (code, "library" in output) == (NOT_NOW, True)
+    machine.run("dpkg", "--install", new.payload)
+    updater.do("stage", "apply", target=package(place, "4.0"))
+    assert updater.call("rollback", Target("2.0"))[0] != DONE
+    updater.do("rollback", target=new)
+    assert updater.measure().digest == new.digest
+    del updater.environment["SOUVERIX_CONTENT_REQUIRED"]
+    updater.do("stage", target=dependent)

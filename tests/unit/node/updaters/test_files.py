@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
+import subprocess
 import tarfile
 from pathlib import Path
 
@@ -78,6 +80,7 @@ def test_an_update(updater: Updater, place: Path, new: Target) -> None:
     updater.do("apply", target=new)
     assert updater.inspect() == {
         "version": "2.0",
+        "digest": new.digest,
         "config_file": str(place / "config.json"),
         "health": "ok",
     }
@@ -108,6 +111,63 @@ def test_a_version_that_failed_is_unpacked_anew(
     corrected = archive(tmp_path / "corrected", "2.0", size=20)
     updater.do("stage", "apply", target=Target("2.0", corrected))
     assert place.joinpath("current/data").stat().st_size == 20
+
+
+def test_the_same_version_with_another_content_and_the_way_back(
+    updater: Updater, place: Path, old: Target, tmp_path: Path
+) -> None:
+    for attempt in ("second", "third"):
+        before = updater.measure().digest
+        other = Target("1.0", archive(tmp_path / attempt, "1.0"))
+        updater.do("stage", target=other)
+        assert updater.measure().digest == before
+        updater.do("apply", "apply", target=other)
+        assert updater.measure().digest == other.digest
+        updater.do("rollback", "rollback", target=Target("1.0"))
+        assert updater.measure().digest == before
+        updater.do("stage", "apply", "commit", target=other)
+        assert (updater.measure().version, updater.measure().digest) == ("1.0", other.digest)
+        assert len(list(place.glob("releases/**/program"))) == 1
+
+
+@pytest.mark.parametrize(
+    ("change", "damage"),
+    [
+        ("rm 'a b'", "a b is missing"),
+        ("echo other > 'a b'", "a b was changed"),
+        (r"echo other > 'unit\x2d'", r"unit\x2d was changed"),
+        ("rm 'a b'; mkfifo 'a b'", "a b is not a file"),
+        ("chmod -x run", "run is not executable"),
+        ("ln -sf 'a b' link", "link is not the link that it was"),
+        ("touch run; echo > new; echo > state.db; echo > __pycache__/a.pyc", ""),
+    ],
+)
+def test_damage_is_noticed(
+    updater: Updater, place: Path, tmp_path: Path, change: str, damage: str
+) -> None:
+    content = tmp_path / "content"
+    content.joinpath("__pycache__").mkdir(parents=True)
+    for name in ("a b", r"unit\x2d", "run", "state.db", "__pycache__/a.pyc"):
+        content.joinpath(name).write_text(name)
+    content.joinpath("run").chmod(0o755)
+    content.joinpath("link").symlink_to("run")
+    target = Target("2.0", Path(shutil.make_archive(str(content), "tar", content)))
+    updater.environment |= {"MUTABLE": "*.log *.db", "RESTART": ":"}
+    updater.do("stage", "apply", target=target)
+    assert updater.measure().digest == target.digest
+
+    subprocess.run(["sh", "-c", change], cwd=place / "current", check=True)
+
+    measured = updater.measure()
+    assert (measured.damage, measured.digest) == (damage, "" if damage else target.digest)
+
+
+def test_an_archive_that_is_not_the_content_has_no_digest(updater: Updater, new: Target) -> None:
+    """An updater that calls `files` has decrypted the content, for example."""
+    assert updater.call("stage", new, SOUVERIX_DIGEST=f"sha256:{'0' * 64}")[0] == 0
+    updater.do("apply", target=new)
+    measured = updater.measure()
+    assert (measured.version, measured.digest, measured.is_adoptable) == ("2.0", "", False)
 
 
 def test_health(updater: Updater) -> None:

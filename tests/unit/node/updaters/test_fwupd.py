@@ -68,13 +68,13 @@ class Webcam:
         self.machine.write("/etc/fwupd/fwupd.conf", settings)
         self.machine.run("systemctl", "restart", "fwupd")
 
-    def firmware(self, version: str) -> Target:
+    def firmware(self, version: str, build: str = "") -> Target:
         """Makes a firmware archive."""
         blob = self.place / "firmware.bin"
-        blob.write_text(version)
+        blob.write_text(version + build)
         description = self.place / "firmware.metainfo.xml"
         description.write_text(DESCRIPTION.format(device=WEBCAM, version=version))
-        cabinet = self.place / f"{version}.cab"
+        cabinet = self.place / f"{version}{build}.cab"
         if not cabinet.exists():
             self.machine.run("fwupdtool", "build-cabinet", cabinet, blob, description)
         return Target(version, cabinet)
@@ -100,8 +100,20 @@ def test_an_update_and_the_way_back(updater: Updater, webcam: Webcam) -> None:
     old, new = webcam.firmware("1.2.2"), webcam.firmware("1.2.3")
     assert updater.inspect() == {"version": "1.2.2", "health": "ok"}
     updater.do("stage", "apply", "apply", target=new)
-    assert updater.inspect() == {"version": "1.2.3", "health": "ok"}
+    assert updater.inspect() == {"version": "1.2.3", "digest": new.digest, "health": "ok"}
     updater.do("rollback", target=old)
+    assert updater.inspect() == {"version": "1.2.2", "digest": old.digest, "health": "ok"}
+
+    updater.do("apply", target=new)
+    other = webcam.firmware("1.2.3", "other")
+    updater.do("apply", target=other)
+    assert updater.inspect()["digest"] == other.digest
+
+    # Nothing is known of firmware that somebody else has installed, or that the device has lost.
+    by_hand = str(webcam.firmware("1.2.3", "by hand").payload)
+    webcam.machine.run("fwupdmgr", "install", "-y", "--allow-reinstall", by_hand, WEBCAM)
+    assert updater.inspect() == {"version": "1.2.3", "health": "ok"}
+    webcam.restart()
     assert updater.inspect() == {"version": "1.2.2", "health": "ok"}
 
 
@@ -130,6 +142,8 @@ def test_a_device_that_needs_a_restart(updater: Updater, webcam: Webcam) -> None
 
 def test_devices_and_firmware_that_are_not_there(updater: Updater, webcam: Webcam) -> None:
     assert updater.call("apply", Target("1.2.4"))[0] not in {DONE, NOT_NOW}
+    required = updater.call("rollback", Target("1.2.4"), SOUVERIX_CONTENT_REQUIRED="yes")
+    assert required == (REFUSED, "there is no cabinet of this version\n")
     updater.environment["DEVICE"] = "nothing"
     assert updater.inspect()["health"] == "failed"
     assert updater.call("apply", webcam.firmware("1.2.3"))[0] not in {DONE, NOT_NOW}

@@ -111,13 +111,13 @@ class Device:
         self.machine.change_boot_id()
         self.machine.run("systemctl", "restart", "rauc")
 
-    def bundle(self, version: str) -> Target:
+    def bundle(self, version: str, build: str = "") -> Target:
         """Makes a signed bundle."""
-        content = self.place / f"bundle-{version}"
+        content = self.place / f"bundle-{version}{build}"
         content.mkdir()
-        content.joinpath("rootfs.img").write_bytes(version.encode().ljust(4096, b"\0"))
+        content.joinpath("rootfs.img").write_bytes(f"{version}{build}".encode().ljust(4096, b"\0"))
         content.joinpath("manifest.raucm").write_text(MANIFEST.format(version=version))
-        path = self.place / f"{version}.raucb"
+        path = self.place / f"{version}{build}.raucb"
         keys = (f"--cert={self.place}/certificate.pem", f"--key={self.place}/key.pem")
         self.machine.run("rauc", "bundle", *keys, content, path)
         return Target(version, path)
@@ -147,23 +147,52 @@ def updater(device: Device, shared: Path) -> Updater:
     return made
 
 
+def running(device: Device, version: str) -> dict[str, str]:
+    """What `inspect` prints if the device runs the bundle of a version."""
+    digest = Target(version, device.place / f"{version}.raucb").digest
+    return {"version": version, "digest": digest, "health": "ok"}
+
+
 def test_an_update_and_the_way_back(updater: Updater, device: Device) -> None:
     new = device.bundle("2.0")
     updater.do("stage", target=new)
     device.restart()  # the power fails
-    assert updater.inspect() == {"version": "1.0", "health": "ok"}
+    assert updater.inspect() == running(device, "1.0")
 
     device.place.joinpath("restart").unlink()
     assert updater.call("apply", new)[0] == NOT_NOW
     assert device.place.joinpath("restart").exists()
     device.restart()
     updater.do("apply", target=new)
-    assert updater.inspect() == {"version": "2.0", "health": "ok"}
+    assert updater.inspect() == running(device, "2.0")
 
     assert updater.call("rollback", Target("1.0"))[0] == NOT_NOW
     device.restart()
     updater.do("rollback", "commit", target=Target("1.0"))
+    assert updater.inspect() == running(device, "1.0")
+
+
+def test_the_same_version_from_another_bundle(updater: Updater, device: Device) -> None:
+    other = device.bundle("1.0", "other")
+    updater.do("stage", target=other)
+    assert updater.inspect() == running(device, "1.0")
+    assert updater.call("apply", other)[0] == NOT_NOW
+    device.restart()
+    updater.do("apply", target=other)
+    assert updater.inspect()["digest"] == other.digest
+
+    # Nothing is known of a slot that somebody else has written.
+    old = Target("1.0", device.place / "1.0.raucb")
+    device.machine.run("rauc", "install", str(old.payload))
+    device.machine.run("rauc", "status", "mark-active", "other")
+    device.restart()
     assert updater.inspect() == {"version": "1.0", "health": "ok"}
+
+    # The other tests begin with the first bundle.
+    updater.do("stage", target=old)
+    device.machine.run("rauc", "status", "mark-active", "other")
+    device.restart()
+    assert updater.inspect() == running(device, "1.0")
 
 
 def test_a_version_that_does_not_start(updater: Updater, device: Device) -> None:
@@ -175,7 +204,7 @@ def test_a_version_that_does_not_start(updater: Updater, device: Device) -> None
     assert code == REFUSED
     assert output == "the machine has restarted, but not with this version\n"
     updater.do("rollback", target=Target("1.0"))
-    assert updater.inspect() == {"version": "1.0", "health": "ok"}
+    assert updater.inspect() == running(device, "1.0")
 
 
 def test_killed_while_it_installs(

@@ -55,7 +55,9 @@ def test_an_update_and_the_way_back(updater: Updater, old: Target, new: Target) 
     assert state(updater) == ["1.0", "1.0", '{"version": "1.0"}']
     updater.do("apply", target=new)
     assert state(updater) == ["2.0", "2.0", '{"version": "2.0"}']
+    assert updater.measure().digest == new.digest
     updater.do("rollback", target=old)
+    assert updater.measure().digest == old.digest
     assert state(updater) == ["1.0", "1.0", '{"version": "1.0"}']
 
 

@@ -4,14 +4,23 @@ from __future__ import annotations
 
 import hashlib
 import io
+import shutil
 import tarfile
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from souverix.node.updates.component import Component
 from souverix.node.updates.declaration import PAYLOADS_DIRECTORY, ComponentSettings
-from souverix.node.updates.records import RESTART, Record, Target, read_record, write_record
+from souverix.node.updates.records import (
+    RESTART,
+    Measured,
+    Record,
+    Target,
+    read_record,
+    write_record,
+)
 from souverix.node.updates.states import State
 
 pytestmark = pytest.mark.usefixtures("outside")
@@ -71,6 +80,10 @@ class Gateway:
         return read_record(self.directory, Record) or Record()
 
     @property
+    def measured(self) -> Measured:
+        return self.record.measured or Measured()
+
+    @property
     def state(self) -> tuple[str, str]:
         """What runs, and its configuration."""
         running = self.place.joinpath("running").read_text().strip()
@@ -121,3 +134,64 @@ def test_a_restart_that_fails_is_no_success(tmp_path: Path) -> None:
     state, reason = gateway.bring_to(Target(command=f"{RESTART}1"))
     assert state == State.STUCK
     assert "apply: " in reason
+
+
+def test_damaged_files_are_put_right(tmp_path: Path) -> None:
+    gateway = Gateway(tmp_path)
+    target = Target(version="1.0", payload=gateway.store("program"), config='{"port":1}')
+    gateway.bring_to(target)
+    for repairs in (1, 2):
+        gateway.place.joinpath("current/program").write_text("changed")
+        assert gateway.bring_to(target)[0] == State.SUCCEEDED
+        assert len(gateway.record.history) == 1 + repairs
+        assert gateway.place.joinpath("current/program").read_text() == ""
+        assert gateway.measured.digest == target.payload
+
+
+def test_damage_after_a_command_is_reported_until_the_next_one(tmp_path: Path) -> None:
+    gateway = Gateway(tmp_path)
+    target = Target(version="1.0", payload=gateway.store("program"), command="1")
+    gateway.bring_to(target)
+    gateway.place.joinpath("current/program").unlink()
+    gateway.bring_to(target)
+    assert (gateway.measured.digest, gateway.measured.damage) == ("", "program is missing")
+    gateway.bring_to(replace(target, command="2"))
+    assert (gateway.measured.digest, gateway.measured.damage) == (target.payload, "")
+
+
+def test_another_content_of_the_version_replaces_it_or_is_taken_back(tmp_path: Path) -> None:
+    gateway = Gateway(tmp_path)
+    second = gateway.store("program", "second")
+    gateway.set_target("1.0", gateway.store("program"), "{}")
+    assert gateway.set_target("1.0", second, "{}")[0] == State.SUCCEEDED
+    assert gateway.measured.digest == second
+    assert gateway.set_target("1.0", gateway.store("broken"), "{}")[0] == State.ROLLED_BACK
+    assert gateway.measured.digest == second
+
+
+def test_a_damaged_release_is_still_a_way_back(tmp_path: Path) -> None:
+    gateway = Gateway(tmp_path)
+    gateway.set_target("1.0", gateway.store("program"), "{}")
+    gateway.place.joinpath("current/program").unlink()
+    assert gateway.set_target("2.0", gateway.store("broken"), "{}")[0] == State.ROLLED_BACK
+
+
+@pytest.mark.parametrize("is_intact", [True, False])
+def test_what_an_earlier_agent_installed_does_not_restart(
+    tmp_path: Path, *, is_intact: bool
+) -> None:
+    gateway = Gateway(tmp_path)
+    target = Target(version="1.0", payload=gateway.store("program"))
+    gateway.bring_to(target)
+    shutil.rmtree(gateway.place / ".lists")
+    gateway.place.joinpath("running").unlink()
+    if not is_intact:
+        gateway.place.joinpath("current/program").write_text("changed")
+
+    gateway.bring_to(target)
+
+    assert not gateway.place.joinpath("running").exists()
+    assert (gateway.measured.digest, gateway.measured.damage) == (target.payload * is_intact, "")
+    gateway.bring_to(replace(target, command="1"))
+    assert gateway.place.joinpath("running").exists() != is_intact
+    assert gateway.measured.digest == target.payload

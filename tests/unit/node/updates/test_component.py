@@ -17,7 +17,7 @@ from souverix.node.updates.component import (
     Component,
 )
 from souverix.node.updates.declaration import ComponentSettings
-from souverix.node.updates.records import Record, Target, Update, read_record, write_record
+from souverix.node.updates.records import Record, Release, Target, Update, read_record, write_record
 from souverix.node.updates.states import FINAL, TRANSITIONS, Outcome, State
 from souverix.trust.secret_values import encrypted
 
@@ -200,6 +200,24 @@ def test_a_component_is_inspected_while_its_update_waits(program: Program) -> No
     (program.home / "wait").unlink()
     program.now_s += 30
     assert program.set_target(Target(version="2")) == [State.SUCCEEDED]
+
+
+def test_an_updater_that_does_not_measure_works_and_reports_no_digest(program: Program) -> None:
+    digest = hashlib.sha256(b"content").hexdigest()
+    program.directory.joinpath("payloads").mkdir()
+    program.directory.joinpath("payloads", digest).write_bytes(b"content")
+    target = Target(version="1", payload=f"sha256:{digest}")
+    assert program.set_target(target) == [State.SUCCEEDED]
+    assert program.set_target(Target(version="1", payload=target.payload, command="again")) == []
+    assert program.record.measured is not None
+    assert program.record.measured.digest == ""
+    assert "adopt" not in program.read("calls")
+
+
+def test_no_updater_is_asked_for_a_version_without_the_required_content(program: Program) -> None:
+    target = Target(version="1", release=Release(content_required=True))
+    assert program.set_target(target) == [State.FAILED]
+    assert "stage" not in program.read("calls")
 
 
 def test_a_refusal_before_anything_changed_is_final(program: Program) -> None:
