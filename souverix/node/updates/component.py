@@ -224,7 +224,7 @@ class Component:
             return measured
         self._adopted = target.key
         with contextlib.suppress(PayloadUnusable, OSError):  # The content stays unknown.
-            self._work.provide_payload(target.payload)
+            self._work.provide_payload(target)
             self._call("adopt", replace(target, config=""), self._settings.verb_timeout_s)
         self._work.remove_copies()
         return self._measure(target)
