@@ -27,7 +27,8 @@ from controller.scheduling.tasks import cancel_and_wait, run_uninterrupted
 from controller.sync.bundle.exporting import ExportOptions, exporting
 from controller.sync.bundle.importing import Importer
 from controller.sync.bundle.ledger import Ledger
-from controller.sync.bundle.payloads import ALL, PayloadChoice, choose, needed_in
+from controller.sync.bundle.needed import declared_with, needed_in
+from controller.sync.bundle.payloads import ALL, PayloadChoice, choose, images_of, payloads_in
 from controller.sync.bundle.peers import AUDITING, BundlePeer, peer_of
 from controller.sync.links import Links
 from controller.sync.payload_rights import PayloadRights
@@ -148,6 +149,7 @@ class BundleMethods(Part):
                     expire_time=manifest.expire_time,
                     counter=manifest.counter,
                     payloads=[*options.payloads.included, *options.payloads.lacking],
+                    images=options.payloads.images,
                 )
                 yield controller_pb2.ExportBundleResponse(summary=summary)
 
@@ -253,24 +255,29 @@ class BundleMethods(Part):
                 f"payloads are kept in {restricting} by its data policy: a bundle for {peer.controller} contains none",
                 domain=restricting,
             )
+        # The digest of a release with platforms stands for their payloads.
+        asked_for = declared_with(self._state, request.payloads)
+        named = {d for d in request.payloads if not any(c.is_among([d]) for c in asked_for)}
+        left_out = set(request.without_payloads)
         if request.for_auditors or peer.is_parent:
-            return await choose(self._payloads, (), request.payloads, request.without_payloads)
+            choice = await choose(self._payloads, (), named | payloads_in(asked_for), left_out)
+            choice.images = images_of(asked_for, choice)
+            return choice
+        desired = await needed_in(self._state, peer.domain)
+        contents = [each for each in desired if ALL not in left_out and not each.is_among(left_out)]
+        held = set() if request.full else self.ledger.held_payloads(peer.controller)
+        needed = ((payloads_in(contents) - held) | payloads_in(asked_for)) - left_out
+        # An artifact of the recipient may name any digest.
         rights = PayloadRights(self._replica, self._blobs.owners.uploaded)
         readers = set(self._state.authority.subtree_of(peer.domain))
-        desired = await needed_in(self._replica, peer.domain)
-        needed = (
-            set() if ALL in request.without_payloads else desired - set(request.without_payloads)
-        )
-        if not request.full:
-            needed -= self.ledger.held_payloads(peer.controller)
-        # An artifact of the recipient may name any digest.
         allowed = {digest for digest in needed if await rights.allows(readers, digest)}
-        choice = await choose(self._payloads, allowed, request.payloads, request.without_payloads)
+        choice = await choose(self._payloads, allowed, named, left_out)
         choice.lacking.extend(
             payload_pb2.Payload(digest=digest, state=payload_pb2.PAYLOAD_STATE_ABSENT)
-            for digest in sorted(needed - allowed - set(request.payloads))
+            for digest in sorted(needed - allowed - named)
         )
-        for digest in sorted({*desired, *request.payloads}):
+        choice.images = images_of([*contents, *asked_for], choice)
+        for digest in sorted(payloads_in([*desired, *asked_for]) | named):
             owners = await rights.owners_within(peer.domain, digest)
             choice.owners.extend(Owned(domain, digest) for domain in owners)
         return choice

@@ -189,7 +189,10 @@ def _new_manifest(replica: Replica, options: ExportOptions) -> bundle_pb2.Manife
         held=positions(state, scope.may_bring),
         root_chain=state.keys.roots.successions,
         payload_owners=[bundle_pb2.PayloadOwner(**o._asdict()) for o in options.payloads.owners],
+        images=options.payloads.images,
     )
+    for image in manifest.images:
+        image.ClearField("release")  # Manifests are not encrypted.
     manifest.create_time.FromMilliseconds(options.create_ms)
     manifest.expire_time.FromMilliseconds(options.expire_ms)
     for domain, vector in sorted(replica.durability.vectors().items()):

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
+from contextlib import aclosing
 from dataclasses import dataclass, field
 
-import numpy as np
-
-from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.fleet.twin.effective import effective_state_of_all, policies_along
+from controller.fleet.supply.platforms import payloads_of
 from controller.replica.owners import Owned
-from controller.replica.replica import Replica
+from controller.sync.bundle.needed import Content
 from federation.errors import NotFound
+from souverix.payloads.errors import PayloadAbsent, PayloadError
 from souverix.payloads.transfers import Payloads
-from souverix.v1 import payload_pb2
+from souverix.v1 import payload_pb2, release_pb2
 
 #: Leaves out all payloads that are not named.
 ALL = "all"
@@ -27,6 +26,8 @@ class PayloadChoice:
     lacking: list[payload_pb2.Payload] = field(default_factory=list)
     #: The owners in the recipient's subtree, also of payloads that it has already.
     owners: list[Owned] = field(default_factory=list)
+    #: The images to which the payloads belong.
+    images: list[release_pb2.ImagePayloads] = field(default_factory=list)
 
     @property
     def size_bytes(self) -> int:
@@ -34,13 +35,42 @@ class PayloadChoice:
         return sum(payload.size_bytes for payload in self.included)
 
 
+def payloads_in(contents: Iterable[Content]) -> set[str]:
+    """Returns the digests of all payloads that some contents consist of."""
+    return {digest for content in contents for digest in payloads_of(content.of_platform)}
+
+
+def images_of(
+    contents: Iterable[Content], choice: PayloadChoice
+) -> list[release_pb2.ImagePayloads]:
+    """Returns the images among some contents of which an export has a payload, or lacks one."""
+    chosen = {payload.digest for payload in (*choice.included, *choice.lacking)}
+    images = {
+        (release.digest, content.digest): release_pb2.ImagePayloads(
+            digest=release.digest,
+            architecture=content.platform.architecture,
+            payloads=payloads_of(content),
+            release=f"{release.component} {release.version}",
+        )
+        for release, content in contents
+        if content.image_id and not chosen.isdisjoint(payloads_of(content))
+    }
+    return list(images.values())
+
+
 async def choose(
     payloads: Payloads, needed: Collection[str], named: Collection[str], left_out: Collection[str]
 ) -> PayloadChoice:
-    """Returns what to export, by digests. Raises `NotFound` if a named payload is not here, and `OSError`."""
-    choice = PayloadChoice()
+    """Returns what to export, by digests. Needed payloads that are not here are fetched from the parent.
+
+    Raises `NotFound` if a named payload is not here, and `OSError`.
+    """
+    choice, may_fetch = PayloadChoice(), True
     for digest in sorted({*named, *needed} - set(left_out)):
         payload = await payloads.stat(digest)
+        if may_fetch and digest in needed and payload.state != payload_pb2.PAYLOAD_STATE_PRESENT:
+            may_fetch = await _fetch(payloads, digest)
+            payload = await payloads.stat(digest)
         if payload.state == payload_pb2.PAYLOAD_STATE_PRESENT and payload.size_bytes:
             choice.included.append(payload)
         elif digest in named:
@@ -50,33 +80,12 @@ async def choose(
     return choice
 
 
-async def needed_in(replica: Replica, root_domain: str) -> set[str]:
-    """Returns the digests of the versions that are desired in a domain and below.
-
-    These are the versions of the nodes known here, and those that policies require of all nodes: a zone without a link
-    may have nodes that are not known here yet.
-    """
-    await replica.nodes.caught_up()
-    state, columns = replica.state, replica.nodes.columns
-    domains = state.authority.subtree_of(root_domain)
-    wanted = {
-        (domain, effective_state_of_all(policies_along(state, domain)).desired.target_version, "")
-        for domain in domains
-    }
-    rows = np.flatnonzero(columns.in_domains(set(domains)))
-    names = ("domain", "effective_version", "main_component")
-    codes = {*zip(*(columns.column(name, rows).tolist() for name in names), strict=True)}
-    values = [columns.values[name].values for name in names]
-    wanted |= {
-        tuple(dictionary[code] for dictionary, code in zip(values, each, strict=True))
-        for each in codes
-    }
-    supply_policy = AdmissionPolicy(state, 0)
-    # A node whose component is not known here may turn out to run any that has this version.
-    artifacts = [
-        supply_policy.artifact(domain, version, each)
-        for domain, version, component in wanted
-        if version
-        for each in ([component] if component else supply_policy.components_with(domain, version))
-    ]
-    return {artifact.digest for _, artifact, _ in filter(None, artifacts) if artifact.digest}
+async def _fetch(payloads: Payloads, digest: str) -> bool:
+    """Tries to fetch a payload. Returns whether the next one is worth a try: each failure can take a timeout."""
+    try:
+        async with aclosing(payloads.read(digest, 0)) as pieces:
+            async for _ in pieces:
+                pass
+    except PayloadError as error:
+        return isinstance(error, PayloadAbsent)
+    return True

@@ -178,7 +178,8 @@ class BundleWriter:
         if (
             max_bytes is not None
             and last.segments
-            and last.size + size + ENCRYPTION_BYTES + _manifest_bytes(last) > max_bytes
+            and last.size + size + ENCRYPTION_BYTES + _manifest_bytes(last)
+            > max_bytes - self._head.ByteSize()
         ):
             return self._begin_volume()
         return last

@@ -1,4 +1,4 @@
-"""`python -P -m souverix.node.updates.image_archive STATE_DIR COMPONENT DIGEST IMAGE_ID ARCHIVE`: packs an image.
+"""`python -P -m souverix.node.updates.image_archive STATE_DIR COMPONENT DIGEST MANIFEST ID ARCHIVE`: packs an image.
 
 It turns the payloads that the agent has fetched into an OCI archive for an updater. Only DIGEST is trusted: the chain
 from there decides which payloads belong to the image, and each one is hashed as it is copied. It is a process of its
@@ -80,7 +80,7 @@ class _Fetched:
         return PayloadUnusable(f"{digest} of the image is damaged")
 
 
-def pack(files: AgentFiles, digest: str, image_id: str, path: Path) -> None:
+def pack(files: AgentFiles, digest: str, manifest_digest: str, image_id: str, path: Path) -> None:
     """Writes the archive of this machine's image. Raises InvalidImage, PayloadUnusable, OSError.
 
     The archive has no index of platforms, so the container engine has no choice to make.
@@ -92,6 +92,10 @@ def pack(files: AgentFiles, digest: str, image_id: str, path: Path) -> None:
             f"the image id of {digest} on {image.architecture} is {image.id}, not {image_id}"
         )
     manifest = image.manifest
+    if manifest.digest != manifest_digest:
+        raise oci.InvalidImage(
+            f"the manifest of {digest} on {image.architecture} is {manifest.digest}, not {manifest_digest}"
+        )
     entry = {
         "mediaType": manifest.media_type,
         "digest": manifest.digest,
@@ -126,10 +130,10 @@ def _member(name: str, size_bytes: int) -> tarfile.TarInfo:
 
 def main(arguments: Sequence[str]) -> int:
     """Returns the exit code."""
-    state_dir, component, digest, image_id, archive = arguments
+    state_dir, component, digest, manifest_digest, image_id, archive = arguments
     files = AgentFiles(Path(state_dir), COMPONENTS_DIRECTORY, component, PAYLOADS_DIRECTORY)
     try:
-        pack(files, digest, image_id, Path(archive))
+        pack(files, digest, manifest_digest, image_id, Path(archive))
     except (oci.InvalidImage, PayloadUnusable, OSError) as error:
         sys.stdout.write(f"{error}\n")
         return EXIT_REFUSED if isinstance(error, oci.InvalidImage) else EXIT_TEMPFAIL

@@ -61,10 +61,10 @@ class WorkDirectory:
 
     def payload_file(self, target: Target) -> Path:
         """Returns where the updater finds the content of a target."""
-        if target.release is not None and target.image_id:
+        if target.image_id:
             # The name says what was checked, so an archive that exists is the right one.
-            name = f"{_name_of(target.release.digest)}-{_name_of(target.image_id)}.tar"
-            return self._path / IMAGES_DIRECTORY / name
+            name = "-".join(map(_name_of, _chain_of(target)))
+            return self._path / IMAGES_DIRECTORY / f"{name}.tar"
         return self._path / PAYLOADS_DIRECTORY / _name_of(target.payload)
 
     def provide_payload(self, target: Target) -> None:
@@ -72,8 +72,8 @@ class WorkDirectory:
         file, digest = self.payload_file(target), target.payload
         if (self._is_separate or target.image_id) and file.exists():
             return
-        if target.release is not None and target.image_id:
-            self._pack(target.release.digest, target.image_id, file)
+        if target.image_id:
+            self._pack(target, file)
             return
         try:
             fetched = self._fetched.open(_name_of(digest))
@@ -102,12 +102,12 @@ class WorkDirectory:
         if self._is_separate and self._path.exists():
             erase(self._path)
 
-    def _pack(self, digest: str, image_id: str, file: Path) -> None:
+    def _pack(self, target: Target, file: Path) -> None:
         file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         program = (sys.executable, "-P", "-m", "souverix.node.updates.image_archive")
         try:
             done = subprocess.run(
-                [*program, self._state_dir, self._path.name, digest, image_id, file],
+                [*program, self._state_dir, self._path.name, *_chain_of(target), file],
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 errors="replace",
@@ -151,6 +151,11 @@ def take_over(components: AgentFiles, names: Iterable[str], work_dir: Path) -> N
     if any(temporary.iterdir()):
         os.sync()
     temporary.rename(destination)
+
+
+def _chain_of(target: Target) -> tuple[str, str, str]:
+    """The digest of an image, and the manifest and the image id to which it must lead."""
+    return target.release.digest if target.release else "", target.payload, target.image_id
 
 
 def _name_of(digest: str) -> str:

@@ -7,7 +7,7 @@ Each file gets its name only when it is complete. Offline inspection is in
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, BinaryIO
@@ -25,7 +25,7 @@ from souverix.cli.session import Session, Verbs
 from souverix.client.errors import BadInput, ClientError
 from souverix.formatting import counted, enum_field_name
 from souverix.settings.options import option
-from souverix.v1 import controller_pb2, payload_pb2
+from souverix.v1 import controller_pb2, payload_pb2, release_pb2
 
 #: Bytes in one message to a controller. It accepts no larger messages.
 PIECE_BYTES = 1024 * 1024
@@ -95,13 +95,13 @@ def read_public_key(text: str) -> bytes:
 @option("--full", "Include everything, also what the recipient has acknowledged.")
 @option(
     "--with-payload DIGEST",
-    "Include this payload, too. Repeatable.",
+    "Include this payload or image, too. Repeatable.",
     "payloads",
     multiple=True,
 )
 @option(
     "--without-payload DIGEST",
-    "Leave this payload out; `all` leaves out all that --with-payload does not name. Repeatable.",
+    "Leave this payload or image out; `all` leaves out all that --with-payload does not name. Repeatable.",
     "without_payloads",
     multiple=True,
 )
@@ -111,7 +111,8 @@ def export(session: Session, directory: Path, **given: Any) -> None:
     Each file gets its name only when it is complete. An existing file is not overwritten.
 
     For a child, the bundle contains the payloads of all versions that are desired for its nodes, as far as the
-    controller has them and the child does not.
+    controller can get them and the child does not have them. Of an image, these are the layers that are missing there,
+    for the platforms of these nodes.
 
     \b
     souverixctl bundle export --to edge-zone-b1-control --out stick/
@@ -202,19 +203,36 @@ def new_file(
         partial.unlink(missing_ok=True)
 
 
+def format_image(image: release_pb2.ImagePayloads, sizes: Mapping[str, int]) -> str:
+    """Describes how much of an image a bundle contains. `sizes` has its bytes, by payload."""
+    contained = [sizes[digest] for digest in image.payloads if digest in sizes]
+    return (
+        f"image {image.release or image.digest} for {image.architecture}: "
+        f"{len(contained)} of its {len(image.payloads)} payloads, {decimal(sum(contained))}"
+    )
+
+
 def _show_export(
     session: Session, summary: controller_pb2.ExportSummary, audience: str, paths: Sequence[Path]
 ) -> None:
     for path in paths:
         session.output.line(str(path))
+    present_state = payload_pb2.PAYLOAD_STATE_PRESENT
+    sizes = {
+        each.digest: each.size_bytes for each in summary.payloads if each.state == present_state
+    }
+    for image in summary.images:
+        session.output.note(format_image(image, sizes))
+    in_images = {digest for image in summary.images for digest in image.payloads}
     for payload in summary.payloads:
-        if payload.state == payload_pb2.PAYLOAD_STATE_PRESENT:
-            session.output.note(f"payload {payload.digest}, {decimal(payload.size_bytes)}")
-        else:
+        if payload.digest not in sizes:
+            why = f" ({payload.reason})" if payload.reason else ""
             session.output.warn(
-                f"payload {payload.digest} is needed there, but is not here for that domain: upload it to the master "
-                "with --domain, and export again"
+                f"payload {payload.digest} is needed there, but is not here for that domain{why}: upload it to the "
+                "master with --domain, or import its image there, and export again"
             )
+        elif payload.digest not in in_images:
+            session.output.note(f"payload {payload.digest}, {decimal(payload.size_bytes)}")
     until = format_time(summary.expire_time)
     session.output.note(
         f"{counted(summary.events, 'event')} for {audience}; the bundle can be imported until {until}"

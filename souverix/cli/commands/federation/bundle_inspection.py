@@ -12,7 +12,7 @@ from pathlib import Path
 import click
 from rich.filesize import decimal
 
-from souverix.cli.commands.federation.bundle import FILES, group, read_public_key
+from souverix.cli.commands.federation.bundle import FILES, format_image, group, read_public_key
 from souverix.cli.errors import NotIntact
 from souverix.cli.options import FILE
 from souverix.cli.output.times import format_time
@@ -123,6 +123,10 @@ def _show_manifest(session: Session, path: Path, manifest: bundle_pb2.Manifest) 
         if part.length < part.size_bytes:
             size = f"{decimal(part.length)} of {size}, from byte {part.offset}"
         session.output.line(f"  payload {part.digest}, {size}")
+    sizes = {part.digest: part.length for part in manifest.payloads}
+    for image in manifest.images:
+        if not sizes.keys().isdisjoint(image.payloads):
+            session.output.line(f"  {format_image(image, sizes)}")
     if manifest.root_chain:
         session.output.line(f"  {format_chain(manifest)}")
 

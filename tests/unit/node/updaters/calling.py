@@ -40,12 +40,14 @@ class Target:
     version: str = ""
     payload: Path | None = None
     config: Path | None = None
+    #: Empty: the content is no image.
+    image_id: str = ""
 
     @property
     def digest(self) -> str:
         """The digest of the content; empty if there is none."""
-        if self.payload is None or not self.payload.is_file():
-            return ""
+        if self.image_id or self.payload is None or not self.payload.is_file():
+            return self.image_id
         return f"sha256:{hashlib.sha256(self.payload.read_bytes()).hexdigest()}"
 
 
@@ -66,6 +68,7 @@ class Updater:
             "SOUVERIX_VERSION": target.version,
             "SOUVERIX_PAYLOAD": str(target.payload or ""),
             "SOUVERIX_DIGEST": target.digest,
+            "SOUVERIX_IMAGE_ID": target.image_id,
             "SOUVERIX_CONFIG": str(target.config or ""),
             "SOUVERIX_DIR": str(self.own_directory),
             "SOUVERIX_UPDATERS": str(UPDATERS),

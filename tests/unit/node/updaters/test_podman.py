@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+import os
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import pytest
 
+from souverix.node.storage.agent_files import AgentFiles
+from souverix.node.updates.image_archive import pack
+from souverix.payloads.files import name_of
+from souverix.payloads.platforms import oci_architecture
+from tests.images import DOCKER_TYPES, OCI_TYPES, Blobs, layer
 from tests.machine import Machine
 from tests.processes import ProcessStarter
 from tests.unit.node.updaters.calling import DONE, NOT_NOW, REFUSED, Target, Updater, write_config
@@ -85,6 +91,11 @@ def is_running(updater: Updater, version: str) -> bool:
     return running.exists() and running.read_text() == f'{version}{{"version": "{version}"}}'
 
 
+def image_of(machine: Machine, place: Path) -> str:
+    """The id of the image that the container runs."""
+    return "sha256:" + machine.run("podman", "inspect", "--format={{.Image}}", place.name).strip()
+
+
 def test_an_update_and_the_way_back(
     updater: Updater, machine: Machine, place: Path, old: Target
 ) -> None:
@@ -95,6 +106,8 @@ def test_an_update_and_the_way_back(
     wait_until(lambda: is_running(updater, "2.0"), "the new version runs")
     assert updater.inspect() == {
         "version": "2.0",
+        "digest": new.digest,
+        "value.image_id": image_of(machine, place),
         "config_file": f"{place}/config.json",
         "health": "ok",
     }
@@ -155,5 +168,54 @@ def test_killed_while_the_old_container_stops(
 def test_images_that_cannot_be_had(updater: Updater, place: Path) -> None:
     assert updater.call("stage", Target("2.0", write_config(place / "x")))[0] == REFUSED
     updater.environment["IMAGE"] = "localhost:1/gateway"  # nobody listens there
+    refusal = updater.call("stage", Target("2.0"), SOUVERIX_CONTENT_REQUIRED="yes")
+    assert refusal == (REFUSED, "this version has no content, and may not be pulled\n")
     assert updater.call("stage", Target("sha256:" + 64 * "0"))[0] == NOT_NOW
     assert updater.inspect()["health"] == "ok"
+
+
+def packed(machine: Machine, place: Path, version: str, types: Sequence[str]) -> Target:
+    """Makes an image as a registry holds it, and the archive that the updating process makes of it."""
+    blobs, architecture = Blobs(), oci_architecture(os.uname().machine)
+    programs = dict.fromkeys(
+        ("bin/sh", "bin/cat", "bin/sleep"), Path(f"{machine.root}/bin/busybox").read_bytes()
+    )
+    layers = layer(programs), layer({"version": version.encode()})
+    command = ["/bin/sh", "-c", WORKS]
+    digest = blobs.index(blobs.manifest(architecture, *layers, command=command, types=types))
+    for name, data in blobs.items():
+        (place / name_of(name)).write_bytes(data)
+    image, archive = blobs.image(digest, architecture), place / f"{version}.tar"
+    pack(AgentFiles(place), digest, image.manifest.digest, image.id, archive)
+    config = write_config(place / f"{version}.json", version=version)
+    return Target(version, archive, config, image.id)
+
+
+def test_the_id_of_an_image_is_the_digest_of_its_configuration_and_no_tag_counts(
+    updater: Updater, machine: Machine, place: Path
+) -> None:
+    for version, types in (("2.0", OCI_TYPES), ("3.0", DOCKER_TYPES)):
+        new = packed(machine, place, version, types)
+        updater.do("stage", target=new)
+        machine.run("podman", "tag", image_of(machine, place), f"{IMAGE}:{version}")
+        updater.do("apply", "commit", target=new)
+        wait_until(lambda: is_running(updater, new.version), "the new version runs")  # noqa: B023 called at once
+        assert updater.inspect()["digest"] == image_of(machine, place) == new.image_id
+
+
+def test_a_container_of_an_earlier_agent_is_adopted_and_one_made_by_hand_is_seen(
+    updater: Updater, machine: Machine, place: Path, old: Target
+) -> None:
+    machine.run("rm", "-r", place / "images")
+    assert updater.inspect()["digest"] == "unknown"
+    container = machine.run("podman", "inspect", "--format={{.Id}}", place.name)
+    updater.do("adopt", target=old)
+    assert updater.inspect()["digest"] == old.digest
+    assert machine.run("podman", "inspect", "--format={{.Id}}", place.name) == container
+
+    other = machine.run("podman", "commit", "--quiet", place.name).split()[-1]
+    by_hand = ("--replace", f"--name={place.name}", "--label=souverix.version=1.0", other)
+    machine.run("podman", "run", "--detach", *OPTIONS.split(), *by_hand)
+    assert updater.inspect()["digest"] == f"sha256:{other}"
+    updater.do("stage", "apply", "commit", target=old)
+    assert updater.inspect()["digest"] == old.digest

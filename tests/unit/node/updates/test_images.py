@@ -128,4 +128,6 @@ def test_another_image_under_the_signed_digest_is_refused(tmp_path: Path) -> Non
     update = node.update(replace(target, release=replace(target.release, digest=signed)))
     assert update.state is State.FAILED
     assert f"not {target.image_id}" in update.reason
+    update = node.update(replace(node.fetch(signed), payload=target.payload, config="{}"))
+    assert (update.state, f"not {target.payload}" in update.reason) == (State.FAILED, True)
     assert not node.staged.exists()

@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from controller.sync.bundle.payloads import choose, needed_in
+from controller.sync.bundle.needed import needed_in
+from controller.sync.bundle.payloads import choose, payloads_in
 from federation.errors import NotFound
 from federation.events.codec import ASPECTS
 from federation.events.identifiers import Key
@@ -52,7 +53,7 @@ async def test_versions_of_policies_and_of_nodes_in_the_subtree_are_needed(tmp_p
                 node_spec=node_pb2.NodeSpec(component_type="pump"),
                 desired_state=node_pb2.DesiredState(target_version=version),
             )
-        assert await needed_in(root.replica, ZONE) == {digest(0), digest(2)}
+        assert payloads_in(await needed_in(root.replica.state, ZONE)) == {digest(0), digest(2)}
 
 
 async def test_payloads_are_named_left_out_and_missed(tmp_path: Path) -> None:

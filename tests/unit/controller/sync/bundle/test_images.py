@@ -1,0 +1,143 @@
+"""Of an image, a controller gets and passes on only the payloads that are missing, for the platforms of its nodes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from controller.fleet.supply.platforms import payloads_of
+from federation.events.aspects import INVENTORY
+from federation.events.identifiers import Key
+from souverix.v1 import (
+    artifact_pb2,
+    controller_pb2,
+    node_pb2,
+    observation_pb2,
+    payload_pb2,
+    release_pb2,
+    rollout_pb2,
+)
+from tests.images import Blobs
+from tests.unit.controller.features.peers.bundle_results import result_of
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.linked_federation import Tree, tree_in
+from tests.unit.controller.rpc.neighbours import ADMIN, OURS, THEIRS
+from tools.lab.waiting import until
+
+
+@pytest.fixture
+async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
+    async with tree_in(tmp_path) as tree:
+        top = tree.add("global")
+        tree.add("region", "global")
+        for domain in (OURS, THEIRS):
+            tree.add(domain, "region")
+        await tree.start()
+        await until(lambda: len(top.replica.state.authority.records) == 4, "the domains")
+        yield tree
+
+
+async def publish(tree: Tree, version: str, domain: str = "global") -> artifact_pb2.ArtifactSpec:
+    """Declares an image at the top, for amd64 and arm64. All versions share their first layer."""
+    blobs, top, architectures = Blobs(), tree["global"], ("amd64", "arm64")
+    digest = blobs.index(
+        *(blobs.manifest(a, a.encode(), f"{a} {version}".encode()) for a in architectures)
+    )
+    for name, data in blobs.items():
+        upload = payload_pb2.UploadPayloadRequest(digest=name, size_bytes=len(data), data=data)
+        await top.stub.UploadPayload(iter([upload]), **ADMIN)
+    spec = artifact_pb2.ArtifactSpec(
+        kind="ARTIFACT_KIND_CONTAINER_IMAGE", component="web", version=version, digest=digest
+    )
+    for image in (blobs.image(digest, each) for each in architectures):
+        spec.platforms.add(
+            platform=release_pb2.Platform(architecture=image.architecture),
+            digest=image.manifest.digest,
+            image_id=image.id,
+            payloads=[{"digest": b.digest, "size_bytes": b.size_bytes} for b in image.blobs],
+        )
+    create = artifact_pb2.CreateArtifactRequest(domain=domain, artifact_id=f"v{version}", spec=spec)
+    await top.stub.CreateArtifact(create, **ADMIN)
+    await arrived(tree["region"], domain, "artifacts", f"v{version}")
+    return spec
+
+
+async def arrived(place: Controller, domain: str, collection: str, name: str) -> None:
+    subjects_of = place.replica.state.subjects_of
+    await until(lambda: f"{collection}/{name}" in subjects_of(domain, collection), name)
+
+
+async def add_node(tree: Tree, name: str, machine: str, version: str = "") -> None:
+    """Adds a node to our zone, where `web` is one of its other components."""
+    zone, region = tree[OURS], tree["region"]
+    desired = {"components": {"web": {"target_version": version}}} if version else None
+    create = node_pb2.CreateNodeRequest(
+        domain=OURS, node_id=name, spec={"component_type": "os"}, desired_state=desired
+    )
+    await zone.stub.CreateNode(create, **ADMIN)
+    key = Key(OURS, f"nodes/{name}", INVENTORY)
+    await zone.write(key, observation_pb2.Inventory(architecture=machine))
+    await until(lambda: region.replica.state.siblings(key), "the inventory")
+
+
+async def roll_out(place: Controller, domain: str, version: str) -> None:
+    spec = {"target": {"components": {"web": {"target_version": version}}}, "needs_approval": True}
+    create = rollout_pb2.CreateRolloutRequest(domain=domain, rollout_id="r", spec=spec)
+    await place.stub.CreateRollout(create, **ADMIN)
+
+
+async def carry(
+    tree: Tree, source: str, to: str, **options: Any
+) -> tuple[set[str], controller_pb2.ExportSummary]:
+    """Exports a bundle and imports it. Returns the payloads in it, and its summary."""
+    request = controller_pb2.ExportBundleRequest(audience=f"{to}-control", **options)
+    replies = [reply async for reply in tree[source].stub.ExportBundle(request, **ADMIN)]
+    volume = controller_pb2.ImportBundleRequest(data=b"".join(reply.data for reply in replies))
+    result = await result_of(tree[to].stub.ImportBundle(iter([volume]), **ADMIN))
+    return {payload.digest for payload in result.payloads}, replies[-1].summary
+
+
+def payloads(*contents: release_pb2.PlatformContent) -> set[str]:
+    return {digest for content in contents for digest in payloads_of(content)}
+
+
+async def test_a_bundle_has_the_platform_of_the_nodes_and_then_only_the_changed_layer(
+    tree: Tree,
+) -> None:
+    first, second = await publish(tree, "1"), await publish(tree, "2")
+    await add_node(tree, "n1", "aarch64", "1")
+    carried, summary = await carry(tree, "region", OURS)
+    assert carried == payloads(first.platforms[1])
+    assert set(await tree["region"].host.payloads.complete()) == carried, "fetched from above"
+    assert [(each.release, each.architecture) for each in summary.images] == [("web 1", "arm64")]
+
+    await carry(tree, OURS, "region")
+    await roll_out(tree["region"], "region", "2")
+    carried, summary = await carry(tree, "region", OURS)
+    *documents, _, changed = payloads_of(second.platforms[1])
+    assert carried == {*documents, changed}
+    assert [each.release for each in summary.images] == ["web 2"]
+
+
+async def test_a_zone_whose_nodes_are_unknown_gets_all_platforms_and_images_can_be_named(
+    tree: Tree,
+) -> None:
+    first, second = await publish(tree, "1"), await publish(tree, "2")
+    await roll_out(tree["region"], "region", "1")
+    assert (await carry(tree, "region", THEIRS))[0] == payloads(*first.platforms)
+    options = {"without_payloads": [first.digest], "payloads": [second.platforms[0].digest]}
+    assert (await carry(tree, "region", THEIRS, **options))[0] == payloads(second.platforms[0])
+
+
+async def test_the_layers_of_an_image_are_only_for_the_domain_that_declares_it(tree: Tree) -> None:
+    spec = await publish(tree, "1", THEIRS)
+    rights = tree["global"].host.payload_rights
+    for domain, is_allowed in ((THEIRS, True), (OURS, False)):
+        allowed = await asyncio.gather(
+            *(rights.allows({domain}, digest) for digest in payloads(*spec.platforms))
+        )
+        assert set(allowed) == {is_allowed}
