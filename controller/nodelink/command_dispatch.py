@@ -23,7 +23,7 @@ from controller.fleet.command.deliverer import (
     SendCommand,
 )
 from controller.fleet.command.delivery import Delivery, Semantics, Target
-from controller.fleet.command.desired_state import DesiredStates, action_for
+from controller.fleet.command.desired_state import DesiredStates
 from controller.fleet.command.inputs import (
     Answered,
     CancelSeen,
@@ -45,6 +45,7 @@ from controller.fleet.command.messages import (
 from controller.fleet.command.targets import delivered_domains
 from controller.fleet.facts import set_time
 from controller.fleet.lifecycle.transitions import takes_command
+from controller.fleet.supply.admitted_content import parts_of
 from controller.fleet.twin.change_rules import check_levels, freezes_above
 from controller.nodelink.incidents import is_isolated
 from controller.nodelink.link import Link
@@ -321,8 +322,9 @@ class Dispatcher:
 
         for group in submissions(records, lambda record: record[1].ByteSize()):
             await commit(journal, partial(draft, group=group))
+        desired = DesiredStates(self._replica.state)
         sends = [
-            self._resolve_action(each)
+            self._resolve_action(each, desired)
             for each in effects
             if not isinstance(each, Record) and self._link_for(each) is not None
         ]
@@ -332,21 +334,26 @@ class Dispatcher:
             if isinstance(each, SendCommand) and each.command.action.HasField("apply_config")
         ]
         if updates:
-            state = self._replica.state
-            await record_planned_updates(journal, state, DesiredStates(state), updates)
+            await record_planned_updates(journal, self._replica.state, desired, updates)
         for effect in sends:
             self._send(effect)
 
     def _resolve_action(
-        self, effect: SendCommand | SendCancel | AcknowledgeAnswer
+        self, effect: SendCommand | SendCancel | AcknowledgeAnswer, desired: DesiredStates
     ) -> SendCommand | SendCancel | AcknowledgeAnswer:
         """Returns the effect with what the node is really sent, which may follow from its present desired state."""
         if not isinstance(effect, SendCommand):
             return effect
         target, command = effect.target, effect.command
-        action = action_for(self._replica.state, target.domain, target.node, command.action)
+        action = desired.action_for(target.domain, target.node, command.action)
         if action is command.action:
             return effect
+        link = self._link_for(effect)
+        if link is not None and not link.takes_releases:
+            plain = desired.for_earlier_agent(target.domain, target.node, action.apply_config)
+            # A command must not succeed without its version. The agent rejects an empty one.
+            is_whole = _versions_in(plain) == _versions_in(action.apply_config)
+            action = command_pb2.Action(apply_config=plain if is_whole else {})
         return replace(effect, command=replace(command, action=action))
 
     def _link_for(self, effect: SendCommand | SendCancel | AcknowledgeAnswer) -> Link | None:
@@ -418,3 +425,7 @@ def _rewound_ms(journal: Journal, state: State) -> int | None:
         and (began_ms := record.index.time_ms_of(1)) is not None
     ]
     return min(began, default=wall_clock_ms()) + MAX_AHEAD_MS
+
+
+def _versions_in(apply: command_pb2.ApplyConfig) -> list[str]:
+    return [part.target_version for _, part in parts_of(apply, "")]

@@ -28,9 +28,11 @@ from federation.events.aspects import (
     DESIRED_STATE,
     DOMAIN_SPEC,
     EXISTENCE,
+    INVENTORY,
     LIFECYCLE,
     NODE_SPEC,
     POLICY,
+    RELEASE_CLAIM,
     ROLLOUT,
     ROLLOUT_ATTEMPT,
     ROLLOUT_ORDER,
@@ -51,11 +53,11 @@ _NODE_ASPECTS = (DESIRED_STATE, NODE_SPEC, LIFECYCLE, ROLLOUT_ATTEMPT)
 #: another policy win.
 _DOMAIN_ASPECTS = (
     POLICY, DOMAIN_SPEC, SUPPLY_POLICY, ARTIFACT, ARTIFACT_VERDICT, ADMISSION,
-    AUTHORITY, ROLLOUT, ROLLOUT_ORDER,
+    AUTHORITY, ROLLOUT, ROLLOUT_ORDER, RELEASE_CLAIM,
 )  # fmt: skip
 
 #: Resources that have an effect until they are deleted.
-_DELETABLE = ("policies/", "artifacts/")
+_DELETABLE = ("policies/", "artifacts/", "rollouts/")
 
 
 class DriftCorrector:
@@ -94,8 +96,13 @@ class DriftCorrector:
                         if node_link is not None and node_link.session.state is SessionState.LIVE:
                             now_ms = self._replica.steady_clock.now_ms()
                             target = self._desired.maintained_state(node_link.domain, node, now_ms)
-                            to_send.append((node_link, target.apply))
-                            node_link.awaits_component = target.awaits_component
+                            apply = target.apply
+                            if not node_link.takes_releases:
+                                apply = self._desired.for_earlier_agent(
+                                    node_link.domain, node, apply
+                                )
+                            to_send.append((node_link, apply))
+                            node_link.awaits_report = target.awaits_report
                             if target.until_ms is not None:
                                 after_s = min(MAX_WAIT_S, (target.until_ms - now_ms) / 1000)
                         self._nodes.done(node, after_s)
@@ -112,9 +119,9 @@ class DriftCorrector:
             node = key.subject.partition("/")[2]
             if self._links.get(node) is not None:
                 self._nodes.add(node)
-        for key in applied.of(ACTUAL_STATE):
+        for key in applied.of(ACTUAL_STATE, INVENTORY):
             link = self._links.get(key.subject.partition("/")[2])
-            if link is not None and link.awaits_component:
+            if link is not None and link.awaits_report:
                 link.awaits_desired_state = True
                 self._nodes.add(link.node)
         changed = {key.domain for key in applied.of(*_DOMAIN_ASPECTS)}

@@ -111,6 +111,8 @@ class Link:
         self.takes_timing = False
         #: Whether the agent can be told the addresses of the replicas.
         self.takes_replicas = False
+        #: Whether the agent can be sent releases.
+        self.takes_releases = False
         #: The agent's roots and authorities when it connected; None if it takes no others. And what it was told last.
         self.held_trust: HeldTrust | None = None
         self.told_trust: TrustBundle | None = None
@@ -131,8 +133,8 @@ class Link:
         self.backlog_reports = 0
         #: Digest of the desired state that the agent holds: b"" for none, and None if it is not known which.
         self.desired_state: bytes | None = b""
-        #: The content of the desired version depends on the component that the node's next report names.
-        self.awaits_component = False
+        #: The content of the desired version depends on the component or the platform in the node's next report.
+        self.awaits_report = False
         #: As in the agent's hello: a command need not be repeated over this link.
         self.keeps_commands = False
         #: The commands that the agent had when it connected, until the dispatcher knows of them.

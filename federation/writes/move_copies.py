@@ -20,6 +20,7 @@ from federation.events.aspects import (
     EXISTENCE,
     LINK_STATE,
     PLACEMENT,
+    RELEASE_CLAIM,
     REVOCATION,
     ROLLOUT,
     ROLLOUT_ORDER,
@@ -51,13 +52,13 @@ _DECLARATIONS: Final = [
 
 #: The aspects that are copied. Revocations and enrollments say which certificates of the source may be renewed.
 COPIED_ASPECTS: Final = frozenset(
-    {*_DECLARATIONS, EXISTENCE, ARTIFACT_VERDICT, REVOCATION, ENROLLMENT}
+    {*_DECLARATIONS, EXISTENCE, ARTIFACT_VERDICT, RELEASE_CLAIM, REVOCATION, ENROLLMENT}
 )
 
 #: The kinds of subjects that have them.
 COPIED_KINDS: Final = sorted(
     {aspect.options.write.collection or "domains" for aspect in _DECLARATIONS}
-    | {"revocations", "enrollments"}
+    | {"releases", "revocations", "enrollments"}
 )
 
 #: The modes of a node that has a link.

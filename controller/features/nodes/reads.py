@@ -18,10 +18,11 @@ from controller.fleet.facts import Facts, domains_of, home_of, set_span, set_tim
 from controller.fleet.lifecycle.stages import legal_from, stage_of
 from controller.fleet.resource import POLICY
 from controller.fleet.supply.admission_policy import AdmissionPolicy, main_component
+from controller.fleet.supply.releases import resolved_release, why_agent_cannot
 from controller.fleet.twin.change_rules import check_change_allowed
 from controller.fleet.twin.connectivity import reported_until_ms, synced_ms
 from controller.fleet.twin.drift import DriftAnalyzer
-from controller.fleet.twin.effective import effective_state
+from controller.fleet.twin.effective import effective_state, versions_in
 from controller.fleet.twin.field_masks import apply_read_mask, check_mask, keep_masked
 from controller.fleet.twin.fields import id_in_name
 from controller.fleet.twin.freshness import Freshness
@@ -166,6 +167,19 @@ def whole_node(
             reason=supply_policy.coverage(node_at.home.domain, version, component).message,
             component=declared.component,
         )
+    for declared, version in versions_in(effective.desired).items():
+        component = declared.component or main_component(node.spec, node.actual_state)
+        release = resolved_release(supply_policy, node.domain, subject, component, version)
+        reason = release and (
+            release.refusal or why_agent_cannot(facts, node.domain, subject, release)
+        )
+        if reason:
+            node.effective_desired_state.held_back.add(
+                version=version,
+                declared_by=effective.decided_by[str(declared)],
+                reason=reason,
+                component=declared.component,
+            )
     fill_artifacts(node, supply_policy)
     if with_drift:
         drift = analyzer.drift_of(node_at, effective)

@@ -11,8 +11,15 @@ from controller.fleet.facts import Facts
 from controller.fleet.lifecycle.transitions import takes_desired_state
 from controller.fleet.rollout.attempts import rollout_updating
 from controller.fleet.rollout.demands import emergency_of
-from controller.fleet.supply.admission_policy import AdmissionPolicy, CoveringArtifact
-from controller.fleet.supply.admitted_content import names_software, why_not_admitted
+from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.admitted_content import (
+    Part,
+    names_software,
+    parts_of,
+    why_not_admitted,
+)
+from controller.fleet.supply.platforms import platform_of
+from controller.fleet.supply.releases import NodeRelease, release_message, resolved_release
 from controller.fleet.twin.change_rules import (
     Level,
     Verdict,
@@ -51,22 +58,8 @@ class MaintainedState(NamedTuple):
     apply: command_pb2.ApplyConfig
     #: When to ask again, in milliseconds since the epoch. None: once a fact changes.
     until_ms: int | None = None
-    #: The node's component is not known, and so neither is the content of its version. Ask again after each report.
-    awaits_component: bool = False
-
-
-def action_for(
-    facts: Facts, domain: str, node: str, action: command_pb2.Action
-) -> command_pb2.Action:
-    """Returns the action to send to the node.
-
-    For `apply_desired_state` this is an `apply_config` action with the node's present effective desired state. If
-    nothing is declared for the node, the action stays as it is, and the node rejects it.
-    """
-    if action.WhichOneof("action") != "apply_desired_state":
-        return action
-    apply = DesiredStates(facts).of(domain, node)
-    return command_pb2.Action(apply_config=apply) if apply.ByteSize() else action
+    #: The node's component or platform is not known, and so neither is its content. Ask again after each report.
+    awaits_report: bool = False
 
 
 class DesiredStates:
@@ -82,7 +75,42 @@ class DesiredStates:
         self._policies: dict[str, list[PolicyAt]] = {}
         self._corrects: dict[str, bool] = {}
         self._levels: dict[str, list[Level]] = {}
-        self._artifacts: dict[tuple[str, str, str], CoveringArtifact | None] = {}
+
+    def action_for(self, domain: str, node: str, action: command_pb2.Action) -> command_pb2.Action:
+        """Returns the action to send to the node, with the release of each version.
+
+        For `apply_desired_state` this is an `apply_config` action with the node's present effective desired state. If
+        nothing is declared for the node, the action stays as it is, and the node rejects it.
+        """
+        if action.WhichOneof("action") == "apply_desired_state":
+            apply = self.of(domain, node)
+        elif names_software(action):
+            apply = command_pb2.ApplyConfig()
+            apply.CopyFrom(action.apply_config)
+            self._add_releases(apply, domain, f"nodes/{node}")
+        else:
+            return action
+        return command_pb2.Action(apply_config=apply) if apply.ByteSize() else action
+
+    def for_earlier_agent(
+        self, domain: str, node: str, apply: command_pb2.ApplyConfig
+    ) -> command_pb2.ApplyConfig:
+        """Returns what an agent that takes no releases is sent. It keeps a version that it cannot be given as one file.
+
+        The configuration goes with the version, unless the node runs that already.
+        """
+        subject = f"nodes/{node}"
+        report = ACTUAL_STATE.read(self._facts, domain, subject) or node_pb2.ActualState()
+        running = {component.name: component.version for component in report.components}
+        plain = command_pb2.ApplyConfig()
+        plain.CopyFrom(apply)
+        for name, part in parts_of(plain, component_type_of(self._facts, domain, subject)):
+            if part.release.refusal or part.release.content.image_id:
+                if name and running.get(name) != part.target_version:
+                    part.ClearField("document")
+                part.target_version = part.payload_digest = ""
+            part.ClearField("release")
+        return plain
 
     def maintained_state(self, domain: str, node: str, now_ms: int) -> MaintainedState:
         """Returns the state that a node should maintain without a command.
@@ -107,12 +135,17 @@ class DesiredStates:
         awaits = self._awaits_component(domain, subject, effective.desired.target_version)
         # A version without its content would fail, and the first report is about to name the component.
         if awaits and not self._facts.siblings(Key(domain, subject, ACTUAL_STATE)):
-            return MaintainedState(_NOTHING, awaits_component=True)
-        return MaintainedState(self._apply(domain, subject, effective), verdict.until_ms, awaits)
+            return MaintainedState(_NOTHING, awaits_report=True)
+        apply = self._apply(domain, subject, effective)
+        # Only a release without a content for this node has both a digest and a refusal.
+        is_unfit = any(p.release.digest and p.release.refusal for _, p in parts_of(apply, ""))
+        if is_unfit and not platform_of(self._facts, domain, subject).architecture:
+            return MaintainedState(_NOTHING, awaits_report=True)
+        return MaintainedState(apply, verdict.until_ms, awaits or is_unfit)
 
     def _awaits_component(self, domain: str, subject: str, version: str) -> bool:
         """Tells whether the node would get a content for its version, if its component were known."""
-        if not version or self._artifact(domain, version, "") is not None:
+        if not version or self._supply_policy.artifact(domain, version) is not None:
             return False
         has_artifact = self._supply_policy.coverage(domain, version).artifact
         return bool(has_artifact) and not component_type_of(self._facts, domain, subject)
@@ -155,9 +188,10 @@ class DesiredStates:
     ) -> command_pb2.ApplyConfig:
         desired, policy = effective.desired, policy_to_follow(effective)
         apply = command_pb2.ApplyConfig()
-        self._fill(apply, desired, domain, component_type_of(self._facts, domain, subject))
+        _fill(apply, desired)
         for name, spec in desired.components.items():
-            self._fill(apply.components[name], spec, domain, name)
+            _fill(apply.components[name], spec)
+        self._add_releases(apply, domain, subject)
         # All documents of a policy are stored under one name. Only a node's own document may have its own name.
         if effective.decided_by.get("configuration") == subject:
             apply.config_name = desired.config_name
@@ -172,22 +206,32 @@ class DesiredStates:
             policies = self._policies[domain] = policies_along(self._facts, domain)
         return effective_state(self._facts, domain, subject, policies, self._supply_policy)
 
-    def _fill(
-        self,
-        apply: command_pb2.ApplyConfig | command_pb2.ApplyComponent,
-        spec: node_pb2.DesiredState | node_pb2.ComponentSpec,
-        domain: str,
-        component: str,
-    ) -> None:
-        """Sets version, content and configuration of a component. Where only verified artifacts are admitted, a version
-        with another one is never in force.
-        """
-        apply.target_version = spec.target_version
-        artifact = self._artifact(domain, spec.target_version, component)
-        if artifact is not None:
-            apply.payload_digest = artifact[1].digest
-        if spec.HasField("configuration"):
-            apply.document.CopyFrom(spec.configuration)
+    def _add_releases(self, apply: command_pb2.ApplyConfig, domain: str, subject: str) -> None:
+        supply_policy = self._supply_policy
+        is_enforced = supply_policy.mode(domain) == artifact_pb2.ENFORCEMENT_MODE_ENFORCE
+        for component, part in parts_of(apply, component_type_of(self._facts, domain, subject)):
+            release = self._release(domain, subject, component, part)
+            if release is None:
+                if is_enforced and part.payload_digest:
+                    part.release.digest = part.release.content.digest = part.payload_digest
+                    part.release.content_required = True
+                elif is_enforced and part.target_version:
+                    part.release.refusal = "it is not known of which component this is a version"
+            # A command may name another content where the version has no claim, or its release has several.
+            elif (
+                part.payload_digest in ("", release.spec.digest)
+                or release.spec.platforms
+                or release.refusal
+            ):
+                part.release.CopyFrom(release_message(supply_policy, domain, release))
+                part.payload_digest = part.release.content.digest
+
+    def _release(self, domain: str, subject: str, component: str, part: Part) -> NodeRelease | None:
+        if not part.target_version:
+            return None
+        return resolved_release(
+            self._supply_policy, domain, subject, component, part.target_version
+        )
 
     def _is_corrected(self, domain: str, subject: str) -> bool:
         corrects = self._corrects.get(domain)
@@ -204,26 +248,25 @@ class DesiredStates:
         itself, and one for each of its other components.
         """
         own_type = component_type_of(self._facts, domain, f"nodes/{node}")
-        own = self._planned_update(domain, apply, own_type)
+        own = self._planned_update(domain, f"nodes/{node}", apply, own_type)
         if own.config_hash:
             value = configuration_value(own.config_hash)
             own.measurements.registers.add(register=CONFIGURATION, value=value)
         yield own
         for name, part in apply.components.items():
-            update = self._planned_update(domain, part, name)
+            update = self._planned_update(domain, f"nodes/{node}", part, name)
             update.component = name
             yield update
 
     def _planned_update(
-        self,
-        domain: str,
-        apply: command_pb2.ApplyConfig | command_pb2.ApplyComponent,
-        component: str,
+        self, domain: str, subject: str, apply: Part, component: str
     ) -> PlannedUpdate:
         """Returns the update with the measurements that the version's artifact declares."""
         update = PlannedUpdate(version=apply.target_version)
-        artifact = self._artifact(domain, apply.target_version, component)
-        if artifact is not None and artifact[0].state != artifact_pb2.VERIFICATION_STATE_FAILED:
+        release = self._release(domain, subject, component, apply)
+        artifact = self._supply_policy.artifact(domain, apply.target_version, component)
+        is_sent = release is not None and not release.refusal
+        if is_sent and artifact and artifact[0].state != artifact_pb2.VERIFICATION_STATE_FAILED:
             coverage, spec, _ = artifact
             update.artifact = coverage.artifact
             if spec.HasField("measurements"):
@@ -234,10 +277,8 @@ class DesiredStates:
                 update.config_hash = configuration_hash(apply.document)
         return update
 
-    def _artifact(self, domain: str, version: str, component: str) -> CoveringArtifact | None:
-        if not version:
-            return None
-        key = (domain, version, component)
-        if key not in self._artifacts:
-            self._artifacts[key] = self._supply_policy.artifact(*key)
-        return self._artifacts[key]
+
+def _fill(part: Part, spec: node_pb2.DesiredState | node_pb2.ComponentSpec) -> None:
+    part.target_version = spec.target_version
+    if spec.HasField("configuration"):
+        part.document.CopyFrom(spec.configuration)

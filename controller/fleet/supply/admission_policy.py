@@ -7,20 +7,17 @@ verdict was made under. So every controller can check it within a decision, with
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
-from functools import lru_cache
-from typing import Final, NamedTuple
+from collections.abc import Iterable
+from typing import NamedTuple
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
-from controller.fleet.facts import Facts, exists, state_of, timestamp
+from controller.fleet.facts import Facts, timestamp
+from controller.fleet.supply.release_index import Claim, DeclaredArtifact, ReleaseIndex
 from controller.fleet.supply.trust import effective_policy, trust_digest
 from controller.fleet.supply.verification import SummaryKey, Verification
-from federation.events.aspects import ARTIFACT, ARTIFACT_VERDICT
-from federation.events.codec import Write
-from federation.events.identifiers import Key
+from federation.events.aspects import ARTIFACT_VERDICT
 from federation.state.state import State
-from souverix.internal.v1 import event_pb2
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, node_pb2, supply_chain_pb2
 
@@ -112,10 +109,6 @@ def main_component(spec: node_pb2.NodeSpec | None, actual: node_pb2.ActualState 
     return actual.components[0].name if actual is not None and len(actual.components) == 1 else ""
 
 
-#: Size of the cache of decoded artifacts, keyed by the event's bytes. About 300 bytes each.
-ARTIFACT_CACHE_SIZE: Final = 65_536
-
-
 class Coverage(NamedTuple):
     """The verification state of one version of a component in a domain."""
 
@@ -136,21 +129,15 @@ class Coverage(NamedTuple):
 CoveringArtifact = tuple[Coverage, artifact_pb2.ArtifactSpec, artifact_pb2.ArtifactVerdict]
 
 
-class _ArtifactIdentity(NamedTuple):
-    kind: int
-    component: str
-    version: str
-
-
 class AdmissionPolicy:
     """The admission policy by the present facts. It caches them, so use one instance for one decision or pass."""
 
     def __init__(self, facts: Facts, now_ms: int) -> None:
-        self._facts = facts
+        self.facts = facts
+        self.index = ReleaseIndex(facts)
         self._now_ms = now_ms
         self._policies: dict[str, artifact_pb2.SupplyPolicySpec] = {}
-        self._coverages: dict[tuple[str, str, str], Coverage] = {}
-        self._digests: dict[tuple[str, str, str], set[str]] = {}
+        self._ranked: dict[tuple[str, str, str], list[tuple[Coverage, DeclaredArtifact]]] = {}
 
     def mode(self, domain: str) -> int:
         """Returns the enforcement mode of a domain, a `EnforcementMode`."""
@@ -163,51 +150,43 @@ class AdmissionPolicy:
         return self.coverage(domain, version, component).is_verified
 
     def coverage(self, domain: str, version: str, component: str = "") -> Coverage:
-        """Returns the state of a version, whatever the enforcement mode. Of several artifacts, the best counts."""
-        key = (domain, version, component)
-        coverage = self._coverages.get(key)
-        if coverage is None:
-            coverages = [
-                self._evaluate(domain, owner, subject, spec)
-                for owner, subject, spec in self._artifacts(domain, version, component)
-            ]
-            coverages.sort(key=lambda each: (not each.is_verified, each.artifact))
-            no_coverage = Coverage("", 0, f"no artifact stands for version {version}")
-            coverage = self._coverages[key] = coverages[0] if coverages else no_coverage
-        return coverage
+        """Returns the state of a version, whatever the enforcement mode. Of its release's artifacts the best counts."""
+        ranked = self._best_first(domain, version, component)
+        return (
+            ranked[0][0] if ranked else Coverage("", 0, f"no artifact stands for version {version}")
+        )
 
     def artifact(self, domain: str, version: str, component: str = "") -> CoveringArtifact | None:
         """Returns the artifact that covers a version in a domain, with its verdict, or None if there is none.
 
         Products share version numbers. So if the component is not known, the version must name it.
         """
-        coverage = self.coverage(domain, version, component)
-        for owner, subject, spec in self._artifacts(domain, version, component):
-            if coverage.artifact == f"domains/{owner}/{subject}" and (
-                component or version != spec.version
-            ):
-                verdict = ARTIFACT_VERDICT.read(self._facts, owner, subject)
-                return coverage, spec, verdict or artifact_pb2.ArtifactVerdict()
+        for coverage, artifact in self._best_first(domain, version, component)[:1]:
+            if component or version != artifact.claim.version:
+                verdict = ARTIFACT_VERDICT.read(self.facts, artifact.claim.domain, artifact.subject)
+                return coverage, artifact.write.body(), verdict or artifact_pb2.ArtifactVerdict()
         return None
 
+    def release_artifacts(
+        self, domain: str, version: str, component: str
+    ) -> list[DeclaredArtifact]:
+        """Returns the artifacts of the one release that a version names in a domain, the topmost first."""
+        ranked = self._best_first(domain, version, component)
+        artifacts = self.index.artifacts(domain, version, component)
+        return [each for each in artifacts if each.claim.digest == ranked[0][1].claim.digest]
+
     def verified_digests(self, domain: str, version: str, component: str = "") -> set[str]:
-        """Returns the digests of the contents that are verified as a version in a domain."""
-        key = (domain, version, component)
-        if key not in self._digests:
-            self._digests[key] = {
-                spec.digest
-                for owner, subject, spec in self._artifacts(*key)
-                if self._evaluate(domain, owner, subject, spec).is_verified
-            }
-        return self._digests[key]
+        """Returns the digests of the releases that are verified as a version in a domain."""
+        ranked = self._best_first(domain, version, component)
+        return {artifact.claim.digest for coverage, artifact in ranked if coverage.is_verified}
 
     def digests(self, domain: str, version: str, component: str = "") -> set[str]:
-        """Returns the digests of the contents that are declared as a version in a domain or above, verified or not."""
-        return {spec.digest for _, _, spec in self._artifacts(domain, version, component)}
+        """Returns the digests of the releases that a version names in a domain, verified or not."""
+        return {each.claim.digest for each in self.index.artifacts(domain, version, component)}
 
     def components_with(self, domain: str, version: str) -> set[str]:
         """Returns the components that have an artifact of this version in a domain or above."""
-        return {spec.component for _, _, spec in self._artifacts(domain, version, "")}
+        return {each.claim.component for each in self.index.artifacts(domain, version, "")}
 
     def firmware(
         self, domain: str, version: str, model: str
@@ -215,45 +194,43 @@ class AdmissionPolicy:
         """Returns name, spec and verdict of the firmware for a version on a hardware model, or None. The verdict is
         empty if it does not count in this domain.
         """
-        for owner, subject, spec in self._artifacts(domain, version, model, firmware=True):
-            verdict = ARTIFACT_VERDICT.read(self._facts, owner, subject)
-            is_verified = self._evaluate(domain, owner, subject, spec).is_verified
-            return (
-                f"domains/{owner}/{subject}",
-                spec,
-                verdict if verdict and is_verified else artifact_pb2.ArtifactVerdict(),
-            )
+        for coverage, artifact in self._best_first(domain, version, model):
+            if artifact.kind == supply_chain_pb2.ARTIFACT_KIND_FIRMWARE:
+                verdict = ARTIFACT_VERDICT.read(self.facts, artifact.claim.domain, artifact.subject)
+                counted = verdict if verdict and coverage.is_verified else None
+                return (
+                    artifact.name,
+                    artifact.write.body(),
+                    counted or artifact_pb2.ArtifactVerdict(),
+                )
         return None
+
+    def _best_first(
+        self, domain: str, version: str, component: str
+    ) -> list[tuple[Coverage, DeclaredArtifact]]:
+        key = (domain, version, component)
+        if key not in self._ranked:
+            firmware = supply_chain_pb2.ARTIFACT_KIND_FIRMWARE
+            self._ranked[key] = sorted(
+                ((self._evaluate(domain, each), each) for each in self.index.artifacts(*key)),
+                # Earlier releases never delivered firmware. So it must not take the place of what they did deliver.
+                key=lambda each: (each[1].kind == firmware, not each[0].is_verified, each[1].name),
+            )
+        return self._ranked[key]
 
     def _policy(self, domain: str) -> artifact_pb2.SupplyPolicySpec:
         supply_policy_spec = self._policies.get(domain)
         if supply_policy_spec is None:
-            supply_policy_spec = self._policies[domain] = effective_policy(self._facts, domain)
+            supply_policy_spec = self._policies[domain] = effective_policy(self.facts, domain)
         return supply_policy_spec
 
-    def _artifacts(
-        self, domain: str, version: str, component: str, *, firmware: bool = False
-    ) -> Iterator[tuple[str, str, artifact_pb2.ArtifactSpec]]:
-        state = state_of(self._facts)
-        for ancestor in state.authority.path_of(domain) or (domain,):
-            for subject in state.subjects_of(ancestor, "artifacts"):
-                winner = self._facts.winner(Key(ancestor, subject, ARTIFACT))
-                if (
-                    winner is not None
-                    and _covers_version(winner, version, component, firmware=firmware)
-                    and exists(self._facts, ancestor, subject)
-                ):
-                    yield ancestor, subject, winner.body()
-
-    def _evaluate(
-        self, domain: str, owner: str, subject: str, spec: artifact_pb2.ArtifactSpec
-    ) -> Coverage:
+    def _evaluate(self, domain: str, artifact: DeclaredArtifact) -> Coverage:
         """Returns the state, in `domain`, of an artifact that belongs to this domain or to one above it."""
-        name = f"domains/{owner}/{subject}"
-        verdict = recorded_verdict(self._facts, owner, subject, spec)
+        name, owner = artifact.name, artifact.claim.domain
+        verdict = recorded_verdict(self.facts, owner, artifact.subject, artifact.write.body())
         if verdict is None:
             return Coverage(name, 0, f"{name} was not judged yet")
-        if is_stale(self._facts, owner, verdict, self._now_ms, trust_digest(self._policy(owner))):
+        if is_stale(self.facts, owner, verdict, self._now_ms, trust_digest(self._policy(owner))):
             return Coverage(name, 0, f"{name} is to be judged anew: its domain's trust has changed")
         state = artifact_pb2.VerificationState.Name(verdict.state)
         state_name = state.removeprefix("VERIFICATION_STATE_")
@@ -264,30 +241,20 @@ class AdmissionPolicy:
         if missing or verdict.slsa_build_level < policy.min_slsa_build_level:
             unverifiable = artifact_pb2.VERIFICATION_STATE_UNVERIFIABLE
             return Coverage(name, unverifiable, f"{name} is not VERIFIED by the policy of {domain}")
+        if reason := why_version_is_unsigned(self.index, artifact.claim, verdict.fulfilled):
+            unverifiable = artifact_pb2.VERIFICATION_STATE_UNVERIFIABLE
+            return Coverage(name, unverifiable, f"{name} is not VERIFIED: {reason}")
         return Coverage(name, verdict.state, f"{name} is {state_name}")
 
 
-def _covers_version(write: Write, version: str, component: str, *, firmware: bool) -> bool:
-    """Returns whether an artifact covers a version. The version may be written "1.4.7" or "souverix-rempart-1.4.7"."""
-    identity = _identity_in(write.raw)
-    if firmware:
-        return identity == (supply_chain_pb2.ARTIFACT_KIND_FIRMWARE, component, version)
-    return covers(identity, version, component)
+def why_version_is_unsigned(index: ReleaseIndex, artifact: Claim, fulfilled: Iterable[int]) -> str:
+    """Returns why the evidence of an artifact does not count for its version, for people; empty if it does.
 
-
-def covers(
-    artifact: artifact_pb2.ArtifactSpec | _ArtifactIdentity, version: str, component: str
-) -> bool:
-    """Returns whether an artifact can be the content of a version. An empty `component` stands for any."""
-    if artifact.kind == supply_chain_pb2.ARTIFACT_KIND_FIRMWARE:
-        return False
-    if version == f"{artifact.component}-{artifact.version}":
-        return True
-    return version == artifact.version and component in ("", artifact.component)
-
-
-@lru_cache(ARTIFACT_CACHE_SIZE)
-def _identity_in(raw: bytes) -> _ArtifactIdentity:
-    """Returns the kind, component and version in an artifact event."""
-    spec = event_pb2.Event.FromString(raw).artifact
-    return _ArtifactIdentity(spec.kind, spec.component, spec.version)
+    A signature that names only the digest counts for the first version that had this digest.
+    """
+    if artifact_pb2.REQUIREMENT_VERSION in fulfilled:
+        return ""
+    earlier = index.earlier_version(artifact)
+    return earlier and (
+        f"its content is version {earlier} already, and no signer says that it is version {artifact.version} too"
+    )

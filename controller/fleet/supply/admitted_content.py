@@ -1,22 +1,24 @@
-"""Decides whether a command may name a version and a content for a node.
-
-Nodes report versions, not contents. So the number of a verified version is only ever sent with its artifact's content.
-"""
+"""Decides whether a command may name a version and a content for a node: never another content than the release's."""
 
 from __future__ import annotations
 
 from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.platforms import contents_of
 from souverix.v1 import command_pb2
 from souverix.v1.artifact_pb2 import ENFORCEMENT_MODE_ENFORCE
 
-_Part = command_pb2.ApplyConfig | command_pb2.ApplyComponent
+Part = command_pb2.ApplyConfig | command_pb2.ApplyComponent
+
+
+def parts_of(apply: command_pb2.ApplyConfig, own_component: str) -> list[tuple[str, Part]]:
+    """Returns what is wanted of the node itself and of each other component, with the component's name."""
+    return [(own_component, apply), *sorted(apply.components.items())]
 
 
 def names_software(action: command_pb2.Action) -> bool:
     """Tells whether an action names a version or a content itself."""
-    apply = action.apply_config
-    parts: list[_Part] = [apply, *apply.components.values()]
-    return any(part.target_version or part.payload_digest for part in parts)
+    parts = (part for _, part in parts_of(action.apply_config, ""))
+    return any(p.target_version or p.payload_digest or p.HasField("release") for p in parts)
 
 
 def why_not_admitted(
@@ -25,14 +27,16 @@ def why_not_admitted(
     """Returns why a node of a domain must not get this, for people; empty if it may. `own_component` is the component
     to which the node's own version belongs; empty if it is not known.
     """
-    parts: list[tuple[str, _Part]] = [(own_component, apply), *sorted(apply.components.items())]
-    return next(filter(None, (_why_not(supply_policy, domain, *each) for each in parts)), "")
+    reasons = (_why_not(supply_policy, domain, *each) for each in parts_of(apply, own_component))
+    return next(filter(None, reasons), "")
 
 
-def _why_not(supply_policy: AdmissionPolicy, domain: str, component: str, part: _Part) -> str:
+def _why_not(supply_policy: AdmissionPolicy, domain: str, component: str, part: Part) -> str:
     version, digest = part.target_version, part.payload_digest
     is_enforced = supply_policy.mode(domain) == ENFORCEMENT_MODE_ENFORCE
     enforced_text = f"the supply policy of domain {domain} admits only verified software"
+    if part.HasField("release"):
+        return "only the node's controller sets the release: name the version"
     if not version:
         return (
             f"{enforced_text}: a payload_digest needs a target_version"
@@ -40,12 +44,18 @@ def _why_not(supply_policy: AdmissionPolicy, domain: str, component: str, part: 
             else ""
         )
     coverage = supply_policy.coverage(domain, version, component)
-    if not coverage.is_verified:
-        return f"{enforced_text}: {coverage.message}" if is_enforced else ""
-    contents = supply_policy.verified_digests(domain, version, component)
-    if digest in contents or not (digest or is_enforced):
+    if is_enforced and not coverage.is_verified:
+        return f"{enforced_text}: {coverage.message}"
+    claim = supply_policy.index.claim(domain, version, component)
+    if not digest or not (claim or coverage.is_verified):
         return ""
-    return (
-        f"version {version} is verified with another content than the payload_digest: name that of "
-        f"{coverage.artifact}, or declare the version and use apply_desired_state"
-    )
+    verified = supply_policy.verified_digests(domain, version, component)
+    contents = {
+        content.digest
+        for artifact in supply_policy.index.artifacts(domain, version, component)
+        if artifact.claim.digest in verified or not verified
+        for content in contents_of(artifact.write.body())
+    }
+    if digest in contents:
+        return ""
+    return f"version {version} is a release with another content than the payload_digest: name only the version"

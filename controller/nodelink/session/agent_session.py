@@ -226,6 +226,7 @@ class AgentSession:
             link_manager.links.timing,
         )
         link.takes_timing, link.takes_replicas = hello.takes_heartbeat_timing, hello.takes_replicas
+        link.takes_releases = hello.takes_releases
         link.peer, link.relay, link.certificate_owner = self._peer, self._relay, certificate_owner
         client = current_client()
         if certificate_owner is not None and client is not None:

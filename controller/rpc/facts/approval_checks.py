@@ -12,8 +12,8 @@ from collections.abc import Iterator
 from controller.auth.roles import Role
 from controller.fleet.facts import Facts, exists, resource_name, state_of
 from controller.fleet.rollout.demands import Declaration, declaration_of
-from controller.fleet.supply.admission_policy import covers
 from controller.fleet.supply.admitted_content import names_software
+from controller.fleet.supply.release_index import covers
 from controller.fleet.twin.domain_rules import approval_domain_of, demanding_approval, path_to
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.effective import Level, component_type_of, policies_along, versions_in
@@ -25,7 +25,7 @@ from controller.readmodel.node_summary import summarise
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
 from controller.rpc.facts.change import FactChange
 from federation.errors import WrongState
-from federation.events.aspects import ARTIFACT, DESIRED_STATE, ROLLOUT_RUN
+from federation.events.aspects import DESIRED_STATE, ROLLOUT_RUN
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import artifact_pb2, node_pb2, policy_pb2, rollout_pb2
 
@@ -115,7 +115,7 @@ def check_named_policy(change: FactChange[policy_pb2.PolicySpec]) -> None:
 
 
 def check_artifact(change: FactChange[artifact_pb2.ArtifactSpec]) -> None:
-    """Refuses other content for a version that was approved, or that has had content where approval is demanded.
+    """Refuses other content for a version that was approved, or that a policy declares where approval is demanded.
 
     Raises `WrongState`.
     """
@@ -131,10 +131,8 @@ def check_artifact(change: FactChange[artifact_pb2.ArtifactSpec]) -> None:
                 subject=name,
             )
     approval_domain = _approval_domain(change, domain)
-    if approval_domain and (
-        any(_declares(policy.spec, new) for policy in policies_along(change.before, domain))
-        or any(_is_replaced(current, new) for current in _artifacts_ever(change.before, domain))
-    ):
+    along = policies_along(change.before, domain)
+    if approval_domain and any(_declares(policy.spec, new) for policy in along):
         problem = f"version {new.version} of {new.component} would get other content"
         raise _refused(approval_domain, problem, "give the artifact another version")
 
@@ -214,22 +212,8 @@ def _content(artifact: artifact_pb2.ArtifactSpec) -> tuple[object, ...]:
     return artifact.kind, artifact.component, artifact.version, artifact.digest
 
 
-def _is_replaced(current: artifact_pb2.ArtifactSpec, new: artifact_pb2.ArtifactSpec) -> bool:
-    is_same_version = (current.component, current.version) == (new.component, new.version)
-    return is_same_version and current.digest != new.digest
-
-
 def _declares(level: Level, artifact: artifact_pb2.ArtifactSpec) -> bool:
     """Tells whether an artifact can be the content of a version that a level declares."""
     return any(
         covers(artifact, version, field.component) for field, version in versions_in(level).items()
     )
-
-
-def _artifacts_ever(facts: Facts, domain: str) -> Iterator[artifact_pb2.ArtifactSpec]:
-    """Yields the artifacts of a domain and above, also deleted ones."""
-    for ancestor in path_to(facts, domain):
-        for subject in state_of(facts).subjects_of(ancestor, "artifacts"):
-            spec = ARTIFACT.read(facts, ancestor, subject)
-            if spec is not None:
-                yield spec

@@ -16,7 +16,8 @@ from typing import Any, NamedTuple
 from controller.auth.roles import Role
 from controller.fleet.facts import Facts
 from controller.fleet.rollout.attempts import attempt_key
-from controller.fleet.supply.admission_policy import AdmissionPolicy, covers
+from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.release_index import covers
 from controller.fleet.twin.domain import live_subtree, nodes_in
 from controller.fleet.twin.drift_waivers import CONFIGURATION_FIELD, VERSION_FIELD
 from controller.fleet.twin.effective import (

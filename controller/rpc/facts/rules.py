@@ -27,6 +27,7 @@ from controller.rpc.facts import (
     autonomy_checks,
     freeze_checks,
     policy_checks,
+    release_checks,
     rollout_checks,
     supply_checks,
 )
@@ -97,6 +98,7 @@ CHECKS: Final[dict[Aspect, tuple[Check, ...]]] = {
         policy_checks.check_artifact,
         policy_checks.check_supply_policy,
         approval_checks.check_artifact,
+        release_checks.check_artifact,
     ),
     POLICY: (
         supply_checks.check_policy,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from controller.fleet.command.desired_state import DesiredStates, MaintainedState, action_for
+from controller.fleet.command.desired_state import DesiredStates, MaintainedState
 from controller.fleet.supply.admission_policy import spec_digest
 from controller.fleet.supply.trust import effective_policy, trust_digest
 from controller.fleet.twin.change_rules import DEFAULT_UPDATE_S
@@ -36,7 +36,7 @@ def policy(controller: MemoryController, name: str, version: str, **configuratio
 
 
 def sent(controller: MemoryController) -> command_pb2.Action:
-    return action_for(controller.state, ROOT, "n1", DESIRED)
+    return DesiredStates(controller.state).action_for(ROOT, "n1", DESIRED)
 
 
 def evaluate(
@@ -91,7 +91,7 @@ def test_where_nothing_governs_and_for_other_actions_the_action_stays() -> None:
     root = root_controller()
     assert sent(root) == DESIRED
     ping = command_pb2.Action(ping=command_pb2.Ping(payload="x"))
-    assert action_for(root.state, ROOT, "n1", ping) == ping
+    assert DesiredStates(root.state).action_for(ROOT, "n1", ping) == ping
 
 
 def test_a_version_comes_with_its_content_and_one_that_is_not_admitted_does_not_come() -> None:
@@ -106,6 +106,7 @@ def test_a_version_comes_with_its_content_and_one_that_is_not_admitted_does_not_
     )
     evaluate(root, spec, artifact_pb2.VERIFICATION_STATE_UNVERIFIABLE)
     expected = command_pb2.ApplyConfig(target_version="1.4.7", payload_digest=spec.digest)
+    expected.release.digest = expected.release.content.digest = spec.digest
     assert sent(root).apply_config == expected
     enforced = artifact_pb2.SupplyPolicySpec(enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
     write(root, f"domains/{ROOT}", supply_policy=enforced)

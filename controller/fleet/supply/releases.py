@@ -1,0 +1,202 @@
+"""Resolves the version of a node's component to its release, and finds the release of a measured digest."""
+
+from __future__ import annotations
+
+import base64
+import json
+from typing import Final, NamedTuple
+
+from controller.fleet.facts import Facts, exists
+from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.platforms import (
+    content_for,
+    contents_of,
+    installed_digest,
+    name_of,
+    platform_list_of,
+    platform_of,
+)
+from controller.fleet.supply.release_index import DeclaredArtifact
+from controller.fleet.twin.drift_waivers import VERSION_FIELD
+from controller.fleet.twin.effective import GovernedField, effective_state, versions_in
+from federation.events.aspects import ACTUAL_STATE, ARTIFACT_VERDICT, ROLLOUT, ROLLOUT_ATTEMPT
+from souverix.v1 import artifact_pb2, observation_pb2, release_pb2
+
+#: Most bytes of signatures that a node is sent for one component: a dozen of cosign's or of our own.
+MAX_SIGNATURES_BYTES: Final = 16 * 1024
+
+
+class NodeRelease(NamedTuple):
+    """A release, as one node has it or is to have it."""
+
+    #: Resource name of the artifact. Empty: none is left, and `refusal` says so.
+    artifact: str
+    spec: artifact_pb2.ArtifactSpec
+    #: Empty if the artifact was not verified yet.
+    verdict: artifact_pb2.ArtifactVerdict
+    #: Whether the release is VERIFIED in the node's domain.
+    is_verified: bool
+    #: The content for the node's platform. None: `refusal` says why.
+    content: release_pb2.PlatformContent | None
+    #: Why the node cannot have the release, for people. Empty: it can.
+    refusal: str = ""
+
+    @property
+    def installed_digest(self) -> str:
+        """What the node measures once it has installed the content; empty if there is none."""
+        return installed_digest(self.content) if self.content is not None else ""
+
+    @property
+    def sbom(self) -> observation_pb2.BlobRef | None:
+        """The SBOM of the platform's content, else that of the artifact, else None."""
+        holders = (self.content, self.spec)
+        return next((e.sbom for e in holders if e is not None and e.HasField("sbom")), None)
+
+
+def resolved_release(
+    supply_policy: AdmissionPolicy, domain: str, subject: str, component: str, version: str
+) -> NodeRelease | None:
+    """Returns the release that a version of a component is for a node ("nodes/{id}") of a domain.
+
+    It is looked for along the path of the domain that declares the version. None: the version is only a name there.
+    """
+    facts, index = supply_policy.facts, supply_policy.index
+    # Products share version numbers. So if the component is not known, the version must name it.
+    if not component and supply_policy.artifact(domain, version) is None:
+        return None
+    artifacts = supply_policy.release_artifacts(domain, version, component)
+    claim = index.claim(domain, version, component)
+    if claim is not None:
+        if claim.domain != index.path(domain)[0] or index.why_disputed(domain, version, component):
+            declared_in = _declaring_domain(supply_policy, domain, subject, component, version)
+            if claim.domain not in index.path(declared_in):
+                if supply_policy.mode(domain) != artifact_pb2.ENFORCEMENT_MODE_ENFORCE:
+                    return None
+                return _refused(
+                    f"domain {declared_in} declares version {version}, and has no artifact of it"
+                )
+            if reason := index.why_disputed(declared_in, version, component):
+                return _refused(reason)
+        if not artifacts:
+            return _refused(f"{claim}, and its artifact is deleted")
+    if not artifacts:
+        return None
+    platform = platform_of(facts, domain, subject)
+    for artifact in artifacts:
+        if (content := content_for(artifact.write.body(), platform)) is not None:
+            return _release(supply_policy, domain, artifact, content)
+    release = _release(supply_policy, domain, artifacts[0], None)
+    offered = ", ".join(name_of(content.platform) for content in release.spec.platforms)
+    own = (
+        f"is {name_of(platform)}" if platform.architecture else "has not reported its architecture"
+    )
+    return release._replace(refusal=f"{release.artifact} is for {offered}, and this node {own}")
+
+
+def measured_release(
+    supply_policy: AdmissionPolicy, domain: str, component: str, digest: str, version: str = ""
+) -> NodeRelease | None:
+    """Returns the release that a node of a domain has if it measures a digest, or None if no artifact has it.
+
+    One content can be several versions. Then `version`, the reported one, comes first, and then a verified one.
+    """
+    index, needle = supply_policy.index, digest.encode()
+    found = [
+        _release(supply_policy, domain, artifact, content)
+        for owner in index.path(domain)
+        for artifact in index.all_artifacts(owner)
+        # The digest appears literally in the event, so only events that contain it need decoding.
+        if artifact.exists
+        and artifact.claim.component == component
+        and needle in artifact.write.raw
+        for content in contents_of(artifact.write.body())
+        if installed_digest(content) == digest
+    ]
+    return min(found, key=lambda e: (e.spec.version != version, not e.is_verified), default=None)
+
+
+def release_message(
+    supply_policy: AdmissionPolicy, domain: str, release: NodeRelease
+) -> release_pb2.Release:
+    """Returns what a node of a domain is sent of a release."""
+    spec = release.spec
+    if release.content is None:
+        return release_pb2.Release(digest=spec.digest, refusal=release.refusal)
+    is_enforced = supply_policy.mode(domain) == artifact_pb2.ENFORCEMENT_MODE_ENFORCE
+    message = release_pb2.Release(
+        digest=spec.digest,
+        content=release.content,
+        platform_list=platform_list_of(spec),
+        content_required=is_enforced or bool(spec.platforms),
+    )
+    message.content.ClearField("sbom")
+    copies = supply_policy.release_artifacts(domain, spec.version, spec.component)
+    documents = {document for each in copies for document in _signatures_in(each.write.body())}
+    room_bytes = MAX_SIGNATURES_BYTES
+    for document in sorted(documents, key=lambda each: (len(each), each)):
+        if (room_bytes := room_bytes - len(document)) >= 0:
+            message.signatures.append(document)
+    return message
+
+
+def why_agent_cannot(facts: Facts, domain: str, subject: str, release: NodeRelease) -> str:
+    """Returns why the agent of a node cannot install a release, by its last report; empty if it can."""
+    report = ACTUAL_STATE.read(facts, domain, subject)
+    is_earlier = report is not None and bool(report.components) and not report.takes_releases
+    if is_earlier and release.content is not None and release.content.image_id:
+        return f"{release.artifact} is an image in layers, and this node's agent is too old for that: update it first"
+    return ""
+
+
+def _signatures_in(spec: artifact_pb2.ArtifactSpec) -> list[bytes]:
+    documents = [envelope.document for envelope in spec.envelopes if envelope.document]
+    if spec.HasField("payload_signature"):
+        signature = base64.b64encode(spec.payload_signature.signature).decode()
+        documents.append(json.dumps({"messageSignature": {"signature": signature}}).encode())
+    return documents
+
+
+def _release(
+    supply_policy: AdmissionPolicy,
+    domain: str,
+    artifact: DeclaredArtifact,
+    content: release_pb2.PlatformContent | None,
+) -> NodeRelease:
+    owner, component, version, digest = artifact.claim
+    verdict = ARTIFACT_VERDICT.read(supply_policy.facts, owner, artifact.subject)
+    return NodeRelease(
+        artifact.name,
+        artifact.write.body(),
+        verdict or artifact_pb2.ArtifactVerdict(),
+        digest in supply_policy.verified_digests(domain, version, component),
+        content,
+    )
+
+
+def _refused(reason: str) -> NodeRelease:
+    spec, verdict = artifact_pb2.ArtifactSpec(), artifact_pb2.ArtifactVerdict()
+    return NodeRelease("", spec, verdict, is_verified=False, content=None, refusal=reason)
+
+
+def _declaring_domain(
+    supply_policy: AdmissionPolicy, domain: str, subject: str, component: str, version: str
+) -> str:
+    """Returns the domain of the policy or the rollout that declares a node's version, else the node's own."""
+    facts = supply_policy.facts
+    effective = effective_state(facts, domain, subject, supply_policy=supply_policy)
+    named = GovernedField(VERSION_FIELD, component)
+    field = named if named in versions_in(effective.desired) else GovernedField(VERSION_FIELD)
+    if versions_in(effective.desired).get(field) == version:
+        for policy in effective.policies:
+            if policy.name == effective.decided_by[str(field)]:
+                return policy.domain
+    attempt = ROLLOUT_ATTEMPT.read(facts, domain, f"attempts/{subject.partition('/')[2]}")
+    if attempt is not None:
+        _, owner, name = attempt.rollout.split("/", 2)
+        rollout = ROLLOUT.read(facts, owner, name)
+        if rollout is not None and exists(facts, owner, name):
+            apply = rollout.action.apply_config
+            sent = apply.components.get(component, apply)
+            if version in (versions_in(rollout.target).get(field), sent.target_version):
+                return owner
+    return domain
