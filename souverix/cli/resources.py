@@ -381,12 +381,19 @@ class Resource:
             options.change_options,
         )
 
-    def add_delete(self, about: str, method: str = "Delete") -> None:
-        """Adds `delete KIND NAME`. `about` is added to its help."""
-        self.add_action(verbs.delete, method, about)
+    def add_delete(
+        self, about: str, method: str = "Delete", more: Sequence[Decorator] = ()
+    ) -> None:
+        """Adds `delete KIND NAME`. `about` is added to its help, and `more` to its options."""
+        self.add_action(verbs.delete, method, about, more=more)
 
     def add_action(
-        self, group: Verbs, method: str, about: str, reason: Decorator = options.reason_option
+        self,
+        group: Verbs,
+        method: str,
+        about: str,
+        reason: Decorator = options.reason_option,
+        more: Sequence[Decorator] = (),
     ) -> None:
         """Adds a command that calls a method, such as "Approve", with the name, the etag and perhaps a reason."""
 
@@ -407,6 +414,7 @@ class Resource:
             f"{self.example} --reason 'ticket 4711'" if has_reason else self.example,
             self.argument,
             *([reason] if has_reason else []),
+            *more,
             *self.confirmation_options(method),
             options.change_options,
             name="" if group in verbs.ALL else method.lower(),

@@ -26,6 +26,7 @@ from controller.fleet.facts import Facts
 from controller.fleet.resource import ResourceKind, SingletonKind
 from controller.fleet.supply.admission_policy import is_stale, recorded_verdict
 from controller.fleet.supply.content_rights import digests_in
+from controller.fleet.supply.release_index import Claim, ReleaseIndex
 from controller.fleet.supply.trust import effective_policy, trust_digest
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_id
@@ -67,14 +68,26 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
         super().__init__(replica)
         self._verifier = verifier
         self._owners = owners
+        self._index = ReleaseIndex(replica.state)
+        self._indexed: tuple[Facts, int] | None = None
 
     def complete(self, resource: artifact_pb2.Artifact, facts: Facts, subject: str) -> None:
-        """Adds the verdict."""
-        domain = resource.domain
+        """Adds the verdict, and why the artifact is held back."""
+        domain, spec = resource.domain, resource.spec
+        claim = Claim(domain, spec.component, spec.version, spec.digest)
+        resource.held_back = self._index_of(facts).why_held_back(claim)
         verdict = recorded_verdict(facts, domain, subject, resource.spec)
         if verdict is not None:
             resource.verdict.CopyFrom(verdict)
             resource.verdict_stale = is_stale(facts, domain, verdict, wall_clock_ms())
+
+    def _index_of(self, facts: Facts) -> ReleaseIndex:
+        """Returns an index. A list needs one for each artifact, so that of the state is kept until the next commit."""
+        if facts is not self._state:
+            return ReleaseIndex(facts)
+        if self._indexed != (facts, self._state.next_offset):
+            self._indexed, self._index = (facts, self._state.next_offset), ReleaseIndex(facts)
+        return self._index
 
     def matches(self, request: Any, resource: artifact_pb2.Artifact) -> bool:
         """Tells whether a list or a watch shows an artifact."""

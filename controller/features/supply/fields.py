@@ -7,6 +7,7 @@ from typing import Final
 from controller.features.attestation.api import check_register
 from controller.features.sboms.purls import MAX_PURL_BYTES, read_purl
 from controller.features.sboms.sbom import MAX_SBOM_BYTES, MEDIA_TYPE
+from controller.features.supply.platform_fields import check_platforms
 from controller.fleet.attestation.baseline import CONFIGURATION, FILES, MAX_FILES
 from controller.fleet.supply.certificates import MAX_CHAIN
 from controller.fleet.supply.trust import BadAnchor, read_signer
@@ -51,6 +52,7 @@ def check_artifact_spec(spec: artifact_pb2.ArtifactSpec) -> None:
             raise InvalidField(f"spec.{field}", "is required")
         check_text(getattr(spec, field), f"spec.{field}", MAX_WORD_BYTES)
     check_digest(spec.digest, "spec.digest")
+    check_platforms(spec)
     check_text(spec.payload_uri, "spec.payload_uri")
     check_text(spec.purl, "spec.purl", MAX_PURL_BYTES)
     if spec.purl and read_purl(spec.purl) is None:

@@ -15,6 +15,7 @@ from controller.errors.exceptions import AccessDenied, ContentNotCopied, Service
 from controller.features.supply.uploads import owner_of_upload, record_owner
 from controller.fleet.command.targets import delivered_domains, delivering_controller
 from controller.fleet.facts import home_of
+from controller.fleet.supply.content_use import use_of_payload
 from controller.replica.additions import why_incomplete
 from controller.replica.blobs import BlobStore
 from controller.replica.replica import Replica
@@ -23,7 +24,7 @@ from controller.rpc.kept_data import check_reader
 from controller.rpc.services import Part
 from controller.sync.kept_payloads import KeptPayloads
 from controller.sync.payload_rights import PayloadRights
-from federation.errors import InvalidField, NotFound
+from federation.errors import InvalidField, NotFound, WrongState
 from federation.state.data_policy import PAYLOADS
 from souverix.payloads.errors import PayloadAbsent, PayloadError
 from souverix.payloads.files import PIECE_BYTES, Piece, Pieces
@@ -183,11 +184,20 @@ class PayloadMethods(Part):
     async def delete_payload(
         self, request: payload_pb2.DeletePayloadRequest, caller: Caller
     ) -> payload_pb2.DeletePayloadResponse:
-        """Deletes a payload at all replicas. Raises `NotFound` or `ContentNotCopied` if nothing is here."""
+        """Deletes a payload at all replicas. Raises `NotFound` or `ContentNotCopied` if nothing is here, and
+        `WrongState` if it is in use.
+        """
         check_digest(request.digest, "digest")
         with self._doubting_absence(request.digest):
             if not (await self._payloads.stat(request.digest)).held_bytes:
                 raise NotFound(f"nothing of {request.digest} is here", digest=request.digest)
+        if not request.force and (
+            use := use_of_payload(self._state, self._own_domain, request.digest)
+        ):
+            raise WrongState(
+                f"payload {request.digest} is in use: {use}; delete it with force if you mean it",
+                digest=request.digest,
+            )
         await self._payloads.delete(request.digest)
         return payload_pb2.DeletePayloadResponse()
 

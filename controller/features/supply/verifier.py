@@ -25,8 +25,10 @@ from controller.fleet.supply.admission_policy import (
     spec_digest,
     trust_above,
     verdict_of,
+    why_version_is_unsigned,
 )
 from controller.fleet.supply.content_rights import may_have
+from controller.fleet.supply.release_index import Claim, ReleaseIndex
 from controller.fleet.supply.trust import trust_of
 from controller.replica.blobs import BlobStore, BlobStoreError, chunks_in
 from controller.replica.reconciler import Outcome, Reconciler
@@ -92,6 +94,12 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
         sbom = await self._document(domain, spec.sbom) if spec.HasField("sbom") else None
         above = trust_above(self.state, trust_domain)
         verification = await asyncio.to_thread(verify_artifact, spec, trust, sbom, now_ms, *above)
+        claim, index = (
+            Claim(domain, spec.component, spec.version, spec.digest),
+            ReleaseIndex(self.state),
+        )
+        if reason := why_version_is_unsigned(index, claim, verification.fulfilled):
+            verification = verification.without_proof("VERSION_NOT_SIGNED", reason)
         return verdict_of(verification, spec, trust.digest, self.me, now_ms)
 
     async def _verify(self, domain: str, subject: str) -> Outcome:

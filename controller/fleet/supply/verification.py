@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
@@ -20,6 +20,14 @@ class Verification:
     slsa_build_level: int
     #: When the first piece of the accepted evidence expires. None: never.
     expire_ms: int | None
+
+    def without_proof(self, reason: str, message: str) -> Verification:
+        """Returns the result with a finding that keeps it from being VERIFIED. Other results stay as they are."""
+        if self.state != artifact_pb2.VERIFICATION_STATE_VERIFIED:
+            return self
+        finding = artifact_pb2.Finding(evidence="policy", reason=reason, message=message)
+        unverifiable = artifact_pb2.VERIFICATION_STATE_UNVERIFIABLE
+        return replace(self, state=unverifiable, findings=(*self.findings, finding))
 
 
 class SummaryKey(NamedTuple):

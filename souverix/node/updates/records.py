@@ -66,6 +66,8 @@ class Release:
     signatures: tuple[str, ...] = ()
     #: True: the updater must not get the version by its name.
     content_required: bool = False
+    #: Why the node cannot have the version. The agent gives the updating process no such target.
+    refusal: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

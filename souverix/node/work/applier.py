@@ -168,6 +168,12 @@ class Applier:
 
     async def _set_target(self, name: str, target: Target) -> None:
         current = self._components.target(name)
+        try:
+            target = self._without_refused_version(name, target)
+        except UpdateFailed:
+            if not current.is_empty:
+                self._components.set_target(name, Target())
+            raise
         if target != current or self._components.lacks_content(name, target):
             target = await self._with_content(name, target)
         self._components.fetching.pop(name, None)
@@ -207,7 +213,7 @@ class Applier:
         """
         persistent = self._components.persistent_target(name)
         try:
-            target = await self._wait_for_content(name, target)
+            target = await self._wait_for_content(name, self._without_refused_version(name, target))
         finally:
             self._components.fetching.pop(name, None)
         update = await self._components.update_to(name, replace(target, standing=persistent))
@@ -216,6 +222,29 @@ class Applier:
         if update is not None and update.state is not State.SUCCEEDED:
             raise UpdateFailed(f"{update.state}: {update.reason}")
         return update
+
+    def _without_refused_version(self, name: str, target: Target) -> Target:
+        """Returns what is left of a target whose version the controller cannot give to this node.
+
+        Raises UpdateFailed unless that version runs already: its configuration is not for another one.
+        """
+        if target.release is None or not target.release.refusal:
+            return target
+        if self._components.fits(name, Target(version=target.version)):
+            return replace(target, version="", payload="", release=None)
+        reason = f"version {target.version} is held back: {target.release.refusal}"
+        refused = self._components.fetching.get(name)
+        if refused is None or refused.target != target:
+            now_us = self.reporter.clock.wall_us()
+            self._components.fetching[name] = Update(
+                target=target,
+                previous=Target(),
+                state=State.FAILED,
+                reason=reason,
+                start_us=now_us,
+                change_us=now_us,
+            )
+        raise UpdateFailed(reason)
 
     async def _wait_for_content(self, name: str, target: Target) -> Target:
         """Like `_with_content`, but outlasts a cut, or the restart of a relay or controller. Raises UpdateFailed."""
@@ -378,6 +407,7 @@ def _release_in(part: Part) -> Release | None:
         platform_list=release.platform_list,
         signatures=tuple(base64.b64encode(document).decode() for document in release.signatures),
         content_required=release.content_required,
+        refusal=release.refusal,
     )
 
 

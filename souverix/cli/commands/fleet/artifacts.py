@@ -38,9 +38,11 @@ from souverix.cli.waiting import add_wait
 from souverix.client.errors import BadInput
 from souverix.formatting import counted, enum_field_name
 from souverix.node.host.measurements import UNREADABLE, file_part, program_register
+from souverix.payloads.platforms import oci_architecture, platform_list, platform_name
 from souverix.settings.options import option
 from souverix.trust.bounded_files import read_bounded
 from souverix.trust.certificates import to_der
+from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, attestation_pb2, supply_chain_pb2
 
 #: Largest file that is read into memory. Payloads are hashed in parts and can be larger.
@@ -66,6 +68,7 @@ def _signers(artifact: artifact_pb2.Artifact) -> str:
 
 def _marks(artifact: artifact_pb2.Artifact) -> str:
     marks = ["to be verified again"] if artifact.verdict_stale else []
+    marks += ["held back"] if artifact.held_back else []
     return ", ".join([*marks, *(["conflict"] if artifact.conflicted_aspects else [])])
 
 
@@ -95,7 +98,10 @@ UNVERIFIED = {**columns_of("node", "domain", "version"), "STATE": _state, "WHY":
 
 ARTIFACTS.add_get("The table shows their verdicts.")
 ARTIFACTS.add_describe()
-ARTIFACTS.add_delete("Nodes that run it are not changed.")
+ARTIFACTS.add_delete(
+    "Nodes that run it are not changed, and its version can never name other content.",
+    more=[option("--force", "Delete it although its version is declared or runs.")],
+)
 add_edit(ARTIFACTS)
 add_label(ARTIFACTS)
 add_wait(ARTIFACTS, "verdict.state=VERIFIED")
@@ -165,7 +171,7 @@ def expected_measurements(
 )
 @option(
     "--component NAME",
-    "Name of the component, such as souverix-rempart. For firmware, the model of the device.",
+    "Name of the component, such as souverix-rempart. For the host's firmware, its hardware model.",
     required=True,
 )
 @option(
@@ -178,6 +184,12 @@ def expected_measurements(
     "--digest DIGEST", "SHA-256 of the payload, sha256:HEX, if it is not to be uploaded from here."
 )
 @option("--payload FILE", "The payload. What the controller lacks of it is uploaded.")
+@option(
+    "--platform ARCH[/MODEL]=FILE",
+    "The payload for one architecture, such as amd64 or arm64, and perhaps one hardware model. Repeatable.",
+    "platform_files",
+    multiple=True,
+)
 @option("--no-upload", "Do not upload the payload: only its digest is declared.")
 @option("--purl PURL", "Package URL of the payload.")
 @option("--payload-uri URI", "Address from which the payload can be downloaded.")
@@ -225,6 +237,7 @@ def create_artifact(
     session: Session,
     name: str,
     payload: str | None,
+    platform_files: Sequence[str],
     no_upload: bool,
     sbom_file: str | None,
     documents: Sequence[bytes],
@@ -238,7 +251,8 @@ def create_artifact(
     """Declare an artifact with its proofs, and show the verdict.
 
     An artifact is a version of a component that the nodes of its domain and below may run. Signed envelopes prove its
-    origin: DSSE with in-toto statements. The supply policy of the domain says whose signatures are trusted.
+    origin: DSSE with in-toto statements. The supply policy of the domain says whose signatures are trusted. A version
+    names its content for ever: other content needs another version.
 
     Call the controller of the artifact's domain, or one above it: the payload is uploaded there, and the controllers
     and nodes below fetch it.
@@ -249,10 +263,10 @@ def create_artifact(
     \b
     souverixctl create artifact region-a/gw-2 --kind package --component gw --component-version 2 --payload gw.deb
     """
-    if (given["digest"] is None) == (payload is None):
+    if [given["digest"], payload, platform_files or None].count(None) != 2:
         raise BadInput(
             "the digest of the payload is missing, or given twice",
-            "give either --digest or --payload",
+            "give one of --digest, --payload and --platform",
         )
     _, domain, _, id = name.split("/")
     request = artifact_pb2.CreateArtifactRequest(domain=domain, artifact_id=id)
@@ -273,12 +287,34 @@ def create_artifact(
         spec.measurements.CopyFrom(measurements)
     if sbom_file:
         spec.sbom.CopyFrom(upload(session, sbom_file, domain).sbom)
-    if payload and (no_upload or given["validate_only"]):
-        spec.digest = digest_of(payload)
-    elif payload:
-        spec.digest = upload_file(session, payload, domain).digest
-        session.output.note(f"{payload} is uploaded, for the nodes of {domain} and below")
+    contents = (
+        [(payload, spec)] if payload else [_add_platform(spec, text) for text in platform_files]
+    )
+    for file, content in contents:
+        if no_upload or given["validate_only"]:
+            content.digest = digest_of(file)
+        else:
+            content.digest = upload_file(session, file, domain).digest
+            session.output.note(f"{file} is uploaded, for the nodes of {domain} and below")
+    if platform_files:
+        listed = platform_list(
+            (platform_name(each.platform.architecture, each.platform.hardware_model), each.digest)
+            for each in spec.platforms
+        )
+        spec.digest = sha256_digest(listed.encode())
     _present_verdict(session, send(session, request, given), f"artifact {domain}/{id} created")
+
+
+def _add_platform(spec: artifact_pb2.ArtifactSpec, text: str) -> tuple[str, Any]:
+    """Adds the platform of an option. Returns its file and its content. Raises BadInput."""
+    name, _, file = text.partition("=")
+    architecture, _, model = name.partition("/")
+    if not (architecture and file):
+        raise BadInput(
+            f"{text!r} is not ARCH[/MODEL]=FILE", "write it like arm64=gateway-arm64.tar"
+        )
+    platform = {"architecture": oci_architecture(architecture), "hardware_model": model}
+    return file, spec.platforms.add(platform=platform)
 
 
 @verbs.create.command("envelope")

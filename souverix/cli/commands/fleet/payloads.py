@@ -221,11 +221,12 @@ def get_payload(session: Session, digest: str, path: str | None, replace: bool) 
 
 @verbs.delete.command("payload")
 @click.argument("digest")
-def delete(session: Session, digest: str) -> None:
+@option("--force", "Delete it although an artifact declares it, or a node runs it.")
+def delete(session: Session, digest: str, force: bool) -> None:
     """Delete a payload at the controller. Controllers and nodes that have fetched it keep it.
 
     \b
     souverixctl delete payload sha256:9f86d0…
     """
-    session.connection.call(payload_pb2.DeletePayloadRequest(digest=digest))
+    session.connection.call(payload_pb2.DeletePayloadRequest(digest=digest, force=force))
     session.output.line(f"{digest} is deleted")
