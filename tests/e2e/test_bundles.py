@@ -299,7 +299,7 @@ def test_a_version_is_brought_over_the_gap_and_a_node_updates(
     described = ("describe", "node", "gateway-1")
     wait_until(lambda: "bandwidth kbps: " in known.zone.run(*described).out, "the bandwidth")
 
-    known.zone("delete", "payload", digest)
+    known.zone("delete", "payload", digest, "--force")
     known.zone("bundle", "import", *map(str, volumes))
     assert held_bytes() == archive.stat().st_size, "the same bundle brings it again"
 

@@ -246,7 +246,7 @@ def test_a_payload_is_uploaded_at_the_top_and_downloaded_at_the_zone(
     zone("get", "payload", digest, "--out", str(copy))
     assert copy.read_bytes() == file.read_bytes()
     for ctl in (top, zone):
-        ctl("delete", "payload", digest)
+        ctl("delete", "payload", digest, "--force")
         ctl("delete", "payload", digest, code=3)
     zone("get", "payload", "sha256:" + "0" * 64, "--out", "-", code=3)
 

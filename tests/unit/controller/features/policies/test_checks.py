@@ -23,6 +23,7 @@ from controller.fleet.supply.trust import effective_policy, trust_digest
 from controller.fleet.twin.effective import policies_of_node
 from controller.rpc.facts import policy_checks
 from controller.rpc.resources import ResourceMethods
+from federation.errors import WrongState
 from federation.events.aspects import (
     ARTIFACT,
     ARTIFACT_VERDICT,
@@ -306,7 +307,8 @@ async def test_a_zone_does_not_choose_the_content_of_an_enforced_version(zone: C
         await offer(zone, ADMIN, "second", content("6"))
     await offer(zone, OPERATOR, "copy", content("1"))
     await offer(zone, OPERATOR, "of-another-product", content("6", "camera"))
-    await offer(zone, ROOT_OPERATOR, "second", content("6"))
+    with pytest.raises(WrongState, match="one release for ever"):
+        await offer(zone, ROOT_OPERATOR, "second", content("6"))
 
 
 async def test_a_zone_does_not_hold_an_enforced_version_back(zone: CutOffZone) -> None:

@@ -168,7 +168,6 @@ async def test_a_demand_refuses_no_write_above_its_domain(served: Controller) ->
     )
     await create_policy(served, "global", "fix", target_version="3.0")
     await offer(served, "global", "first", "3.0", "a")
-    await offer(served, "global", "second", "3.0", "b")
 
 
 async def test_a_move_neither_changes_the_version_nor_leaves_the_demand(served: Controller) -> None:
@@ -190,12 +189,7 @@ async def test_no_node_joins_an_approved_rollout_by_a_tag_or_a_move(served: Cont
     await assert_needs_approval(move(served, "n2", "zone"))
 
 
-async def test_a_version_gets_no_other_content(served: Controller) -> None:
-    await offer(served, "global", "gw-3", "3.0", "a")
-    await assert_needs_approval(offer(served, "zone", "a", "3.0", "b"))
-    deletion = artifact_pb2.DeleteArtifactRequest(name="domains/global/artifacts/gw-3")
-    await served.stub.DeleteArtifact(deletion, **ADMIN)
-    await assert_needs_approval(offer(served, "region", "gw-3", "3.0", "b"))
+async def test_a_declared_version_gets_no_first_content(served: Controller) -> None:
     await assert_needs_approval(offer(served, "zone", "of-a-policy", "1.0", "b"))
     await start(served, target=node_pb2.DesiredState(target_version="4.0"))
     await approve(served)

@@ -149,7 +149,7 @@ async def test_closed_gate_admits_verified_content_only_in_commands_and_rollouts
         {"target_version": "6.6", "payload_digest": UNSIGNED},
         {"target_version": "6.6"},
         {"target_version": "1.4.7", "payload_digest": UNSIGNED},
-        {"target_version": "1.4.7"},
+        {"target_version": "1.4.7", "release": {"digest": SIGNED}},
         {"payload_digest": UNSIGNED},
     ):
         for apply in (part, {"components": {"souverix-rempart": part}}):
@@ -163,6 +163,7 @@ async def test_closed_gate_admits_verified_content_only_in_commands_and_rollouts
     ):
         assert (await refusal(call))[1].reason == "VERSION_NOT_VERIFIED"
     await command(root, **signed)
+    await command(root, target_version="1.4.7")
     await command(root)
 
 
@@ -173,7 +174,7 @@ async def test_open_gate_lets_no_other_content_pass_for_a_verified_version(
     await create(root, spec(enveloped(builder, provenance())))
     await create_node(root, "n1", component="souverix-rempart")
     _, _, message = await refusal(command(root, target_version="1.4.7", payload_digest=UNSIGNED))
-    assert "verified with another content" in message
+    assert "a release with another content" in message
     await command(root, target_version="6.6", payload_digest=UNSIGNED)
 
 

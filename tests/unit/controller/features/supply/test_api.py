@@ -96,9 +96,9 @@ async def test_a_changed_artifact_is_judged_anew(root: Controller, builder: Cryp
     await verify_controller(root, trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE))
     old = await create(root, spec(enveloped(builder, provenance())))
     assert old.verdict.state == VERIFIED
-    old.spec.digest = "sha256:" + "0" * 64
+    del old.spec.envelopes[:]
     request = artifact_pb2.UpdateArtifactRequest(artifact=old)
-    request.update_mask.paths.append("spec.digest")
+    request.update_mask.paths.append("spec.envelopes")
 
     new = (await root.stub.UpdateArtifact(request)).artifact
 
