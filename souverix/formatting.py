@@ -102,3 +102,20 @@ def enum_name(descriptor: Any, number: int) -> str:
 def enum_field_name(message: Any, field: str) -> str:
     """Returns the `enum_name` of the value in a field of a protobuf message."""
     return enum_name(message.DESCRIPTOR.fields_by_name[field].enum_type, getattr(message, field))
+
+
+def format_node_verification(component: Any) -> str:
+    """Says what a node has verified by itself of a `ComponentState`, and by which pins."""
+    if not component.HasField("verification"):
+        return "unknown"
+    found = component.verification
+    if found.problem:
+        return f"unusable pins: {found.problem}"
+    if not found.pinned:
+        return "no: no signer is pinned"
+    proved = {
+        "NONE": "not what runs",
+        "SIGNATURE": f"signature by {found.signer}",
+        "STATEMENT": f"statement by {found.signer}, counter {found.counter}",
+    }.get(enum_field_name(found, "grade"), "unknown")
+    return f"{proved} (pins {found.pins}, generation {found.generation})"

@@ -1,7 +1,8 @@
 """Sends nodes their desired state without a command, where their domain corrects drift.
 
 A node gets it when its link is unlocked, and whenever it changes. While the node must not be changed, it gets none. The
-content is composed in `controller/fleet/command/desired_state.py`.
+content is composed in `controller/fleet/command/desired_state.py`. Successions of pins are sent at the same times, in
+every domain.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import asyncio
 from collections.abc import Iterator
 
 from controller.fleet.command.desired_state import DesiredStates
+from controller.fleet.supply.pin_successions import successions_along
 from controller.nodelink.link import Link
 from controller.nodelink.links import Links
 from controller.nodelink.planned_updates import PlannedApply, record_planned_updates
@@ -94,6 +96,7 @@ class DriftCorrector:
                     with self._nodes.attempt(node):
                         node_link, after_s = self._links.get(node), None
                         if node_link is not None and node_link.session.state is SessionState.LIVE:
+                            self._send_successions(node_link)
                             now_ms = self._replica.steady_clock.now_ms()
                             target = self._desired.maintained_state(node_link.domain, node, now_ms)
                             apply = target.apply
@@ -113,6 +116,14 @@ class DriftCorrector:
                 for link, desired in to_send:
                     _send(link, desired)
                 await self._nodes.wait()
+
+    def _send_successions(self, link: Link) -> None:
+        """Sends a node the successions of pins, unless it holds the same already. They come before any release."""
+        if link.pin_successions:
+            successions, digest = successions_along(self._replica.state, link.domain)
+            if digest != link.pin_successions:
+                link.pin_successions = digest
+                link.send(nodelink_pb2.ConnectResponse(pin_successions=successions))
 
     def _on_commit(self, applied: Applied) -> None:
         for key in applied.of(*_NODE_ASPECTS):

@@ -191,6 +191,8 @@ class NodeSummary(NamedTuple):
     update_stuck: bool = False
     #: The last update of a component ended without success.
     update_unsuccessful: bool = False
+    #: The node has refused a release, and accepted none since.
+    release_refused: bool = False
     #: 255 if it is not reported. That is above every limit, so a node without a battery is never held back.
     battery_pct: Annotated[
         UInt8,
@@ -398,6 +400,9 @@ def _derived(bodies: Bodies) -> dict[str, Any]:
             last = {update.state for each in actual.components for update in each.updates[:1]}
             fields["update_stuck"] = node_pb2.UPDATE_STATE_STUCK in last
             fields["update_unsuccessful"] = not last.isdisjoint(UNSUCCESSFUL_STATES)
+            fields["release_refused"] = any(
+                each.verification.HasField("refused") for each in actual.components
+            )
     if DROPPED_REPORTS in bodies or (
         incident is not None and not incident.HasField("resolve_time")
     ):

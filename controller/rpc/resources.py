@@ -68,6 +68,9 @@ class ResourceMethods(Part, Generic[M]):
     def check(self, spec: Any) -> None:
         """Checks a spec. Raises `InvalidWrite`."""
 
+    def keep(self, request: Any, old: Any, new: Any) -> None:
+        """Puts back into a changed spec what an update must not remove unasked."""
+
     def complete(self, resource: M, facts: Facts, subject: str) -> None:
         """Fills the fields of a resource that are computed."""
 
@@ -112,6 +115,7 @@ class ResourceMethods(Part, Generic[M]):
 
         def apply(context: WriteContext, old: Any) -> Any:
             new = apply_update_mask(mask, old, changed.spec)
+            self.keep(request, old, new)
             self._validate(new)
             return new
 

@@ -44,6 +44,7 @@ MODULES = {
     "rollout/rollouts": "fleet.rollouts",
     "rotation": "trust.rotation",
     "sbom/sboms": "fleet.components",
+    "statement/statements": "trust.signing",
     "stream/streams": "federation.peers",
     "supply-policy/supply-policies": "fleet.artifacts",
     "token/tokens": "trust.enrollment",

@@ -50,6 +50,7 @@ from souverix.node.work.components import Components
 from souverix.node.work.decommissioning import DecommissionHooks
 from souverix.node.work.event_socket import serve_events
 from souverix.node.work.local_events import INFO, WARNING
+from souverix.node.work.pins import OfferedSuccessions
 from souverix.node.work.reporter import Reporter
 from souverix.node.work.scripts import Scripts
 from souverix.payloads.download import download
@@ -140,6 +141,7 @@ class Agent:
         configuration = ConfigurationStore(config_directory, database, node)
         state_dir = config_directory.parent
         self._components = Components(state_dir, settings.components, settings.component_type)
+        self._successions = OfferedSuccessions(state_dir)
         logs = CollectedLogs(settings.logs, state_dir)
         self._reporter = Reporter(
             host,
@@ -330,6 +332,8 @@ class Agent:
                 self._commands.receive(frame.command, delay_s)
             case "desired_state":
                 self._applier.receive(frame.desired_state)
+            case "pin_successions":
+                self._try_write(lambda: self._successions.store(frame.pin_successions))
             case "cancel":
                 self._try_write(lambda: self._commands.cancel(frame.cancel.command_id))
             case "result_ack":
@@ -434,6 +438,7 @@ class Agent:
             resumption=self._link.resumption,
             takes_heartbeat_timing=True,
             takes_releases=True,
+            pin_successions_digest=self._successions.digest() if self._components.names else b"",
             takes_replicas=self._learn is not None,
             handshake_timeout=duration(HANDSHAKE_TIMEOUT_S),
         )

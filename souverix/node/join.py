@@ -21,6 +21,7 @@ from souverix.node.errors import SettingsInvalid
 from souverix.node.link.joining import enroll_into, own_controller
 from souverix.node.settings import load_settings, split_addresses
 from souverix.node.status import link_status
+from souverix.node.updates.pin_files import pins_file_of
 from souverix.settings.options import option
 from souverix.settings.toml_file import read_toml
 from souverix.trust.certificates import fingerprint
@@ -64,6 +65,11 @@ PAUSE_S = 0.5
     type=click.Path(path_type=Path, file_okay=False, resolve_path=True),
     default="/var/lib/souverix-node",
 )
+@option(
+    "--pins FILE",
+    "The signers whose releases this node installs. The file is copied beside the settings. [it installs any release]",
+    type=click.Path(path_type=Path, dir_okay=False),
+)
 @option("--replace", "Get a new certificate, although there is one.")
 @option("--no-start", "Do not start the service.")
 @option(
@@ -78,6 +84,7 @@ def join(
     token_file: TextIO | None,
     config: Path,
     state_dir: Path,
+    pins: Path | None,
     replace: bool,
     no_start: bool,
     wait_s: float,
@@ -101,6 +108,7 @@ def join(
     files = settings.tls
     if files is None or files != TrustFiles.in_directory(files.certificate.parent):
         raise SettingsInvalid(f"{config}: tls must name a directory")
+    pinned_signers = _read_pins(pins) if pins else None
     try:
         state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
         config.parent.mkdir(parents=True, exist_ok=True)
@@ -111,6 +119,9 @@ def join(
                     directory, settings.enrollment, given.secret, settings.node, pinned, wait_s
                 )
             )
+        if pinned_signers is not None:
+            write_durably(pins_file_of(config), pinned_signers)
+            pins_file_of(config).chmod(0o644)
         _add_settings(config, missing)
     except OSError as error:
         raise SettingsInvalid(f"{error.filename} cannot be written: {error.strerror}") from error
@@ -119,6 +130,19 @@ def join(
         return
     _wait_until_linked(state_dir)
     click.echo(f"{UNIT} runs, and has reached its controller")
+
+
+def _read_pins(file: Path) -> bytes:
+    """Returns the content of a file with usable pins. Raises SettingsInvalid."""
+    # Imported here, because the running agent has this module in its memory.
+    from souverix.trust.evidence.pins import read_pins
+
+    try:
+        text = file.read_bytes()
+        read_pins(text)
+    except (OSError, ValueError) as error:
+        raise SettingsInvalid(f"{file} holds no usable pins: {error}") from error
+    return text
 
 
 def _missing_settings(

@@ -185,6 +185,11 @@ class SupplyPolicyMethods(ResourceMethods[artifact_pb2.SupplyPolicy]):
     kind = SingletonKind(artifact_pb2.SupplyPolicy, "supply-policy", SUPPLY_POLICY)
     check = staticmethod(check_supply_policy)
 
+    def keep(self, request: Any, old: Any, new: Any) -> None:
+        """Keeps the successions of pins: a node that was away needs all of them."""
+        if not new.pin_successions and "spec.pin_successions" not in request.update_mask.paths:
+            new.pin_successions.extend(old.pin_successions)
+
     def complete(self, resource: artifact_pb2.SupplyPolicy, facts: Facts, subject: str) -> None:
         """Adds what is in force in the domain."""
         resource.effective.CopyFrom(effective_policy(facts, resource.domain))

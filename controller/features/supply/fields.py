@@ -17,6 +17,7 @@ from federation.errors import InvalidField, InvalidWrite
 from souverix.trust.certificates import MAX_CERTIFICATE_BYTES
 from souverix.trust.evidence.documents import BadDocument
 from souverix.trust.evidence.envelopes import MAX_ENVELOPE_BYTES, read_envelope
+from souverix.trust.evidence.pins import MAX_SUCCESSIONS, read_succession
 from souverix.v1 import artifact_pb2, attestation_pb2, supply_chain_pb2
 
 #: Maximum number of envelopes per artifact: build, SBOM, tests and reviews of one version, with room for
@@ -125,6 +126,15 @@ def check_supply_policy(spec: artifact_pb2.SupplyPolicySpec) -> None:
         if not signer.name or names.index(signer.name) != number:
             raise InvalidField(f"{field}.name", "is empty, or another signer's too")
         _check_signer(signer, field)
+    if len(spec.pin_successions) > MAX_SUCCESSIONS:
+        raise InvalidField("spec.pin_successions", f"holds more than {MAX_SUCCESSIONS}")
+    for number, document in enumerate(spec.pin_successions):
+        try:
+            read_succession(document)
+        except ValueError as error:
+            raise InvalidField(
+                f"spec.pin_successions[{number}]", f"is unusable: {error}"
+            ) from error
 
 
 def _check_signer(signer: artifact_pb2.TrustedSigner, field: str) -> None:

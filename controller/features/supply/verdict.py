@@ -33,6 +33,7 @@ from souverix.trust.evidence.envelopes import (
     signed_by,
 )
 from souverix.trust.evidence.keys import PublicKey, verifies
+from souverix.trust.evidence.release_statements import RELEASE_TYPE, read_release_statement
 from souverix.v1 import artifact_pb2
 
 PROVENANCE_TYPES: Final = ("https://slsa.dev/provenance/v1", "https://slsa.dev/provenance/v0.2")
@@ -302,6 +303,8 @@ def _reading(statement: Statement) -> tuple[int, _Proof]:
         return artifact_pb2.SIGNER_USE_PROVENANCE, _provenance
     if statement.predicate_type in (REFERENCE_TYPE, BOM_TYPE):
         return artifact_pb2.SIGNER_USE_SBOM, _bom
+    if statement.predicate_type == RELEASE_TYPE:
+        return artifact_pb2.SIGNER_USE_PAYLOAD, _release
     return artifact_pb2.SIGNER_USE_PAYLOAD, _other
 
 
@@ -342,6 +345,14 @@ def _bom(evaluation: _Evaluation, statement: Statement, signer: Signer) -> _Prov
         message = "it tells no SHA-256 of a CycloneDX document alone: it may mean this SBOM, or not"
         raise BadDocument("SBOM_NOT_COMPARABLE", message)
     raise BadDocument("SBOM_MISMATCH", "it refers to another SBOM than the artifact has")
+
+
+def _release(evaluation: _Evaluation, statement: Statement, signer: Signer) -> _Proved:
+    stated, spec = read_release_statement(statement), evaluation.spec
+    if (stated.component, stated.version) != (spec.component, spec.version):
+        message = f"it is signed as {stated.component[:80]} {stated.version[:128]}"
+        raise BadDocument("SUBJECT_MISMATCH", message)
+    return _Proved(frozenset({_SIGNATURE}))
 
 
 def _other(evaluation: _Evaluation, statement: Statement, signer: Signer) -> _Proved:

@@ -12,18 +12,14 @@ from typing import Final, NamedTuple
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
-from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
 from souverix.trust.certificates import check_time, extension_of, parse_der
 from souverix.trust.errors import CertificateRefused
-from souverix.trust.evidence.keys import PublicKey
+from souverix.trust.evidence.keys import SUPPORTED_KEYS, PublicKey, is_supported
 from souverix.v1 import supply_chain_pb2
 
 #: Most certificates between signer and root, including the signer's.
 MAX_CHAIN: Final = 6
-
-#: Shorter keys can be broken (NIST SP 800-57).
-MIN_RSA_BITS: Final = 2048
 
 
 class Chain(NamedTuple):
@@ -73,15 +69,9 @@ def verify_chain(documents: Sequence[bytes], root: x509.Certificate, now_ms: int
 
 def accepted_key(key: object) -> PublicKey:
     """Returns the key if its type is supported. Raises `BadChain`."""
-    if isinstance(key, ed25519.Ed25519PublicKey):
-        return key
-    if isinstance(key, ec.EllipticCurvePublicKey) and isinstance(
-        key.curve, ec.SECP256R1 | ec.SECP384R1
-    ):
-        return key
-    if isinstance(key, rsa.RSAPublicKey) and key.key_size >= MIN_RSA_BITS:
-        return key
-    raise BadChain(f"keys are Ed25519, ECDSA P-256 or P-384, or RSA of {MIN_RSA_BITS} bits or more")
+    if not is_supported(key):
+        raise BadChain(SUPPORTED_KEYS)
+    return key
 
 
 def chain_of(documents: Sequence[bytes]) -> list[supply_chain_pb2.Certificate]:

@@ -79,11 +79,16 @@ class Trust:
 
 def effective_policy(facts: Facts, domain: str) -> artifact_pb2.SupplyPolicySpec:
     """Returns the combined policies along a domain's path. The result is cached, so callers must not change it."""
+    return _merged(policy_events_along(facts, domain))
+
+
+def policy_events_along(facts: Facts, domain: str) -> tuple[bytes, ...]:
+    """Returns the events with the supply policies along a domain's path, from the root downwards."""
     path = state_of(facts).authority.path_of(domain) or (domain,)
     winners = (
         facts.winner(Key(ancestor, f"domains/{ancestor}", SUPPLY_POLICY)) for ancestor in path
     )
-    return _merged(tuple(winner.raw for winner in winners if winner is not None))
+    return tuple(winner.raw for winner in winners if winner is not None)
 
 
 @lru_cache(MERGE_CACHE_SIZE)

@@ -15,6 +15,7 @@ from souverix.diagnosis.service import SETTINGS_DIRECTORY
 from souverix.diagnosis.support_bundle import settings_in, write_bundle
 from souverix.node.diagnosis.check import Installation, load, warnings_about
 from souverix.node.diagnosis.doctor import examine
+from souverix.node.diagnosis.pins import warnings_about_pins
 from souverix.node.errors import AgentError, SettingsInvalid
 from souverix.node.settings import Settings, split_addresses
 from souverix.node.status import read_status
@@ -67,7 +68,7 @@ def check_command(config: Path | None, **options: Any) -> None:
     installation = _installation(config, options)
     with installation.service.as_user() as user:
         settings = load(installation).settings
-        for each in warnings_about(settings):
+        for each in (*warnings_about(settings), *warnings_about_pins(installation.file, settings)):
             click.echo(f"warning: {each.message}; {each.cure}", err=True)
     kind = "relay" if installation.is_relay else "node"
     click.echo(f"{kind} {settings.node}, loaded as user {user}")

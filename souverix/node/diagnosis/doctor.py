@@ -11,6 +11,7 @@ from souverix.diagnosis.findings import Finding, Outcome, Step, first_failure
 from souverix.diagnosis.steps import Answer, Destination
 from souverix.diagnosis.walk import as_warnings, link_role, walk
 from souverix.node.diagnosis.check import Installation, Loaded, load, warnings_about
+from souverix.node.diagnosis.pins import warnings_about_pins
 from souverix.node.errors import OperatorActionRequired, StateUnavailable
 from souverix.node.link.addresses import AddressBook
 from souverix.node.status import is_running, link_status
@@ -36,6 +37,7 @@ def examine(installation: Installation, timeout_s: float) -> list[Finding]:
         findings = [
             Finding(Step.SETTINGS, Outcome.OK, f"{settings.node}, loaded as user {user}"),
             *warnings_about(settings),
+            *warnings_about_pins(installation.file, settings),
         ]
     test = partial(walk, environment=installation.service.environment, timeout_s=timeout_s)
     with ThreadPoolExecutor() as pool:

@@ -133,7 +133,15 @@ ALLOWED_FRAMES: dict[LinkState, frozenset[str | None]] = {
     _K: frozenset(),
     _R: _ALWAYS | {"replay_turn", "lock_released", "isolated"},
     _L: _ALWAYS
-    | {"command", "cancel", "attestation_challenge", "desired_state", "leave_answer", None},
+    | {
+        "command",
+        "cancel",
+        "attestation_challenge",
+        "desired_state",
+        "pin_successions",
+        "leave_answer",
+        None,
+    },
     _I: _ALWAYS | {"command", "cancel", "attestation_challenge", "leave_answer", None},
 }
 """Frames allowed in each state, besides a goodbye; None: a kind that this version does not know.

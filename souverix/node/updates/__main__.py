@@ -22,7 +22,8 @@ from souverix.node.logs import set_up_logs
 from souverix.node.storage.agent_files import AgentFiles
 from souverix.node.updates.component import Component
 from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, components_in
-from souverix.node.updates.work_directory import take_over
+from souverix.node.updates.pin_files import pins_file_of
+from souverix.node.updates.work_directory import take_over, take_over_counters
 from souverix.trust.durable_files import make_private_directory
 
 WITH_AGENT = "--with-agent"
@@ -48,8 +49,13 @@ def main(arguments: Sequence[str]) -> None:
     with directory.open("lock", create=True) as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         declared = components_in(settings_file)
+        take_over_counters(state_dir, work_dir)
         take_over(directory, declared, work_dir)
-        components = [Component(name, each, state_dir, work_dir) for name, each in declared.items()]
+        pins_file = pins_file_of(settings_file)
+        components = [
+            Component(name, each, state_dir, work_dir, pins_file=pins_file)
+            for name, each in declared.items()
+        ]
         run(components, with_agent=with_agent)
 
 

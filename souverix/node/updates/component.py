@@ -28,6 +28,7 @@ from souverix.node.updates.records import (
     TARGET_FILE,
     Measured,
     Record,
+    Refusal,
     Target,
     Update,
     encode_record,
@@ -43,6 +44,7 @@ from souverix.node.updates.updater import (
     kill_orphans,
     measured_in,
 )
+from souverix.node.updates.verification import ReleaseGate, ReleaseRefused, VerifyLater
 from souverix.node.updates.work_directory import ImageRefused, PayloadUnusable, WorkDirectory
 from souverix.trust.errors import SecretUnreadable
 
@@ -95,6 +97,7 @@ class Component:
         work_dir: Path,
         wall_us: Callable[[], int] = lambda: time.time_ns() // 1_000,
         monotonic_s: Callable[[], float] = lambda: time.monotonic(),
+        pins_file: Path | None = None,
     ) -> None:
         """Raises OSError."""
         self.name = name
@@ -108,6 +111,7 @@ class Component:
         self._log = EventLog(component=name)
         self._secrets = NodeSecrets(state_dir)
         self._record = self._read(Record) or Record()
+        self._gate = ReleaseGate(name, pins_file, state_dir, work_dir, self._record.verification)
         self._record_version = self._shared.version_of(RECORD_FILE)
         #: Why the component could not be inspected the last time; empty if it could.
         self._problem = self._record.problem
@@ -122,6 +126,7 @@ class Component:
         self._start_s = monotonic_s()
         self._verb_done = False
         self._good_since_s: float | None = None
+        self._gate.refresh()
         if self._shared.version_of(RUNNING_FILE) is not None:
             self._clean_up()
 
@@ -143,7 +148,7 @@ class Component:
             if not self._shared.exists():  # The node was wiped.
                 self._work.erase()
                 return DISK_PAUSE_S
-            changed = self._reload_target()
+            changed = self._reload_target() | self._gate.refresh()
             if self._monotonic_s() >= self._next_s or (changed and self._record.update is None):
                 self._next_s = self._monotonic_s() + self._act(self._record.update)
         except OSError as error:
@@ -164,6 +169,7 @@ class Component:
         if update is None:
             target = self._target or Target()
             measured = self._adopt(target, self._measure(target))
+            self._gate.recognise(target, measured)
             record = replace(self._record, measured=measured, compared_with=target.key)
             if not self._is_needed(target, record):
                 self._write(record)
@@ -198,11 +204,13 @@ class Component:
             return False
         if measured.fits(target) and not (target.is_restart or measured.needs_content(target)):
             return False
-        same = (update.state for update in record.history if update.target.key == target.key)
-        last = next(same, None)
-        if last is State.UNDONE:
+        last = next((each for each in record.history if each.target.key == target.key), None)
+        if last is None:
+            return True
+        if last.state is State.UNDONE:
             return not self._is_undone_often(target)
-        return last is None or (last is State.SUCCEEDED and not target.command)
+        may_pass_now = last.refused_with not in ("", self._gate.inputs_of(target))
+        return (last.state is State.SUCCEEDED or may_pass_now) and not target.command
 
     def _is_undone_often(self, target: Target) -> bool:
         """Whether the component was brought to the target so often that others must undo it."""
@@ -246,7 +254,12 @@ class Component:
         if update.state is State.STAGING and is_installed:
             desired = replace(desired, version="", payload="", release=None)
         try:
+            desired = self._gate.admit(update.state, desired, lambda: self._measure(update.target))
             result = self._provide_payload(update.state, desired) or self._change(verb, desired)
+        except ReleaseRefused as refusal:
+            return self._refuse(update, str(refusal))
+        except VerifyLater as error:
+            result = CallResult(EXIT_TEMPFAIL, str(error))
         except PayloadUnusable as damage:
             if not desired.command:
                 # The agent fetches it again, as soon as a controller answers.
@@ -277,6 +290,20 @@ class Component:
         elif failed:
             annotated = replace(update, reason=f"{update.reason}; {reason}")
             self._write(replace(self._record, update=annotated))
+        return 0.0
+
+    def _refuse(self, update: Update, reason: str) -> float:
+        """Ends an update whose release the node does not accept. Nothing was changed."""
+        target = update.target
+        self._gate.refusal = Refusal(
+            version=target.version, payload=target.payload, reason=reason, time_us=self._wall_us()
+        )
+        refused = replace(
+            update,
+            reason=f"the node refuses it: {reason}",
+            refused_with=self._gate.inputs_of(target),
+        )
+        self._end_state(refused, Outcome.FAILED)
         return 0.0
 
     def _wait(self, update: Update, desired: Target, reason: str) -> float:
@@ -412,6 +439,7 @@ class Component:
     def _enter(self, update: Update, record: Record) -> None:
         """Writes down the new state of an update, and prepares for its work."""
         if update.state in FINAL:
+            self._gate.finish()
             history = (update.summary(), *record.history)[:MAX_HISTORY]
             self._write(replace(record, update=None, history=history))
             self._work.remove_copies()
@@ -423,7 +451,8 @@ class Component:
         log("update", state=update.state, version=update.target.version, reason=update.reason)
 
     def _write(self, record: Record) -> None:
-        record = replace(record, problem=self._problem)
+        verification = self._gate.report(record.measured)
+        record = replace(record, problem=self._problem, verification=verification)
         # Somebody may have damaged or deleted the file, and the agent needs it.
         if record != self._record or self._shared.version_of(RECORD_FILE) != self._record_version:
             self._shared.write(RECORD_FILE, encode_record(record))

@@ -14,6 +14,7 @@ import hashlib
 import json
 import re
 from dataclasses import dataclass, field, fields, replace
+from enum import StrEnum
 from pathlib import Path
 from typing import Annotated, Any, TypeVar
 
@@ -193,6 +194,8 @@ class Update:
     change_us: int = 0
     #: How often the updating process ended while the updater did the work of this state.
     interruptions: int = 0
+    #: If the node refused the release: a digest of the signatures and pins by which it did. Otherwise empty.
+    refused_with: str = ""
 
     def summary(self) -> Update:
         """The update without its configurations."""
@@ -200,6 +203,52 @@ class Update:
         return replace(
             self, target=target, previous=replace(self.previous, config=self.previous.config_hash)
         )
+
+
+class Grade(StrEnum):
+    """What the node has proved of a release, as in `souverix.v1.VerificationGrade`."""
+
+    UNSPECIFIED = "UNSPECIFIED"
+    NONE = "NONE"
+    SIGNATURE = "SIGNATURE"
+    STATEMENT = "STATEMENT"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PinsInForce:
+    """What the node's pins say about one component."""
+
+    #: True: it gets verified releases only.
+    is_pinned: bool = False
+    #: Empty: the node has no pins, or they are unusable.
+    name: str = ""
+    generation: int = 0
+    requires_statement: bool = False
+    #: Why the pins are unusable. Empty: they are usable.
+    problem: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Refusal:
+    """A release that the node did not install."""
+
+    version: str
+    payload: str
+    reason: str
+    time_us: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Verification:
+    """How the node verifies a component, and what it has proved of the release that runs."""
+
+    pins: PinsInForce = PinsInForce()
+    grade: Grade = Grade.NONE
+    signer: str = ""
+    counter: int = 0
+    highest_counter: int = 0
+    #: The last refusal since a release was accepted.
+    refusal: Refusal | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -215,6 +264,8 @@ class Record:
     update: Update | None = None
     #: Summaries of the finished updates, the newest first.
     history: tuple[Update, ...] = ()
+    #: None: the updating process is of a version that verifies nothing.
+    verification: Verification | None = None
 
 
 #: The fields that every version knows. Never add one.

@@ -18,6 +18,7 @@ from typing import BinaryIO
 from souverix.node.host.erasing import erase
 from souverix.node.storage.agent_files import AgentFiles
 from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, PAYLOADS_DIRECTORY
+from souverix.node.updates.pin_files import VERIFICATION_DIRECTORY
 from souverix.node.updates.records import Target
 from souverix.node.updates.updater import EXIT_REFUSED, MAX_REASON
 from souverix.trust.durable_files import write_durably
@@ -156,6 +157,15 @@ def take_over(components: AgentFiles, names: Iterable[str], work_dir: Path) -> N
 def _chain_of(target: Target) -> tuple[str, str, str]:
     """The digest of an image, and the manifest and the image id to which it must lead."""
     return target.release.digest if target.release else "", target.payload, target.image_id
+
+
+def take_over_counters(state_dir: Path, work_dir: Path) -> None:
+    """Copies what the node has verified from the agent's directory, before the first `take_over`. Raises OSError."""
+    earlier, copy = AgentFiles(state_dir, VERIFICATION_DIRECTORY), work_dir / VERIFICATION_DIRECTORY
+    if work_dir == state_dir or (work_dir / COMPONENTS_DIRECTORY).exists() or not earlier.exists():
+        return
+    erase(copy)
+    earlier.copy_to(copy)
 
 
 def _name_of(digest: str) -> str:

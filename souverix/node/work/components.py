@@ -28,6 +28,7 @@ from souverix.node.updates.declaration import (
 )
 from souverix.node.updates.records import Record, Target, Update, read_record, write_record
 from souverix.node.updates.states import State
+from souverix.node.work.pins import verification_message
 from souverix.payloads.files import name_of
 from souverix.trust.documents import sha256_digest, struct_of
 from souverix.trust.durable_files import write_durably
@@ -285,7 +286,12 @@ class Components:
     def _fingerprint(self, records: Mapping[str, Record]) -> object:
         """What is always reported at once when it changes."""
         return self._is_updater_running(), [
-            (record.measured and replace(record.measured, values={}), record.update, record.history)
+            (
+                record.measured and replace(record.measured, values={}),
+                record.update,
+                record.history,
+                record.verification,
+            )
             for record in records.values()
         ]
 
@@ -400,6 +406,8 @@ def _fill(component: node_pb2.ComponentState, record: Record) -> None:
         component.values.update(measured.values)
         if measured.config:
             component.config_hash = sha256_digest(measured.config.encode())
+    if record.verification is not None:
+        component.verification.CopyFrom(verification_message(record.verification))
     for update in (*filter(None, [record.update]), *record.history)[:MAX_REPORTED_UPDATES]:
         component.updates.add(
             version=update.target.version,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from typing import Any
+from typing import Any, Final, TypeGuard
 
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes
@@ -11,6 +11,22 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding, rsa
 from cryptography.hazmat.primitives.asymmetric.utils import Prehashed
 
 PublicKey = ed25519.Ed25519PublicKey | ec.EllipticCurvePublicKey | rsa.RSAPublicKey
+
+#: Shorter keys can be broken (NIST SP 800-57).
+MIN_RSA_BITS: Final = 2048
+
+SUPPORTED_KEYS: Final = (
+    f"keys are Ed25519, ECDSA P-256 or P-384, or RSA of {MIN_RSA_BITS} bits or more"
+)
+
+
+def is_supported(key: object) -> TypeGuard[PublicKey]:
+    """Returns whether signatures by a public key are accepted."""
+    if isinstance(key, ec.EllipticCurvePublicKey):
+        return isinstance(key.curve, ec.SECP256R1 | ec.SECP384R1)
+    if isinstance(key, rsa.RSAPublicKey):
+        return key.key_size >= MIN_RSA_BITS
+    return isinstance(key, ed25519.Ed25519PublicKey)
 
 
 def verifies(

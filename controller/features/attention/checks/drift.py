@@ -122,7 +122,7 @@ def check_failed_update(node: CheckedNode) -> Iterator[Condition]:
         (component.name, last)
         for component in node.report.components
         for last in component.updates[:1]
-        if last.state in states
+        if last.state in states and not _is_refused(component, last)
     ]
     if not failed:
         return
@@ -135,6 +135,13 @@ def check_failed_update(node: CheckedNode) -> Iterator[Condition]:
     since_ms = min(report_ms, optional_ms(update, "update_time") or report_ms)
     severity = Severity.HIGH if update.state == stuck else Severity.MEDIUM
     yield node.condition(UPDATE_FAILED, since_ms, message, severity=severity)
+
+
+def _is_refused(component: node_pb2.ComponentState, update: node_pb2.ComponentUpdate) -> bool:
+    """A refusal has its own item."""
+    refused = component.verification.refused
+    is_failed = update.state == node_pb2.UPDATE_STATE_FAILED
+    return is_failed and bool(refused.version) and refused.version == update.version
 
 
 WAIVER_EXPIRING = AttentionKind(

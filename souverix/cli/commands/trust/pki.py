@@ -98,6 +98,11 @@ group = Verbs(
         root_group,
         rotation_group,
         DeferredCommand(
+            "pins",
+            "souverix.cli.commands.trust.signing:group",
+            short_help="Change the signers that nodes have pinned.",
+        ),
+        DeferredCommand(
             "admit",
             "souverix.cli.commands.trust.joining:admit",
             short_help="Answer the request of a controller behind an air gap.",
