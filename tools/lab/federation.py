@@ -77,13 +77,15 @@ class LocalFederation(LocalLayout):
         ]
         return self._start(f"{domain}/etcd", command)
 
-    def start_controller(self, domain: str, replica: int = 1) -> RunningProcess:
-        """Starts one replica."""
+    def start_controller(
+        self, domain: str, replica: int = 1, module: str = "controller.main"
+    ) -> RunningProcess:
+        """Starts one replica. `module` runs instead of the controller."""
         command = [
             sys.executable,
             "-P",
             "-m",
-            "controller.main",
+            module,
             "run",
             "--config",
             str(self.config_path(domain, replica)),

@@ -119,8 +119,8 @@ class Component:
         self._target_version: tuple[int, int] | None = None
         self._next_s = 0.0
         self._files = FileChecker(monotonic_s)
-        #: Key of the last target with whose content the updater was to compare what is installed.
-        self._adopted = ""
+        #: The last target with whose content the updater was to compare what is installed, and how it was verified.
+        self._adopted = ("", "")
         #: For the present state: when it began, whether its verb is done, and since when the component is as
         #: it should be.
         self._start_s = monotonic_s()
@@ -226,11 +226,14 @@ class Component:
 
     def _adopt(self, target: Target, measured: Measured | None) -> Measured | None:
         """Has the updater compare what it did not install with the target's content, once. Nothing restarts."""
-        if measured is None or not measured.is_adoptable or self._adopted == target.key:
+        attempt = (target.key, self._gate.inputs_of(target))
+        if measured is None or not measured.is_adoptable or self._adopted == attempt:
             return measured
         if not (target.payload and measured.has_release(target)):
             return measured
-        self._adopted = target.key
+        self._adopted = attempt
+        if not self._gate.is_signed(target):
+            return measured
         with contextlib.suppress(PayloadUnusable, OSError):  # The content stays unknown.
             self._work.provide_payload(target)
             self._call("adopt", replace(target, config=""), self._settings.verb_timeout_s)
@@ -408,7 +411,7 @@ class Component:
             "SOUVERIX_CONFIG": str(self._work.config_file) if desired.config else "",
             "SOUVERIX_DIR": str(directory),
             "SOUVERIX_UPDATERS": str(SHIPPED),
-            **content_variables(verb, desired, self._record.update),
+            **content_variables(verb, desired, self._gate.trusted(self._record.update, desired)),
             **more,
         }
         return call(self._settings.program, verb, environment, directory, timeout_s)

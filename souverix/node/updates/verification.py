@@ -33,6 +33,7 @@ from souverix.node.updates.records import (
     Refusal,
     Release,
     Target,
+    Update,
     Verification,
 )
 from souverix.node.updates.states import State
@@ -161,6 +162,15 @@ class ReleaseGate:
         self._write(replace(self._ledger, change=replace(change, is_applied=True)))
         return _with_required_content(desired)
 
+    def trusted(self, update: Update | None, desired: Target) -> Update | None:
+        """Returns an update with the digest for its way back as this process measured it, not as the record says."""
+        if update is None or not self._pins.is_pinned:
+            return update
+        change = self._ledger.change
+        return replace(
+            update, previous_digest=change.previous_digest if change and desired.version else ""
+        )
+
     def is_signed(self, target: Target) -> bool:
         """Returns whether the updater may see the content of a target outside of an update."""
         with contextlib.suppress(VerifyLater):
@@ -227,7 +237,7 @@ class ReleaseGate:
 
     def _way_back(self, desired: Target, change: _Change) -> Target:
         """Admits the version from before the update, and only the content that ran as this version."""
-        if desired.version != change.previous_version:
+        if not desired.version or desired.version != change.previous_version:
             return _without_release(desired)
         self._write(replace(self._ledger, change=replace(change, is_applied=False)))
         if change.previous_digest:

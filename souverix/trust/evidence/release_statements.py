@@ -73,10 +73,5 @@ def sign_envelope(
     return json.dumps(envelope, separators=(",", ":")).encode()
 
 
-def payload_signature_document(signature: bytes) -> bytes:
-    """Returns a signature of the payload itself as nodes get it: the part of a Sigstore bundle that holds one."""
-    return json.dumps({"messageSignature": {"signature": _encoded(signature)}}).encode()
-
-
 def _encoded(data: bytes) -> str:
     return base64.b64encode(data).decode()

@@ -1,0 +1,78 @@
+"""Signers of releases, and the pins that name them."""
+
+from __future__ import annotations
+
+import base64
+import json
+from collections.abc import Sequence
+from pathlib import Path
+
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric.utils import Prehashed
+
+from souverix.trust.evidence.envelopes import read_envelope
+from souverix.trust.evidence.pins import SUCCESSION_TYPE
+from souverix.trust.evidence.release_statements import ReleaseStatement, sign_envelope, sign_release
+from souverix.trust.keys import new_tls_key, to_pem
+
+
+class Signer:
+    """A person or a build with a key of P-256."""
+
+    def __init__(self, name: str) -> None:
+        self.name, self.key = name, new_tls_key()
+        encoding, form = serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo
+        self.public_pem = self.key.public_key().public_bytes(encoding, form).decode()
+
+    def key_file(self, directory: Path) -> str:
+        """Writes the private key, and returns the path."""
+        file = directory / f"{self.name}.pem"
+        file.write_bytes(to_pem(self.key))
+        return str(file)
+
+    def pinned(self, *components: str, signs_pins: bool = False) -> str:
+        """Returns the signer's section of pins."""
+        return pinned(self.name, self.public_pem, *components, signs_pins=signs_pins)
+
+    def statement(
+        self, digest: str, version: str, counter: int, component: str = "app", back_from: int = 0
+    ) -> bytes:
+        """Returns a statement about a release."""
+        stated = ReleaseStatement(
+            component=component, version=version, counter=counter, back_from=back_from
+        )
+        return sign_release(stated, digest, self.key)
+
+    def raw_signature(self, digest: str) -> bytes:
+        """Returns what `openssl dgst -sha256 -sign` makes of a file with this digest."""
+        hashed = bytes.fromhex(digest.removeprefix("sha256:"))
+        return self.key.sign(hashed, ec.ECDSA(Prehashed(hashes.SHA256())))
+
+    def signature(self, digest: str) -> bytes:
+        """Returns that signature as a node gets it."""
+        encoded = base64.b64encode(self.raw_signature(digest)).decode()
+        return json.dumps({"messageSignature": {"signature": encoded}}).encode()
+
+
+def pinned(name: str, public_pem: str, *components: str, signs_pins: bool = False) -> str:
+    """Returns the section of pins for a key."""
+    return (
+        f"[signers.{name}]\ncomponents = {json.dumps(components)}\nsigns_pins = {json.dumps(signs_pins)}\n"
+        f'public_key = """{public_pem}"""\n'
+    )
+
+
+def pins(*sections: str, name: str = "plant", **settings: object) -> str:
+    """Returns the text of pins."""
+    lines = (f"{key} = {json.dumps(value)}\n" for key, value in {"name": name, **settings}.items())
+    return "".join((*lines, *sections))
+
+
+def succession(text: str, signers: Sequence[Signer]) -> bytes:
+    """Returns pins with the signatures of some signers."""
+    document = b""
+    for signer in signers:
+        others = read_envelope(document).signatures if document else ()
+        document = sign_envelope(SUCCESSION_TYPE, text.encode(), signer.key, others)
+    return document

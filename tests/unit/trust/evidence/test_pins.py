@@ -1,0 +1,83 @@
+"""Pins, and the successions by which they change."""
+
+from __future__ import annotations
+
+from itertools import permutations
+
+import pytest
+
+from souverix.trust.evidence.pins import MAX_PINS_BYTES, follow, read_pins
+from tests.signers import Signer, pinned, pins, succession
+
+ALICE, BOB, CAROL, DAVE, VENDOR = map(Signer, ("alice", "bob", "carol", "dave", "vendor"))
+
+
+def generation(number: int, *owners: Signer, name: str = "plant") -> str:
+    sections = (each.pinned("app", signs_pins=True) for each in owners)
+    return pins(*sections, VENDOR.pinned("modem"), name=name, generation=number, threshold=2)
+
+
+FIRST = read_pins(generation(1, ALICE, BOB, CAROL).encode())
+
+
+def test_a_key_counts_for_its_components_only() -> None:
+    assert [*FIRST.keys_for("modem")] == ["vendor"]
+    assert (FIRST.covers("app"), FIRST.covers("other")) == (True, False)
+    assert read_pins(pins(VENDOR.pinned("*")).encode()).covers("other")
+
+
+def test_several_successions_are_followed_in_any_order_and_a_gap_stops_them() -> None:
+    chain = [
+        succession(generation(2, BOB, CAROL, DAVE), [ALICE, BOB]),
+        succession(generation(3, CAROL, DAVE), [DAVE, CAROL]),
+        succession(generation(4, ALICE, DAVE), [CAROL, DAVE]),
+    ]
+    for order in permutations(chain):
+        last, followed = follow(FIRST, [b"\xff", b"[]", *order])
+        assert (last.generation, followed) == (4, chain)
+    assert follow(FIRST, chain[1:]) == (FIRST, [])
+
+
+@pytest.mark.parametrize(
+    ("text", "signers"),
+    [
+        (generation(2, CAROL, DAVE), [ALICE]),
+        (generation(2, CAROL, DAVE), [ALICE, ALICE]),
+        (generation(2, CAROL, DAVE), [ALICE, VENDOR]),
+        (generation(2, CAROL, DAVE), [CAROL, DAVE]),
+        (generation(1, CAROL, DAVE), [ALICE, BOB]),
+        (generation(3, CAROL, DAVE), [ALICE, BOB]),
+        (generation(2, CAROL, DAVE, name="staging"), [ALICE, BOB]),
+    ],
+    ids=["too few", "one twice", "a vendor", "the new", "the same", "a gap", "other pins"],
+)
+def test_no_other_succession_is_followed(text: str, signers: list[Signer]) -> None:
+    assert follow(FIRST, [succession(text, signers)]) == (FIRST, [])
+
+
+def test_signers_who_were_removed_cannot_sign_another_history() -> None:
+    honest = succession(generation(2, CAROL, DAVE), [ALICE, BOB])
+    forks = [succession(generation(number, ALICE, BOB), [ALICE, BOB]) for number in (2, 3)]
+    assert follow(FIRST, [honest, *forks])[1] == [honest]
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [
+        ("name =", "not TOML"),
+        (pins(), "there is no signer"),
+        (ALICE.pinned("app"), "name is required"),
+        (pins(ALICE.pinned()), "signers.alice may sign nothing"),
+        (pins(ALICE.pinned("app*")), "the name of a component, or"),
+        (pins(pinned("a", "text", "app")), "signers.a.public_key: it is no public key"),
+        (pins(pinned("a", ALICE.public_pem + BOB.public_pem, "app")), "several keys"),
+        (pins(ALICE.pinned("a"), pinned("twin", ALICE.public_pem, "b")), "key of another signer"),
+        (pins(ALICE.pinned(signs_pins=True), threshold=2), "threshold is 2, but 1"),
+        (pins(ALICE.pinned("app"), require_statements=["app"]), "is not a setting"),
+        ("#" * (MAX_PINS_BYTES + 1), "at most"),
+    ],
+    ids=range(11),
+)
+def test_unusable_pins_say_why(text: str, cause: str) -> None:
+    with pytest.raises(ValueError, match=cause):
+        read_pins(text.encode())
