@@ -18,7 +18,7 @@ from controller.fleet.facts import Facts, domains_of, home_of, set_span, set_tim
 from controller.fleet.lifecycle.stages import legal_from, stage_of
 from controller.fleet.resource import POLICY
 from controller.fleet.supply.admission_policy import AdmissionPolicy, main_component
-from controller.fleet.supply.releases import resolved_release, why_agent_cannot
+from controller.fleet.supply.releases import why_agent_cannot
 from controller.fleet.twin.change_rules import check_change_allowed
 from controller.fleet.twin.connectivity import reported_until_ms, synced_ms
 from controller.fleet.twin.drift import DriftAnalyzer
@@ -36,6 +36,7 @@ from controller.fleet.twin.node import (
     fill_node,
     find_node,
 )
+from controller.fleet.twin.resolution import resolved_release
 from controller.fleet.twin.updates import fill_update_history
 from controller.readmodel.column_types import NEVER
 from controller.readmodel.drift_cache import UNKNOWN_FIELDS

@@ -15,11 +15,11 @@ from controller.errors.exceptions import AccessDenied, ContentNotCopied, Service
 from controller.features.supply.uploads import owner_of_upload, record_owner
 from controller.fleet.command.targets import delivered_domains, delivering_controller
 from controller.fleet.facts import home_of
-from controller.fleet.supply.content_use import use_of_payload
 from controller.replica.additions import why_incomplete
 from controller.replica.blobs import BlobStore
 from controller.replica.replica import Replica
 from controller.rpc.blobs import check_digest
+from controller.rpc.facts.content_use import use_of_payload
 from controller.rpc.kept_data import check_reader
 from controller.rpc.services import Part
 from controller.sync.kept_payloads import KeptPayloads

@@ -19,7 +19,7 @@ from controller.fleet.supply.admitted_content import (
     why_not_admitted,
 )
 from controller.fleet.supply.platforms import platform_of
-from controller.fleet.supply.releases import NodeRelease, release_message, resolved_release
+from controller.fleet.supply.releases import NodeRelease, release_message
 from controller.fleet.twin.change_rules import (
     Level,
     Verdict,
@@ -37,6 +37,7 @@ from controller.fleet.twin.effective import (
     policies_along,
     policy_to_follow,
 )
+from controller.fleet.twin.resolution import resolved_release
 from federation.errors import InvalidWrite
 from federation.events.aspects import ACTUAL_STATE, LIFECYCLE
 from federation.events.identifiers import Key

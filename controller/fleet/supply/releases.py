@@ -1,4 +1,4 @@
-"""Resolves the version of a node's component to its release, and finds the release of a measured digest."""
+"""A release as one node has it: what the node is sent of it, and which one has a measured digest."""
 
 from __future__ import annotations
 
@@ -6,20 +6,15 @@ import base64
 import json
 from typing import Final, NamedTuple
 
-from controller.fleet.facts import Facts, exists
+from controller.fleet.facts import Facts
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.platforms import (
-    content_for,
     contents_of,
     installed_digest,
-    name_of,
     platform_list_of,
-    platform_of,
 )
 from controller.fleet.supply.release_index import DeclaredArtifact
-from controller.fleet.twin.drift_waivers import VERSION_FIELD
-from controller.fleet.twin.effective import GovernedField, effective_state, versions_in
-from federation.events.aspects import ACTUAL_STATE, ARTIFACT_VERDICT, ROLLOUT, ROLLOUT_ATTEMPT
+from federation.events.aspects import ACTUAL_STATE, ARTIFACT_VERDICT
 from souverix.v1 import artifact_pb2, observation_pb2, release_pb2
 
 #: Most bytes of signatures that a node is sent for one component: a dozen of cosign's or of our own.
@@ -53,46 +48,6 @@ class NodeRelease(NamedTuple):
         return next((e.sbom for e in holders if e is not None and e.HasField("sbom")), None)
 
 
-def resolved_release(
-    supply_policy: AdmissionPolicy, domain: str, subject: str, component: str, version: str
-) -> NodeRelease | None:
-    """Returns the release that a version of a component is for a node ("nodes/{id}") of a domain.
-
-    It is looked for along the path of the domain that declares the version. None: the version is only a name there.
-    """
-    facts, index = supply_policy.facts, supply_policy.index
-    # Products share version numbers. So if the component is not known, the version must name it.
-    if not component and supply_policy.artifact(domain, version) is None:
-        return None
-    artifacts = supply_policy.release_artifacts(domain, version, component)
-    claim = index.claim(domain, version, component)
-    if claim is not None:
-        if claim.domain != index.path(domain)[0] or index.why_disputed(domain, version, component):
-            declared_in = _declaring_domain(supply_policy, domain, subject, component, version)
-            if claim.domain not in index.path(declared_in):
-                if supply_policy.mode(domain) != artifact_pb2.ENFORCEMENT_MODE_ENFORCE:
-                    return None
-                return _refused(
-                    f"domain {declared_in} declares version {version}, and has no artifact of it"
-                )
-            if reason := index.why_disputed(declared_in, version, component):
-                return _refused(reason)
-        if not artifacts:
-            return _refused(f"{claim}, and its artifact is deleted")
-    if not artifacts:
-        return None
-    platform = platform_of(facts, domain, subject)
-    for artifact in artifacts:
-        if (content := content_for(artifact.write.body(), platform)) is not None:
-            return _release(supply_policy, domain, artifact, content)
-    release = _release(supply_policy, domain, artifacts[0], None)
-    offered = ", ".join(name_of(content.platform) for content in release.spec.platforms)
-    own = (
-        f"is {name_of(platform)}" if platform.architecture else "has not reported its architecture"
-    )
-    return release._replace(refusal=f"{release.artifact} is for {offered}, and this node {own}")
-
-
 def measured_release(
     supply_policy: AdmissionPolicy, domain: str, component: str, digest: str, version: str = ""
 ) -> NodeRelease | None:
@@ -102,7 +57,7 @@ def measured_release(
     """
     index, needle = supply_policy.index, digest.encode()
     found = [
-        _release(supply_policy, domain, artifact, content)
+        release_of(supply_policy, domain, artifact, content)
         for owner in index.path(domain)
         for artifact in index.all_artifacts(owner)
         # The digest appears literally in the event, so only events that contain it need decoding.
@@ -156,12 +111,13 @@ def _signatures_in(spec: artifact_pb2.ArtifactSpec) -> list[bytes]:
     return documents
 
 
-def _release(
+def release_of(
     supply_policy: AdmissionPolicy,
     domain: str,
     artifact: DeclaredArtifact,
     content: release_pb2.PlatformContent | None,
 ) -> NodeRelease:
+    """Returns the release of an artifact for a node of a domain, with this content."""
     owner, component, version, digest = artifact.claim
     verdict = ARTIFACT_VERDICT.read(supply_policy.facts, owner, artifact.subject)
     return NodeRelease(
@@ -171,32 +127,3 @@ def _release(
         digest in supply_policy.verified_digests(domain, version, component),
         content,
     )
-
-
-def _refused(reason: str) -> NodeRelease:
-    spec, verdict = artifact_pb2.ArtifactSpec(), artifact_pb2.ArtifactVerdict()
-    return NodeRelease("", spec, verdict, is_verified=False, content=None, refusal=reason)
-
-
-def _declaring_domain(
-    supply_policy: AdmissionPolicy, domain: str, subject: str, component: str, version: str
-) -> str:
-    """Returns the domain of the policy or the rollout that declares a node's version, else the node's own."""
-    facts = supply_policy.facts
-    effective = effective_state(facts, domain, subject, supply_policy=supply_policy)
-    named = GovernedField(VERSION_FIELD, component)
-    field = named if named in versions_in(effective.desired) else GovernedField(VERSION_FIELD)
-    if versions_in(effective.desired).get(field) == version:
-        for policy in effective.policies:
-            if policy.name == effective.decided_by[str(field)]:
-                return policy.domain
-    attempt = ROLLOUT_ATTEMPT.read(facts, domain, f"attempts/{subject.partition('/')[2]}")
-    if attempt is not None:
-        _, owner, name = attempt.rollout.split("/", 2)
-        rollout = ROLLOUT.read(facts, owner, name)
-        if rollout is not None and exists(facts, owner, name):
-            apply = rollout.action.apply_config
-            sent = apply.components.get(component, apply)
-            if version in (versions_in(rollout.target).get(field), sent.target_version):
-                return owner
-    return domain

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from controller.fleet.facts import resource_name
 from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.fleet.supply.content_use import use_of_release
 from controller.fleet.supply.platforms import contents_of, name_of
 from controller.fleet.supply.release_index import Claim, claim_subject
 from controller.rpc.facts.change import FactChange
+from controller.rpc.facts.content_use import use_of_release
 from federation.errors import WrongState
 from federation.events.aspects import RELEASE_CLAIM
 from souverix.internal.v1 import facts_pb2

@@ -1,4 +1,5 @@
-"""Finds the contents that the nodes of a subtree need: of each version that is desired there, those of their platforms."""
+"""Finds the contents that the nodes of a subtree need: of each version that is desired there, those of their platforms.
+"""
 
 from __future__ import annotations
 
