@@ -88,6 +88,7 @@ nav:
       - Federation:
           - how-to/configure-sync.md
           - how-to/sync-by-file.md
+          - how-to/deliver-an-image-over-an-air-gap.md
           - how-to/move-a-site.md
           - how-to/limit-child-domains.md
           - how-to/keep-data-in-a-domain.md

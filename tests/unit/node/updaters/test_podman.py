@@ -17,6 +17,7 @@ from tests.images import DOCKER_TYPES, OCI_TYPES, Blobs, layer
 from tests.machine import Machine
 from tests.processes import ProcessStarter
 from tests.unit.node.updaters.calling import DONE, NOT_NOW, REFUSED, Target, Updater, write_config
+from tests.unit.node.updaters.containers import OPTIONS, podman_machine, shell_layer
 from tools.lab.waiting import wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
@@ -37,16 +38,10 @@ podman save --quiet --output="$0.tar" "made:$1"
 podman rmi "made:$1"
 """
 
-# The test's container has the machine's network and control group, and limits that every machine permits.
-OPTIONS = "--network=host --cgroups=disabled --ulimit=nofile=1000:1000 --ulimit=nproc=1000:1000 --stop-timeout=1"
-
 
 @pytest.fixture(scope="module")
 def machine(shared: Path) -> Iterator[Machine]:
-    with Machine(shared, "podman", "busybox-static") as machine:
-        # podman's images need a file system that is not an overlay.
-        machine.run("mkdir", "-p", "/var/lib/containers")
-        machine.run("mount", "-t", "tmpfs", "tmpfs", "/var/lib/containers")
+    with podman_machine(shared) as machine:
         yield machine
 
 
@@ -177,10 +172,7 @@ def test_images_that_cannot_be_had(updater: Updater, place: Path) -> None:
 def packed(machine: Machine, place: Path, version: str, types: Sequence[str]) -> Target:
     """Makes an image as a registry holds it, and the archive that the updating process makes of it."""
     blobs, architecture = Blobs(), oci_architecture(os.uname().machine)
-    programs = dict.fromkeys(
-        ("bin/sh", "bin/cat", "bin/sleep"), Path(f"{machine.root}/bin/busybox").read_bytes()
-    )
-    layers = layer(programs), layer({"version": version.encode()})
+    layers = shell_layer(machine), layer({"version": version.encode()})
     command = ["/bin/sh", "-c", WORKS]
     digest = blobs.index(blobs.manifest(architecture, *layers, command=command, types=types))
     for name, data in blobs.items():

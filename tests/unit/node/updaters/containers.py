@@ -1,0 +1,29 @@
+"""A machine with podman, and what images need to run there."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from tests.images import layer
+from tests.machine import Machine
+
+# The test's container has the machine's network and control group, and limits that every machine permits.
+OPTIONS = "--network=host --cgroups=disabled --ulimit=nofile=1000:1000 --ulimit=nproc=1000:1000 --stop-timeout=1"
+
+
+@contextmanager
+def podman_machine(shared: Path) -> Iterator[Machine]:
+    """Starts a machine with podman and busybox."""
+    with Machine(shared, "podman", "busybox-static") as machine:
+        # podman's images need a file system that is not an overlay.
+        machine.run("mkdir", "-p", "/var/lib/containers")
+        machine.run("mount", "-t", "tmpfs", "tmpfs", "/var/lib/containers")
+        yield machine
+
+
+def shell_layer(machine: Machine) -> bytes:
+    """A layer with `sh`, `cat` and `sleep`."""
+    busybox = (machine.root / "usr/bin/busybox").read_bytes()
+    return layer(dict.fromkeys(("bin/sh", "bin/cat", "bin/sleep"), busybox))
