@@ -83,6 +83,8 @@ nav:
           - how-to/require-approval.md
           - how-to/use-secrets.md
           - how-to/verify-artifacts.md
+          - how-to/pin-signers.md
+          - how-to/change-pins.md
           - how-to/find-affected-nodes.md
           - how-to/attest-nodes.md
       - Federation:

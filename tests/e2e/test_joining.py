@@ -16,6 +16,7 @@ from souverix.trust.errors import KeyUnreadable
 from souverix.trust.identity import Kind
 from souverix.trust.keys import read_signing_key, read_tls_key
 from tests.e2e.joined_fleet import Fleet
+from tests.signers import Signer, pins
 from tools.lab.clients import STEADY_LEASE_TTL_S
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
@@ -129,10 +130,13 @@ def test_a_region_a_zone_and_a_node_join_while_their_parents_run(fleet: Fleet) -
     config = fleet.directory / "node.toml"
     config.write_text('[labels]\nrack = "12"\n')
     token = fleet.token("edge-7", "zone-1", "--node", "edge-7")
+    owners = fleet.directory / "pins.toml"
+    owners.write_text(pins(Signer("build").pinned("*")))
     for _ in range(2):
-        join = ("join", "--token-file", token, "--config", config)
+        join = ("join", "--token-file", token, "--config", config, "--pins", owners)
         fleet.run("souverix.node.main", *join, "--state-dir", fleet.directory / "edge-7")
     assert config.read_text().count("controllers") == 1
+    assert config.with_name("node.pins.toml").read_text() == owners.read_text()
     fleet.start("edge-7", "souverix.node.main", config)
     wait_until(
         lambda: "LIVE" in fleet.ctl("get", "nodes", "-l", "rack=12").stdout, "the node at the root"

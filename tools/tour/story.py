@@ -29,7 +29,7 @@ from tools.tour.start import start
 from tools.tour.syncing import sync_ahead_of_schedule
 from tools.tour.takeover import kill_the_master
 from tools.tour.tampering import refuse_a_tampered_backlog
-from tools.tour.updating import update_a_program
+from tools.tour.updating import refuse_a_forged_release, update_a_program
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,6 +82,11 @@ STEPS: Sequence[Step] = (
         "A program is updated, and falls back",
         "Zone a1 corrects drift: a node installs what is declared, goes back from a bad version, and undoes edits.",
         update_a_program,
+    ),
+    Step(
+        "A node refuses a forged release",
+        "Its owner pins a key on it. From then on, no controller can make it install what that key has not signed.",
+        refuse_a_forged_release,
     ),
     Step(
         "A rollout stops at a bad version, and goes on where a link is down",

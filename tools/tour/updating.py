@@ -1,4 +1,4 @@
-"""Step: the fleet updates and configures a real program on this host. From a bad version, the node falls back."""
+"""Steps: the fleet updates a real program on this host. A bad version falls back, and a forged one is refused."""
 
 from __future__ import annotations
 
@@ -10,8 +10,15 @@ from pathlib import Path
 from typing import Any
 from urllib.request import urlopen
 
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+
 from souverix.client import AsyncClient
-from souverix.v1 import attention_pb2, domain_pb2, node_pb2
+from souverix.formatting import format_node_verification
+from souverix.trust.documents import sha256_digest
+from souverix.trust.durable_files import write_durably
+from souverix.trust.evidence.release_statements import ReleaseStatement, sign_release
+from souverix.trust.keys import TlsKey, new_tls_key
+from souverix.v1 import artifact_pb2, attention_pb2, domain_pb2, node_pb2
 from tools.lab.display import duration
 from tools.lab.processes import free_port
 from tools.tour.attention import await_end, show_item
@@ -81,6 +88,45 @@ async def update_a_program(stage: Stage) -> str:
     return f"installed in {duration(first_s)}; a bad version fell back by itself"
 
 
+async def refuse_a_forged_release(stage: Stage) -> str:
+    """The node's owner pins a key. A release that another key has signed is refused, until the owner signs it."""
+    zone, top = stage.client(ZONE_A1), stage.client(GLOBAL)
+    directory, owner = stage.federation.directory / WEB_NODE, new_tls_key()
+    public_key = owner.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
+    pins = f"name = 'tour'\n[signers.owner]\ncomponents = ['*']\npublic_key = '''{public_key.decode()}'''\n"
+    write_durably(directory / "node.pins.toml", pins.encode())
+    stage.display.happened(f"the owner of {WEB_NODE} has pinned a key on it")
+    document = json.loads((directory / "config.json").read_text())
+    archive = await _offer(stage, "4.0", PROGRAM.read_text())
+    stated = ReleaseStatement(component=COMPONENT, version="4.0", counter=4)
+
+    async def sign(key: TlsKey) -> None:
+        request = artifact_pb2.AttachEnvelopeRequest(
+            name=f"domains/{GLOBAL}/artifacts/{COMPONENT}-4-0"
+        )
+        request.envelope.document = sign_release(stated, sha256_digest(archive), key)
+        await top.call(request)
+
+    await sign(new_tls_key())
+    await _declare(zone, "4.0", document)
+    await _correct(zone, domain_pb2.DRIFT_CORRECTION_CORRECT)
+    refused = attention_pb2.ATTENTION_KIND_RELEASE_REFUSED
+    await show_item(stage, top, ZONE_A1, refused, f"nodes/{WEB_NODE}")
+    greeting = _greeting(document["port"])
+    expect(greeting.endswith("version 3.0"), f"it answers {greeting!r}")
+    stage.display.happened(
+        f"a stranger has signed 4.0, and the node keeps what it runs: {greeting}"
+    )
+
+    await sign(owner)
+    took_s = await _installed(stage, top, "4.0")
+    verified = format_node_verification((await node_at(top, WEB_NODE)).actual_state.components[0])
+    expect(verified.startswith("statement by owner"), f"the node has verified: {verified}")
+    stage.display.happened(f"the owner has signed it, and the node runs it: {verified}", took_s)
+    await _correct(zone, domain_pb2.DRIFT_CORRECTION_REPORT)
+    return "the node itself refused a stranger's signature, and accepted its owner's"
+
+
 async def _known(zone: AsyncClient) -> Seen[str]:
     node = await node_at(zone, WEB_NODE)
     return Seen(f"{node.id} is known", node.id)
@@ -106,8 +152,8 @@ async def _correct(zone: AsyncClient, correction: domain_pb2.DriftCorrection) ->
     await zone.call(domain_pb2.UpdateDomainRequest(domain=domain))
 
 
-async def _offer(stage: Stage, version: str, program: str) -> None:
-    """Packs a version, uploads it to global, and declares it there as an artifact."""
+async def _offer(stage: Stage, version: str, program: str) -> bytes:
+    """Packs a version, uploads it to global, and declares it there as an artifact. Returns its content."""
     archive = stage.federation.directory / WEB_NODE / f"{COMPONENT}-{version}.tar"
     with tarfile.open(archive, "w") as packed:
         for name, text in (("greeter.py", program), ("VERSION", version)):
@@ -122,6 +168,7 @@ async def _offer(stage: Stage, version: str, program: str) -> None:
         f"--component-version {version} --payload {shown(archive)}",
         quiet=is_known,
     )
+    return archive.read_bytes()
 
 
 async def _declare(zone: AsyncClient, version: str, document: dict[str, Any]) -> None:

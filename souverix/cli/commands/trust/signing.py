@@ -48,7 +48,7 @@ T = TypeVar("T")
 _file = partial(option, type=options.FILE)
 _COUNTER = click.IntRange(1, MAX_COUNTER)
 _key_options = combined(
-    _file("--key FILE", "The private key in PEM, as openssl writes it.", "key_file", required=True),
+    _file("--signing-key FILE", "The private key in PEM, as openssl writes it.", "key_file", required=True),
     option(
         "--passphrase-file FILE",
         "File with the key's passphrase. Default: it is asked for.",
@@ -99,7 +99,8 @@ def create_statement(
     with `create artifact --envelope` or `create envelope`.
 
     \b
-    souverixctl create statement --component gw --component-version 2 --counter 7 --payload gw.deb --key k.pem --out s
+    souverixctl create statement --component gw --component-version 2 --counter 7 --payload gw.deb \\
+        --signing-key release.pem --out gw-2.json
     """
     if back_from is not None and back_from <= counter:
         raise BadInput(
@@ -142,7 +143,7 @@ group = Verbs(
     "A node takes the next generation of its pins if enough signers of the present one have signed it.\n\n"
     "\b\n"
     "Each signer, on a machine without a network:\n"
-    "  souverixctl pki pins sign pins-2.toml --follows pins-1.toml --key alice.pem --out pins-2.json\n"
+    "  souverixctl pki pins sign pins-2.toml --follows pins-1.toml --signing-key alice.pem --out pins-2.json\n"
     "Then, as an administrator:\n"
     "  souverixctl pki pins publish pins-2.json --domain global",
 )
@@ -159,7 +160,7 @@ def sign_pins(
     """Sign the pins in FILE as the successor of others, and say how many signatures are still missing.
 
     \b
-    souverixctl pki pins sign pins-2.toml --follows pins-1.toml --key alice.pem --out pins-2.json
+    souverixctl pki pins sign pins-2.toml --follows pins-1.toml --signing-key alice.pem --out pins-2.json
     """
     text, new = _read(file, lambda data: (data, read_pins(data)))
     old = _read(follows, read_pins)

@@ -1,0 +1,24 @@
+"""A controller that somebody has taken over. It takes the controller's arguments.
+
+While the file `lie` beside its settings exists, it sends nodes the desired state in that file, whatever is declared.
+"""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+from controller.fleet.command.desired_state import DesiredStates, MaintainedState
+from controller.main import main
+from souverix.v1 import command_pb2
+
+if __name__ == "__main__":
+    lie, honest = Path(sys.argv[-1]).with_name("lie"), DesiredStates.maintained_state
+
+    def lying(self: DesiredStates, domain: str, node: str, now_ms: int) -> MaintainedState:
+        if not lie.exists():
+            return honest(self, domain, node, now_ms)
+        return MaintainedState(command_pb2.ApplyConfig.FromString(lie.read_bytes()))
+
+    DesiredStates.maintained_state = lying  # type: ignore[method-assign]
+    main()

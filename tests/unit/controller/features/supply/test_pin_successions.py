@@ -1,0 +1,47 @@
+"""Controllers carry successions of pins, and compare our statements with their artifacts."""
+
+from __future__ import annotations
+
+import grpc
+import pytest
+
+from controller.fleet.supply.pin_successions import successions_along
+from souverix.v1 import artifact_pb2
+from tests.signers import Signer, pins, succession
+from tests.unit.controller.features.supply.signers import spec
+from tests.unit.controller.features.supply.supplied import VERIFIED, create, verify_controller
+from tests.unit.controller.harness import Controller
+
+OWNER = Signer("owner")
+
+
+async def test_successions_change_no_verdict_and_are_not_removed_unasked(root: Controller) -> None:
+    before = await verify_controller(root)
+    document = succession(pins(OWNER.pinned("app"), generation=2), [OWNER])
+    published = await verify_controller(root, pin_successions=[document])
+    assert published.trust_digest == before.trust_digest
+    with pytest.raises(grpc.aio.AioRpcError, match=r"pin_successions\[0\] is unusable"):
+        await verify_controller(root, pin_successions=[b"{}"])
+    await verify_controller(root, closed=True)
+    assert successions_along(root.replica.state, "global")[0].documents == [document]
+    removal = artifact_pb2.UpdateSupplyPolicyRequest(
+        policy={"name": published.name}, update_mask={"paths": ["spec.pin_successions"]}
+    )
+    assert not (await root.stub.UpdateSupplyPolicy(removal)).policy.spec.pin_successions
+
+
+@pytest.mark.parametrize("is_other", [False, True])
+async def test_a_statement_about_another_version_fails_the_artifact(
+    root: Controller, is_other: bool
+) -> None:
+    uses = [artifact_pb2.SIGNER_USE_PAYLOAD]
+    await verify_controller(
+        root, artifact_pb2.TrustedSigner(name="owner", public_key_pem=OWNER.public_pem, uses=uses)
+    )
+    declared = spec()
+    version = "0.1" if is_other else declared.version
+    declared.envelopes.add(
+        document=OWNER.statement(declared.digest, version, 1, declared.component)
+    )
+    expected = artifact_pb2.VERIFICATION_STATE_FAILED if is_other else VERIFIED
+    assert (await create(root, declared)).verdict.state == expected

@@ -1,0 +1,44 @@
+"""What the agent keeps of successions, and what `check` and `doctor` say of pins."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+from souverix.node.diagnosis.pins import warnings_about_pins
+from souverix.node.settings import checked
+from souverix.node.updates.pin_files import OFFERED_FILE
+from souverix.node.work.pins import OfferedSuccessions
+from souverix.trust.documents import message_digest
+from souverix.v1.node_verification_pb2 import PinSuccessions
+from tests.signers import Signer, pins
+
+
+def test_successions_are_asked_for_again_only_if_their_file_is_damaged(tmp_path: Path) -> None:
+    sent = PinSuccessions(documents=[b"one", b"two"])
+    OfferedSuccessions(tmp_path).store(sent)
+    assert OfferedSuccessions(tmp_path).digest() == message_digest(sent)
+    (tmp_path / OFFERED_FILE).write_text("[1")
+    assert OfferedSuccessions(tmp_path).digest() == message_digest(PinSuccessions())
+
+
+def test_unusable_pins_and_components_without_a_signer_are_named(tmp_path: Path) -> None:
+    components = {name: {"updater": "files"} for name in ("app", "modem")}
+    settings = checked(state_dir=str(tmp_path), components=components)
+    file = tmp_path / "node.pins.toml"
+
+    def warnings(by_service: bool = False) -> str:
+        found = warnings_about_pins(
+            tmp_path / "node.toml", replace(settings, updates_by_service=by_service)
+        )
+        return "; ".join(each.message for each in found)
+
+    assert warnings() == ""
+    file.write_text("name =")
+    assert "is unusable, so no release is installed: it is not TOML" in warnings()
+    file.write_text(pins(Signer("build").pinned("app")))
+    assert (
+        warnings() == f"{file} has no signer for the component modem, so any release is installed"
+    )
+    file.chmod(0o666)
+    assert "is unusable" in warnings(by_service=True)
