@@ -19,6 +19,7 @@ from controller.auth.revocation_check import RevocationCheck
 from controller.config.moved import read_moves
 from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.fleet.attention.signals import ProviderKeysSignal, Signals
+from controller.fleet.supply.other_releases import other_releases
 from controller.nodelink.relay.service import RelayLinkService
 from controller.nodelink.service import NodeLinkService
 from controller.pki.issuing import load_issuer
@@ -227,11 +228,16 @@ def _payloads_of(
     replica: Replica, links: Links, blobs: BlobStore
 ) -> tuple[KeptPayloads, PayloadRights]:
     config, data_dir = replica.config, replica.config.controller.data_dir
-    source, ask_parent = None, None
+    source, ask_parent, find_delta = None, None, None
     if config.parent is not None:
         parent = PayloadsOfParent(replica, links, config.parent)
         source = limited(parent.fetch, config.uplink, data_dir)
-        ask_parent = parent.owners
+        ask_parent, find_delta = parent.owners, parent.find_delta
     store = PayloadStore(data_dir / "payloads", int(config.payloads.max_gib * 1024**3))
-    payloads = KeptPayloads(store, source, data_dir / "payload-changes")
+
+    def bases_of(digest: str) -> set[str]:
+        state = replica.state
+        return other_releases(state, state.authority.subtree_of(config.controller.domain), digest)
+
+    payloads = KeptPayloads(store, source, data_dir / "payload-changes", find_delta, bases_of)
     return payloads, PayloadRights(replica, blobs.owners.uploaded, ask_parent)

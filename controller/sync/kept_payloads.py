@@ -7,7 +7,7 @@ that was away would bring a deleted payload back.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from pathlib import Path
 
@@ -16,10 +16,10 @@ from google.protobuf.message import DecodeError
 from controller.replica.additions import Additions, Item
 from controller.scheduling.steady_clock import wall_clock_ms
 from souverix.internal.v1.content_pb2 import CONTENT_KIND_DELETED, CONTENT_KIND_PAYLOAD, ContentKind
-from souverix.payloads.download import Source
+from souverix.payloads.deltas import DeltaPayloads
+from souverix.payloads.download import FindDelta, Source
 from souverix.payloads.errors import PayloadAbsent
 from souverix.payloads.files import PayloadStore, is_digest, name_of, on_disk
-from souverix.payloads.transfers import Payloads
 from souverix.trust.durable_files import sync_directory, write_durably
 
 
@@ -28,11 +28,18 @@ def deletions_first(items: Iterable[Item]) -> list[Item]:
     return sorted(items, key=lambda each: each.kind != CONTENT_KIND_DELETED)
 
 
-class KeptPayloads(Payloads):
+class KeptPayloads(DeltaPayloads):
     """The payloads of one replica. `records` is a directory. The methods raise `PayloadError` and `OSError`."""
 
-    def __init__(self, store: PayloadStore, source: Source | None, records: Path) -> None:
-        super().__init__(store, source)
+    def __init__(
+        self,
+        store: PayloadStore,
+        source: Source | None,
+        records: Path,
+        find_above: FindDelta | None = None,
+        other_releases: Callable[[str], Collection[str]] | None = None,
+    ) -> None:
+        super().__init__(store, source, find_above, other_releases)
         self.additions = Additions()
         self._records = records
         #: Several replicas offer the same payload.

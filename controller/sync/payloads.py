@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Sequence
 from contextlib import aclosing
 
 import grpc
@@ -13,7 +14,7 @@ from controller.replica.replica import Replica
 from controller.sync.links import Links
 from controller.sync.strategy import strategy_of
 from souverix.dial.dialer import Dialer
-from souverix.payloads.download import OPTIONS, download
+from souverix.payloads.download import OPTIONS, download, find_delta
 from souverix.payloads.errors import PayloadUnavailable
 from souverix.payloads.files import Pieces
 from souverix.payloads.link_limits import NO_LIMITS, LinkLimits
@@ -42,6 +43,11 @@ class PayloadsOfParent:
         async with aclosing(pieces):
             async for piece in pieces:
                 yield piece
+
+    async def find_delta(self, digest: str, bases: Sequence[str]) -> payload_pb2.Delta | None:
+        """Names a delta (`souverix.payloads.download.FindDelta`). Raises `PayloadUnavailable`."""
+        self._check_may_connect()
+        return await find_delta(await self._addresses(), self._tls, digest, bases)
 
     async def owners(self, digest: str) -> payload_pb2.GetPayloadOwnersResponse:
         """Asks which domains of this subtree own a payload. Raises `PayloadUnavailable`.

@@ -31,7 +31,7 @@ from souverix.node.storage.node_secrets import NodeSecrets
 from souverix.node.storage.statedir import StateDir, open_when_writable
 from souverix.node.telemetry import start_telemetry
 from souverix.node.work.components import supervise_updater
-from souverix.node.work.payloads import fetch
+from souverix.node.work.payloads import DeltaFetcher
 from souverix.node.work.wiping import is_ordered, watch_for_order, wipe
 from souverix.telemetry.port import Telemetry
 from souverix.trust.errors import TrustError
@@ -173,7 +173,7 @@ def host_agent(
         new_dialler(certificate),
         telemetry,
         certificate.current if certificate else None,
-        partial(fetch, source=uplink.fetch),
+        DeltaFetcher(uplink.fetch, uplink.find_delta).fetch,
         partial(_encryption_key, NodeSecrets(state.path), certificate),
         refused,
         restart,

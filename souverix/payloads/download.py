@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing, suppress
 from typing import Any
 
@@ -13,6 +13,7 @@ import grpc.aio
 
 from souverix.dial.dialer import Connection, Dialer, Unreachable
 from souverix.dial.limits import piece_bytes
+from souverix.payloads.delta_codec import MAX_BYTES
 from souverix.payloads.errors import (
     NoRoom,
     PayloadAbsent,
@@ -20,7 +21,7 @@ from souverix.payloads.errors import (
     PayloadError,
     PayloadUnavailable,
 )
-from souverix.payloads.files import PIECE_BYTES, Piece, Pieces
+from souverix.payloads.files import PIECE_BYTES, Piece, Pieces, is_digest
 from souverix.payloads.link_limits import NO_LIMITS, LinkLimits
 from souverix.payloads.pacing import ReceiveWindow
 from souverix.trust.channels import ClientTls
@@ -28,6 +29,12 @@ from souverix.v1 import payload_pb2, payload_pb2_grpc
 
 #: Opens the stream of a payload (its digest) from an offset on. The first piece tells the size. Raises `PayloadError`.
 Source = Callable[[str, int], Pieces]
+
+#: Names a delta to a payload (its digest) from one of some bases. None: there is none. Raises `PayloadUnavailable`.
+FindDelta = Callable[[str, Sequence[str]], Awaitable[payload_pb2.Delta | None]]
+
+#: Longest wait for a delta to be named, in seconds. A controller far above may have to make it, after others.
+FIND_TIMEOUT_S = 300.0
 
 OPTIONS = (
     ("grpc.max_receive_message_length", 1024 * 1024),
@@ -87,6 +94,46 @@ async def download(
                 break
     # Another replica may have the payload again later: "absent" needs all of them.
     raise next((e for e in failures if not isinstance(e, PayloadAbsent)), failures[0])
+
+
+async def find_delta(
+    addresses: Sequence[str],
+    tls: Callable[[], ClientTls | None],
+    digest: str,
+    bases: Sequence[str],
+) -> payload_pb2.Delta | None:
+    """Returns a delta to a payload from one of some bases, as the first replica that is available names it.
+
+    None: download the whole payload, which also tells what is wrong. Raises `PayloadUnavailable`.
+    """
+    request = payload_pb2.FindDeltaRequest(digest=digest, base_digests=bases)
+    async with Dialer(OPTIONS) as dialer:
+        while True:
+            try:
+                connection = await dialer.open(addresses, tls())
+            except Unreachable as error:
+                raise PayloadUnavailable(str(error)) from error
+            try:
+                stub = payload_pb2_grpc.PayloadServiceStub(connection.channel)
+                delta = (await stub.FindDelta(request, timeout=FIND_TIMEOUT_S)).delta
+            except grpc.aio.AioRpcError as error:
+                if error.code() is not PayloadUnavailable.code:
+                    return None
+                if not dialer.refused(connection.route):
+                    raise PayloadUnavailable(f"{connection.route}: {error.details()}") from error
+            else:
+                return delta if _answers(delta, request) else None
+            finally:
+                await connection.close()
+
+
+def _answers(delta: payload_pb2.Delta, request: payload_pb2.FindDeltaRequest) -> bool:
+    return (
+        is_digest(delta.digest)
+        and delta.digest != delta.payload_digest == request.digest
+        and delta.base_digest in request.base_digests
+        and 0 < delta.size_bytes < delta.payload_size_bytes <= MAX_BYTES
+    )
 
 
 async def _messages(

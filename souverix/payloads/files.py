@@ -200,6 +200,11 @@ class PayloadStore:
                 return StoredPayload(place, self._path(place, digest).stat().st_size)
         return None
 
+    def file(self, digest: str) -> Path | None:
+        """Returns the file of a payload, if it is complete."""
+        paths = (self._path(place, digest) for place in (CACHED, KEPT))
+        return next(filter(Path.exists, paths), None)
+
     def complete(self) -> list[str]:
         """Returns the digests of all payloads that are complete."""
         places = (self.directory / place for place in (CACHED, KEPT))

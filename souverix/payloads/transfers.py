@@ -205,7 +205,7 @@ class Payloads:
             raise PayloadUnavailable(f"{MAX_READERS} payloads are being sent, as many as possible")
         self._readers[digest] += 1
         try:
-            transfer = self._transfers.get(digest) or self._fetch(digest)
+            transfer = self._arrival(digest)
             await transfer.wait_beyond(0)
             with await self._open(digest, transfer) as file:
                 piece_bytes = max(piece_bytes or PIECE_BYTES, MIN_PIECE_BYTES)
@@ -271,11 +271,13 @@ class Payloads:
         if digest in self._transfers:
             raise PayloadUnavailable(f"{digest} is arriving now")
 
-    def _fetch(self, digest: str) -> _Transfer:
-        transfer = self._transfers[digest] = _Transfer()
-        fetch = asyncio.create_task(self._run_transfer(digest, transfer, self._source, CACHED))
-        self._fetches[digest] = fetch
-        return transfer
+    def _arrival(self, digest: str, source: Source | None = None) -> _Transfer:
+        """Returns the transfer of a payload. If there is none, it begins one: by default from above."""
+        if digest not in self._transfers:
+            transfer = self._transfers[digest] = _Transfer()
+            work = self._run_transfer(digest, transfer, source or self._source, CACHED)
+            self._fetches[digest] = asyncio.create_task(work)
+        return self._transfers[digest]
 
     async def _run_transfer(
         self, digest: str, transfer: _Transfer, source: Source | None, place: str

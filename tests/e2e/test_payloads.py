@@ -15,17 +15,18 @@ from pathlib import Path
 import pytest
 
 from souverix.node.link.certificates import certificate_of
-from souverix.node.work.payloads import fetch
-from souverix.payloads.download import download
+from souverix.node.work.payloads import DeltaFetcher
+from souverix.payloads.download import download, find_delta
 from souverix.payloads.errors import NoRoom, PayloadDamaged, PayloadUnavailable
 from souverix.payloads.files import PIECE_BYTES, name_of
 from souverix.trust.documents import sha256_digest
 from souverix.trust.files import TrustFiles
 from souverix.trust.identity import Kind
-from souverix.v1 import controller_pb2, payload_pb2
+from souverix.v1 import artifact_pb2, controller_pb2, payload_pb2
 from tests.e2e.ctl import Ctl
 from tests.processes import accepts_connections
 from tests.small_disk import MIB, SmallDisk, may_mount
+from tests.tar_releases import release
 from tools.lab.clients import Clients
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
@@ -47,16 +48,16 @@ class Tree:
     top: Clients
     zone: Clients
 
-    def upload(self) -> str:
-        """Uploads a new payload for the zone at the top. Returns its digest."""
-        content = os.urandom(SIZE_BYTES)
+    def upload(self, content: bytes = b"") -> str:
+        """Uploads a payload, by default a new one, for the zone at the top. Returns its digest."""
+        content = content or os.urandom(SIZE_BYTES)
         digest = sha256_digest(content)
 
         def pieces() -> Iterator[payload_pb2.UploadPayloadRequest]:
             yield payload_pb2.UploadPayloadRequest(
-                digest=digest, size_bytes=SIZE_BYTES, domain=ZONE
+                digest=digest, size_bytes=len(content), domain=ZONE
             )
-            for at in range(0, SIZE_BYTES, PIECE_BYTES):
+            for at in range(0, len(content), PIECE_BYTES):
                 yield payload_pb2.UploadPayloadRequest(data=content[at : at + PIECE_BYTES])
 
         reply = self.top.stub.UploadPayload(pieces(), timeout=DEADLINE_S)
@@ -78,7 +79,8 @@ class Tree:
         certificate = certificate_of(files, node, (Kind.NODE,))
         directory = self.federation.directory / f"payloads-{node}"
         source = partial(download, servers, certificate.agent_tls)
-        return await fetch(digest, directory, source)
+        fetcher = DeltaFetcher(source, partial(find_delta, servers, certificate.agent_tls))
+        return await fetcher.fetch(digest, directory)
 
     def restart_zone(self) -> None:
         self.federation.processes[f"{ZONE}/r1"].kill()
@@ -128,6 +130,33 @@ def test_a_relay_fetches_once_for_its_nodes(tree: Tree) -> None:
         wait_until(lambda: accepts_connections(port), "the relay listening")
         tree.fetch(digest, "n1", "n2", "n3", server=address)
         assert SIZE_BYTES < link.reply_bytes <= MAX_CARRIED_BYTES
+
+
+def test_the_next_release_crosses_each_link_as_one_delta(tree: Tree) -> None:
+    old, new, newest = digests = [tree.upload(release(number)) for number in range(3)]
+    for version, digest in enumerate(digests):
+        spec = artifact_pb2.ArtifactSpec(
+            kind="ARTIFACT_KIND_FILES", component="app", version=str(version), digest=digest
+        )
+        request = artifact_pb2.CreateArtifactRequest(
+            domain=ROOT, artifact_id=f"app-{version}", spec=spec
+        )
+        name = tree.top.stub.CreateArtifact(request, timeout=DEADLINE_S).artifact.name
+    ctl = Ctl(
+        tree.federation.server(ZONE),
+        SOUVERIX_TLS=str(tree.federation.certificates.leaf(ROOT, Kind.USER, "operator")),
+    )
+    wait_until(lambda: newest in ctl.run("get", "artifact", name, "-o", "json").out, "the releases")
+    with LinkProxy(tree.federation.address(ZONE)) as link:
+        tree.federation.start_relay(ZONE, "relay-2", server=link.endpoint)
+        relay = tree.federation.relay_address("relay-2")
+        wait_until(lambda: accepts_connections(int(relay.rpartition(":")[2])), "the relay")
+        tree.fetch(old, "d1", "d2", server=relay)
+        before = [each.reply_bytes for each in (tree.link, link)]
+        tree.fetch(new, "d1", "d2", server=relay)
+        tree.fetch(newest, "without-a-base", server=relay)
+        for each, before_bytes in zip((tree.link, link), before, strict=True):
+            assert each.reply_bytes - before_bytes < len(release(0)) / 4
 
 
 def test_a_zone_that_was_killed_continues_where_it_stopped(tree: Tree) -> None:

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator
 from contextlib import aclosing, contextmanager
-from functools import lru_cache
+from functools import lru_cache, partial
+from itertools import pairwise
 
 import grpc
+from souverix.payloads.rebuilding import MAX_BASES
 
 from controller.auth.caller import Caller
 from controller.auth.methods import METHODS, method_of
@@ -15,6 +18,7 @@ from controller.errors.exceptions import AccessDenied, ContentNotCopied, Service
 from controller.features.supply.uploads import owner_of_upload, record_owner
 from controller.fleet.command.targets import delivered_domains, delivering_controller
 from controller.fleet.facts import home_of
+from controller.fleet.supply.other_releases import other_releases
 from controller.replica.additions import why_incomplete
 from controller.replica.blobs import BlobStore
 from controller.replica.replica import Replica
@@ -22,6 +26,7 @@ from controller.rpc.blobs import check_digest
 from controller.rpc.facts.content_use import use_of_payload
 from controller.rpc.kept_data import check_reader
 from controller.rpc.services import Part
+from controller.scheduling.token_bucket import TokenBucket
 from controller.sync.kept_payloads import KeptPayloads
 from controller.sync.payload_rights import PayloadRights
 from federation.errors import InvalidField, NotFound, WrongState
@@ -34,6 +39,10 @@ from souverix.v1 import payload_pb2
 
 #: Time in seconds after which a silent upload ends. Its user may begin again, and would be refused until then.
 UPLOAD_SILENCE_S = 30.0
+
+#: Deltas that are made for the machines of one child's subtree, or of the controller's own domain: so many at once, and
+#: then one every so many seconds. Beyond that, they get the whole payload.
+DELTA_BURST, DELTA_INTERVAL_S = 24, 60.0
 
 _MACHINES = METHODS[method_of(payload_pb2.DownloadPayloadRequest())].machines
 
@@ -48,6 +57,7 @@ class PayloadMethods(Part):
         self._blobs = blobs
         self._payloads = payloads
         self._rights = rights
+        self._delta_budgets: dict[str, TokenBucket] = {}
 
     async def upload_payload(
         self, requests: AsyncIterator[payload_pb2.UploadPayloadRequest], caller: Caller
@@ -125,12 +135,44 @@ class PayloadMethods(Part):
         check_digest(digest, "digest")
         readers = self._readers(caller)
         check_reader(self._replica, caller, PAYLOADS)
-        if readers:
-            try:
-                await self._rights.check(readers, digest)
-            except PayloadError as error:
-                self._payloads.remember(digest, error)
-                raise
+        if not readers:
+            return
+        for delta in self._payloads.deltas_with(digest):
+            ends = (delta.base_digest, delta.payload_digest)
+            if all([await self._rights.allows(readers, each) for each in ends]):
+                return
+        try:
+            await self._rights.check(readers, digest)
+        except PayloadError as error:
+            self._payloads.remember(digest, error)
+            raise
+
+    async def find_delta(
+        self, request: payload_pb2.FindDeltaRequest, caller: Caller
+    ) -> payload_pb2.FindDeltaResponse:
+        """Names a delta between two releases of a component. A delta tells of both, so the caller must have a right to
+        both.
+        """
+        with self._doubting_absence(request.digest):
+            await self._check_download(request.digest, caller)
+        readers = self._readers(caller)
+        domains = readers or self._state.authority.subtree_of(self._own_domain)
+        others = other_releases(self._state, domains, request.digest)
+        bases = [
+            base
+            for base in request.base_digests[:MAX_BASES]
+            if base in others and (not readers or await self._rights.allows(readers, base))
+        ]
+        delta = await self._payloads.find(request.digest, bases, partial(self._may_make, caller))
+        return payload_pb2.FindDeltaResponse(delta=delta)
+
+    def _may_make(self, caller: Caller) -> bool:
+        """Takes one delta from the budget of the caller's branch. A child cannot multiply that by creating domains."""
+        path = self._state.authority.path_of(caller.issued_by) or ()
+        branch = next((child for above, child in pairwise(path) if above == self._own_domain), "")
+        now_s = time.monotonic()
+        full = TokenBucket(1 / DELTA_INTERVAL_S, DELTA_BURST, now_s)
+        return self._delta_budgets.setdefault(branch, full).take(now_s)
 
     async def get_payload_owners(
         self, request: payload_pb2.GetPayloadOwnersRequest, caller: Caller

@@ -16,12 +16,12 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from souverix.node.settings import Settings
-from souverix.payloads.download import download
+from souverix.payloads.download import download, find_delta
 from souverix.payloads.files import Pieces
 from souverix.payloads.limited_link import limited
 from souverix.payloads.link_limits import NO_LIMITS, LinkLimits
 from souverix.trust.channels import ClientTls
-from souverix.v1 import node_pb2
+from souverix.v1 import node_pb2, payload_pb2
 
 MIN_SAMPLE_BYTES = 1024 * 1024
 """Size of a transfer from which on it tells the throughput. Shorter ones end before TCP has found its rate."""
@@ -101,11 +101,17 @@ class Uplink:
         if self._kbps:
             state.link_quality.bandwidth_kbps = self._kbps
 
+    async def find_delta(self, digest: str, bases: Sequence[str]) -> payload_pb2.Delta | None:
+        """Names a delta (`souverix.payloads.download.FindDelta`). Raises `PayloadUnavailable`."""
+        return await find_delta(self._addresses(), self._tls, digest, bases)
+
+    def _addresses(self) -> list[str]:
+        return sorted(self._controllers, key=lambda address: address != self._preferred)
+
     async def _fetch(self, digest: str, offset: int, limits: LinkLimits = NO_LIMITS) -> Pieces:
         """Yields a payload, and notes the throughput unless this process limits it itself."""
         begin_s, size_bytes = 0.0, 0
-        addresses = sorted(self._controllers, key=lambda address: address != self._preferred)
-        pieces = download(addresses, self._tls, digest, offset, limits)
+        pieces = download(self._addresses(), self._tls, digest, offset, limits)
         async with aclosing(pieces):
             async for piece in pieces:
                 begin_s = begin_s or time.monotonic()  # The first piece has no data.

@@ -10,11 +10,11 @@ from typing import Any
 import grpc
 
 from souverix.node.link.certificates import AgentCertificate
-from souverix.payloads.download import Source
+from souverix.payloads.deltas import DeltaPayloads
+from souverix.payloads.download import FindDelta, Source
 from souverix.payloads.errors import PayloadError, PayloadUnavailable
 from souverix.payloads.files import PayloadStore
 from souverix.payloads.pacing import next_grant, paced
-from souverix.payloads.transfers import Payloads
 from souverix.v1 import payload_pb2, payload_pb2_grpc
 
 MAX_COPIES_BYTES = 4 * 1024**3
@@ -22,13 +22,19 @@ MAX_COPIES_BYTES = 4 * 1024**3
 
 
 class RelayPayloads(payload_pb2_grpc.PayloadServiceServicer):
-    """DownloadPayload for the agents of a relay. Uploads and all else are for controllers."""
+    """Downloads and deltas for the agents of a relay. Uploads and all else are for controllers."""
 
     def __init__(
-        self, directory: Path, source: Source, certificate: AgentCertificate | None
+        self,
+        directory: Path,
+        source: Source,
+        find_delta: FindDelta,
+        certificate: AgentCertificate | None,
     ) -> None:
         self._certificate = certificate
-        self._payloads = Payloads(PayloadStore(directory, MAX_COPIES_BYTES), source)
+        self._payloads = DeltaPayloads(
+            PayloadStore(directory, MAX_COPIES_BYTES), source, find_delta
+        )
 
     @property
     def missing(self) -> list[payload_pb2.Payload]:
@@ -60,6 +66,15 @@ class RelayPayloads(payload_pb2_grpc.PayloadServiceServicer):
             async with aclosing(paced(whole, first, grants)) as pieces:
                 async for piece in pieces:
                     yield payload_pb2.DownloadPayloadPacedResponse(**piece._asdict())
+
+    async def FindDelta(  # noqa: N802 the method's name in the contract
+        self, request: payload_pb2.FindDeltaRequest, context: Any
+    ) -> payload_pb2.FindDeltaResponse:
+        """Names a delta that the relay has, or that the controller names. A relay makes none."""
+        await self._check(context)
+        async with _status_of_errors(context):
+            delta = await self._payloads.find(request.digest, request.base_digests)
+        return payload_pb2.FindDeltaResponse(delta=delta)
 
     async def _check(self, context: Any) -> None:
         problem = self._certificate and self._certificate.check_agent(context)

@@ -101,7 +101,7 @@ async def _run_parts(
         certificate.to_controller if certificate else lambda: None,
         controllers,
     )
-    payloads = RelayPayloads(state.path / "payloads", uplink.fetch, certificate)
+    payloads = RelayPayloads(state.path / "payloads", uplink.fetch, uplink.find_delta, certificate)
 
     def carried() -> int:
         return len(relay.upstream.session or ())

@@ -15,7 +15,7 @@ import pytest
 from souverix.node.link.uplink import Uplink
 from souverix.node.settings import Settings
 from souverix.node.work.payloads import fetch
-from souverix.payloads.download import Source, download
+from souverix.payloads.download import Source, download, find_delta
 from souverix.payloads.errors import PayloadAbsent, PayloadUnavailable
 from souverix.payloads.files import PIECE_BYTES, name_of
 from souverix.payloads.link_limits import LinkLimits
@@ -116,6 +116,44 @@ async def test_a_payload_is_absent_only_if_no_replica_has_it(serving: Any, tmp_p
     with pytest.raises(PayloadAbsent, match="not of the form"):
         await fetch("sha256:../../etc/passwd", tmp_path, replicas(addresses))
     assert not files_in(tmp_path)
+
+
+class Naming(Replica):
+    """Answers FindDelta with a delta or a status."""
+
+    def __init__(self, answer: payload_pb2.Delta | grpc.StatusCode) -> None:
+        super().__init__(0)
+        self._answer = answer
+
+    async def FindDelta(self, request: Any, context: Any) -> Any:  # noqa: N802 the contract's name
+        if isinstance(self._answer, grpc.StatusCode):
+            await context.abort(self._answer, "not now")
+        return payload_pb2.FindDeltaResponse(delta=self._answer)
+
+
+async def test_only_a_delta_that_was_asked_for_is_taken(serving: Any) -> None:
+    base, other = sha256_digest(b"base"), sha256_digest(b"other")
+
+    def delta(**changes: Any) -> payload_pb2.Delta:
+        fields = {"digest": other, "base_digest": base, "payload_digest": DIGEST}
+        return payload_pb2.Delta(**fields | {"size_bytes": 1, "payload_size_bytes": 2} | changes)
+
+    async def found(*answers: Any) -> payload_pb2.Delta | None:
+        return await find_delta(await serving(*map(Naming, answers)), lambda: None, DIGEST, [base])
+
+    assert await found(grpc.StatusCode.UNAVAILABLE, delta()) == delta()
+    with pytest.raises(PayloadUnavailable, match="not now"):
+        await found(grpc.StatusCode.UNAVAILABLE)
+    assert await found(grpc.StatusCode.UNIMPLEMENTED) is None, "as an earlier release answers"
+    for wrong in (
+        delta(digest="../x"),
+        delta(digest=DIGEST),
+        delta(base_digest=other),
+        delta(payload_digest=base),
+        delta(size_bytes=2),
+        delta(payload_size_bytes=2**40),
+    ):
+        assert await found(wrong) is None
 
 
 @pytest.mark.parametrize(("max_kib_per_s", "is_measured"), [(0.0, True), (1e6, False)])

@@ -1,0 +1,98 @@
+"""Controllers make deltas between releases of a component, for those who may have both, and within a budget."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from controller.auth.caller import Caller
+from controller.features.supply import payloads
+from controller.features.supply.payloads import PayloadMethods
+from souverix.payloads.errors import PayloadAbsent
+from souverix.trust.documents import sha256_digest
+from souverix.v1 import artifact_pb2, payload_pb2
+from tests.tar_releases import release
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.rpc.neighbours import ADMIN, OURS, THEIRS, neighbours
+
+pytestmark = pytest.mark.usefixtures("outside")
+
+
+class Top:
+    """The root's controller, as machines of its domains see it."""
+
+    def __init__(self, place: Controller) -> None:
+        self._place, host = place, place.host
+        self._methods = PayloadMethods(
+            place.replica, host.payloads, host.payload_rights, host.blobs
+        )
+
+    async def publish(self, number: int, owner: str, domain: str = "", component: str = "c") -> str:
+        """Uploads a release for a domain, and declares it there or in `domain`. Returns its digest."""
+        content = release(number, 100_000)
+        digest = sha256_digest(content)
+        upload = payload_pb2.UploadPayloadRequest(
+            digest=digest, size_bytes=len(content), data=content, domain=owner
+        )
+        await self._place.stub.UploadPayload(iter([upload]), **ADMIN)
+        spec = artifact_pb2.ArtifactSpec(
+            kind="ARTIFACT_KIND_FILES", component=component, version=str(number), digest=digest
+        )
+        request = artifact_pb2.CreateArtifactRequest(
+            domain=domain or owner, artifact_id=f"a{number}", spec=spec
+        )
+        await self._place.stub.CreateArtifact(request, **ADMIN)
+        return digest
+
+    async def find(self, domain: str, digest: str, *bases: str) -> payload_pb2.Delta:
+        request = payload_pb2.FindDeltaRequest(digest=digest, base_digests=bases)
+        return (await self._methods.find_delta(request, _node_of(domain))).delta
+
+    async def download(self, domain: str, digest: str) -> None:
+        request = payload_pb2.DownloadPayloadRequest(digest=digest)
+        assert [each async for each in self._methods.download_payload(request, _node_of(domain))]
+
+
+def _node_of(domain: str) -> Caller:
+    return Caller("node:x", "", issued_by=domain)
+
+
+@pytest.fixture
+async def top(tmp_path: Path) -> AsyncIterator[Top]:
+    async with neighbours(tmp_path) as place:
+        yield Top(place)
+
+
+async def test_a_delta_is_only_for_those_who_may_have_both_releases(top: Top) -> None:
+    shared, secret = await top.publish(1, "global"), await top.publish(2, THEIRS)
+    await top.publish(2, THEIRS, domain=OURS)  # To name it gives no right.
+    deltas = [await top.find(THEIRS, shared, secret), await top.find(THEIRS, secret, shared)]
+
+    assert not (await top.find(OURS, shared, secret)).digest
+    with pytest.raises(PayloadAbsent):
+        await top.find(OURS, secret, shared)
+    for delta in deltas:
+        await top.download(THEIRS, delta.digest)
+        with pytest.raises(PayloadAbsent):
+            await top.download(OURS, delta.digest)
+
+
+async def test_the_base_is_a_release_of_the_same_component(top: Top) -> None:
+    old, new = await top.publish(1, "global"), await top.publish(2, "global")
+    other = await top.publish(3, "global", component="d")
+    assert (await top.find(OURS, new, "sha256:../x", other, new, old)).base_digest == old
+    assert not (await top.find(OURS, other, old, new)).digest
+
+
+async def test_a_branch_that_has_used_its_budget_takes_nothing_from_another(
+    top: Top, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(payloads, "DELTA_BURST", 1)
+    monkeypatch.setattr(payloads, "DELTA_INTERVAL_S", 1e9)
+    old, new = await top.publish(1, "global"), await top.publish(2, "global")
+    assert (await top.find(THEIRS, new, old)).digest
+    assert not (await top.find(THEIRS, old, new)).digest
+    assert (await top.find(OURS, old, new)).digest
+    assert (await top.find(THEIRS, old, new)).digest
