@@ -141,12 +141,9 @@ def test_the_next_release_crosses_each_link_as_one_delta(tree: Tree) -> None:
         request = artifact_pb2.CreateArtifactRequest(
             domain=ROOT, artifact_id=f"app-{version}", spec=spec
         )
-        name = tree.top.stub.CreateArtifact(request, timeout=DEADLINE_S).artifact.name
-    ctl = Ctl(
-        tree.federation.server(ZONE),
-        SOUVERIX_TLS=str(tree.federation.certificates.leaf(ROOT, Kind.USER, "operator")),
-    )
-    wait_until(lambda: newest in ctl.run("get", "artifact", name, "-o", "json").out, "the releases")
+        tree.top.stub.CreateArtifact(request, timeout=DEADLINE_S)
+    listing = artifact_pb2.ListArtifactsRequest(domain=ROOT)
+    wait_until(lambda: newest in str(tree.zone.stub.ListArtifacts(listing)), "the releases")
     with LinkProxy(tree.federation.address(ZONE)) as link:
         tree.federation.start_relay(ZONE, "relay-2", server=link.endpoint)
         relay = tree.federation.relay_address("relay-2")

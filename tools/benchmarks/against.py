@@ -1,7 +1,8 @@
-"""`python -m tools.benchmarks.against COMMIT [NAME] [--pairs N]`: compares this build with an earlier one.
+"""`python -m tools.benchmarks.against COMMIT [NAME] [--pairs N] [--same-code]`: compares two builds.
 
-Each build runs its own benchmark code, in a separate checkout and virtual environment. The speed of a machine varies,
-so both builds run alternately. The result is the median of the ratios, with the lowest and the highest. The CPU time of
+Each build runs its own benchmark code, in a separate checkout and virtual environment; with `--same-code`, both run
+this build's, for figures that the earlier one does not have. The speed of a machine varies, so both builds run
+alternately. The result is the median of the ratios, with the lowest and the highest. The CPU time of
 the controllers is compared too, because other programs affect it least. Of all other figures, both builds'
 medians are given; `null` if a build has none.
 """
@@ -12,6 +13,7 @@ import argparse
 import contextlib
 import json
 import os
+import shutil
 import statistics
 import subprocess
 import sys
@@ -25,6 +27,8 @@ from tools.benchmarks import __main__ as benchmarks
 from tools.benchmarks.report import line, rounded, say
 
 ROOT = Path(__file__).resolve().parents[2]
+
+_CODE = Path("tools/benchmarks")
 
 #: Pairs of runs. With five, the median is not affected by two disturbed ones.
 PAIRS = 5
@@ -51,6 +55,7 @@ def main(arguments: Sequence[str]) -> int:
     parser.add_argument("commit", help="the earlier build")
     parser.add_argument("name", nargs="*", help="benchmarks; default: all")
     parser.add_argument("--pairs", type=int, default=PAIRS, help="default: %(default)s")
+    parser.add_argument("--same-code", action="store_true", help="both run this build's benchmarks")
     options = parser.parse_args(arguments)
     unknown = set(options.name) - set(benchmarks.BENCHMARKS)
     if unknown or options.pairs < 1:
@@ -62,6 +67,8 @@ def main(arguments: Sequence[str]) -> int:
         say(f"{options.commit}: is built")
         subprocess.run(["git", "clone", "-q", ROOT, earlier], check=True)
         subprocess.run(["git", "checkout", "-q", options.commit], cwd=earlier, check=True)
+        if options.same_code:
+            shutil.copytree(ROOT / _CODE, earlier / _CODE, dirs_exist_ok=True)
         subprocess.run(["make", "setup", "tools"], cwd=earlier, check=True, stdout=sys.stderr)
         for name in options.name or benchmarks.BENCHMARKS:
             print(line(compare(name, earlier, options.pairs)), flush=True)

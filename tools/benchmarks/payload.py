@@ -1,7 +1,8 @@
 """Benchmark: 50 nodes of a zone fetch a payload of 200 MiB at once, which was uploaded at the root. Each stores and
 verifies it, as an agent does. The baseline is nginx beside the nodes, which has the file already, and 50 times curl.
 
-The link between zone and region counts its bytes: the payload must cross it once, not 50 times.
+The link between zone and region counts its bytes: the payload must cross it once, not 50 times. The report also has the
+figures of `tools.benchmarks.next_release`.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from souverix.payloads.download import OPTIONS, download
 from souverix.payloads.files import PIECE_BYTES
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import payload_pb2, payload_pb2_grpc
+from tools.benchmarks import next_release
 from tools.benchmarks.report import report, rounded, say
 from tools.lab.channels import open_channel
 from tools.lab.federation import LocalFederation
@@ -46,7 +48,7 @@ _TREE = [
 
 def run() -> dict[str, Any]:
     """Returns the report: the seconds until all nodes have the payload."""
-    return uvloop.run(_measure())
+    return uvloop.run(_measure()) | next_release.uplink() | next_release.memory()
 
 
 async def _measure() -> dict[str, Any]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -15,7 +16,7 @@ from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, payload_pb2
 from tests.tar_releases import release
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.rpc.neighbours import ADMIN, OURS, THEIRS, neighbours
+from tests.unit.controller.rpc.neighbours import ADMIN, ALICE, OURS, THEIRS, neighbours
 
 pytestmark = pytest.mark.usefixtures("outside")
 
@@ -29,22 +30,25 @@ class Top:
             place.replica, host.payloads, host.payload_rights, host.blobs
         )
 
-    async def publish(self, number: int, owner: str, domain: str = "", component: str = "c") -> str:
-        """Uploads a release for a domain, and declares it there or in `domain`. Returns its digest."""
+    async def publish(self, number: int, owner: str, component: str = "c") -> str:
+        """Uploads a release for a domain, and declares it there. Returns its digest."""
         content = release(number, 100_000)
         digest = sha256_digest(content)
         upload = payload_pb2.UploadPayloadRequest(
             digest=digest, size_bytes=len(content), data=content, domain=owner
         )
         await self._place.stub.UploadPayload(iter([upload]), **ADMIN)
+        await self.declare(number, digest, owner, component, ADMIN)
+        return digest
+
+    async def declare(self, number: int, digest: str, domain: str, component: str, user: Any) -> None:
         spec = artifact_pb2.ArtifactSpec(
             kind="ARTIFACT_KIND_FILES", component=component, version=str(number), digest=digest
         )
         request = artifact_pb2.CreateArtifactRequest(
-            domain=domain or owner, artifact_id=f"a{number}", spec=spec
+            domain=domain, artifact_id=f"a{number}", spec=spec
         )
-        await self._place.stub.CreateArtifact(request, **ADMIN)
-        return digest
+        await self._place.stub.CreateArtifact(request, **user)
 
     async def find(self, domain: str, digest: str, *bases: str) -> payload_pb2.Delta:
         request = payload_pb2.FindDeltaRequest(digest=digest, base_digests=bases)
@@ -67,7 +71,7 @@ async def top(tmp_path: Path) -> AsyncIterator[Top]:
 
 async def test_a_delta_is_only_for_those_who_may_have_both_releases(top: Top) -> None:
     shared, secret = await top.publish(1, "global"), await top.publish(2, THEIRS)
-    await top.publish(2, THEIRS, domain=OURS)  # To name it gives no right.
+    await top.declare(2, secret, OURS, "c", ALICE)  # To name it gives no right.
     deltas = [await top.find(THEIRS, shared, secret), await top.find(THEIRS, secret, shared)]
 
     assert not (await top.find(OURS, shared, secret)).digest
