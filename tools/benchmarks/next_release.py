@@ -1,4 +1,5 @@
-"""Part of the benchmark `payload`: what the next release costs. Alone: `python -m tools.benchmarks.next_release [PART]`.
+"""Part of the benchmark `payload`: what the next release costs. Alone: `python -m tools.benchmarks.next_release
+[PART]`.
 
 `uplink`: a real agent in a zone runs three packages and an image, and is then brought to their next patch releases. The
 zone's uplink counts its bytes in both directions, with TLS and the events of the meantime. The packages are wheels that
@@ -97,7 +98,7 @@ class Site:
         with settings.open("w") as file:
             for name, updater in updaters.items():
                 (place := self.directory / node / name).mkdir(parents=True)
-                file.write(f"[components.{name}]\nupdater = '{updater}'\nhealthy_for_s = 1\n")
+                file.write(f"[components.{name}]\nupdater = '{updater}'\nhealthy_s = 1\n")
                 file.write(f"environment = {{ DIRECTORY = '{place}' }}\n")
         if pins:
             settings.with_suffix(".pins.toml").write_text(pins)
@@ -167,9 +168,7 @@ def uplink() -> dict[str, float]:
             layers.append([_package(name, version, site.directory) for version in versions])
             for version, content in zip(versions, layers[-1], strict=True):
                 site.publish(name, version, content)
-        compressed = {
-            each: gzip.compress(each, 6, mtime=0) for pair in layers for each in pair
-        }
+        compressed = {each: gzip.compress(each, 6, mtime=0) for pair in layers for each in pair}
         old = [first for first, _ in layers]
         images = {"1": old, "2": [*old[:-1], layers[-1][1]]}
         for version, parts in images.items():
@@ -198,7 +197,9 @@ def memory() -> dict[str, float]:
     nodes = [f"n{number}" for number in range(RUNS)]
     with _site() as site:
         # The second release arrives as a delta.
-        names = [site.publish("app", version, _tar({"version": version.encode()})) for version in "12"]
+        names = [
+            site.publish("app", version, _tar({"version": version.encode()})) for version in "12"
+        ]
         pins = _sign(site, names) if site.can_create("statement") else ""
         agents = [site.start_agent(node, {"app": "files"}, pins) for node in nodes]
         for version in "12":

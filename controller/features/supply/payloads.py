@@ -10,7 +10,6 @@ from functools import lru_cache, partial
 from itertools import pairwise
 
 import grpc
-from souverix.payloads.rebuilding import MAX_BASES
 
 from controller.auth.caller import Caller
 from controller.auth.methods import METHODS, method_of
@@ -34,6 +33,7 @@ from federation.state.data_policy import PAYLOADS
 from souverix.payloads.errors import PayloadAbsent, PayloadError
 from souverix.payloads.files import PIECE_BYTES, Piece, Pieces
 from souverix.payloads.pacing import next_grant, paced
+from souverix.payloads.rebuilding import MAX_BASES
 from souverix.payloads.transfers import MAX_RECENT
 from souverix.v1 import payload_pb2
 

@@ -126,9 +126,9 @@ class Naming(Replica):
         self._answer = answer
 
     async def FindDelta(self, request: Any, context: Any) -> Any:  # noqa: N802 the contract's name
-        if isinstance(self._answer, grpc.StatusCode):
-            await context.abort(self._answer, "not now")
-        return payload_pb2.FindDeltaResponse(delta=self._answer)
+        if isinstance(self._answer, payload_pb2.Delta):
+            return payload_pb2.FindDeltaResponse(delta=self._answer)
+        return await context.abort(self._answer, "not now")
 
 
 async def test_only_a_delta_that_was_asked_for_is_taken(serving: Any) -> None:

@@ -44,7 +44,9 @@ class Level:
 
     def restart(self) -> None:
         above, store = self._above, PayloadStore(self._directory, 2**40)
-        self.payloads = DeltaPayloads(store, above and above.send, above and above.find)
+        self.payloads = (
+            DeltaPayloads(store, above.send, above.find) if above else DeltaPayloads(store, None)
+        )
 
     async def upload(self, content: bytes) -> str:
         async def source(digest: str, offset: int) -> Pieces:
@@ -123,8 +125,8 @@ async def zone(tmp_path: Path, root: Level) -> AsyncIterator[Level]:
 async def test_a_delta_is_made_once_and_crosses_each_link_once(
     root: Level, zone: Level, tmp_path: Path
 ) -> None:
-    nodes = [Node(tmp_path / f"n{number}", zone, OLD) for number in range(4)]
-    assert await asyncio.gather(nodes[0].fetch(), nodes[1].fetch()) == [NEW, NEW]
+    nodes = [Node(tmp_path / f"n{number}", zone, OLD) for number in range(3)]
+    assert await asyncio.gather(*(node.fetch() for node in nodes[:2])) == [NEW, NEW]
     assert nodes[0].files() == {OLD_DIGEST, NEW_DIGEST}
     assert zone.sent_bytes == 2 * root.sent_bytes < 2 * MAX_DELTA_BYTES
 

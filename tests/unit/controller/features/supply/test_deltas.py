@@ -41,7 +41,9 @@ class Top:
         await self.declare(number, digest, owner, component, ADMIN)
         return digest
 
-    async def declare(self, number: int, digest: str, domain: str, component: str, user: Any) -> None:
+    async def declare(
+        self, number: int, digest: str, domain: str, component: str, user: Any
+    ) -> None:
         spec = artifact_pb2.ArtifactSpec(
             kind="ARTIFACT_KIND_FILES", component=component, version=str(number), digest=digest
         )
