@@ -23,6 +23,7 @@ import numpy.typing as npt
 
 from controller.features.sboms.exposure import NodeDocuments
 from controller.features.sboms.purls import Package, read_range
+from controller.features.sboms.question import read_question
 from controller.features.sboms.sbom import Component, Sbom, read_sbom
 from controller.features.sboms.store import SbomStore
 from controller.features.sboms.version_ranges import InRange
@@ -179,7 +180,7 @@ def _ask(
     store: SbomStore, columns: NodeColumns, nodes: NodeDocuments, question: Question
 ) -> tuple[int, int, list[str]]:
     """Returns the number of nodes in the query, the number of affected nodes, and the first page."""
-    found = store.find(question.package, read_range(question.text, question.package))
+    found = store.find(read_question(question.package.purl(), question.text))
     result = nodes.evaluate(found, {f"zone-{zone}" for zone in question.zones})
     rows = columns.ids.next_rows(result.affected, "", PAGE)
     return (

@@ -14,19 +14,13 @@ from controller.auth.caller import Caller
 from controller.features.sboms.exposure import INVALID, NEVER, ExposureRows
 from controller.features.sboms.index import LiveSboms
 from controller.features.sboms.purls import (
-    MAX_RANGE_BYTES,
     Package,
-    Purl,
-    missing_namespace,
-    named_range,
-    read_purl,
-    read_range,
 )
+from controller.features.sboms.question import read_question
 from controller.features.sboms.sbom import Reference, Sbom, SbomClaim
 from controller.features.sboms.store import PackageMatches
-from controller.features.sboms.version_ranges import BadRange, VersionRange
 from controller.fleet.facts import optional_timestamp, timestamp
-from controller.fleet.twin.fields import check_id, check_text
+from controller.fleet.twin.fields import check_id
 from controller.fleet.twin.node import NodeAt
 from controller.replica.node_rules import freshness_of, required_node
 from controller.replica.replica import Replica
@@ -34,7 +28,7 @@ from controller.rpc.blobs import check_digest
 from controller.rpc.paging import PageBudget, page_of
 from controller.rpc.scopes import Scope
 from controller.rpc.services import Part
-from federation.errors import InvalidField, InvalidWrite
+from federation.errors import InvalidWrite
 from federation.events.aspects import NODE_SBOM
 from souverix.v1 import artifact_pb2
 
@@ -57,19 +51,17 @@ class SbomQueries(Part):
         self, request: artifact_pb2.FindAffectedNodesRequest, caller: Caller
     ) -> artifact_pb2.FindAffectedNodesResponse:
         """Finds the nodes that run a component."""
-        purl, range_ = _parse_query(request)
+        question = read_question(request.purl, request.version_range)
         page = page_of(request)
         domains = Scope(self._replica, request).domains()
         await self._replica.nodes.caught_up()
-        matches = await asyncio.to_thread(
-            self._sboms.store.find, purl.package, range_, maybe=purl.maybe, by_source=purl.is_source
-        )
+        matches = await asyncio.to_thread(self._sboms.store.find, question)
         result = self._sboms.nodes.evaluate(matches, set(domains))
         mask = result.affected | result.unknown if request.include_unknown else result.affected
         rows = self._replica.nodes.columns.ids.next_rows(mask, page.after, page.size + 1).tolist()
         reply = artifact_pb2.FindAffectedNodesResponse(
             counts=_counts(result),
-            version_scheme=range_.scheme,
+            version_scheme=question.scheme,
             oldest_sbom_time=optional_timestamp(self._sboms.nodes.oldest_ms(result)),
             as_of_time=freshness_of(self._replica).oldest(domains),
         )
@@ -105,27 +97,6 @@ class SbomQueries(Part):
             reply.compared = True
             reply.changes.extend(_changes(old, new))
         return reply
-
-
-def _parse_query(request: Any) -> tuple[Purl, VersionRange]:
-    purl = read_purl(request.purl)
-    if purl is None:
-        raise InvalidField(
-            "purl", f"{request.purl[:80]!r} is no package URL, such as pkg:deb/debian/openssl"
-        )
-    missing = missing_namespace(purl.package)
-    if missing:
-        raise InvalidField(
-            "purl",
-            f"{request.purl[:80]!r} names no {missing}; "
-            f"write pkg:{purl.package.type}/{missing.upper()}/{purl.package.name}",
-        )
-    check_text(request.version_range, "version_range", MAX_RANGE_BYTES)
-    try:
-        text = request.version_range.strip()
-        return purl, read_range(text, purl.package) if text else named_range(purl)
-    except BadRange as error:
-        raise InvalidWrite(f"version_range: {error}", field="version_range") from error
 
 
 def _counts(result: ExposureRows) -> artifact_pb2.ExposureCounts:

@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 
 from packageurl import PackageURL
 
+from controller.features.sboms.distributions import distribution_in, distribution_name, release_in
 from controller.features.sboms.version_ranges import (
     BadRange,
     VersionRange,
@@ -48,27 +49,6 @@ DISTRIBUTION_TYPES: Final = frozenset({"alpm", "apk", "deb", "rpm"})
 #: Types whose packages need a namespace, and what they call it.
 _NAMESPACED: Final = {"maven": "group", "composer": "vendor"}
 
-#: Other names of distributions in /etc/os-release, scanners and advisories.
-_DISTRIBUTIONS: Final = {
-    "alma": "almalinux",
-    "amzn": "amazon",
-    "archlinux": "arch",
-    "cbl-mariner": "mariner",
-    "ol": "oracle",
-    "oraclelinux": "oracle",
-    "opensuse-leap": "opensuse",
-    "opensuse.leap": "opensuse",
-    "opensuse-tumbleweed": "opensuse",
-    "opensuse.tumbleweed": "opensuse",
-    "rhel": "redhat",
-    "rocky-linux": "rocky",
-    "rockylinux": "rocky",
-    "sles": "suse",
-}
-
-#: Finds the distribution in a qualifier such as "debian-12" or "redhat-9.3". "3.19.1" and "bookworm" name none.
-_DISTRO: Final = re.compile(r"([a-z][a-z._-]*?)-\d.*")
-
 
 class Package(NamedTuple):
     """Identifies a package, without a version."""
@@ -82,10 +62,11 @@ class Package(NamedTuple):
         """Whether this is a distribution package without a distribution. It then means that of any."""
         return self.type in DISTRIBUTION_TYPES and not self.namespace
 
-    def purl(self, version: str = "") -> str:
+    def purl(self, version: str = "", distro_release: str = "") -> str:
         """Returns the package URL."""
-        kind = self.type or "generic"
-        return PackageURL(kind, self.namespace or None, self.name, version or None).to_string()
+        qualifiers = {"distro": f"{self.namespace}-{distro_release}"} if distro_release else None
+        kind, namespace = self.type or "generic", self.namespace or None
+        return PackageURL(kind, namespace, self.name, version or None, qualifiers).to_string()
 
 
 class Purl(NamedTuple):
@@ -100,6 +81,15 @@ class Purl(NamedTuple):
     upstream: str = ""
     #: Packages that other spellings would give. They may or may not be this package.
     maybe: tuple[Package, ...] = ()
+    #: The qualifier `distro` of a distribution's package, as written.
+    distro: str = ""
+
+    @property
+    def distro_release(self) -> str:
+        """The release of the package's distribution that `distro` names. Empty: it names none."""
+        distribution = self.package.namespace
+        is_its_own = distribution and distribution_in(self.distro) in ("", distribution)
+        return release_in(self.distro, distribution) if is_its_own else ""
 
 
 @functools.lru_cache(PURL_CACHE_SIZE)
@@ -118,9 +108,9 @@ def read_purl(text: str) -> Purl | None:
     if kind in _CASELESS_NAMES:
         name = name.lower()
     version = parsed.version or ""
-    maybe = []
+    maybe, distro = [], ""
     if kind == "pypi":
-        name = re.sub(r"[-_.]+", "-", name)
+        name = pypi_name(name)
     elif kind == "golang" and parsed.subpath:
         # The module github.com/a/b/v2 is written with the name "v2", or with "v2" as a subpath of b. Other subpaths can
         # also be a package within the module b.
@@ -129,17 +119,20 @@ def read_purl(text: str) -> Purl | None:
         path = f"{namespace}/{name}/{parsed.subpath.lower()}"
         namespace, _, name = path.strip("/").rpartition("/")
     elif kind in DISTRIBUTION_TYPES:
-        distro = _DISTRO.fullmatch(qualifiers.get("distro", "").lower())
-        if distro is not None and not namespace:
-            namespace = distro[1]
-        namespace = _DISTRIBUTIONS.get(namespace, namespace)
+        distro = qualifiers.get("distro", "")
+        namespace = distribution_name(namespace) or distribution_in(distro)
         version = with_epoch(version, qualifiers.get("epoch", ""))
         maybe.append(Package(kind, "", name))
     is_source = kind in DISTRIBUTION_TYPES and qualifiers.get("arch", "") in ("source", "src")
     package = Package(kind, namespace, name)
     maybe += [unidentified(namespace, name), unidentified("", name)]
     others = tuple(dict.fromkeys(other for other in maybe if other != package))
-    return Purl(package, version, is_source, qualifiers.get("upstream", ""), others)
+    return Purl(package, version, is_source, qualifiers.get("upstream", ""), others, distro)
+
+
+def pypi_name(name: str) -> str:
+    """Returns the name by which PyPI knows a package in lower case (PEP 503)."""
+    return re.sub(r"[-_.]+", "-", name)
 
 
 def unidentified(group: str, name: str) -> Package:

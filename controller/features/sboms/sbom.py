@@ -1,8 +1,8 @@
-"""Validates and reads software bills of materials in CycloneDX JSON (ECMA-424).
+"""Validates and reads software bills of materials in CycloneDX JSON (ECMA-424), and with `spdx.py` those in SPDX.
 
-A document is first validated against the strict schema of its version, from the CycloneDX project's own library. There
-are two differences: the formats of texts are not checked, because nothing uses them, and duplicate list items are found
-in linear instead of quadratic time.
+A CycloneDX document is first validated against the strict schema of its version, from the CycloneDX project's own
+library. There are three differences. The formats of texts and the licences are not checked, because nothing uses them,
+and tools write licences that the schema forbids. Duplicate list items are found in linear instead of quadratic time.
 
 Tools name a source package in different ways: by the purl qualifier `upstream` (syft), by properties (trivy, our
 agents), or by a component of its own (cdxgen, debsbom). An SBOM states what it covers by our agents' property, or by a
@@ -15,8 +15,11 @@ import functools
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import islice
 from typing import Any, Final, NamedTuple
 
+from controller.features.sboms import spdx
+from controller.features.sboms.distributions import is_called, release_in
 from controller.features.sboms.purls import (
     DISTRIBUTION_TYPES,
     Package,
@@ -30,6 +33,7 @@ from souverix.trust.evidence.documents import BadDocument, read_json
 from souverix.v1 import observation_pb2
 
 MEDIA_TYPE: Final = "application/vnd.cyclonedx+json"
+MEDIA_TYPES: Final = (MEDIA_TYPE, spdx.MEDIA_TYPE)
 
 #: The SBOM of a complete desktop distribution, without its files, has 3 MiB.
 MAX_SBOM_BYTES: Final = 8 * 1024 * 1024
@@ -73,6 +77,8 @@ class Component(NamedTuple):
     #: Name and version of the source package. Empty: unknown.
     source: str = ""
     source_version: str = ""
+    #: The release of the distribution whose package this is, such as "12". Empty: unknown, or it is of none.
+    distro_release: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,6 +99,11 @@ class Sbom:
     #: Package types for which the SBOM does not name source packages.
     without_sources: frozenset[str] = frozenset()
 
+    @property
+    def media_type(self) -> str:
+        """The media type of the document."""
+        return spdx.MEDIA_TYPE if self.spec_version == spdx.SPEC_VERSION else MEDIA_TYPE
+
 
 def read_contents(document: Mapping[str, Any], items: Sequence[Mapping[str, Any]]) -> Sbom:
     """Reads a valid document. `items` are its components, including nested ones."""
@@ -102,11 +113,17 @@ def read_contents(document: Mapping[str, Any], items: Sequence[Mapping[str, Any]
     with_sources: set[str] = set()
     unidentified_count = 0
     root = document.get("metadata", {}).get("component", {})
+    systems = {
+        (item.get("name", ""), item.get("version", ""))
+        for item in (root, *items)
+        if item.get("type") == "operating-system"
+    }
+    system = systems.pop() if len(systems) == 1 else ("", "")
     if root.get("purl"):
         # The component that the document describes is installed, too.
         items = [*items, root]
     for item in items:
-        component = _component(item)
+        component = _component(item, system)
         if component is not None and component.version and component.package.type:
             components[component] = None
         else:
@@ -134,8 +151,8 @@ def read_contents(document: Mapping[str, Any], items: Sequence[Mapping[str, Any]
     )
 
 
-def _component(item: Mapping[str, Any]) -> Component | None:
-    """Returns a component, or None if it names no package."""
+def _component(item: Mapping[str, Any], system: tuple[str, str]) -> Component | None:
+    """Returns a component, or None if it names no package. `system` is name and version of the operating system."""
     purl = read_purl(item.get("purl", ""))
     if purl is None:
         if item.get("type") in _NO_PACKAGES:
@@ -145,7 +162,8 @@ def _component(item: Mapping[str, Any]) -> Component | None:
     else:
         component = Component(purl.package, purl.version or item.get("version", ""))
         if purl.package.type in DISTRIBUTION_TYPES:
-            component = Component(*component[:2], *_source(item, purl, component.version))
+            source = _source(item, purl, component.version)
+            component = Component(*component[:2], *source, _distro_release(purl, *system))
     if not component.package.name or not _is_short(*component.package, component.source):
         return None
     return (
@@ -153,6 +171,14 @@ def _component(item: Mapping[str, Any]) -> Component | None:
         if _is_short(component.version, component.source_version)
         else component._replace(version="")
     )
+
+
+def _distro_release(purl: Purl, system_name: str, system_version: str) -> str:
+    """Returns the release that a package names, as with syft, or else that of its system, as with our agents."""
+    distribution = purl.package.namespace
+    if not purl.distro and distribution and is_called(distribution, system_name):
+        return release_in(system_version, distribution)
+    return purl.distro_release
 
 
 def _is_short(*texts: str) -> bool:
@@ -235,9 +261,13 @@ def _properties(item: Mapping[str, Any]) -> dict[str, list[str]]:
 def read_sbom(data: bytes) -> Sbom:
     """Validates and reads a document, in about 0.1 ms per component. Raises `BadDocument`."""
     document = read_json(data, max_bytes=MAX_SBOM_BYTES, max_values=MAX_VALUES)
+    if isinstance(document, dict) and "spdxVersion" in document:
+        items = spdx.components_in(document)
+        return read_contents({"specVersion": spdx.SPEC_VERSION}, _limited(items))
     if not isinstance(document, dict) or document.get("bomFormat") != "CycloneDX":
         raise BadDocument(
-            "SBOM_NO_CYCLONEDX", 'no CycloneDX document: bomFormat is not "CycloneDX"'
+            "SBOM_NO_CYCLONEDX",
+            'neither CycloneDX nor SPDX 2.3: it has no bomFormat "CycloneDX", and no spdxVersion',
         )
     spec_version = document.get("specVersion")
     if not isinstance(spec_version, str) or spec_version not in SPEC_VERSIONS:
@@ -247,14 +277,21 @@ def read_sbom(data: bytes) -> Sbom:
         )
     _check_lists(document)
     _validate(document, spec_version)
-    items: list[dict[str, Any]] = []
+    return read_contents(document, _limited(_components_in(document)))
+
+
+def _components_in(document: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
     rest = list(document.get("components", ()))
     while rest:
-        items.append(item := rest.pop())
-        if len(items) > MAX_COMPONENTS:
-            raise BadDocument("SBOM_TOO_LARGE", f"more than {MAX_COMPONENTS} components")
+        yield (item := rest.pop())
         rest.extend(item.get("components", ()))
-    return read_contents(document, items)
+
+
+def _limited(components: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
+    items = list(islice(components, MAX_COMPONENTS + 1))
+    if len(items) > MAX_COMPONENTS:
+        raise BadDocument("SBOM_TOO_LARGE", f"more than {MAX_COMPONENTS} components")
+    return items
 
 
 def _check_lists(document: dict[str, Any]) -> None:
@@ -291,7 +328,11 @@ def _validator(spec_version: str) -> Any:
 
     strict = JsonStrictValidator(SchemaVersion.from_version(spec_version))._validator
     kind = extend(Draft7Validator, {"uniqueItems": unique_items})
-    return kind(strict.schema, registry=strict._registry)
+    definitions = strict.schema["definitions"]
+    any_licences = {"licenseChoice": {"type": definitions["licenseChoice"]["type"]}}
+    return kind(
+        strict.schema | {"definitions": definitions | any_licences}, registry=strict._registry
+    )
 
 
 #: The name that agents give to the value.

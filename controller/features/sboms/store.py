@@ -27,14 +27,16 @@ import numpy as np
 import numpy.typing as npt
 
 from controller.eventlog.disk import closed_on_error, refusal_at
-from controller.features.sboms.purls import Package
+from controller.features.sboms.distributions import is_release
+from controller.features.sboms.purls import Package, pypi_name
+from controller.features.sboms.question import Question
 from controller.features.sboms.sbom import EVERY_KIND, Component, Sbom
-from controller.features.sboms.version_ranges import InRange, VersionRange
+from controller.features.sboms.version_ranges import InRange
 
 Bits = npt.NDArray[np.bool_]
 
 #: Version of the tables. A file with another version is replaced by an empty one.
-LAYOUT: Final = 2
+LAYOUT: Final = 3
 
 #: Documents in one segment. Its bitmap takes one KiB.
 SEGMENT: Final = 8192
@@ -56,9 +58,11 @@ _TABLES: Final = """
 CREATE TABLE package (
     id INTEGER PRIMARY KEY, type TEXT NOT NULL, namespace TEXT NOT NULL, name TEXT NOT NULL,
     UNIQUE (name, type, namespace));
+CREATE INDEX package_name ON package (name COLLATE NOCASE);
 CREATE TABLE component (
     id INTEGER PRIMARY KEY, package INTEGER NOT NULL, version TEXT NOT NULL,
-    source INTEGER NOT NULL, source_version TEXT NOT NULL, UNIQUE (package, version, source, source_version));
+    source INTEGER NOT NULL, source_version TEXT NOT NULL, distro_release TEXT NOT NULL,
+    UNIQUE (package, version, source, source_version, distro_release));
 CREATE INDEX component_source ON component (source);
 CREATE TABLE document (
     id INTEGER PRIMARY KEY, digest TEXT NOT NULL UNIQUE, reason TEXT NOT NULL,
@@ -88,6 +92,7 @@ class _Row(NamedTuple):
     id: int
     source: int
     source_version: str
+    distro_release: str
 
 
 class Document(NamedTuple):
@@ -140,7 +145,7 @@ class SbomStore:
         self._lock = threading.Lock()
         self._db = self._open()
         self._packages: dict[Package, int] = {}
-        self._components: dict[tuple[int, str, int, str], int] = {}
+        self._components: dict[tuple[int, str, int, str, str], int] = {}
 
     def close(self) -> None:
         """Closes the file."""
@@ -195,52 +200,67 @@ class SbomStore:
             self._write(number - 1, open_bitmaps)
         return existing | added
 
-    def find(
-        self,
-        package: Package,
-        range_: VersionRange,
-        *,
-        maybe: Iterable[Package] = (),
-        by_source: bool = False,
-    ) -> PackageMatches:
+    def find(self, question: Question) -> PackageMatches:
         """Returns the documents that contain a package in a range of versions.
 
-        A package also matches if it was built from a source of that name. `maybe` are packages that may be the
-        same. With `by_source`, only the name of the source is compared.
+        A package also matches if it was built from a source of that name. Only documents that cover all types can rule
+        out a plain name.
         """
         affected: dict[int, VersionMatch] = {}
         unknown: dict[int, VersionMatch] = {}
+        purl = question.purl
+        type_, asked_release = purl.package.type, purl.distro_release
         with self._lock:
             count = self._db.execute("SELECT ifnull(max(id), -1) + 1 FROM document").fetchone()[0]
-            evaluate = functools.cache(range_.evaluate)
-            for row, version, is_certain in self._candidates(package, tuple(maybe), by_source):
-                result = evaluate(version)
-                if result is not InRange.NO and row.id not in affected:
-                    into = affected if result is InRange.YES and is_certain else unknown
-                    into[row.id] = VersionMatch(
-                        Package(*row[:3]).purl(row.version), self._members(row.id)
+            evaluate = functools.cache(question.evaluate)
+            for row, version, is_certain in self._candidates(question):
+                result = evaluate(row.type, version)
+                in_release = is_release(row.distro_release, asked_release)
+                if result is not InRange.NO and in_release is not False and row.id not in affected:
+                    is_affected = result is InRange.YES and is_certain and in_release
+                    (affected if is_affected else unknown)[row.id] = VersionMatch(
+                        Package(*row[:3]).purl(row.version, row.distro_release),
+                        self._members(row.id),
                     )
-            covered = [self._noted(type_, _COVERED, count) for type_ in (package.type, EVERY_KIND)]
+            covered = [self._noted(each, _COVERED, count) for each in (type_, EVERY_KIND)]
             uncovered = ~(covered[0] | covered[1])
-            if by_source:
-                uncovered |= self._noted(package.type, _SOURCELESS, count)
+            if purl.is_source:
+                uncovered |= self._noted(type_, _SOURCELESS, count)
         certain = _documents((each.members for each in affected.values()), count)
         doubtful = _documents((each.members for each in unknown.values()), count)
         matches = (*affected.values(), *unknown.values())
         return PackageMatches(certain, doubtful & ~certain, uncovered, matches, count)
 
-    def _candidates(
-        self, package: Package, maybe: tuple[Package, ...], by_source: bool
-    ) -> Iterator[tuple[_Row, str, bool]]:
+    def _candidates(self, question: Question) -> Iterator[tuple[_Row, str, bool]]:
         """Yields matching components, each with the version to compare and whether the match is certain."""
-        for row in self._rows(package, "package", anywhere=package.is_anywhere):
-            if not by_source or row.source == NO_SOURCE:
-                yield row, row.version, not by_source
-        for row in self._rows(package, "source", anywhere=package.is_anywhere):
-            yield row, row.source_version, True
-        for other in maybe:
+        purl = question.purl
+        for package in self._named(purl.package) if question.is_plain else [purl.package]:
+            is_anywhere = package.is_anywhere and not question.is_plain
+            for row in self._rows(package, "package", anywhere=is_anywhere):
+                if not purl.is_source or row.source == NO_SOURCE:
+                    is_certain = not purl.is_source and bool(
+                        package.namespace or not purl.package.namespace
+                    )
+                    yield row, row.version, is_certain
+            for row in self._rows(package, "source", anywhere=is_anywhere):
+                yield row, row.source_version, True
+        for other in purl.maybe:
             for row in self._rows(other, "package"):
                 yield row, row.version, False
+
+    def _named(self, plain: Package) -> list[Package]:
+        """Returns the packages of all types that have a plain name, and its namespace or none."""
+        rows = self._db.execute(
+            "SELECT type, namespace, name FROM package WHERE name = ? COLLATE NOCASE"
+            " UNION SELECT type, namespace, name FROM package WHERE name = ? AND type = 'pypi'",
+            (plain.name, pypi_name(plain.name)),
+        )
+        return [
+            package
+            for package in map(Package._make, rows)
+            if plain.namespace in ("", package.namespace.lower())
+            or not (package.type or package.namespace)
+        ]
 
     def components(self) -> int:
         """Returns the number of component versions in the index."""
@@ -314,12 +334,18 @@ class SbomStore:
             if component.source
             else NO_SOURCE
         )
-        key = (package, component.version, source, component.source_version)
+        key = (
+            package,
+            component.version,
+            source,
+            component.source_version,
+            component.distro_release,
+        )
         id_ = self._components.get(key)
         if id_ is None:
             id_ = self._components[key] = self._id(
-                "component (package, version, source, source_version)",
-                "package = ? AND version = ? AND source = ? AND source_version = ?",
+                "component (package, version, source, source_version, distro_release)",
+                "package = ? AND version = ? AND source = ? AND source_version = ? AND distro_release = ?",
                 key,
             )
         return id_
@@ -340,7 +366,8 @@ class SbomStore:
         """
         condition = "" if anywhere else " AND named.namespace = ?"
         rows = self._db.execute(
-            "SELECT own.type, own.namespace, own.name, version, component.id, source, source_version"  # noqa: S608 own words
+            "SELECT own.type, own.namespace, own.name, version, component.id, source,"  # noqa: S608 own words
+            " source_version, distro_release"
             f" FROM package AS named JOIN component ON {by} = named.id JOIN package AS own ON own.id = package"
             f" WHERE named.name = ? AND named.type = ?{condition}",
             (package.name, package.type, package.namespace)[: 2 + bool(condition)],

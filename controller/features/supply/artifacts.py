@@ -12,7 +12,7 @@ from controller.auth.caller import Caller
 from controller.auth.methods import method_of
 from controller.auth.roles import Role
 from controller.errors.exceptions import ServiceError
-from controller.features.sboms.sbom import MAX_SBOM_BYTES, MEDIA_TYPE, read_sbom
+from controller.features.sboms.sbom import MAX_SBOM_BYTES, read_sbom
 from controller.features.supply.fields import (
     check_artifact_spec,
     check_envelope,
@@ -248,7 +248,7 @@ class SbomUploads(Part):
             raise InvalidWrite(
                 f"the SBOM is refused: {error}", field="data", document_reason=error.reason
             ) from error
-        reference = await self._store(content)
+        reference = await self._store(content, sbom.media_type)
         await record_owner(self._blobs.owners.uploaded, owner, [reference.digest])
         await self._blobs.additions.copied()
         return artifact_pb2.UploadSbomResponse(
@@ -276,13 +276,13 @@ class SbomUploads(Part):
             authorizer.require(Role.OPERATOR, f"{_UPLOAD} for {action}", caller, self._own_domain)
         return owner_of_upload(self._replica, domain)
 
-    async def _store(self, content: bytes) -> observation_pb2.BlobRef:
+    async def _store(self, content: bytes, media_type: str) -> observation_pb2.BlobRef:
         pieces = [
             content[offset : offset + CHUNK_BYTES] for offset in range(0, len(content), CHUNK_BYTES)
         ]
         reference = observation_pb2.BlobRef(
             name="sbom",
-            media_type=MEDIA_TYPE,
+            media_type=media_type,
             digest=sha256_digest(content),
             size_bytes=len(content),
         )

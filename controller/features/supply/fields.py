@@ -6,7 +6,7 @@ from typing import Final
 
 from controller.features.attestation.api import check_register
 from controller.features.sboms.purls import MAX_PURL_BYTES, read_purl
-from controller.features.sboms.sbom import MAX_SBOM_BYTES, MEDIA_TYPE
+from controller.features.sboms.sbom import MAX_SBOM_BYTES, MEDIA_TYPES
 from controller.features.supply.platform_fields import check_platforms
 from controller.fleet.attestation.baseline import CONFIGURATION, FILES, MAX_FILES
 from controller.fleet.supply.certificates import MAX_CHAIN
@@ -192,8 +192,8 @@ def _check_sbom(spec: artifact_pb2.ArtifactSpec) -> None:
         raise InvalidField(
             "spec.sbom.size_bytes", f"is {sbom.size_bytes}; an SBOM has 1 to {MAX_SBOM_BYTES} bytes"
         )
-    if sbom.media_type != MEDIA_TYPE:
-        raise InvalidField("spec.sbom.media_type", f"is not {MEDIA_TYPE}")
+    if sbom.media_type not in MEDIA_TYPES:
+        raise InvalidField("spec.sbom.media_type", f"is not {' or '.join(MEDIA_TYPES)}")
     for number, chunk in enumerate(sbom.chunks):
         check_digest(chunk.digest, f"spec.sbom.chunks[{number}].digest")
 

@@ -193,9 +193,7 @@ def expected_measurements(
 @option("--no-upload", "Do not upload the payload: only its digest is declared.")
 @option("--purl PURL", "Package URL of the payload.")
 @option("--payload-uri URI", "Address from which the payload can be downloaded.")
-@option(
-    "--sbom FILE", "The SBOM, in CycloneDX JSON. It is uploaded to the controller.", "sbom_file"
-)
+@option("--sbom FILE", "The SBOM: CycloneDX or SPDX 2.3, in JSON. It is uploaded.", "sbom_file")
 @option(
     "--envelope FILE",
     "A DSSE envelope in JSON, or a Sigstore bundle that contains one. Repeatable.",

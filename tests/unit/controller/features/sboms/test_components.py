@@ -58,7 +58,7 @@ def test_sources_are_read_as_each_tool_tells_them(
     component: dict[str, Any], source: str, source_version: str
 ) -> None:
     found = contents(component)
-    assert [each[2:] for each in found.components] == [(source, source_version)]
+    assert [each[2:4] for each in found.components] == [(source, source_version)]
     assert found.without_sources == frozenset()
 
 

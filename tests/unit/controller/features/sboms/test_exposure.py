@@ -36,8 +36,9 @@ DEBIAN_HOST = Packages(
 )
 
 
-def agents_document(packages: Packages) -> bytes:
-    value = sbom_value(packages, observation_pb2.OperatingSystem(id="debian", name="Debian"))
+def agents_document(packages: Packages, version: str = "") -> bytes:
+    system = observation_pb2.OperatingSystem(id="debian", name="Debian GNU/Linux", version=version)
+    value = sbom_value(packages, system)
     assert value is not None
     return b"".join(value.chunks.values())
 
@@ -172,6 +173,11 @@ async def test_ranges_of_advisories_are_read_as_they_are_meant(root: Controller)
         ("pkg:npm/lodash", "<1.0.0|>=1.0.0", ">=1.0.0"),
         ("pkg:npm/lodash", "before 4.17.20", "before"),
         ("pkg:maven/log4j-core", "<2", "group"),
+        ("pkg:deb/debian/bash?distro=stable", "", "no release of debian"),
+        ("pkg:deb/debian/bash?distro=jammy", "", "no release of debian"),
+        ("pkg:deb/bash?distro=12", "", "no release of a distribution"),
+        ("pkg:openssl", "", "neither a name"),
+        ("openssl", "=<1", "no range"),
     ],
 )
 async def test_questions_that_cannot_be_read_are_refused_with_their_place(
@@ -203,7 +209,7 @@ async def test_one_package_is_found_by_each_of_its_spellings(root: Controller) -
     await read(
         root,
         scanned(
-            "pkg:deb/debian/openssl@3.0.11-1",
+            "pkg:deb/debian/openssl@3.0.11-1?distro=debian-12",
             "pkg:pypi/zope.interface@6.1",
             "pkg:golang/github.com/Hashicorp/Vault@v1.9.0#api",
         ),
@@ -212,6 +218,9 @@ async def test_one_package_is_found_by_each_of_its_spellings(root: Controller) -
         "pkg:deb/Debian/OpenSSL",
         "pkg:deb/openssl",
         "pkg:deb/openssl?distro=debian-12",
+        "OpenSSL",
+        "zope.interface",
+        "github.com/hashicorp/vault/api",
         "pkg:deb/debian/openssl@3.0.11-1",
         "pkg:pypi/zope-interface",
         "pkg:pypi/Zope_Interface",
@@ -243,4 +252,49 @@ async def test_an_sbom_may_say_itself_whether_it_is_complete(
     await read(root, scanned("pkg:npm/lodash@4.17.21", compositions=[{"aggregate": aggregate}]))
     assert await exposure(root, "pkg:npm/semver") == told
     assert await exposure(root, "pkg:maven/a/b") == told
+    assert await exposure(root, "semver") == told
     assert await exposure(root, "pkg:npm/lodash") == "AFFECTED"
+
+
+@pytest.mark.parametrize(
+    ("version", "told"),
+    [("12 (bookworm)", "AFFECTED"), ("11 (bullseye)", "NOT_AFFECTED"), ("", "UNKNOWN_VERSION")],
+)
+async def test_the_fix_of_one_release_says_nothing_about_another(
+    root: Controller, version: str, told: str
+) -> None:
+    await read(root, agents_document(DEBIAN_HOST, version))
+    for purl in (
+        "pkg:deb/debian/glibc?distro=debian-12",
+        "pkg:deb/debian/glibc?arch=source&distro=bookworm",
+    ):
+        assert await exposure(root, purl, "<2.36-9+deb12u5") == told
+        assert await exposure(root, purl, "<2.36-9+deb12u4") == "NOT_AFFECTED"
+    assert await exposure(root, "pkg:deb/debian/glibc", "<2.36-9+deb12u5") == "AFFECTED"
+
+
+async def test_a_plain_name_finds_packages_of_all_kinds_each_by_its_own_order(
+    root: Controller,
+) -> None:
+    await read(
+        root,
+        scanned(
+            "pkg:maven/org.example/Logger@2.0-beta9",
+            "pkg:deb/debian/liblogger1@2.0-1?upstream=logger&distro=debian-12",
+            "pkg:npm/%40example/logger@1.9.0",
+        ),
+    )
+
+    async def found(name: str, range_: str) -> list[str]:
+        (node,) = (await ask(root, name, range_)).nodes
+        assert node.exposure == artifact_pb2.EXPOSURE_AFFECTED
+        return [purl.partition("/")[0] for purl in node.purls]
+
+    assert await found("logger", "") == ["pkg:deb", "pkg:maven", "pkg:npm"]
+    assert await found("logger", "<2.0") == ["pkg:maven", "pkg:npm"]
+    assert await found("org.example:logger", "") == ["pkg:maven"]
+    assert await found("@example/logger", "^1.2") == ["pkg:npm"]
+    # Debian has no such notation.
+    assert await exposure(root, "liblogger1", "^1.2") == "UNKNOWN_VERSION"
+    # It may be of a kind that nobody has looked for.
+    assert await exposure(root, "other") == "UNKNOWN_NOT_COVERED"

@@ -80,7 +80,7 @@ async def test_answers_come_in_pages_and_bad_questions_are_refused(root: Control
     second = await who_runs(root, "", page_size=2, page_token=first.next_page_token)
     assert [n.node for n in (*first.nodes, *second.nodes)] == ["a", "b", "c"]
     assert second.next_page_token == ""
-    for purl, range_, field in (("openssl", "", "purl"), ("pkg:deb/a/b", "=<1", "version_range")):
+    for purl, range_, field in (("open ssl", "", "purl"), ("pkg:deb/a/b", "=<1", "version_range")):
         code, info, _ = await refusal(who_runs(root, range_, purl))
         assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
 

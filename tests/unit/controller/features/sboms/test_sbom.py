@@ -92,7 +92,8 @@ def test_error_far_down_a_long_list_is_found() -> None:
 
 
 def test_other_formats_and_versions_are_refused() -> None:
-    assert reason(b'{"spdxVersion": "SPDX-2.3"}') == "SBOM_NO_CYCLONEDX"
+    assert reason(b'{"spdxVersion": "SPDX-2.2"}') == "SBOM_VERSION_UNKNOWN"
+    assert reason(b'{"@context": "https://spdx.org/rdf/3.0.1"}') == "SBOM_NO_CYCLONEDX"
     assert reason(b"[]") == "SBOM_NO_CYCLONEDX"
     assert reason(b'{"bomFormat": "CycloneDX", "specVersion": "9.9"}') == "SBOM_VERSION_UNKNOWN"
     assert reason(b'{"bomFormat": "CycloneDX", "specVersion": [1]}') == "SBOM_VERSION_UNKNOWN"
@@ -105,6 +106,7 @@ def test_number_of_components_and_of_items_is_bounded(monkeypatch: pytest.Monkey
     assert reason(document(*(component(f"c{n}") for n in range(11)))) == "SBOM_TOO_LARGE"
     nested = component("a", components=[component(f"n{n}") for n in range(10)])
     assert reason(document(nested)) == "SBOM_TOO_LARGE"
+    assert reason(spdx(*[{"name": "a"}] * 11)) == "SBOM_TOO_LARGE"
 
 
 def test_root_that_depends_on_every_package_is_read() -> None:
@@ -136,3 +138,60 @@ def test_byte_order_mark_is_read_over_and_xml_is_named() -> None:
 def test_names_too_long_to_be_found_count_as_unidentified() -> None:
     found = read_sbom(document(component("n" * 300)))
     assert (found.components, found.unidentified_count) == ((), 1)
+
+
+@pytest.mark.parametrize("version", sbom.SPEC_VERSIONS)
+def test_licences_are_not_checked(version: str) -> None:
+    licences = [
+        {"license": {"id": "MIT"}},
+        {"expression": "Apache-2.0 OR ISC"},
+        {"license": {"id": "Newer-Than-Our-List-1.0"}},
+    ]
+    assert read_sbom(document(component("a", licenses=licences), specVersion=version)).components
+
+
+def spdx(*packages: Any) -> bytes:
+    return json.dumps({"spdxVersion": "SPDX-2.3", "packages": packages}).encode()
+
+
+def purls(*texts: Any) -> list[dict[str, Any]]:
+    return [{"referenceType": "purl", "referenceLocator": text} for text in texts]
+
+
+def test_spdx_packages_are_read_by_their_package_urls() -> None:
+    cpe = {"referenceType": "cpe23Type", "referenceLocator": "cpe:2.3:a:x:a:1:*:*:*:*:*:*:*"}
+    found = read_sbom(
+        spdx(
+            {
+                "name": "a",
+                "versionInfo": "1",
+                "externalRefs": [cpe, *purls("pkg:npm/a", "pkg:gem/a@2")],
+            },
+            {"name": "b", "versionInfo": "NOASSERTION"},
+            {"name": "c", "externalRefs": purls("pkg:deb/debian/c@3")},
+            {"name": "debian", "versionInfo": "12.5", "primaryPackagePurpose": "OPERATING_SYSTEM"},
+        )
+    )
+    assert found.components == (
+        Component(Package("deb", "debian", "c"), "3", distro_release="12"),
+        Component(Package("gem", "", "a"), "2"),
+        Component(Package("npm", "", "a"), "1"),
+    )
+    assert found.doubtful == (Component(Package("", "", "b"), ""),)
+    assert (found.media_type, found.covers) == ("application/spdx+json", {"deb", "gem", "npm"})
+
+
+@pytest.mark.parametrize(
+    ("package", "place"),
+    [
+        (7, "packages:"),
+        ({}, "packages/0/name"),
+        ({"name": "a", "versionInfo": 1}, "packages/0/versionInfo"),
+        ({"name": "a", "externalRefs": {}}, "packages/0/externalRefs"),
+        ({"name": "a", "externalRefs": purls([])}, "packages/0/externalRefs/0/referenceLocator"),
+    ],
+    ids=str,
+)
+def test_spdx_that_cannot_be_read_is_refused_with_its_place(package: Any, place: str) -> None:
+    with pytest.raises(BadDocument, match=place):
+        read_sbom(spdx(package))

@@ -7,9 +7,10 @@ from pathlib import Path
 import pytest
 
 from controller.features.sboms import store as tables
-from controller.features.sboms.purls import Package, read_range
+from controller.features.sboms.purls import Package
+from controller.features.sboms.question import read_question
 from controller.features.sboms.sbom import EVERY_KIND, Component, Sbom
-from controller.features.sboms.store import SbomStore
+from controller.features.sboms.store import PackageMatches, SbomStore
 
 OPENSSL = Package("deb", "debian", "openssl")
 BASH = Package("deb", "debian", "bash")
@@ -27,8 +28,14 @@ def store(tmp_path: Path) -> Iterator[SbomStore]:
     opened.close()
 
 
+def find(
+    store: SbomStore, package: Package, text: str = "", qualifiers: str = ""
+) -> PackageMatches:
+    return store.find(read_question(package.purl() + qualifiers, text))
+
+
 def affected(store: SbomStore, text: str, package: Package = OPENSSL) -> list[int]:
-    return [int(n) for n in store.find(package, read_range(text, package)).affected.nonzero()[0]]
+    return [int(n) for n in find(store, package, text).affected.nonzero()[0]]
 
 
 def test_documents_are_found_by_a_range_of_a_component(store: SbomStore) -> None:
@@ -51,7 +58,7 @@ def test_versions_that_cannot_be_compared_are_told_apart(store: SbomStore) -> No
     store.add(
         [("a", sbom((package, "odd one"))), ("b", sbom((package, "odd one"), (package, "1")))]
     )
-    found = store.find(package, read_range("<2", package))
+    found = find(store, package, "<2")
     assert found.affected.tolist() == [False, True]
     assert found.unknown.tolist() == [True, False]
 
@@ -134,14 +141,13 @@ def test_documents_are_found_by_the_source_of_a_component(store: SbomStore) -> N
     libssl = Package("deb", "debian", "libssl3")
     told = Component(libssl, "3.0.9+b1", "openssl", "3.0.9")
     store.add([("a", Sbom("1.6", (told,), 1, 0, covers=frozenset({"deb"})))])
-    range_ = read_range("<=3.0.9", OPENSSL)
-    for by_source in (False, True):
-        found = store.find(OPENSSL, range_, by_source=by_source)
+    for qualifiers in ("", "?arch=source"):
+        found = find(store, OPENSSL, "<=3.0.9", qualifiers)
         assert found.affected.tolist() == [True]
         assert [(each.purl, each.is_in(0)) for each in found.versions] == [
             ("pkg:deb/debian/libssl3@3.0.9%2Bb1", True)
         ]
-    assert not store.find(libssl, read_range("", libssl), by_source=True).affected.any()
+    assert not find(store, libssl, "", "?arch=source").affected.any()
 
 
 def test_documents_that_do_not_cover_a_kind_are_told_apart(store: SbomStore) -> None:
@@ -154,9 +160,8 @@ def test_documents_that_do_not_cover_a_kind_are_told_apart(store: SbomStore) -> 
             ("none", Sbom("1.6", (), 0, 0)),
         ]
     )
-    range_ = read_range("", OPENSSL)
-    assert store.find(OPENSSL, range_).uncovered.tolist() == [False, False, False, True]
-    by_source = store.find(OPENSSL, range_, by_source=True)
+    assert find(store, OPENSSL).uncovered.tolist() == [False, False, False, True]
+    by_source = find(store, OPENSSL, "", "?arch=source")
     assert by_source.uncovered.tolist() == [False, True, False, True]
     log4j = Package("maven", "org.apache", "log4j")
-    assert store.find(log4j, read_range("", log4j)).uncovered.tolist() == [True, True, False, True]
+    assert find(store, log4j).uncovered.tolist() == [True, True, False, True]

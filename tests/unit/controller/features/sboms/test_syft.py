@@ -1,0 +1,72 @@
+"""What the real syft writes is read, and gives the same answers in both formats."""
+
+from __future__ import annotations
+
+import io
+import json
+import zipfile
+from pathlib import Path
+
+import pytest
+
+from controller.features.sboms.question import read_question
+from controller.features.sboms.sbom import read_sbom
+from controller.features.sboms.store import SbomStore
+from tests.conftest import find_program
+from tests.registry import run
+
+pytestmark = pytest.mark.system
+
+LOG4J = "pkg:maven/org.apache.logging.log4j/log4j-core"
+LIBSSL = "pkg:deb/debian/libssl3@3.0.11-1~deb12u2?distro=debian-12"
+
+ANSWERS = {
+    (LOG4J, "[2.0,2.17.1)"): [f"{LOG4J}@2.14.1"],
+    ("log4j-core", "<2.17.1"): [f"{LOG4J}@2.14.1"],
+    ("pkg:deb/debian/openssl?arch=source&distro=bookworm", "<3.0.13"): [LIBSSL],
+    ("pkg:deb/debian/openssl?distro=debian-13", "<3.5"): [],
+    ("pkg:npm/two-licences", ""): ["pkg:npm/two-licences@1.0.0"],
+}
+
+
+def write_system(root: Path) -> None:
+    jar = io.BytesIO()
+    with zipfile.ZipFile(jar, "w") as archive:
+        archive.writestr("META-INF/MANIFEST.MF", "Manifest-Version: 1.0\n")
+        archive.writestr(
+            "META-INF/maven/org.apache.logging.log4j/log4j-core/pom.properties",
+            "groupId=org.apache.logging.log4j\nartifactId=log4j-core\nversion=2.14.1\n",
+        )
+    licences = [{"type": "MIT"}, {"type": "Apache-2.0 OR ISC"}]
+    module = {"name": "two-licences", "version": "1.0.0", "licenses": licences}
+    for name, content in {
+        "etc/os-release": b'ID=debian\nVERSION_ID="12"\n',
+        "var/lib/dpkg/status": b"Package: libssl3\nStatus: install ok installed\nArchitecture: amd64\n"
+        b"Source: openssl\nVersion: 3.0.11-1~deb12u2\n\n",
+        "app/log4j-core-2.14.1.jar": jar.getvalue(),
+        "app/node_modules/two-licences/package.json": json.dumps(module).encode(),
+    }.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_bytes(content)
+
+
+def test_both_formats_give_the_same_answers(tmp_path: Path) -> None:
+    write_system(tmp_path / "root")
+    formats = {
+        "cyclonedx-json": "application/vnd.cyclonedx+json",
+        "spdx-json": "application/spdx+json",
+    }
+    outputs = [f"--output={form}={form}" for form in formats]
+    as_an_image = "--override-default-catalogers=image"
+    run(find_program("syft"), "scan", as_an_image, *outputs, "dir:root", home=tmp_path)
+
+    for form, media_type in formats.items():
+        sbom = read_sbom((tmp_path / form).read_bytes())
+        assert (sbom.media_type, sbom.covers) == (media_type, {"deb", "maven", "npm"})
+        store = SbomStore(tmp_path / f"{form}.sqlite")
+        store.add([(form, sbom)])
+        found = {question: store.find(read_question(*question)) for question in ANSWERS}
+        store.close()
+        for question, purls in ANSWERS.items():
+            assert [each.purl for each in found[question].versions] == purls
+            assert found[question].affected.tolist() == [bool(purls)]
