@@ -231,8 +231,8 @@ def _payloads_of(
     source, ask_parent, find_delta = None, None, None
     if config.parent is not None:
         parent = PayloadsOfParent(replica, links, config.parent)
-        source = limited(parent.fetch, config.uplink, data_dir)
-        ask_parent, find_delta = parent.owners, parent.find_delta
+        source, find_delta = limited(parent.fetch, parent.find_delta, config.uplink, data_dir)
+        ask_parent = parent.owners
     store = PayloadStore(data_dir / "payloads", int(config.payloads.max_gib * 1024**3))
 
     def bases_of(digest: str) -> set[str]:

@@ -6,18 +6,19 @@ import asyncio
 import json
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import aclosing
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from souverix.payloads.download import Source
+from souverix.payloads.download import FindDelta, Source
 from souverix.payloads.errors import PayloadPostponed
 from souverix.payloads.files import Pieces, on_disk
 from souverix.payloads.link_limits import MIB, NO_LIMITS, LinkBudget, LinkLimits
 from souverix.trust.durable_files import write_durably
+from souverix.v1.payload_pb2 import Delta
 
 #: File in the data directory of a controller, or in the state directory of an agent or relay.
 FILE_NAME = "uplink.json"
@@ -50,19 +51,20 @@ class LimitedLink:
 
         Raises `OSError` and `PayloadError`, also if a limit forbids the transfer or ends it.
         """
-        await self._check(digest)
+        await self.check(digest)
         try:
             async with aclosing(self._source(digest, offset)) as pieces:
                 async for piece in pieces:
                     pause_s = self._budget.carried(len(piece.data), time.monotonic())
                     yield piece
                     if piece.offset + len(piece.data) < piece.size_bytes:
-                        await self._check(digest)
+                        await self.check(digest)
                         await asyncio.sleep(pause_s)
         finally:
             await self._save(self._saved.waits, 1)
 
-    async def _check(self, digest: str) -> None:
+    async def check(self, digest: str) -> None:
+        """Raises `PayloadPostponed` if a limit forbids to fetch a payload now, and `OSError`."""
         obstacle = self._budget.obstacle(datetime.now(UTC))
         await self._save(f"{digest}: {obstacle}" if obstacle else "", SAVE_EVERY_BYTES)
         if obstacle:
@@ -76,14 +78,24 @@ class LimitedLink:
             await on_disk(write_durably, self._file, json.dumps(usage._asdict()).encode())
 
 
-def limited(source: Callable[..., Pieces], limits: LinkLimits, directory: Path) -> Source:
-    """Returns a source that keeps to the limits of its link. `directory` is as for `LimitedLink`.
+def limited(
+    source: Callable[..., Pieces], find_delta: FindDelta, limits: LinkLimits, directory: Path
+) -> tuple[Source, FindDelta]:
+    """Returns a source and its search for deltas that keep to the limits of their link.
 
-    The given source gets the limits, too, as `souverix.payloads.download.download` does.
+    The given source gets the limits, too, as `souverix.payloads.download.download` does. `directory` is as for
+    `LimitedLink`.
     """
     if limits == NO_LIMITS:
-        return source
-    return LimitedLink(partial(source, limits=limits), limits, directory).fetch
+        return source, find_delta
+    link = LimitedLink(partial(source, limits=limits), limits, directory)
+
+    async def find_if_open(digest: str, bases: Sequence[str]) -> Delta | None:
+        # Callers ask again and again while the link is closed, and each question would cost a handshake.
+        await link.check(digest)
+        return await find_delta(digest, bases)
+
+    return link.fetch, find_if_open
 
 
 def read_usage(directory: Path) -> Usage:

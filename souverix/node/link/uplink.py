@@ -82,8 +82,10 @@ class Uplink:
         self._tls = tls
         self._loss = Loss()
         self._kbps = 0
-        #: Fetches payloads (`souverix.payloads.download.Source`).
-        self.fetch = limited(self._fetch, settings.uplink, state_dir)
+        #: They fetch payloads and name deltas (`Source` and `FindDelta` of `souverix.payloads.download`).
+        self.fetch, self.find_delta = limited(
+            self._fetch, self._find_delta, settings.uplink, state_dir
+        )
 
     def prefer(self, address: str) -> None:
         """Fetches payloads from this address first, because the controller has answered there.
@@ -101,8 +103,7 @@ class Uplink:
         if self._kbps:
             state.link_quality.bandwidth_kbps = self._kbps
 
-    async def find_delta(self, digest: str, bases: Sequence[str]) -> payload_pb2.Delta | None:
-        """Names a delta (`souverix.payloads.download.FindDelta`). Raises `PayloadUnavailable`."""
+    async def _find_delta(self, digest: str, bases: Sequence[str]) -> payload_pb2.Delta | None:
         return await find_delta(self._addresses(), self._tls, digest, bases)
 
     def _addresses(self) -> list[str]:

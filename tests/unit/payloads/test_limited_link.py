@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
-from souverix.payloads.errors import PayloadUnavailable
+from souverix.payloads.errors import PayloadPostponed, PayloadUnavailable
 from souverix.payloads.files import Piece, Pieces
 from souverix.payloads.limited_link import FILE_NAME, limited, read_usage
 from souverix.payloads.link_limits import KIB, MIB, NO_LIMITS, LinkLimits
@@ -21,11 +22,16 @@ async def three_pieces(digest: str, offset: int, limits: LinkLimits = NO_LIMITS)
         yield Piece(at, bytes(MIB), 3 * MIB)
 
 
+async def no_delta(digest: str, bases: Sequence[str]) -> None:
+    return None
+
+
 async def arrived(directory: Path, limits: LinkLimits, offset: int = 0) -> int:
     """Fetches the payload. Returns how much of it arrived before a limit was reached."""
     held_bytes = offset
+    source, _ = limited(three_pieces, no_delta, limits, directory)
     with suppress(PayloadUnavailable):
-        async for piece in limited(three_pieces, limits, directory)(DIGEST, offset):
+        async for piece in source(DIGEST, offset):
             held_bytes += len(piece.data)
     return held_bytes
 
@@ -37,6 +43,14 @@ async def test_the_volume_of_a_day_holds_over_restarts(tmp_path: Path) -> None:
     usage = read_usage(tmp_path)
     assert usage.carried_bytes == 2 * MIB
     assert usage.waits.startswith(f"{DIGEST}: the 2 MiB of this day are used up")
+
+
+async def test_a_closed_link_carries_no_question_for_a_delta(tmp_path: Path) -> None:
+    source, find_delta = limited(three_pieces, no_delta, LinkLimits(max_mib_per_day=3), tmp_path)
+    assert await find_delta(DIGEST, []) is None
+    assert [piece async for piece in source(DIGEST, 0)]
+    with pytest.raises(PayloadPostponed, match="are used up"):
+        await find_delta(DIGEST, [])
 
 
 async def test_a_payload_that_just_fits_is_complete(tmp_path: Path) -> None:
