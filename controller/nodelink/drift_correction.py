@@ -119,7 +119,7 @@ class DriftCorrector:
 
     def _send_successions(self, link: Link) -> None:
         """Sends a node the successions of pins, unless it holds the same already. They come before any release."""
-        if link.pin_successions:
+        if link.pin_successions is not None:
             successions, digest = successions_along(self._replica.state, link.domain)
             if digest != link.pin_successions:
                 link.pin_successions = digest

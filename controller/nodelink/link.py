@@ -133,8 +133,8 @@ class Link:
         self.backlog_reports = 0
         #: Digest of the desired state that the agent holds: b"" for none, and None if it is not known which.
         self.desired_state: bytes | None = b""
-        #: Digest of the successions of pins that the agent holds. Empty: it takes none.
-        self.pin_successions = b""
+        #: Digest of the successions of pins that the agent holds. None: it takes none.
+        self.pin_successions: bytes | None = None
         #: The content of the desired version depends on the component or the platform in the node's next report.
         self.awaits_report = False
         #: As in the agent's hello: a command need not be repeated over this link.
@@ -213,7 +213,8 @@ class Link:
         self.held_commands = frozenset(each[:MAX_ID_LENGTH] for each in held)
         digest = hello.desired_state_digest[:MAX_ID_LENGTH]
         self.desired_state = (digest or None) if hello.has_desired_state else b""
-        self.pin_successions = hello.pin_successions_digest[:MAX_ID_LENGTH]
+        if hello.HasField("pin_successions_digest"):
+            self.pin_successions = hello.pin_successions_digest[:MAX_ID_LENGTH]
 
     def send(self, frame: nodelink_pb2.ConnectResponse) -> bool:
         """Queues a frame. Returns False if the link has ended, or ends now because the agent reads too slowly."""

@@ -438,7 +438,7 @@ class Agent:
             resumption=self._link.resumption,
             takes_heartbeat_timing=True,
             takes_releases=True,
-            pin_successions_digest=self._successions.digest() if self._components.names else b"",
+            pin_successions_digest=self._successions.digest() if self._components.names else None,
             takes_replicas=self._learn is not None,
             handshake_timeout=duration(HANDSHAKE_TIMEOUT_S),
         )
