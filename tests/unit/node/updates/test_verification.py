@@ -171,6 +171,15 @@ def test_other_content_for_the_version_that_runs_is_refused(node: Node) -> None:
     assert node.run(replace(node.release("evil"), version="", config="{}")) == "2"
 
 
+def test_a_command_and_a_repair_are_verified_too(node: Node) -> None:
+    assert node.run(replace(node.release("evil"), command="1")) == "2"
+    (node.path / "state").write_text(f"version=2 digest={sha256_digest(b'changed')}")
+    node.run(replace(node.release("2"), release=None))
+    assert (node.read("calls"), node.report.grade) == ("", Grade.NONE)
+    node.run(node.release("2", 2))
+    assert node.report.grade is Grade.STATEMENT
+
+
 def test_a_swapped_payload_is_not_staged(node: Node) -> None:
     signed = node.release("3", 3)
     node.fetched(signed.payload).write_text("swapped")

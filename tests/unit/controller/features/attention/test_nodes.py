@@ -319,6 +319,17 @@ def test_the_first_waiver_that_ends_and_still_accepts_something_is_announced(nod
     assert node.only(NODE_DRIFT, end_ms)
 
 
+def test_a_refused_release_is_shown_once_whatever_is_desired(node: Node) -> None:
+    update = {"version": "6.6", "state": "UPDATE_STATE_FAILED"}
+    refused = {"refused": {"version": "6.6", "reason": "it is not signed"}}
+    component = {"name": "gateway", "updates": [update], "verification": refused}
+    node.report(reported_version="2.0.0", components=[component])
+    (found,) = node.check().conditions
+    assert found.message == "was told to install gateway 6.6, and refused: it is not signed"
+    node.desire("6.6")
+    assert node.kinds() == {found.kind, NODE_DRIFT}
+
+
 def test_a_failed_update_is_shown_while_it_matters(node: Node) -> None:
     def report(state: str) -> list[Condition]:
         update = {
