@@ -11,7 +11,9 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from controller.fleet.facts import Bodies, Facts
-from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.admission_policy import AdmissionPolicy, main_component
+from controller.fleet.supply.installed import installed_in
+from controller.fleet.supply.trust import effective_policy, trust_digest
 from controller.fleet.twin.drift import NodeDrift
 from controller.fleet.twin.drift_onset import onset_of
 from controller.fleet.twin.drift_waivers import (
@@ -22,17 +24,34 @@ from controller.fleet.twin.drift_waivers import (
     VERSION_FIELD,
 )
 from controller.fleet.twin.effective import policies_of
+from controller.fleet.twin.software_drift import DIGEST_FIELD
 from controller.readmodel.column_types import NEVER
-from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, DRIFT_WAIVER, POLICY
-from federation.events.identifiers import Key
+from federation.events.aspects import (
+    ACTUAL_STATE,
+    ARTIFACT,
+    ARTIFACT_VERDICT,
+    DESIRED_STATE,
+    DRIFT_WAIVER,
+    EXISTENCE,
+    NODE_SPEC,
+    POLICY,
+    RELEASE_CLAIM,
+)
+from federation.events.identifiers import Aspect, Key
 from federation.state.state import State
 from souverix.v1 import artifact_pb2
 
-#: The fields that can be unknown in a drift, in the order of the bits of `Comparison.drift_unknown`. The last one
-#: is for all fields of other components.
+#: The fields that can be unknown in a drift, in the order of the bits of `Comparison.drift_unknown`.
+#: `COMPONENTS_FIELD` is for all fields of other components.
 UNKNOWN_FIELDS = (
-    VERSION_FIELD, CONFIGURATION_FIELD, POLICY_FIELD, MEASURED_FIELD, COMPONENTS_FIELD,
+    VERSION_FIELD, CONFIGURATION_FIELD, POLICY_FIELD, MEASURED_FIELD, COMPONENTS_FIELD, DIGEST_FIELD,
 )  # fmt: skip
+
+#: What decides which content a version has, by collection.
+_RELEASE_ASPECTS: dict[str, tuple[Aspect, ...]] = {
+    "artifacts": (EXISTENCE, ARTIFACT, ARTIFACT_VERDICT),
+    "releases": (RELEASE_CLAIM,),
+}
 
 #: Cached comparisons: enough for all combinations of releases, declarations and policies. Each takes about 400 bytes.
 MAX_CACHED_COMPARISONS = 32_768
@@ -69,7 +88,7 @@ class Comparison(NamedTuple):
 class DomainInputs(NamedTuple):
     """The facts that the nodes of a domain share, as digests. Empty if there are none."""
 
-    #: All policies from the root down to the domain.
+    #: All policies and releases from the root down to the domain.
     policies: bytes = b""
     #: The timestamp caps of the domain.
     timestamp_caps: bytes = b""
@@ -104,12 +123,13 @@ def inputs_of(bodies: Bodies) -> bytes:
             actual.config_hash,
             actual.policy,
             actual.policy_version,
+            main_component(bodies.get(NODE_SPEC), actual),
         )
         parts += [b"\0", *map(str.encode, reported)]
         parts.append(actual.configuration.SerializeToString(deterministic=True))
         if actual.components:
             for each in actual.components:
-                parts += map(str.encode, (each.name, each.version, each.config_hash))
+                parts += map(str.encode, (*installed_in(each), each.config_hash))
     return _digest(parts)
 
 
@@ -171,12 +191,15 @@ class DomainInputsCache:
         self._policies: dict[str, tuple[bytes, frozenset[str]]] = {}
         #: By digest of all policies down to a domain: the tags they name.
         self._tags: dict[bytes, frozenset[str]] = {b"": frozenset()}
+        #: By domain: the digest of its own artifacts.
+        self._releases: dict[str, bytes] = {}
         self._timestamp_caps: dict[str, bytes] | None = None
 
     def forget(self) -> None:
-        """Clears the cache, because a policy, a timestamp cap or the tree has changed."""
+        """Clears the cache, because a policy, an artifact, a timestamp cap or the tree has changed."""
         self._by_domain.clear()
         self._policies.clear()
+        self._releases.clear()
         self._tags = {b"": frozenset()}
         self._timestamp_caps = None
 
@@ -186,7 +209,11 @@ class DomainInputsCache:
         if domain_inputs is None:
             path = self._state.authority.path_of(domain) or (domain,)
             levels = [level for level in map(self._policies_in, path) if level[0]]
-            policies = _digest(digest for digest, _ in levels) if levels else b""
+            parts = [digest for digest, _ in levels]
+            if releases := [*filter(None, map(self._releases_in, path))]:
+                # Of several artifacts of one version, a verified one is its release.
+                parts += [*releases, trust_digest(effective_policy(self._state, domain)).encode()]
+            policies = _digest(parts) if parts else b""
             self._tags[policies] = frozenset().union(*(tags for _, tags in levels))
             if self._timestamp_caps is None:
                 self._timestamp_caps = self._read_timestamp_caps()
@@ -220,6 +247,18 @@ class DomainInputsCache:
             digest = _digest(parts) if len(parts) > 1 else b""
             entry = self._policies[domain] = (digest, frozenset(tags))
         return entry
+
+    def _releases_in(self, domain: str) -> bytes:
+        if domain not in self._releases:
+            events = [
+                repr((domain, subject, aspect, write.origin, write.sequence)).encode()
+                for collection, aspects in _RELEASE_ASPECTS.items()
+                for subject in self._state.subjects_of(domain, collection)
+                for aspect in aspects
+                for write in self._state.siblings(Key(domain, subject, aspect))
+            ]
+            self._releases[domain] = _digest(sorted(events)) if events else b""
+        return self._releases[domain]
 
     def _read_timestamp_caps(self) -> dict[str, bytes]:
         by_domain: dict[str, list[bytes]] = {}

@@ -467,7 +467,9 @@ class LiveColumns:
                 self._dirty_domains[key.domain] = READ
             elif key.aspect == RETIREMENT:
                 self._mark_retired()
-            elif subject.startswith("artifacts/"):
+            elif subject.startswith(("artifacts/", "releases/")):
+                self._summariser.domain_inputs.forget()
+                self._dirty_domains.setdefault(key.domain, COMPARE)
                 if self._is_any_supply_policy_enforced():
                     self._dirty_domains[key.domain] = READ
             elif key.aspect == EXISTENCE:

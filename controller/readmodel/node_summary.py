@@ -32,6 +32,7 @@ from controller.fleet.facts import (
     winners_of,
 )
 from controller.fleet.supply.admission_policy import main_component
+from controller.fleet.supply.installed import Installed, installed_on
 from controller.fleet.twin.change_rules import DEFAULT_UPDATE_S, usual_update_s
 from controller.fleet.twin.connectivity import unchanged_until_ms
 from controller.fleet.twin.drift import DriftAnalyzer
@@ -83,7 +84,7 @@ from federation.state.state import State
 from souverix.v1 import node_pb2
 
 #: Increase this whenever the same facts lead to another summary, for instance after a change of the drift rules.
-SUMMARY_VERSION = 6
+SUMMARY_VERSION = 7
 
 #: Largest difference of a node's clock that is kept. It is 68 years, and far beyond any limit.
 MAX_AHEAD_S = 2**31 - 1
@@ -203,6 +204,8 @@ class NodeSummary(NamedTuple):
     usual_update_s: UInt16 = DEFAULT_UPDATE_S
     #: The component to which the node's version belongs; empty if it is not known.
     main_component: str = ""
+    #: What it reports of its components.
+    installed: tuple[Installed, ...] = ()
 
 
 COLUMNS: Final = [column for column in columns_of(NodeSummary) if column.name != "valid_until_ms"]
@@ -393,6 +396,7 @@ def _derived(bodies: Bodies) -> dict[str, Any]:
         fields["serial_hash"] = hash_of(spec.hardware.serial)
     if actual is not None:
         fields["release"] = (actual.reported_version, actual.config_hash, actual.policy_version)
+        fields["installed"] = installed_on(spec, actual)
         if actual.HasField("last_applied_time"):
             fields["applied_ms"] = actual.last_applied_time.ToMilliseconds()
         if actual.components:

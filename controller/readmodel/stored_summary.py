@@ -5,12 +5,13 @@ from __future__ import annotations
 import hashlib
 from operator import attrgetter, itemgetter
 
+from controller.fleet.supply.installed import Installed
 from controller.readmodel.drift_cache import Basis, DomainInputs
 from controller.readmodel.node_summary import SUMMARY_VERSION, NodeSummary
 from souverix.internal.v1 import snapshot_pb2
 
 #: Fields whose stored form differs. `pack` and `unpack` convert them.
-_CONVERTED = ("domain", "tags", "labels", "release")
+_CONVERTED = ("domain", "tags", "labels", "release", "installed")
 
 _PLAIN = [name for name in NodeSummary._fields if name not in _CONVERTED]
 _plain_of = attrgetter(*_PLAIN)
@@ -47,6 +48,7 @@ def pack(summary: NodeSummary | None, basis: Basis) -> bytes:
         reported_version=version,
         config_hash=config_hash,
         policy_version=policy_version,
+        installed=[text for each in summary.installed for text in each],
         inputs=basis.inputs,
         policies=basis.domain_inputs.policies,
         admissions=basis.domain_inputs.timestamp_caps,
@@ -58,13 +60,14 @@ def pack(summary: NodeSummary | None, basis: Basis) -> bytes:
 def unpack(domain: str, data: bytes) -> tuple[NodeSummary, Basis]:
     """Returns the summary from its stored form. Raises `DecodeError`."""
     stored = snapshot_pb2.StoredSummary.FromString(data)
-    labels = stored.labels
+    labels, installed = stored.labels, iter(stored.installed)
     values = [
         *_plain_of(stored),
         domain,
         tuple(stored.tags),
         tuple(zip(labels[::2], labels[1::2], strict=True)) if labels else (),
         (stored.reported_version, stored.config_hash, stored.policy_version),
+        tuple(map(Installed, installed, installed, installed)),
     ]
     for name, default, index in _OPTIONAL:
         if not values[index] and not stored.HasField(name):

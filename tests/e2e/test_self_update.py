@@ -159,9 +159,13 @@ def test_souverix_updates_itself_and_falls_back(
             if each["type"] == "component_updated"
         }
 
+    def components() -> list[dict[str, str]]:
+        return list(
+            ctl("get", "node", NODE, "-o", "json").json["node"]["actualState"]["components"]
+        )
+
     def versions() -> dict[str, str]:
-        state = ctl("get", "node", NODE, "-o", "json").json["node"]["actualState"]
-        return {each["name"]: each["version"] for each in state["components"]}
+        return {each["name"]: each["version"] for each in components()}
 
     for component in COMPONENTS:
         host.begin(component, "1.0")
@@ -180,4 +184,5 @@ def test_souverix_updates_itself_and_falls_back(
     bad = {(component, "1.2", "ROLLED_BACK") for component in COMPONENTS}
     wait_until(lambda: bad <= updates(), "the way back", DEADLINE_S)
     wait_until(lambda: versions() == dict.fromkeys(COMPONENTS, "1.1"), "the report")
+    wait_until(lambda: all("digest" in each for each in components()), "the digests of what runs")
     assert updates() == good | bad

@@ -32,11 +32,11 @@ from controller.fleet.twin.node import (
     NodeAt,
     NodeCache,
     compose_node,
-    fill_artifacts,
     fill_node,
     find_node,
 )
 from controller.fleet.twin.resolution import resolved_release
+from controller.fleet.twin.supply_chain import fill_artifacts
 from controller.fleet.twin.updates import fill_update_history
 from controller.readmodel.column_types import NEVER
 from controller.readmodel.drift_cache import UNKNOWN_FIELDS

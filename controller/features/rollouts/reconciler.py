@@ -35,6 +35,7 @@ from controller.fleet.rollout.attempts import (
 from controller.fleet.rollout.attempts import State as AttemptState
 from controller.fleet.rollout.demands import Declaration, declaration_of, levels_for
 from controller.fleet.rollout.orders import declared
+from controller.fleet.supply.installed import has_other_content
 from controller.fleet.twin.effective import effective_state
 from controller.fleet.twin.node import find_node
 from controller.readmodel.snapshot import Snapshot
@@ -269,10 +270,15 @@ class RolloutReconciler(Reconciler[Run | str]):
         is_live = live_since_ms is not None
         now_ms = wall_clock_ms()
         limits = limits_of(spec_of(facts, attempt))
+        differs = has_other_content(facts, domain, subject, report, attempt.wanted)
         if link is not None and link.HasField("sync_interval"):
-            observation = observe_visits(attempt, report, limits, now_ms, link)
+            observation = observe_visits(
+                attempt, report, limits, now_ms, link, has_other_content=differs
+            )
         else:
-            observation = observe(attempt, report, limits, now_ms, live_since_ms)
+            observation = observe(
+                attempt, report, limits, now_ms, live_since_ms, has_other_content=differs
+            )
             if observation is Observation.SOAKED and not self._was_just_heard(subject):
                 observation = None
         if attempt.command_id:

@@ -2,20 +2,28 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
 from controller.auth.caller import Caller
-from controller.fleet.supply.admission_policy import AdmissionPolicy, Coverage
+from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.installed import WORST_FIRST, Installed, verdict_on
+from controller.readmodel.columns import NodeColumns
 from controller.replica.node_rules import freshness_of
-from controller.replica.replica import Replica
 from controller.rpc.paging import page_of
 from controller.rpc.scopes import Scope
 from controller.rpc.services import Part
 from controller.scheduling.steady_clock import wall_clock_ms
 from souverix.v1 import artifact_pb2
+from souverix.v1.supply_chain_pb2 import (
+    COMPONENT_VERDICT_UNKNOWN,
+    COMPONENT_VERDICT_UNSPECIFIED,
+    COMPONENT_VERDICT_UNVERIFIED,
+    COMPONENT_VERDICT_VERIFIED,
+)
 
 
 class SupplyQueries(Part):
@@ -24,68 +32,61 @@ class SupplyQueries(Part):
     async def list_unverified_nodes(
         self, request: artifact_pb2.ListUnverifiedNodesRequest, caller: Caller
     ) -> artifact_pb2.ListUnverifiedNodesResponse:
-        """Lists the nodes that run unverified software."""
+        """Lists the nodes with a component that is not verified, or not measured."""
         page = page_of(request)
         domains = Scope(self._replica, request).domains()
         await self._replica.nodes.caught_up()
         columns = self._replica.nodes.columns
         selected = columns.in_domains(set(domains))
-        coverages, of_row = _coverages(self._replica, selected)
-        has_version = np.array([each is not None for each in coverages] or [False])
-        verified = np.array(
-            [each is not None and each.is_verified for each in coverages] or [False]
-        )
-        unverified = selected & has_version[of_row] & ~verified[of_row]
+        supply_policy = AdmissionPolicy(self._state, wall_clock_ms())
+        findings, of_row = _findings(columns, supply_policy, selected)
+        verdicts = np.array([each.verdict for each in findings] or [0])[of_row]
+        count = np.bincount(verdicts[selected], minlength=max(WORST_FIRST) + 1).tolist()
         reply = artifact_pb2.ListUnverifiedNodesResponse(
-            node_count=int(np.count_nonzero(selected)),
-            verified_count=int(np.count_nonzero(selected & verified[of_row])),
-            unverified_count=int(np.count_nonzero(unverified)),
-            unknown_count=int(np.count_nonzero(selected & ~has_version[of_row])),
+            node_count=sum(count),
+            verified_count=count[COMPONENT_VERDICT_VERIFIED],
+            unverified_count=count[COMPONENT_VERDICT_UNVERIFIED],
+            unknown_count=count[COMPONENT_VERDICT_UNKNOWN] + count[COMPONENT_VERDICT_UNSPECIFIED],
             as_of_time=freshness_of(self._replica).oldest(domains),
         )
-        rows = columns.ids.next_rows(unverified, page.after, page.size + 1).tolist()
+        is_listed = np.isin(verdicts, (COMPONENT_VERDICT_UNVERIFIED, COMPONENT_VERDICT_UNKNOWN))
+        rows = columns.ids.next_rows(selected & is_listed, page.after, page.size + 1).tolist()
         if len(rows) > page.size:
             rows.pop()
             reply.next_page_token = page.token(columns.ids.id_of(rows[-1]))
         for row in rows:
-            summary, coverage = columns.summary(row), coverages[of_row[row]]
-            if summary is not None and coverage is not None:
-                reply.nodes.add(
-                    node=columns.ids.id_of(row),
-                    domain=summary.domain,
-                    version=summary.release[0],
-                    artifact=coverage.artifact,
-                    state=coverage.state,
-                    reason=coverage.message,
-                )
+            reply.nodes.add(node=columns.ids.id_of(row)).MergeFrom(findings[of_row[row]])
         return reply
 
 
-def _coverages(
-    replica: Replica, selected: Any
-) -> tuple[list[Coverage | None], npt.NDArray[np.int64]]:
-    """Returns the verification state of each combination of domain, component and release among the
-    selected rows, and the combination of each row. The state is None if no version was reported.
-    """
-    columns = replica.nodes.columns
-    supply_policy = AdmissionPolicy(replica.state, wall_clock_ms())
-    codes = np.stack(
-        [columns.column(name)[selected] for name in ("domain", "main_component", "release")], axis=1
-    )
+def _findings(
+    columns: NodeColumns, supply_policy: AdmissionPolicy, selected: Any
+) -> tuple[list[artifact_pb2.UnverifiedNode], npt.NDArray[np.int64]]:
+    """Returns the finding for each combination of domain and components among some rows, and that of each row."""
+    domains, installed = columns.values["domain"].values, columns.values["installed"].values
+    codes = columns.column("domain") * np.int64(len(installed)) + columns.column("installed")
+    combinations, inverse = np.unique(codes[selected], return_inverse=True)
     of_row = np.zeros(len(selected), np.int64)
-    if not len(codes):
-        return [], of_row
-    combinations, inverse = np.unique(codes, axis=0, return_inverse=True)
-    of_row[selected] = inverse.reshape(-1)
-    values = columns.values
-    coverages: list[Coverage | None] = []
-    for domain, component, release in combinations.tolist():
-        version = values["release"].values[release][0]
-        coverages.append(
-            supply_policy.coverage(
-                values["domain"].values[domain], version, values["main_component"].values[component]
-            )
-            if version
-            else None
-        )
-    return coverages, of_row
+    of_row[selected] = inverse
+    pairs = (divmod(code, len(installed)) for code in combinations.tolist())
+    return [_worst(supply_policy, domains[d], installed[i]) for d, i in pairs], of_row
+
+
+def _worst(
+    supply_policy: AdmissionPolicy, domain: str, components: Sequence[Installed]
+) -> artifact_pb2.UnverifiedNode:
+    """Describes the first component with the worst verdict. Without components, there is no verdict."""
+    if not components:
+        return artifact_pb2.UnverifiedNode()
+    verdicts = ((each, *verdict_on(supply_policy, domain, each)) for each in components)
+    installed, verdict, reason = min(verdicts, key=lambda each: WORST_FIRST.index(each[1]))
+    coverage = supply_policy.coverage(domain, installed.version, installed.component)
+    return artifact_pb2.UnverifiedNode(
+        domain=domain,
+        component=installed.component,
+        version=installed.version,
+        artifact=coverage.artifact,
+        state=coverage.state,  # type: ignore[arg-type]
+        verdict=verdict,
+        reason=reason,
+    )

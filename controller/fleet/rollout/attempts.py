@@ -8,6 +8,7 @@ and was healthy for a while, and not when a command or an installation says so.
 from __future__ import annotations
 
 import enum
+from functools import partial
 from typing import Final, NamedTuple
 
 from google.protobuf.timestamp_pb2 import Timestamp
@@ -158,9 +159,11 @@ def observe(
     limits: Limits,
     now_ms: int,
     live_since_ms: int | None,
+    *,
+    has_other_content: bool = False,
 ) -> Observation | None:
     """Returns what the last report of a node shows about its attempt, or None if it shows nothing new. `live_since_ms`
-    is since when the node is linked; None: it is not.
+    is since when the node is linked; None: it is not. `has_other_content`: a wanted version is not its release there.
     """
     target = attempt.wanted
     if _is_evidence(report, attempt, now_ms, live_since_ms):
@@ -170,7 +173,8 @@ def observe(
         if update is not None and update.state in _STUCK_OR_UNDONE:
             return Observation.UNHEALTHY
         is_done = update is None or update.state == node_pb2.UPDATE_STATE_SUCCEEDED
-        if is_done and has_target(report, target) and report.runtime.health in _HEALTH:
+        is_in_force = has_target(report, target) and not has_other_content
+        if is_done and is_in_force and report.runtime.health in _HEALTH:
             if _is_worse(report.runtime.health, attempt.known_health):
                 return Observation.UNHEALTHY
             if int(attempt.state) != State.SOAKING:
@@ -189,15 +193,18 @@ def observe_visits(
     limits: Limits,
     now_ms: int,
     link: connectivity_pb2.LinkState,
+    *,
+    has_other_content: bool = False,
 ) -> Observation | None:
     """Like `observe`, for a node that connects at intervals. It is known as of its last complete visit. It gets time
     for one visit that brings the update, and one that shows it healthy.
     """
     limits = limits._replace(timeout_ms=limits.timeout_ms + 2 * visit_within_ms(link))
-    observation = observe(attempt, report, limits, now_ms, None)
+    observe_at = partial(observe, attempt, report, limits, has_other_content=has_other_content)
+    observation = observe_at(now_ms, None)
     begin_ms, visit_ms = attempt.begin_time.ToMilliseconds(), link.last_seen_time.ToMilliseconds()
     if observation is None and link.reason == VISIT_COMPLETE and visit_ms > begin_ms:
-        return observe(attempt, report, limits, visit_ms, begin_ms)
+        return observe_at(visit_ms, begin_ms)
     return observation
 
 

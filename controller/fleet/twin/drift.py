@@ -1,7 +1,8 @@
 """Computes the drift of a node: how its reported state differs from its effective desired state.
 
 Drift is computed from the facts at each request. Only these inputs are stored, never the result. Configurations are
-normalised and compared in `configuration_drift.py`, versions in `versions.py`, measured values in `value_limits.py`.
+normalised and compared in `configuration_drift.py`, software in `software_drift.py`, measured values in
+`value_limits.py`.
 """
 
 from __future__ import annotations
@@ -11,7 +12,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from controller.fleet.facts import Facts, effective_ms, set_span, set_time, timestamp
-from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.admission_policy import AdmissionPolicy, main_component
+from controller.fleet.supply.installed import installed_in, own_installed
 from controller.fleet.twin.configuration_drift import (
     DIFFERS_SEVERITY,
     ComparisonRules,
@@ -34,13 +36,13 @@ from controller.fleet.twin.drift_waivers import (
 from controller.fleet.twin.effective import (
     EffectiveState,
     PolicyAt,
-    component_type_of,
     declared_in,
     effective_state,
     policies_along,
     policy_to_follow,
 )
 from controller.fleet.twin.node import NodeAt
+from controller.fleet.twin.software_drift import DIGEST_FIELD, software_difference
 from controller.fleet.twin.value_limits import (
     Limits,
     format_limit,
@@ -48,8 +50,8 @@ from controller.fleet.twin.value_limits import (
     values_in,
     within_until_ms,
 )
-from controller.fleet.twin.versions import component_of, version_difference
-from federation.events.aspects import ACTUAL_STATE, DRIFT_WAIVER
+from controller.fleet.twin.versions import component_of
+from federation.events.aspects import ACTUAL_STATE, DRIFT_WAIVER, NODE_SPEC
 from federation.events.identifiers import Key
 from souverix.v1 import drift_pb2, node_pb2
 
@@ -227,13 +229,10 @@ class DriftAnalyzer:
         actual: node_pb2.ActualState | None = report.body() if report is not None else None
         report_ms = effective_ms(facts, key, report) if report is not None else None
         policy = self._policy_to_follow(effective, actual)
-        unknown = []
-        differences = []
+        unknown: list[str] = []
+        differences: list[DriftObject] = []
         if effective.desired.target_version:
-            if actual is None or not actual.reported_version:
-                unknown.append(VERSION_FIELD)
-            else:
-                differences.extend(self._version(node_at, effective.desired.target_version, actual))
+            differences, unknown = self._version(node_at, effective.desired.target_version, actual)
         if effective.desired.HasField("configuration"):
             if actual is None:
                 unknown.append(CONFIGURATION_FIELD)
@@ -244,7 +243,9 @@ class DriftAnalyzer:
                         DriftObject(name, difference.severity, difference.actual, difference)
                     )
         if effective.desired.components:
-            differing, missing = _compare_components(effective.desired, actual)
+            differing, missing = _compare_components(
+                self._supply_policy, domain, effective.desired, actual
+            )
             differences.extend(differing)
             unknown.extend(missing)
         bundle = effective.desired.policy
@@ -283,12 +284,17 @@ class DriftAnalyzer:
         )
 
     def _version(
-        self, node_at: NodeAt, desired: str, actual: node_pb2.ActualState
-    ) -> list[DriftObject]:
-        difference = version_difference(desired, actual.reported_version)
-        if difference is None:
-            return []
-        component = component_type_of(self._facts, node_at.home.domain, node_at.subject)
+        self, node_at: NodeAt, desired: str, actual: node_pb2.ActualState | None
+    ) -> tuple[list[DriftObject], list[str]]:
+        """Compares the node's own software. Returns the difference, and the field that is not known."""
+        if actual is None or not actual.reported_version:
+            return [], [VERSION_FIELD]
+        domain = node_at.home.domain
+        component = main_component(NODE_SPEC.read(self._facts, domain, node_at.subject), actual)
+        installed = own_installed(actual, component)
+        difference = software_difference(self._supply_policy, domain, desired, installed)
+        if not difference.severity:
+            return [], [DIGEST_FIELD] * difference.is_content_unknown
         drift = drift_pb2.VersionDrift(
             component=component or component_of(desired, actual.reported_version),
             desired=desired,
@@ -296,7 +302,7 @@ class DriftAnalyzer:
             severity=difference.severity,
             impact=difference.impact,
         )
-        return [DriftObject(VERSION_FIELD, difference.severity, actual.reported_version, drift)]
+        return [DriftObject(VERSION_FIELD, difference.severity, difference.actual, drift)], []
 
     def _values(
         self, limits: Limits, actual: node_pb2.ActualState, policies: Sequence[PolicyAt]
@@ -393,7 +399,10 @@ def _differences(
 
 
 def _compare_components(
-    desired: node_pb2.DesiredState, actual: node_pb2.ActualState | None
+    supply_policy: AdmissionPolicy,
+    domain: str,
+    desired: node_pb2.DesiredState,
+    actual: node_pb2.ActualState | None,
 ) -> tuple[list[DriftObject], list[str]]:
     """Compares the node's other components. Returns the differences, and the fields that the node has not reported."""
     reported = {each.name: each for each in actual.components} if actual is not None else {}
@@ -406,19 +415,21 @@ def _compare_components(
         drift = drift_pb2.ComponentDrift(field=str(declared))
         if declared.name == VERSION_FIELD:
             drift.desired, drift.actual = spec.target_version, component.version
-            difference = version_difference(drift.desired, drift.actual)
-            drift.severity, drift.impact = difference or (_NO_SEVERITY, "")
+            difference = software_difference(
+                supply_policy, domain, drift.desired, installed_in(component)
+            )
+            drift.severity, drift.impact, found, is_content_unknown = difference
+            if is_content_unknown:
+                unknown.append(str(declared._replace(name=DIGEST_FIELD)))
         else:
             drift.desired = configuration_hash(spec.configuration)
-            drift.actual = component.config_hash
+            drift.actual = found = component.config_hash
             drift.severity = _NO_SEVERITY if drift.desired == drift.actual else DIFFERS_SEVERITY
         # A component can be installed without a configuration, but not without a version.
         if not drift.actual and (declared.name == VERSION_FIELD or not component.version):
             unknown.append(drift.field)
         elif drift.severity:
-            differences.append(
-                DriftObject(drift.field, drift.severity, drift.actual or None, drift)
-            )
+            differences.append(DriftObject(drift.field, drift.severity, found or None, drift))
     return differences, unknown
 
 

@@ -34,8 +34,6 @@ from controller.fleet.facts import (
     updated_ms,
     winners_of,
 )
-from controller.fleet.supply.admission_policy import AdmissionPolicy, main_component
-from controller.fleet.supply.certificates import chain_of
 from controller.fleet.twin.connectivity import (
     fill_present_link,
     fill_recorded_link,
@@ -66,7 +64,7 @@ from federation.events.merge import Siblings
 from federation.state.state import State
 from federation.state.table import Aspects
 from souverix.internal.v1 import aspect_pb2, facts_pb2
-from souverix.v1 import attestation_pb2, authority_pb2, node_pb2, supply_chain_pb2
+from souverix.v1 import attestation_pb2, authority_pb2, node_pb2
 
 #: Score of a verification at the moment when it expires.
 MIN_VERIFIED_SCORE = 0.5
@@ -130,10 +128,6 @@ def fill_authority(
         set_time(view.last_authoritative_update_time, effective_ms(facts, key, declared))
 
 
-#: Digits of a signature that are shown: enough to distinguish it, but too few to copy it.
-SIGNATURE_DIGITS = 32
-
-
 def fill_supply_chain(node: node_pb2.Node, winners: Winners) -> None:
     """Fills `supply_chain` and `trust.sbom_lineage`, after the declared and the reported state of `node`."""
     if node.spec.HasField("hardware"):
@@ -151,68 +145,6 @@ def fill_supply_chain(node: node_pb2.Node, winners: Winners) -> None:
     if lineage.versions:
         node.supply_chain.software.sbom_hash = lineage.versions[0].digest
         node.supply_chain.software.sbom_ref = f"cyclonedx:{lineage.versions[0].digest}"
-
-
-def fill_artifacts(node: node_pb2.Node, supply_policy: AdmissionPolicy) -> None:
-    """Fills the data of the artifacts that match the software and the firmware that the node reports."""
-    _fill_firmware(node, supply_policy)
-    _fill_software(node, supply_policy)
-
-
-def _fill_firmware(node: node_pb2.Node, supply_policy: AdmissionPolicy) -> None:
-    hardware, version = node.spec.hardware, node.inventory.firmware_version
-    if not version and not hardware.firmware_baseline:
-        return
-    firmware = node.supply_chain.firmware
-    firmware.version = version
-    firmware.baseline_version = hardware.firmware_baseline
-    artifact = supply_policy.firmware(node.domain, version, hardware.model) if version else None
-    if artifact is None:
-        return
-    name, spec, verdict = artifact
-    signer = next((f.signer for f in verdict.findings if f.holds and f.signer), "")
-    if spec.HasField("payload_signature"):
-        firmware.signature = f"payload:{spec.payload_signature.signature.hex()[:SIGNATURE_DIGITS]}"
-        firmware.signature_chain.extend(chain_of(spec.payload_signature.certificates))
-    if signer:
-        firmware.provenance = f"signed-by-{signer}"
-        firmware.provenance_ref = name
-
-
-def _fill_software(node: node_pb2.Node, supply_policy: AdmissionPolicy) -> None:
-    version = node.actual_state.reported_version
-    if not version:
-        return
-    component = main_component(node.spec, node.actual_state)
-    artifact = supply_policy.artifact(node.domain, version, component)
-    if artifact is None:
-        return
-    coverage, spec, verdict = artifact
-    software = node.supply_chain.software
-    software.artifact = coverage.artifact
-    software.attestations.extend(
-        f"{coverage.artifact}/envelopes/{number}" for number in range(len(spec.envelopes))
-    )
-    signers = [f.signer for f in verdict.findings if f.holds and f.signer]
-    if signers:
-        software.signature = (
-            f"{'payload' if spec.HasField('payload_signature') else 'dsse'}:{signers[0]}"
-        )
-    provenance = f"signed-by-{signers[0]}" if signers else ""
-    if spec.kind == supply_chain_pb2.ARTIFACT_KIND_CONTAINER_IMAGE:
-        software.container.digest = spec.digest
-        software.container.image = spec.payload_uri
-        software.container.sbom_hash = spec.sbom.digest
-        software.container.signature = software.signature
-        software.container.provenance = provenance
-    elif spec.kind == supply_chain_pb2.ARTIFACT_KIND_OS_IMAGE:
-        software.os_image.version = spec.version
-        software.os_image.provenance = provenance
-        if spec.sbom.digest:
-            software.os_image.sbom_ref = f"cyclonedx:{spec.sbom.digest}"
-    for entry in node.trust.sbom_lineage:
-        if entry.version == version:
-            entry.provenance = provenance
 
 
 #: Aspects that clients write. The etag covers these.

@@ -98,12 +98,18 @@ def _waived_rows(waived: drift_pb2.WaivedDrift) -> Iterator[Row]:
 
 
 def _version(version: drift_pb2.VersionDrift) -> Row:
-    return Row("version", version.desired, version.actual, label(version, "severity"))
+    return Row("version", version.desired, _actual(version), label(version, "severity"))
 
 
 def _component(component: drift_pb2.ComponentDrift) -> Row:
     severity = label(component, "severity")
-    return Row(component.field, component.desired, component.actual, severity)
+    return Row(component.field, component.desired, _actual(component), severity)
+
+
+def _actual(drift: drift_pb2.VersionDrift | drift_pb2.ComponentDrift) -> str:
+    """Returns what the node has. The desired version differs by its content."""
+    is_content = drift.impact in ("damaged", "other_content")
+    return f"{drift.actual}, {drift.impact.replace('_', ' ')}" if is_content else drift.actual
 
 
 def _configuration(field: drift_pb2.ConfigDifference) -> Row:

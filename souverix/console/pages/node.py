@@ -12,6 +12,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from souverix.client import AsyncClient
 from souverix.client.aspects import UNKNOWN_ASPECTS
+from souverix.client.software import software_of
 from souverix.console.actions import COMMANDS, TRANSITIONS, Offer, denial_reason
 from souverix.console.display import label, parse_time
 from souverix.console.pages.charts import ModePeriod
@@ -82,6 +83,7 @@ async def show_node(client: AsyncClient, path: Mapping[str, str], query: Mapping
         "node": node,
         "present": present,
         "compared": compare(node),
+        "installed": software_of(node),
         "writer": next(writers, ""),
         "events": [event_row(event) for event in declared],
         "stages": [(each, _content(each, lifecycle_pb2.LifecycleState())) for each in stages],

@@ -220,6 +220,7 @@ class Components:
             component = state.components.add(name=name)
             _fill(component, record)
             if not is_updater_running:
+                component.digest = ""  # Nobody would notice a change.
                 component.health = _UNKNOWN
                 component.health_reason = "no process updates the components"
             if name == self.main:

@@ -87,6 +87,35 @@ async def test_components_are_shown_with_their_health_and_last_update(
         assert shown in whole.out
 
 
+async def test_software_is_shown_with_what_is_measured_and_verified(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    twin = node_pb2.Node(name="nodes/n1", id="n1")
+    twin.supply_chain.firmware.version = "7"
+    twin.supply_chain.components.add(
+        name="web",
+        kind="ARTIFACT_KIND_CONTAINER_IMAGE",
+        version="2.0",
+        digest=f"sha256:{'a' * 64}",
+        verdict="COMPONENT_VERDICT_VERIFIED",
+        signer="build",
+    )
+    twin.supply_chain.components.add(
+        name="modem", version="3.1", verdict="COMPONENT_VERDICT_UNKNOWN", reason="not measured"
+    )
+    twin.actual_state.components.add(name="web").verification.SetInParent()
+    controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=twin))
+    controller.on(node_pb2.ListNodeEventsRequest, node_pb2.ListNodeEventsResponse())
+    shown = (
+        await ctl("describe", "node", "n1", "--summary", "--server", await serve(controller))
+    ).out
+    assert re.search(r"web +container image +2\.0 +a{12} +VERIFIED +signed by build +no: ", shown)
+    assert re.search(r"modem +\S* +3\.1 +unknown +UNKNOWN", shown)
+    assert re.search(r"the host +firmware +7 +unknown +UNKNOWN", shown)
+    assert "modem: not measured" in shown
+    assert "provenance" not in shown
+
+
 async def test_beside_a_cut_current_nodes_are_shown_without_what_rests_on_policies(
     serve: Serve, controller: ScriptedController
 ) -> None:

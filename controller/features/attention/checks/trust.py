@@ -22,13 +22,20 @@ from controller.fleet.attestation.states import Integrity
 from controller.fleet.facts import Facts, domains_of, effective_ms
 from controller.fleet.lifecycle.stages import Stage
 from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.installed import installed_on, verdict_on
 from controller.fleet.twin.effective import component_type_of, effective_state, versions_in
 from controller.fleet.twin.measurements import Change
 from controller.readmodel.column_types import NEVER
-from federation.events.aspects import ATTESTATION, PLACEMENT, RETURN_INCIDENT
+from federation.events.aspects import ATTESTATION, NODE_SPEC, PLACEMENT, RETURN_INCIDENT
 from federation.events.identifiers import Key
 from souverix.formatting import enum_name
-from souverix.v1 import artifact_pb2, attention_pb2, attestation_pb2, reconnect_pb2
+from souverix.v1 import (
+    artifact_pb2,
+    attention_pb2,
+    attestation_pb2,
+    reconnect_pb2,
+    supply_chain_pb2,
+)
 
 NODE_CLAIMED_TWICE = AttentionKind(
     attention_pb2.ATTENTION_KIND_NODE_CLAIMED_TWICE,
@@ -87,7 +94,7 @@ def _under_supply_policy(fleet: Fleet) -> Mask:
 
 @node_check(stages=IN_SERVICE, candidates=_under_supply_policy, ignores=Change.MEASUREMENTS)
 def check_supply_chain(node: CheckedNode) -> Iterator[Condition]:
-    """Finds versions without a verified artifact. One that runs is more severe than one that is only declared."""
+    """Finds software that is not verified. What runs is more severe than what is only declared."""
     supply_policy, domain = node.supply_policy, node.domain
     if supply_policy.mode(domain) <= artifact_pb2.ENFORCEMENT_MODE_OFF:
         return
@@ -112,7 +119,18 @@ def check_supply_chain(node: CheckedNode) -> Iterator[Condition]:
         )
         return next((each.message for each in coverages if not each.is_verified), "")
 
-    running = first_unverified([(node.report.reported_version, "")])
+    verdicts = (
+        (each.component, *verdict_on(supply_policy, domain, each))
+        for each in installed_on(node.value(NODE_SPEC), node.report)
+    )
+    running = next(
+        (
+            reason if component == own_component else f"{component}: {reason}"
+            for component, verdict, reason in verdicts
+            if verdict == supply_chain_pb2.COMPONENT_VERDICT_UNVERIFIED
+        ),
+        "",
+    )
     desired = first_unverified([*sorted(held_back), *declared])
     parts = [f"runs: {running}"] * bool(running) + [f"is to run: {desired}"] * bool(desired)
     if parts:

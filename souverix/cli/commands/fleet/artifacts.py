@@ -94,7 +94,11 @@ ARTIFACTS = Resource(
     ),
 )
 FINDINGS = columns_of("evidence", "holds", "reason", "signer", "proves", "message")
-UNVERIFIED = {**columns_of("node", "domain", "version"), "STATE": _state, "WHY": "reason"}
+UNVERIFIED = {
+    **columns_of("node", "domain", "component", "version", "verdict"),
+    "ARTIFACT": _state,
+    "WHY": "reason",
+}
 
 ARTIFACTS.add_get("The table shows their verdicts.")
 ARTIFACTS.add_describe()
@@ -353,7 +357,7 @@ def verify_artifact(session: Session, **given: Any) -> None:
 @options.scope_options
 @listing.options(artifact_pb2.ListUnverifiedNodesRequest)
 def list_unverified(session: Session, **given: Any) -> None:
-    """List nodes that run a version without a verified artifact.
+    """List nodes with a component that is not verified, or not measured.
 
     \b
     souverixctl get unverified-nodes --domain region-a --subtree
@@ -362,8 +366,8 @@ def list_unverified(session: Session, **given: Any) -> None:
     reply = send_list(session, request, given, UNVERIFIED, "no such nodes are known")
     if session.output.is_table:
         session.output.line(
-            f"{reply.unverified_count} of {counted(reply.node_count, 'node')} with an unverified version,"
-            f" {reply.verified_count} with a verified one; {reply.unknown_count} unknown"
+            f"{reply.unverified_count} of {counted(reply.node_count, 'node')} with unverified software,"
+            f" {reply.verified_count} verified; {reply.unknown_count} unknown"
         )
 
 

@@ -34,6 +34,7 @@ from souverix.cli.results import (
 )
 from souverix.cli.session import Session
 from souverix.client.aspects import UNKNOWN_ASPECTS
+from souverix.client.software import software_of
 from souverix.formatting import enum_field_name
 from souverix.settings.options import option
 from souverix.v1 import (
@@ -265,8 +266,34 @@ def describe_node(
     if node.actual_state.components:
         session.output.line()
         show_table(session, COMPONENTS, node.actual_state.components)
+    _show_software(session, node)
     if events:
         _show_timeline(session, timeline)
+
+
+def _show_software(session: Session, node: node_pb2.Node) -> None:
+    """Shows the node's operating system, containers, firmware and other components, and why one is not verified."""
+    software = software_of(node)
+    if not software:
+        return
+    rows: list[list[Cell]] = [
+        [
+            each.name,
+            each.kind,
+            each.version,
+            each.short_digest,
+            coloured(each.verdict),
+            each.origin,
+            each.by_node,
+        ]
+        for each in software
+    ]
+    session.output.line()
+    headers = ("SOFTWARE", "KIND", "VERSION", "MEASURED", "VERDICT", "ORIGIN", "VERIFIED BY NODE")
+    session.output.table(headers, rows, "")
+    for each in software:
+        if each.reason:
+            session.output.line(f"{each.name}: {each.reason}")
 
 
 def _side_by_side(node: node_pb2.Node) -> list[list[Cell]]:
@@ -286,9 +313,13 @@ def _side_by_side(node: node_pb2.Node) -> list[list[Cell]]:
             version = (spec.target_version, installed.get(name, ""))
             field = f"components.{name}.target_version"
             pairs.append((f"version of {name}", *version, version, field))
+    # The same version can have another content.
+    differing = {each.field for each in node.drift.component_drifts}
+    differing |= {"target_version"} if node.drift.version_drifts else set()
     rows: list[list[Cell]] = []
     for label, desired_text, actual_text, (expected, reported), path in pairs:
         same = "" if expected in ("", reported) else "differs" if reported else "UNKNOWN"
+        same = "differs" if path in differing else same
         source = f"by {decided_by[path]}" if path in decided_by else ""
         rows.append([label, f"{desired_text} {source}".strip(), actual_text, coloured(same)])
     rows.append(_policies(node))

@@ -15,6 +15,7 @@ from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.node import compose_node, find_node
 from federation.events.aspects import (
     ACTUAL_STATE,
+    ARTIFACT,
     DESIRED_STATE,
     DRIFT_WAIVER,
     EXISTENCE,
@@ -27,11 +28,19 @@ from federation.events.aspects import (
 from federation.events.identifiers import Aspect
 from federation.state.state import State
 from souverix.internal.v1 import facts_pb2
-from souverix.v1 import connectivity_pb2, drift_pb2, lifecycle_pb2, node_pb2, policy_pb2
+from souverix.v1 import (
+    artifact_pb2,
+    connectivity_pb2,
+    drift_pb2,
+    lifecycle_pb2,
+    node_pb2,
+    policy_pb2,
+)
 from tests.federation_fixture import ROOT, MemoryController, root_controller
 
 DOMAINS = (ROOT, "region-a", "edge-a1", "edge-a2")
 VERSIONS = ("", "1.4.6", "1.4.7", "v1.5.0", "1.5.0-rc.1", "souverix-rempart-1.4.7", "main")
+DIGESTS = (f"sha256:{'a' * 64}", f"sha256:{'b' * 64}")
 TAGS = ("lab", "gateway", "west")
 REGIONS = ("", "north", "south east")
 
@@ -69,7 +78,7 @@ class RandomFleet:
         kinds += ["waiver", "delete", "move"] if self.chance.random() < 0.3 else []
         kind = self.chance.choice(kinds)
         if kind == "policy":
-            self.change_policy()
+            (self.change_policy if self.controller.now_ms % 3 else self._change_artifact)()
             return
         subject = f"nodes/n{self.chance.randrange(self.nodes):03}"
         if subject not in self.homes:
@@ -151,6 +160,11 @@ class RandomFleet:
             body.components.add(name="gateway", values=values)
         if self.chance.random() < 0.7:
             body.components.add(name="agent", version=self.chance.choice(VERSIONS))
+            content = self.controller.now_ms % 5
+            body.components[-1].digest = ("", *DIGESTS, *DIGESTS)[content]
+            body.components[-1].damage = (
+                "a file is missing" if self.controller.now_ms % 7 == 0 else ""
+            )
         return ACTUAL_STATE, body
 
     def _link(self) -> tuple[Aspect, Any]:
@@ -173,6 +187,19 @@ class RandomFleet:
         end_ms = self.controller.now_ms + self.chance.randrange(1, 2_000_000)
         waiver.expire_time.CopyFrom(timestamp(end_ms))
         return DRIFT_WAIVER, facts_pb2.DriftWaivers(waivers=[waiver])
+
+    def _change_artifact(self) -> None:
+        """Declares or deletes the artifacts of all versions of the agent in a domain."""
+        domain, digest = self.chance.choice(DOMAINS), self.chance.choice(DIGESTS)
+        there = facts_pb2.Existence(exists=self.chance.random() < 0.8)
+
+        def decide(proposal: Any) -> None:
+            for number, version in enumerate(VERSIONS[1:]):
+                spec = artifact_pb2.ArtifactSpec(component="agent", version=version, digest=digest)
+                proposal.write(domain, f"artifacts/a{number}", EXISTENCE, there, principal="user:a")
+                proposal.write(domain, f"artifacts/a{number}", ARTIFACT, spec, principal="user:a")
+
+        self.controller.submit(decide)
 
     def change_policy(self) -> None:
         chance = self.chance

@@ -278,6 +278,7 @@ async def test_cut_off_zone_is_gated_by_the_verdicts_of_its_region(
 
 async def run_version(root: Controller, node: str, version: str) -> None:
     body = node_pb2.ActualState(reported_version=version)
+    body.components.add(name=spec().component, version=version, digest=spec().digest)
     await root.replica.journal().submit(
         lambda p: p.write("global", f"nodes/{node}", ACTUAL_STATE, body, principal="node:n")
     )
@@ -357,5 +358,5 @@ async def test_firmware_is_shown_with_the_chain_that_vouches_for_it(root: Contro
 
     shown = node.supply_chain.firmware
     assert (shown.version, shown.baseline_version) == ("2.1.3", "2.1.0")
-    assert (shown.provenance, shown.provenance_ref) == ("signed-by-factory-ca", NAME)
+    assert (shown.artifact, shown.provenance, shown.provenance_ref) == (NAME, "", "")
     assert [each.subject for each in shown.signature_chain] == ["CN=line-1"]

@@ -1,0 +1,156 @@
+"""What is installed on a node, compared with the releases of its versions (decision 137).
+
+A version is only a text. So a component counts as verified only if the digest that the node has measured is that of a
+verified release.
+"""
+
+from __future__ import annotations
+
+import enum
+from typing import Final, NamedTuple
+
+from controller.fleet.facts import Facts
+from controller.fleet.supply.admission_policy import AdmissionPolicy, main_component
+from controller.fleet.supply.platforms import contents_of, installed_digest
+from federation.events.aspects import NODE_SPEC
+from souverix.v1 import node_pb2, release_pb2, supply_chain_pb2
+from souverix.v1.supply_chain_pb2 import (
+    COMPONENT_VERDICT_UNKNOWN,
+    COMPONENT_VERDICT_UNVERIFIED,
+    COMPONENT_VERDICT_VERIFIED,
+)
+
+#: Stands in place of the digest of a component whose files are damaged.
+DAMAGED: Final = "damaged"
+
+#: The verdict on a node is the first of these that one of its components has.
+WORST_FIRST: Final = (
+    COMPONENT_VERDICT_UNVERIFIED,
+    COMPONENT_VERDICT_UNKNOWN,
+    COMPONENT_VERDICT_VERIFIED,
+)
+
+#: With this health, a component without a version may be installed all the same.
+_UNCLEAR: Final = (node_pb2.RUNTIME_HEALTH_UNKNOWN, node_pb2.RUNTIME_HEALTH_FAILED)
+
+
+class Installed(NamedTuple):
+    """What a node reports of one component."""
+
+    #: Empty: the node's own component, if it is not known which one that is.
+    component: str
+    #: Empty: the node cannot tell.
+    version: str
+    #: Measured, or `DAMAGED`. Empty: not known.
+    digest: str = ""
+
+
+class Match(enum.Enum):
+    """How what was measured compares with the release of a version."""
+
+    NO_RELEASE = enum.auto()
+    UNKNOWN = enum.auto()
+    SAME = enum.auto()
+    OTHER = enum.auto()
+
+
+class Comparison(NamedTuple):
+    """The result of comparing one component."""
+
+    match: Match
+    #: Why it is not `SAME`, for people.
+    reason: str = ""
+    #: The content of the release that was measured. None unless it is `SAME`.
+    content: release_pb2.PlatformContent | None = None
+
+
+def installed_in(component: node_pb2.ComponentState) -> Installed:
+    """Returns what is installed of a reported component."""
+    digest = DAMAGED if component.damage else component.digest
+    return Installed(component.name, component.version, digest)
+
+
+def own_installed(actual: node_pb2.ActualState, own_component: str) -> Installed:
+    """Returns what is installed of the component to which the node's version belongs."""
+    for each in actual.components:
+        if (each.name, each.version) == (own_component, actual.reported_version):
+            return installed_in(each)
+    return Installed(own_component, actual.reported_version)
+
+
+def installed_on(
+    spec: node_pb2.NodeSpec | None, actual: node_pb2.ActualState | None
+) -> tuple[Installed, ...]:
+    """Returns the components of a node, its own first. Those of which nothing is installed are left out."""
+    if actual is None:
+        return ()
+    own = own_installed(actual, main_component(spec, actual))
+    present = (each for each in actual.components if each.version or each.health in _UNCLEAR)
+    others = [each for each in map(installed_in, present) if each != own or not own.version]
+    # The agent's settings may name a main component that the node's spec does not.
+    is_named = not own.component and any(each.version == own.version for each in others)
+    return (own, *others) if own.version and not is_named else tuple(others)
+
+
+def compare_content(
+    supply_policy: AdmissionPolicy, domain: str, installed: Installed
+) -> Comparison:
+    """Compares what was measured with the release of its version in a domain. Each of its platforms counts."""
+    component, version, digest = installed
+    if digest == DAMAGED:
+        return Comparison(Match.OTHER, "its files are damaged")
+    artifact = supply_policy.artifact(domain, version, component)
+    if artifact is None:
+        return Comparison(Match.NO_RELEASE, "it is not known which component this is")
+    coverage, spec, _ = artifact
+    if not digest:
+        return Comparison(Match.UNKNOWN, "the node does not measure its content")
+    for content in contents_of(spec):
+        if installed_digest(content) == digest:
+            return Comparison(Match.SAME, content=content)
+    if spec.kind == supply_chain_pb2.ARTIFACT_KIND_CONTAINER_IMAGE and not spec.platforms:
+        return Comparison(Match.UNKNOWN, f"{coverage.artifact} names no image id to compare with")
+    return Comparison(Match.OTHER, f"{digest} is not the content of {coverage.artifact}")
+
+
+def verdict_on(
+    supply_policy: AdmissionPolicy, domain: str, installed: Installed
+) -> tuple[supply_chain_pb2.ComponentVerdict, str]:
+    """Returns whether a component is verified in a domain, and for people why not."""
+    if not installed.version:
+        return COMPONENT_VERDICT_UNKNOWN, "the node cannot tell what is installed"
+    coverage = supply_policy.coverage(domain, installed.version, installed.component)
+    if not coverage.is_verified:
+        return COMPONENT_VERDICT_UNVERIFIED, coverage.message
+    match, reason, _ = compare_content(supply_policy, domain, installed)
+    if match is Match.SAME:
+        return COMPONENT_VERDICT_VERIFIED, ""
+    return (
+        COMPONENT_VERDICT_UNVERIFIED if match is Match.OTHER else COMPONENT_VERDICT_UNKNOWN,
+        reason,
+    )
+
+
+def has_other_content(
+    facts: Facts,
+    domain: str,
+    subject: str,
+    actual: node_pb2.ActualState,
+    wanted: node_pb2.DesiredState,
+) -> bool:
+    """Tells whether a node has a version that is wanted of it, but damaged or with another content."""
+    measured = [each for each in map(installed_in, actual.components) if each.digest]
+    if not measured:
+        return False
+    versions = {
+        main_component(NODE_SPEC.read(facts, domain, subject), actual): wanted.target_version
+    }
+    versions |= {
+        name: s.target_version for name, s in wanted.components.items() if s.target_version
+    }
+    supply_policy = AdmissionPolicy(facts, 0)
+    return any(
+        compare_content(supply_policy, domain, each).match is Match.OTHER
+        for each in measured
+        if each.version == versions.get(each.component)
+    )

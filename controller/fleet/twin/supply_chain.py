@@ -1,0 +1,110 @@
+"""Fills the part of a twin that says where the node's software and firmware come from."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from controller.fleet.supply.admission_policy import AdmissionPolicy, main_component
+from controller.fleet.supply.certificates import chain_of
+from controller.fleet.supply.installed import (
+    DAMAGED,
+    Installed,
+    compare_content,
+    installed_on,
+    verdict_on,
+)
+from souverix.v1 import artifact_pb2, node_pb2, supply_chain_pb2
+
+#: Digits of a signature that are shown: enough to distinguish it, but too few to copy it.
+SIGNATURE_DIGITS: Final = 32
+
+
+def fill_artifacts(node: node_pb2.Node, supply_policy: AdmissionPolicy) -> None:
+    """Fills the data of the artifacts that match the software and the firmware that the node reports."""
+    _fill_firmware(node, supply_policy)
+    for installed in installed_on(node.spec, node.actual_state):
+        _fill_component(node, supply_policy, installed)
+
+
+def _fill_firmware(node: node_pb2.Node, supply_policy: AdmissionPolicy) -> None:
+    hardware, version = node.spec.hardware, node.inventory.firmware_version
+    if not version and not hardware.firmware_baseline:
+        return
+    firmware = node.supply_chain.firmware
+    firmware.version = version
+    firmware.baseline_version = hardware.firmware_baseline
+    artifact = supply_policy.firmware(node.domain, version, hardware.model) if version else None
+    if artifact is None:
+        return
+    firmware.artifact, spec, verdict = artifact
+    if spec.HasField("payload_signature"):
+        firmware.signature = f"payload:{spec.payload_signature.signature.hex()[:SIGNATURE_DIGITS]}"
+        firmware.signature_chain.extend(chain_of(spec.payload_signature.certificates))
+    if provenance := _provenance_in(verdict):
+        firmware.provenance, firmware.provenance_ref = provenance, firmware.artifact
+
+
+def _fill_component(
+    node: node_pb2.Node, supply_policy: AdmissionPolicy, installed: Installed
+) -> None:
+    name, version, digest = installed
+    component = node.supply_chain.components.add(name=name, version=version)
+    component.verdict, component.reason = verdict_on(supply_policy, node.domain, installed)
+    if digest == DAMAGED:
+        damage = (each.damage for each in node.actual_state.components if each.name == name)
+        component.reason = f"its files are damaged: {next(damage)}"
+    else:
+        component.digest = digest
+    artifact = supply_policy.artifact(node.domain, version, name)
+    if artifact is None:
+        return
+    coverage, spec, verdict = artifact
+    component.artifact, component.kind = coverage.artifact, spec.kind
+    content = compare_content(supply_policy, node.domain, installed).content
+    if content is None:  # What the artifact says need not be true of this node.
+        return
+    sbom = content.sbom if content.HasField("sbom") else spec.sbom
+    component.sbom_hash = sbom.digest
+    if coverage.is_verified:
+        component.signer = next((f.signer for f in verdict.findings if f.holds and f.signer), "")
+        component.provenance = _provenance_in(verdict)
+    for entry in node.trust.sbom_lineage:
+        if (entry.component, entry.version) == (name, version):
+            entry.provenance = component.provenance
+    _fill_software(node, component, spec, "spdx" if "spdx" in sbom.media_type else "cyclonedx")
+
+
+def _fill_software(
+    node: node_pb2.Node,
+    component: supply_chain_pb2.InstalledComponent,
+    spec: artifact_pb2.ArtifactSpec,
+    sbom_format: str,
+) -> None:
+    """Enters a measured component as the node's own software, its first container, or its operating system."""
+    software = node.supply_chain.software
+    kind = "payload" if spec.HasField("payload_signature") else "dsse"
+    signature = component.signer and f"{kind}:{component.signer}"
+    if component.name == main_component(node.spec, node.actual_state):
+        software.artifact, software.signature = component.artifact, signature
+        software.attestations.extend(
+            f"{component.artifact}/envelopes/{number}" for number in range(len(spec.envelopes))
+        )
+    if spec.kind == supply_chain_pb2.ARTIFACT_KIND_CONTAINER_IMAGE:
+        if not software.HasField("container"):
+            container = software.container
+            container.image, container.digest = spec.payload_uri, spec.digest
+            container.signature, container.provenance = signature, component.provenance
+            container.sbom_hash = component.sbom_hash
+    elif spec.kind == supply_chain_pb2.ARTIFACT_KIND_OS_IMAGE and not software.HasField("os_image"):
+        software.os_image.version, software.os_image.provenance = spec.version, component.provenance
+        software.os_image.sbom_ref = component.sbom_hash and f"{sbom_format}:{component.sbom_hash}"
+
+
+def _provenance_in(verdict: artifact_pb2.ArtifactVerdict) -> str:
+    """Returns who has signed an artifact's provenance; empty if it has none. A signature alone is none."""
+    signers = (
+        finding.signer
+        for finding in verdict.findings
+        if finding.holds and artifact_pb2.REQUIREMENT_PROVENANCE in finding.proves
+    )
+    return next((f"signed-by-{signer}" for signer in signers), "")

@@ -1,0 +1,64 @@
+"""The software of a node as people see it: one row for each component, and one for the firmware of its host."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from souverix.formatting import enum_field_name, format_node_verification
+from souverix.v1 import node_pb2, supply_chain_pb2
+
+#: Digits of a digest that are shown, as many as container tools show.
+DIGEST_DIGITS: Final = 12
+
+
+class SoftwareRow(NamedTuple):
+    """One component."""
+
+    name: str
+    kind: str
+    version: str
+    #: Empty: it is not measured.
+    digest: str
+    #: "VERIFIED", "UNVERIFIED" or "UNKNOWN", by the controller.
+    verdict: str
+    #: Why it is not verified.
+    reason: str = ""
+    #: Who has signed it and its provenance. Empty unless it is verified.
+    origin: str = ""
+    #: What the node has verified by itself.
+    by_node: str = "unknown"
+
+    @property
+    def short_digest(self) -> str:
+        """The first digits of the digest, or "unknown"."""
+        return self.digest.removeprefix("sha256:")[:DIGEST_DIGITS] or "unknown"
+
+
+def software_of(node: node_pb2.Node) -> list[SoftwareRow]:
+    """Returns the rows of a whole node."""
+    reported = {each.name: each for each in node.actual_state.components}
+    rows = [
+        SoftwareRow(
+            each.name or "the node",
+            enum_field_name(each, "kind").lower().replace("_", " ") if each.kind else "",
+            each.version,
+            each.digest,
+            enum_field_name(each, "verdict"),
+            each.reason,
+            _origin_of(each),
+            format_node_verification(reported.get(each.name, node_pb2.ComponentState())),
+        )
+        for each in node.supply_chain.components
+    ]
+    if version := node.supply_chain.firmware.version:
+        rows.append(SoftwareRow("the host", "firmware", version, "", "UNKNOWN"))
+    return rows
+
+
+def _origin_of(component: supply_chain_pb2.InstalledComponent) -> str:
+    builder = component.provenance.removeprefix("signed-by-")
+    parts = (
+        component.signer and f"signed by {component.signer}",
+        builder and f"provenance by {builder}",
+    )
+    return ", ".join(filter(None, parts))

@@ -1,0 +1,193 @@
+"""Drift, "verified", attention and rollouts follow the digest that a node measures, for each of its components."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+import pytest
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from securesystemslib.signer._crypto_signer import CryptoSigner
+
+from controller.fleet.facts import timestamp
+from controller.fleet.rollout.attempts import State
+from federation.events.aspects import ACTUAL_STATE
+from souverix.client.software import software_of
+from souverix.trust.documents import sha256_digest
+from souverix.v1 import artifact_pb2, attention_pb2, drift_pb2, node_pb2, supply_chain_pb2
+from tests.unit.controller.features.rollouts.rollout_steps import V2, add_nodes, attempt, start
+from tests.unit.controller.features.supply.signers import enveloped, provenance, spec, trusted
+from tests.unit.controller.features.supply.supplied import create, verify_controller
+from tests.unit.controller.harness import Controller
+from tools.lab.waiting import until
+
+VERIFIED = supply_chain_pb2.COMPONENT_VERDICT_VERIFIED
+UNVERIFIED = supply_chain_pb2.COMPONENT_VERDICT_UNVERIFIED
+UNKNOWN = supply_chain_pb2.COMPONENT_VERDICT_UNKNOWN
+
+KEY = ec.generate_private_key(ec.SECP256R1())
+FACTORY = artifact_pb2.TrustedSigner(
+    name="factory",
+    public_key_pem=KEY.public_key()
+    .public_bytes(serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo)
+    .decode(),
+    uses=[artifact_pb2.SIGNER_USE_PAYLOAD],
+)
+OTHER = sha256_digest(b"other")
+
+
+async def release(
+    root: Controller, component: str, kind: Any = supply_chain_pb2.ARTIFACT_KIND_FILES
+) -> None:
+    """Declares a signed version 2.0. Its content is the component's name."""
+    declared = artifact_pb2.ArtifactSpec(
+        kind=kind, component=component, version="2.0", digest=sha256_digest(component.encode())
+    )
+    declared.payload_signature.signature = KEY.sign(component.encode(), ec.ECDSA(hashes.SHA256()))
+    await create(root, declared, component)
+
+
+def intact(component: str, **changes: Any) -> node_pb2.ComponentState:
+    fields: dict[str, Any] = {"version": "2.0", "digest": sha256_digest(component.encode())}
+    return node_pb2.ComponentState(name=component, **(fields | changes))
+
+
+async def report(root: Controller, *components: node_pb2.ComponentState) -> None:
+    """The first component is the node's own."""
+    body = node_pb2.ActualState(
+        reported_version=components[0].version,
+        components=components,
+        runtime=node_pb2.RuntimeState(health=node_pb2.RUNTIME_HEALTH_OK),
+        report_time=timestamp(time.time_ns() // 1_000_000),
+    )
+    await root.replica.journal().submit(
+        lambda p: p.write("global", "nodes/n1", ACTUAL_STATE, body, principal="node:n1")
+    )
+
+
+async def create_node(root: Controller) -> None:
+    """Creates a node that should have version 2.0 of its own component `app`, and of `modem`."""
+    request = node_pb2.CreateNodeRequest(domain="global", node_id="n1", desired_state=V2)
+    request.spec.component_type = "app"
+    request.desired_state.components["modem"].target_version = "2.0"
+    await root.stub.CreateNode(request)
+
+
+async def twin(root: Controller) -> node_pb2.Node:
+    node: node_pb2.Node = (await root.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n1"))).node
+    return node
+
+
+async def listed_drift(root: Controller) -> Any:
+    return (await root.stub.ListNodes(node_pb2.ListNodesRequest())).nodes[0].drift.state
+
+
+@pytest.mark.parametrize("changed", ["app", "modem"])
+async def test_each_component_counts_by_what_is_measured(root: Controller, changed: str) -> None:
+    await verify_controller(root, FACTORY)
+    await create_node(root)
+    for component in ("app", "modem"):
+        await release(root, component)
+    digest_field = "digest" if changed == "app" else "components.modem.digest"
+    cases: list[tuple[dict[str, Any], int, list[str], list[str]]] = [
+        ({}, VERIFIED, [], []),
+        ({"digest": OTHER}, UNVERIFIED, ["other_content"], []),
+        ({"digest": "", "damage": "bin/x is missing"}, UNVERIFIED, ["damaged"], []),
+        ({"digest": ""}, UNKNOWN, [], [digest_field]),
+    ]
+    for changes, verdict, impacts, unknown in cases:
+        await report(
+            root, *(intact(c, **changes if c == changed else {}) for c in ("app", "modem"))
+        )
+
+        node = await twin(root)
+        (shown,) = (each for each in node.supply_chain.components if each.name == changed)
+        assert (shown.verdict, shown.signer) == (verdict, "factory" * (verdict == VERIFIED))
+        assert changes.get("damage", "") in shown.reason
+        assert bool(node.supply_chain.software.signature) == (changed != "app" or not changes)
+        drifts: list[Any] = [*node.drift.version_drifts, *node.drift.component_drifts]
+        assert ([each.impact for each in drifts], node.drift.unknown_fields) == (impacts, unknown)
+        assert await listed_drift(root) == node.drift.state
+        reply = await root.stub.ListUnverifiedNodes(artifact_pb2.ListUnverifiedNodesRequest())
+        counts = reply.verified_count, reply.unverified_count, reply.unknown_count
+        assert counts == tuple(int(verdict == each) for each in (VERIFIED, UNVERIFIED, UNKNOWN))
+        assert [(n.component, n.verdict) for n in reply.nodes] == [(changed, verdict)] * bool(
+            changes
+        )
+
+
+async def test_a_component_that_cannot_be_inspected_leaves_its_node_unknown(
+    root: Controller,
+) -> None:
+    await verify_controller(root, FACTORY)
+    await create_node(root)
+    await release(root, "app")
+    silent = node_pb2.ComponentState(name="modem", health=node_pb2.RUNTIME_HEALTH_UNKNOWN)
+    await report(root, intact("app"), silent)
+    reply = await root.stub.ListUnverifiedNodes(artifact_pb2.ListUnverifiedNodesRequest())
+    assert (reply.unknown_count, reply.nodes[0].component) == (1, "modem")
+
+
+async def test_a_release_that_is_declared_later_shows_drift_and_needs_attention(
+    root: Controller,
+) -> None:
+    await verify_controller(root, FACTORY, enforcement=artifact_pb2.ENFORCEMENT_MODE_WARN)
+    await create_node(root)
+    await release(root, "app")
+    await report(root, intact("app"), intact("modem", digest=OTHER))
+    assert await listed_drift(root) == drift_pb2.DRIFT_STATE_IN_SPEC
+
+    await release(root, "modem")
+
+    assert await listed_drift(root) == drift_pb2.DRIFT_STATE_DRIFTING
+    kinds = [attention_pb2.ATTENTION_KIND_SUPPLY_CHAIN_VIOLATION]
+
+    async def is_raised() -> bool:
+        request = attention_pb2.ListAttentionItemsRequest(kinds=kinds)
+        return f"modem: {OTHER} is not" in str(await root.stub.ListAttentionItems(request))
+
+    await until(is_raised, "the item")
+
+
+async def test_a_twin_shows_system_containers_and_firmware_and_only_a_real_provenance(
+    root: Controller, builder: CryptoSigner
+) -> None:
+    await verify_controller(root, FACTORY, trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE))
+    await create_node(root)
+    image = spec(enveloped(builder, provenance()))
+    await create(root, image)
+    await release(root, "app", supply_chain_pb2.ARTIFACT_KIND_OS_IMAGE)
+    await release(root, "modem", supply_chain_pb2.ARTIFACT_KIND_FIRMWARE)
+    container = intact(image.component, version=image.version, digest=image.digest)
+    await report(root, intact("app"), intact("modem"), container)
+
+    node = await twin(root)
+
+    assert [(row.kind, row.verdict, row.origin) for row in software_of(node)] == [
+        ("os image", "VERIFIED", "signed by factory"),
+        ("firmware", "VERIFIED", "signed by factory"),
+        ("container image", "VERIFIED", "signed by build-system, provenance by build-system"),
+    ]
+    software = node.supply_chain.software
+    assert (software.os_image.version, software.os_image.provenance) == ("2.0", "")
+    assert software.container.provenance == "signed-by-build-system"
+
+    # The tag was moved, and the node has pulled another image.
+    container.digest = OTHER
+    await report(root, intact("app"), container)
+    node = await twin(root)
+    assert not node.supply_chain.software.HasField("container")
+    assert node.supply_chain.components[1].verdict == UNKNOWN
+
+
+async def test_a_rollout_does_not_succeed_with_another_content(root: Controller) -> None:
+    await release(root, "app")
+    await add_nodes(root, "n1")
+    await report(root, intact("app", digest=OTHER))
+    await start(root, target=V2)
+    await until(lambda: attempt(root, "n1") is not None)
+    await root.clock.advance(seconds=30)
+    assert attempt(root, "n1") is State.UPDATING
+    await report(root, intact("app"))
+    await until(lambda: attempt(root, "n1") is State.SUCCEEDED)
