@@ -24,7 +24,13 @@ from souverix.node.work.applier import MAX_OUTAGE_S, MAX_STALL_S, Applier
 from souverix.node.work.components import Components
 from souverix.node.work.payloads import fetch
 from souverix.node.work.reporter import Reporter
-from souverix.payloads.errors import NoRoom, PayloadError, PayloadPostponed, PayloadUnavailable
+from souverix.payloads.errors import (
+    NoRoom,
+    PayloadAbsent,
+    PayloadError,
+    PayloadPostponed,
+    PayloadUnavailable,
+)
 from souverix.payloads.files import Piece, Pieces
 from souverix.v1 import command_pb2, node_pb2
 from tests.images import Blobs
@@ -95,6 +101,39 @@ async def test_a_version_that_is_no_longer_desired_is_not_waited_for(tmp_path: P
     assert node.components.target("gateway").version == "3", (
         "the agent stops although content arrives"
     )
+
+
+async def test_the_content_of_a_version_that_runs_is_fetched_only_if_it_is_not_there(
+    tmp_path: Path,
+) -> None:
+    node = Node(tmp_path)
+    directory = node.components.payloads("gateway").parent
+    directory.mkdir(parents=True)
+    node.error = NoRoom("the disk is full")
+    for measured, is_fetched in (
+        (Measured(version="2", digest=QUICK), False),
+        (Measured(version="2", is_adoptable=True), False),
+        (Measured(version="2", digest=SLOW), True),
+        (Measured(version="2", damage="a file is missing"), True),
+    ):
+        write_record(directory, Record(measured=measured))
+        node.asked.clear()
+        node.applier.receive(command_pb2.ApplyConfig())
+        node.applier.receive(wanted("2", QUICK))
+        async with node.running():
+            await until(lambda: not node.applier.is_working)
+        assert node.asked == [QUICK] * is_fetched
+
+
+async def test_a_required_content_that_nobody_has_is_not_left_to_the_updater(
+    tmp_path: Path,
+) -> None:
+    node, request = Node(tmp_path), wanted("2", QUICK)
+    node.error = PayloadAbsent("nobody has uploaded it")
+    request.release.content_required = True
+    with pytest.raises(UpdateFailed, match="nobody has uploaded it"):
+        await node.applier.apply(request, "command")
+    assert node.components.target("gateway").is_empty
 
 
 async def test_what_has_arrived_of_a_content_is_kept_for_the_next_attempt(tmp_path: Path) -> None:
