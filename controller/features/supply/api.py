@@ -40,7 +40,9 @@ class SupplyQueries(Part):
         selected = columns.in_domains(set(domains))
         supply_policy = AdmissionPolicy(self._state, wall_clock_ms())
         findings, of_row = _findings(columns, supply_policy, selected)
-        verdicts = np.array([each.verdict for each in findings] or [0])[of_row]
+        verdicts = np.array([each.verdict for each in findings] or [COMPONENT_VERDICT_UNSPECIFIED])[
+            of_row
+        ]
         count = np.bincount(verdicts[selected], minlength=max(WORST_FIRST) + 1).tolist()
         reply = artifact_pb2.ListUnverifiedNodesResponse(
             node_count=sum(count),

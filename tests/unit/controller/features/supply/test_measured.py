@@ -107,7 +107,10 @@ async def test_each_component_counts_by_what_is_measured(root: Controller, chang
         assert changes.get("damage", "") in shown.reason
         assert bool(node.supply_chain.software.signature) == (changed != "app" or not changes)
         drifts: list[Any] = [*node.drift.version_drifts, *node.drift.component_drifts]
-        assert ([each.impact for each in drifts], node.drift.unknown_fields) == (impacts, unknown)
+        assert ([each.impact for each in drifts], [*node.drift.unknown_fields]) == (
+            impacts,
+            unknown,
+        )
         assert await listed_drift(root) == node.drift.state
         reply = await root.stub.ListUnverifiedNodes(artifact_pb2.ListUnverifiedNodesRequest())
         counts = reply.verified_count, reply.unverified_count, reply.unknown_count
