@@ -93,7 +93,7 @@ class _Evidence(InProcess):
             envelopes=[artifact_pb2.SignedEnvelope(document=each) for each in envelopes],
             sbom=observation_pb2.BlobRef(digest=digest, size_bytes=len(self._sbom)),
         )
-        return verify_artifact(spec, self._trust, sbom, NOW_MS)
+        return verify_artifact(spec, self._trust, {digest: sbom}, NOW_MS)
 
     def _outcome(self, found: Verification) -> str:
         if found.state == artifact_pb2.VERIFICATION_STATE_VERIFIED:

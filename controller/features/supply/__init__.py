@@ -5,7 +5,11 @@ from __future__ import annotations
 from controller.features.sboms.api import SbomQueries
 from controller.features.sboms.index import LiveSboms
 from controller.features.supply.api import SupplyQueries
-from controller.features.supply.artifacts import ArtifactMethods, SbomUploads, SupplyPolicyMethods
+from controller.features.supply.artifacts import (
+    ArtifactMethods,
+    DocumentUploads,
+    SupplyPolicyMethods,
+)
 from controller.features.supply.content_owners import ContentOwners
 from controller.features.supply.payloads import PayloadMethods
 from controller.features.supply.verifier import ArtifactVerifier
@@ -25,6 +29,6 @@ def install(host: Host) -> None:
         SbomQueries(replica, host.get(LiveSboms)),
         SupplyPolicyMethods(replica),
         ArtifactMethods(replica, verifier, blobs.owners.uploaded),
-        SbomUploads(replica, blobs),
+        DocumentUploads(replica, blobs),
     )
     host.serve(payload_pb2, PayloadMethods(replica, host.payloads, host.payload_rights, blobs))

@@ -1,10 +1,12 @@
-"""Artifacts, supply policies, and uploads of SBOMs. `controller/features/supply/verifier.py` verifies."""
+"""Artifacts, supply policies, and uploads of documents. `controller/features/supply/verifier.py` verifies."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from typing import Any, Final
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from functools import partial
+from typing import Any, Final, TypeVar
 
 import grpc
 
@@ -41,6 +43,7 @@ from federation.errors import AlreadyExists, InvalidWrite
 from federation.events.aspects import ARTIFACT, ARTIFACT_VERDICT, SUPPLY_POLICY
 from souverix.trust.documents import sha256_digest
 from souverix.trust.evidence.documents import BadDocument
+from souverix.trust.evidence.envelopes import MAX_ATTESTATION_BYTES, read_envelope
 from souverix.v1 import artifact_pb2, observation_pb2
 
 #: Maximum number of uploads in progress. Each holds one document in memory.
@@ -53,7 +56,7 @@ UPLOAD_TIMEOUT_S: Final = 120.0
 #: Size of the chunks in which a document is stored, in bytes.
 CHUNK_BYTES: Final = 128 * 1024
 
-_UPLOAD: Final = method_of(artifact_pb2.UploadSbomRequest())
+_Parsed = TypeVar("_Parsed")
 
 
 class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
@@ -196,8 +199,8 @@ class SupplyPolicyMethods(ResourceMethods[artifact_pb2.SupplyPolicy]):
         resource.trust_digest = trust_digest(resource.effective)
 
 
-class SbomUploads(Part):
-    """Receives uploads of SBOMs and stores the documents."""
+class DocumentUploads(Part):
+    """Receives uploads of SBOMs and large envelopes, and stores the documents."""
 
     def __init__(self, replica: Replica, blobs: BlobStore) -> None:
         super().__init__(replica)
@@ -208,6 +211,31 @@ class SbomUploads(Part):
         self, requests: AsyncIterator[Any], caller: Caller
     ) -> artifact_pb2.UploadSbomResponse:
         """Stores an SBOM. Raises `AccessDenied`, `InvalidWrite`, `NotFound`, `ServiceError`."""
+        async with self._slot():
+            content, owner = await self._receive(requests, caller, "SBOM", MAX_SBOM_BYTES)
+            sbom = await _parsed("SBOM", partial(read_sbom, content))
+            return artifact_pb2.UploadSbomResponse(
+                sbom=await self._store(content, owner, "sbom", sbom.media_type),
+                spec_version=sbom.spec_version,
+                component_count=sbom.component_count,
+                unidentified_count=sbom.unidentified_count,
+            )
+
+    async def upload_envelope(
+        self, requests: AsyncIterator[Any], caller: Caller
+    ) -> artifact_pb2.UploadEnvelopeResponse:
+        """Stores an envelope. Raises `AccessDenied`, `InvalidWrite`, `NotFound`, `ServiceError`."""
+        async with self._slot():
+            content, owner = await self._receive(
+                requests, caller, "envelope", MAX_ATTESTATION_BYTES
+            )
+            await _parsed("envelope", partial(read_envelope, content, MAX_ATTESTATION_BYTES))
+            blob = await self._store(content, owner, "envelope", "application/json")
+            return artifact_pb2.UploadEnvelopeResponse(blob=blob)
+
+    @asynccontextmanager
+    async def _slot(self) -> AsyncIterator[None]:
+        """Limits the number and the duration of uploads. Raises `ServiceError`."""
         if self._in_progress >= MAX_UPLOADS:
             raise ServiceError(
                 grpc.StatusCode.RESOURCE_EXHAUSTED,
@@ -217,7 +245,7 @@ class SbomUploads(Part):
         self._in_progress += 1
         try:
             async with asyncio.timeout(UPLOAD_TIMEOUT_S):
-                return await self._receive(requests, caller)
+                yield
         except TimeoutError as error:
             raise ServiceError(
                 grpc.StatusCode.DEADLINE_EXCEEDED,
@@ -228,42 +256,29 @@ class SbomUploads(Part):
             self._in_progress -= 1
 
     async def _receive(
-        self, requests: AsyncIterator[Any], caller: Caller
-    ) -> artifact_pb2.UploadSbomResponse:
+        self, requests: AsyncIterator[Any], caller: Caller, noun: str, max_bytes: int
+    ) -> tuple[bytes, str]:
+        """Returns a document and the domain that will own it."""
         document, owner = bytearray(), ""
         async for request in requests:
-            owner = owner or self._owner(request.domain, caller)
+            owner = owner or self._owner(request, caller, noun)
             if len(request.data) > MAX_CHUNK_BYTES:
                 raise InvalidWrite(
                     f"a piece is {len(request.data)} bytes; at most {MAX_CHUNK_BYTES} are allowed",
                     field="data",
                 )
             document += request.data
-            if len(document) > MAX_SBOM_BYTES:
-                raise InvalidWrite(f"the SBOM is larger than {MAX_SBOM_BYTES} bytes", field="data")
-        content = bytes(document)
-        try:
-            sbom = await asyncio.to_thread(read_sbom, content)
-        except BadDocument as error:
-            raise InvalidWrite(
-                f"the SBOM is refused: {error}", field="data", document_reason=error.reason
-            ) from error
-        reference = await self._store(content, sbom.media_type)
-        await record_owner(self._blobs.owners.uploaded, owner, [reference.digest])
-        await self._blobs.additions.copied()
-        return artifact_pb2.UploadSbomResponse(
-            sbom=reference,
-            spec_version=sbom.spec_version,
-            component_count=sbom.component_count,
-            unidentified_count=sbom.unidentified_count,
-        )
+            if len(document) > max_bytes:
+                raise InvalidWrite(f"the {noun} is larger than {max_bytes} bytes", field="data")
+        return bytes(document), owner
 
-    def _owner(self, domain: str, caller: Caller) -> str:
+    def _owner(self, request: Any, caller: Caller, noun: str) -> str:
         """Returns the domain that will own a document. Raises `AccessDenied`, `InvalidWrite`, `NotFound`.
 
         Operators of a domain below may store here only if this controller needs the document to verify their artifacts.
         """
         table, me = self._state.authority, self._replica.config.controller.id
+        domain = request.domain
         record = table.records.get(domain)
         is_needed = record is not None and (
             me in (record.master_of_record, delivering_controller(table, domain))
@@ -271,17 +286,21 @@ class SbomUploads(Part):
         authorizer = self._replica.authorizer
         if not (is_needed and authorizer.allows(Role.OPERATOR, caller, domain)):
             action = (
-                "storing an SBOM here, and not at the master-of-record of the artifact's domain,"
+                f"storing an {noun} here, and not at the master-of-record of the artifact's domain,"
             )
-            authorizer.require(Role.OPERATOR, f"{_UPLOAD} for {action}", caller, self._own_domain)
+            authorizer.require(
+                Role.OPERATOR, f"{method_of(request)} for {action}", caller, self._own_domain
+            )
         return owner_of_upload(self._replica, domain)
 
-    async def _store(self, content: bytes, media_type: str) -> observation_pb2.BlobRef:
+    async def _store(
+        self, content: bytes, owner: str, name: str, media_type: str
+    ) -> observation_pb2.BlobRef:
         pieces = [
             content[offset : offset + CHUNK_BYTES] for offset in range(0, len(content), CHUNK_BYTES)
         ]
         reference = observation_pb2.BlobRef(
-            name="sbom",
+            name=name,
             media_type=media_type,
             digest=sha256_digest(content),
             size_bytes=len(content),
@@ -296,15 +315,28 @@ class SbomUploads(Part):
                 raise ServiceError(
                     grpc.StatusCode.RESOURCE_EXHAUSTED, "VALUES_FULL", str(error)
                 ) from error
+        await record_owner(self._blobs.owners.uploaded, owner, [reference.digest])
+        await self._blobs.additions.copied()
         return reference
+
+
+async def _parsed(noun: str, parse: Callable[[], _Parsed]) -> _Parsed:
+    """Parses a document in a worker thread. Raises `InvalidWrite`."""
+    try:
+        return await asyncio.to_thread(parse)
+    except BadDocument as error:
+        raise InvalidWrite(
+            f"the {noun} is refused: {error}", field="data", document_reason=error.reason
+        ) from error
 
 
 def _attach(
     spec: artifact_pb2.ArtifactSpec, envelope: artifact_pb2.SignedEnvelope, name: str
 ) -> None:
     """Adds an envelope, or replaces the certificates of an existing one. Raises `AlreadyExists` if nothing changes."""
+    same = (envelope.document, envelope.blob.digest)
     signed_envelope = next(
-        (each for each in spec.envelopes if each.document == envelope.document), None
+        (each for each in spec.envelopes if (each.document, each.blob.digest) == same), None
     )
     if signed_envelope is None:
         spec.envelopes.append(envelope)

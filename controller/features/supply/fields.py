@@ -10,19 +10,26 @@ from controller.features.sboms.sbom import MAX_SBOM_BYTES, MEDIA_TYPES
 from controller.features.supply.platform_fields import check_platforms
 from controller.fleet.attestation.baseline import CONFIGURATION, FILES, MAX_FILES
 from controller.fleet.supply.certificates import MAX_CHAIN
+from controller.fleet.supply.content_rights import blobs_in
 from controller.fleet.supply.trust import BadAnchor, read_signer
 from controller.fleet.twin.fields import MAX_WORD_BYTES, check_size, check_text
 from controller.rpc.blobs import check_digest
 from federation.errors import InvalidField, InvalidWrite
 from souverix.trust.certificates import MAX_CERTIFICATE_BYTES
 from souverix.trust.evidence.documents import BadDocument
-from souverix.trust.evidence.envelopes import MAX_ENVELOPE_BYTES, read_envelope
+from souverix.trust.evidence.envelopes import (
+    MAX_ATTESTATION_BYTES,
+    MAX_ENVELOPE_BYTES,
+    read_envelope,
+)
 from souverix.trust.evidence.pins import MAX_SUCCESSIONS, read_succession
 from souverix.v1 import artifact_pb2, attestation_pb2, supply_chain_pb2
 
-#: Maximum number of envelopes per artifact: build, SBOM, tests and reviews of one version, with room for
-#: summaries.
-MAX_ENVELOPES: Final = 16
+#: Maximum number of envelopes per artifact: signatures and summaries, and provenance and SBOM for each platform.
+MAX_ENVELOPES: Final = 64
+
+#: Maximum bytes of an artifact's SBOMs and large envelopes. The verifier holds them in memory together.
+MAX_BLOBS_BYTES: Final = 96 * 1024 * 1024
 
 #: Maximum bytes of signed evidence per artifact. It is stored in the log with the artifact, where a value
 #: may have 64 KiB.
@@ -86,16 +93,25 @@ def check_envelopes(spec: artifact_pb2.ArtifactSpec) -> None:
             "out what no policy asks for",
             field="spec.envelopes",
         )
+    size = sum(blob.size_bytes for blob in blobs_in(spec))
+    if size > MAX_BLOBS_BYTES:
+        raise InvalidField(
+            "spec", f"names blobs of {size} bytes; at most {MAX_BLOBS_BYTES} are allowed"
+        )
     for number, envelope in enumerate(spec.envelopes):
         check_envelope(envelope, f"spec.envelopes[{number}]")
 
 
 def check_envelope(envelope: artifact_pb2.SignedEnvelope, field: str) -> None:
     """Raises `InvalidWrite`, which names the field."""
+    _check_chain(envelope, field)
+    if envelope.HasField("blob"):
+        _check_envelope_blob(envelope, field)
+        return
     if len(envelope.document) > MAX_ENVELOPE_BYTES:
         raise InvalidField(
             f"{field}.document",
-            f"is {len(envelope.document)} bytes; at most {MAX_ENVELOPE_BYTES} are allowed",
+            f"is {len(envelope.document)} bytes; at most {MAX_ENVELOPE_BYTES} are allowed: use UploadEnvelope",
         )
     try:
         read_envelope(envelope.document)
@@ -105,7 +121,17 @@ def check_envelope(envelope: artifact_pb2.SignedEnvelope, field: str) -> None:
             f"is no DSSE envelope in JSON: {error}",
             document_reason=error.reason,
         ) from error
-    _check_chain(envelope, field)
+
+
+def _check_envelope_blob(envelope: artifact_pb2.SignedEnvelope, field: str) -> None:
+    blob = envelope.blob
+    if envelope.document:
+        raise InvalidField(field, "has a document and a blob; give one of them")
+    check_digest(blob.digest, f"{field}.blob.digest")
+    if not 0 < blob.size_bytes <= MAX_ATTESTATION_BYTES:
+        raise InvalidField(f"{field}.blob.size_bytes", f"is 1 to {MAX_ATTESTATION_BYTES}")
+    for number, chunk in enumerate(blob.chunks):
+        check_digest(chunk.digest, f"{field}.blob.chunks[{number}].digest")
 
 
 def check_supply_policy(spec: artifact_pb2.SupplyPolicySpec) -> None:

@@ -3,12 +3,15 @@
 Evidence counts if it was signed by a signer whom the domain trusts for this purpose, and if it names this payload by
 its SHA-256. If one piece of evidence contradicts the artifact, the artifact fails, because somebody made a mistake or
 cheated.
+
+A release may have a content for each platform, and evidence may be about one of them. A requirement is met once it is
+proved for all.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from types import MappingProxyType
 from typing import Any, Final
@@ -18,6 +21,7 @@ from cryptography.hazmat.primitives.asymmetric.utils import Prehashed
 
 from controller.features.sboms.sbom import MAX_SBOM_BYTES, MEDIA_TYPE, read_sbom
 from controller.features.sboms.sbom import MAX_VALUES as MAX_SBOM_VALUES
+from controller.features.supply.evaluation import Evaluation, Proved, Subject
 from controller.features.supply.summaries import SUMMARY_TYPE, read_summary
 from controller.fleet.supply.certificates import BadChain, verify_chain
 from controller.fleet.supply.trust import Signer, Trust
@@ -26,6 +30,9 @@ from souverix.formatting import enum_name
 from souverix.trust.documents import sha256_digest
 from souverix.trust.evidence.documents import BadDocument, read_json
 from souverix.trust.evidence.envelopes import (
+    CYCLONEDX_TYPE,
+    MAX_ATTESTATION_BYTES,
+    SPDX_TYPES,
     Statement,
     read_envelope,
     read_statement,
@@ -38,7 +45,6 @@ from souverix.v1 import artifact_pb2
 
 PROVENANCE_TYPES: Final = ("https://slsa.dev/provenance/v1", "https://slsa.dev/provenance/v0.2")
 REFERENCE_TYPE: Final = "https://in-toto.io/attestation/reference/v0.1"
-BOM_TYPE: Final = "https://cyclonedx.org/bom"
 
 #: Reasons that mean a contradiction, not only a missing proof.
 CONTRADICTIONS: Final = frozenset(
@@ -58,78 +64,27 @@ class _Signed:
     expire_ms: int | None
 
 
-@dataclass(slots=True)
-class _Proved:
-    requirements: frozenset[int] = frozenset()
-    level: int = 0
-
-
-@dataclass(slots=True)
-class _Evaluation:
-    """The state of one evaluation."""
-
-    spec: artifact_pb2.ArtifactSpec
-    trust: Trust
-    #: The SBOM's bytes. None: the artifact has no SBOM, or it is not stored here.
-    sbom: bytes | None
-    now_ms: int
-    summary_keys: Sequence[SummaryKey]
-    policies: Mapping[str, str]
-    sbom_is_valid: bool = False
-    findings: list[artifact_pb2.Finding] = field(default_factory=list)
-    fulfilled: set[int] = field(default_factory=set)
-    level: int = 0
-    ends: list[int] = field(default_factory=list)
-
-    def reject(self, evidence: str, reason: str, message: str, signer: str = "") -> None:
-        self.findings.append(
-            artifact_pb2.Finding(evidence=evidence, reason=reason, message=message, signer=signer)
-        )
-
-    def accept(
-        self, evidence: str, signed: str, proved: _Proved, ends: Sequence[int | None]
-    ) -> None:
-        self.findings.append(
-            artifact_pb2.Finding(
-                evidence=evidence,
-                holds=True,
-                reason="HOLDS",
-                message=f"signed by {signed}" if signed else "valid",
-                signer=signed,
-                proves=sorted(proved.requirements),  # type: ignore[arg-type]
-            )
-        )
-        self.fulfilled |= proved.requirements
-        self.level = max(self.level, proved.level)
-        self.ends.extend(end for end in ends if end is not None)
-
-    @property
-    def digest(self) -> str:
-        """SHA-256 of the payload, in hexadecimal."""
-        return self.spec.digest.partition(":")[2]
-
-    @property
-    def usable_signers(self) -> list[Signer]:
-        """The signers that are trusted for the component now."""
-        return [s for s in self.trust.signers if s.speaks_for(self.spec.component, self.now_ms)]
-
-
 def verify_artifact(
     spec: artifact_pb2.ArtifactSpec,
     trust: Trust,
-    sbom: bytes | None,
+    blobs: Mapping[str, bytes] | None,
     now_ms: int,
     summary_keys: Sequence[SummaryKey] = (),
     policies: Mapping[str, str] = MappingProxyType({}),
 ) -> Verification:
     """Verifies an artifact.
 
-    `sbom` is the SBOM named in the spec, if it is stored here. `summary_keys` are the keys of the controllers of this
-    domain and those above: their verification summaries count like their own verdicts. `policies` maps the policy URIs
-    of these domains to trust digests, as far as known: a summary made under another digest is outdated.
+    `blobs` has the blobs that the spec names and that are stored here, by digest. `summary_keys` are the keys of the
+    controllers of this domain and those above: their verification summaries count like their own verdicts. `policies`
+    maps the policy URIs of these domains to trust digests, as far as known: a summary made under another digest is
+    outdated.
     """
-    evaluation = _Evaluation(spec, trust, sbom, now_ms, summary_keys, policies)
-    _verify_sbom(evaluation)
+    evaluation = Evaluation(spec, trust, blobs or {}, now_ms, summary_keys, policies)
+    if spec.HasField("sbom"):
+        _verify_sbom(evaluation, "sbom", spec.sbom.digest)
+    for number, content in enumerate(spec.platforms):
+        if content.HasField("sbom"):
+            _verify_sbom(evaluation, f"platforms[{number}].sbom", content.sbom.digest)
     for number, signed in enumerate(spec.envelopes):
         _verify_envelope(evaluation, f"envelopes[{number}]", signed)
     if spec.HasField("payload_signature"):
@@ -137,23 +92,28 @@ def verify_artifact(
     return _conclude(evaluation)
 
 
-def _conclude(evaluation: _Evaluation) -> Verification:
+def _conclude(evaluation: Evaluation) -> Verification:
     trust, spec = evaluation.trust, evaluation.spec
-    missing = sorted(trust.requirements - evaluation.fulfilled)
+    proofs = [evaluation.proved.get(each, Proved()) for each in evaluation.whole.positions]
+    fulfilled = frozenset.intersection(*(proved.requirements for proved in proofs))
+    level = min(proved.level for proved in proofs)
+    missing = sorted(trust.requirements - fulfilled)
     if missing:
         names = ", ".join(enum_name(artifact_pb2.Requirement.DESCRIPTOR, m) for m in missing)
         # The text is also shown where nothing is enforced.
         detail = f"it is not VERIFIED in domain {trust.domain} without {names}"
+        if any(proved.requirements.intersection(missing) for proved in proofs):
+            detail += " for each platform"
         evaluation.reject("policy", "REQUIREMENT_MISSING", detail)
-    if evaluation.level < trust.min_slsa_build_level:
+    if level < trust.min_slsa_build_level:
         evaluation.reject(
             "policy",
             "LEVEL_TOO_LOW",
-            f"SLSA build level {evaluation.level} is proved, VERIFIED needs {trust.min_slsa_build_level}",
+            f"SLSA build level {level} is proved, VERIFIED needs {trust.min_slsa_build_level}",
         )
     if any(finding.reason in CONTRADICTIONS for finding in evaluation.findings):
         state = artifact_pb2.VERIFICATION_STATE_FAILED
-    elif not missing and evaluation.level >= trust.min_slsa_build_level:
+    elif not missing and level >= trust.min_slsa_build_level:
         state = artifact_pb2.VERIFICATION_STATE_VERIFIED
     elif not spec.envelopes and not spec.HasField("payload_signature"):
         state = artifact_pb2.VERIFICATION_STATE_UNSIGNED
@@ -162,35 +122,44 @@ def _conclude(evaluation: _Evaluation) -> Verification:
     return Verification(
         state,
         tuple(evaluation.findings),
-        frozenset(evaluation.fulfilled),
-        evaluation.level,
+        fulfilled,
+        level,
         min(evaluation.ends, default=None),
     )
 
 
-def _verify_sbom(evaluation: _Evaluation) -> None:
-    """Checks that the SBOM is valid and matches its digest. The envelopes show who signed it."""
-    if not evaluation.spec.HasField("sbom"):
-        return
-    if evaluation.sbom is None:
-        evaluation.reject("sbom", "SBOM_NOT_HELD", "the document is not held by this controller")
-    elif sha256_digest(evaluation.sbom) != evaluation.spec.sbom.digest:
-        evaluation.reject("sbom", "SBOM_MISMATCH", "the document has another digest")
+def _verify_sbom(evaluation: Evaluation, evidence: str, digest: str) -> None:
+    """Checks that an SBOM is valid and matches its digest. The envelopes show who signed it."""
+    document = evaluation.blobs.get(digest)
+    if document is None:
+        evaluation.reject(evidence, "SBOM_NOT_HELD", "the document is not held by this controller")
+    elif sha256_digest(document) != digest:
+        evaluation.reject(evidence, "SBOM_MISMATCH", "the document has another digest")
     else:
         try:
-            read_sbom(evaluation.sbom)
+            read_sbom(document)
         except BadDocument as error:
-            evaluation.reject("sbom", error.reason, str(error))
+            evaluation.reject(evidence, error.reason, str(error))
             return
-        evaluation.sbom_is_valid = True
-        evaluation.accept("sbom", "", _Proved(), ())
+        evaluation.valid_sboms.add(digest)
+        evaluation.accept(evidence, "", (), ())
+
+
+def _document_of(evaluation: Evaluation, signed: artifact_pb2.SignedEnvelope) -> bytes:
+    """Returns the document of an envelope. Raises `BadDocument` if it is a blob that is not stored here."""
+    if not signed.HasField("blob"):
+        return signed.document
+    document = evaluation.blobs.get(signed.blob.digest)
+    if document is None or sha256_digest(document) != signed.blob.digest:
+        raise BadDocument("ENVELOPE_NOT_HELD", "the document is not held by this controller")
+    return document
 
 
 def _verify_envelope(
-    evaluation: _Evaluation, evidence: str, signed: artifact_pb2.SignedEnvelope
+    evaluation: Evaluation, evidence: str, signed: artifact_pb2.SignedEnvelope
 ) -> None:
     try:
-        envelope = read_envelope(signed.document)
+        envelope = read_envelope(_document_of(evaluation, signed), MAX_ATTESTATION_BYTES)
         certificates = signed.certificates or envelope.certificates
         usable = evaluation.usable_signers
         signers = _signers_of(evaluation, usable, certificates, partial(signed_by, envelope))
@@ -206,13 +175,16 @@ def _verify_envelope(
         evaluation.reject(evidence, error.reason, str(error))
         return
     name = signers[0].signer.name if signers else controllers[0].controller
-    if evaluation.digest not in statement.subjects and statement.is_vague:
+    subjects = evaluation.subjects_of(statement)
+    if not subjects and statement.is_vague:
         detail = (
             "it does not tell the SHA-256 of all that it is about: it may be this payload, or not"
         )
         evaluation.reject(evidence, "SUBJECT_NOT_COMPARABLE", detail, name)
-    elif evaluation.digest not in statement.subjects:
+    elif not subjects:
         evaluation.reject(evidence, "SUBJECT_MISMATCH", "it is about another payload", name)
+    elif statement.predicate_type == SUMMARY_TYPE and subjects[0].platform:
+        evaluation.reject(evidence, "RESOURCE_MISMATCH", "it is about one platform only", name)
     elif statement.predicate_type == SUMMARY_TYPE:
         _verify_summary(evaluation, evidence, statement, signers, controllers)
     else:
@@ -220,7 +192,7 @@ def _verify_envelope(
 
 
 def _signers_of(
-    evaluation: _Evaluation,
+    evaluation: Evaluation,
     usable: Sequence[Signer],
     certificates: Sequence[bytes],
     signed: Callable[[PublicKey], bool],
@@ -247,7 +219,7 @@ def _signers_of(
 
 
 def _signers_for_chain(
-    evaluation: _Evaluation, usable: Sequence[Signer], certificates: Sequence[bytes]
+    evaluation: Evaluation, usable: Sequence[Signer], certificates: Sequence[bytes]
 ) -> tuple[list[_Signed], Any]:
     """Returns the signers whose roots issued the certificates, and the certified key. Raises `BadChain`."""
     trusted_signers: list[_Signed] = []
@@ -269,24 +241,27 @@ def _signers_for_chain(
 
 
 def _verify_statement(
-    evaluation: _Evaluation,
+    evaluation: Evaluation,
     evidence: str,
     statement: Statement,
     signers: Sequence[_Signed],
     name: str,
 ) -> None:
-    use, prove = _reading(statement)
+    subjects = evaluation.subjects_of(statement)
+    use, prove = _reading(statement, subjects)
     problems: list[tuple[str, str]] = []
     for signed in signers:
         if use not in signed.signer.uses:
             problems.append(("USE_NOT_ALLOWED", f"{signed.signer.name} is not believed about that"))
             continue
         try:
-            proved = prove(evaluation, statement, signed.signer)
+            proofs = [
+                (each, prove(evaluation, statement, signed.signer, each)) for each in subjects
+            ]
         except BadDocument as error:
             problems.append((error.reason, str(error)))
             continue
-        evaluation.accept(evidence, signed.signer.name, proved, (signed.expire_ms,))
+        evaluation.accept(evidence, signed.signer.name, proofs, (signed.expire_ms,))
         return
     reason, message = (
         problems[0] if problems else ("SIGNER_UNKNOWN", "a controller signs summaries only")
@@ -294,21 +269,36 @@ def _verify_statement(
     evaluation.reject(evidence, reason, message, name)
 
 
-_Proof = Callable[[_Evaluation, Statement, Signer], _Proved]
+_Proof = Callable[[Evaluation, Statement, Signer, Subject], Proved]
 
 
-def _reading(statement: Statement) -> tuple[int, _Proof]:
+def _reading(statement: Statement, subjects: Sequence[Subject]) -> tuple[int, _Proof]:
     """Returns the use for which the signer of a statement must be trusted, and how to interpret it."""
-    if statement.predicate_type in PROVENANCE_TYPES:
+    kind = statement.predicate_type
+    if kind in PROVENANCE_TYPES:
         return artifact_pb2.SIGNER_USE_PROVENANCE, _provenance
-    if statement.predicate_type in (REFERENCE_TYPE, BOM_TYPE):
+    # For an artifact without an SBOM in SPDX, such a statement counts like any other, as it always did.
+    is_spdx = kind in SPDX_TYPES and any("spdx" in each.sbom.media_type for each in subjects)
+    if is_spdx or kind in (REFERENCE_TYPE, CYCLONEDX_TYPE):
         return artifact_pb2.SIGNER_USE_SBOM, _bom
     if statement.predicate_type == RELEASE_TYPE:
         return artifact_pb2.SIGNER_USE_PAYLOAD, _release
     return artifact_pb2.SIGNER_USE_PAYLOAD, _other
 
 
-def _provenance(evaluation: _Evaluation, statement: Statement, signer: Signer) -> _Proved:
+def _signature_of(evaluation: Evaluation, subject: Subject) -> set[int]:
+    """Returns the requirement of a signature if signing this subject meets it.
+
+    Nodes follow an image from the artifact's digest. A signature of one manifest does not tell that it is in that
+    index.
+    """
+    is_image = any(content.image_id for content in evaluation.spec.platforms)
+    return set() if is_image and subject.platform else {_SIGNATURE}
+
+
+def _provenance(
+    evaluation: Evaluation, statement: Statement, signer: Signer, subject: Subject
+) -> Proved:
     predicate = statement.predicate
     run = predicate.get("runDetails")
     builder = (run if isinstance(run, dict) else predicate).get("builder")
@@ -318,49 +308,57 @@ def _provenance(evaluation: _Evaluation, statement: Statement, signer: Signer) -
     if signer.builder_ids and builder_id not in signer.builder_ids:
         detail = f"{signer.name} may not speak for builder {builder_id[:120]}"
         raise BadDocument("BUILDER_UNKNOWN", detail)
-    proved = {_SIGNATURE, _PROVENANCE}
-    sbom = evaluation.spec.sbom.digest.partition(":")[2]
-    if evaluation.sbom_is_valid and sbom in statement.subjects:
+    proved = {_PROVENANCE, *_signature_of(evaluation, subject)}
+    sbom = subject.sbom.digest
+    if sbom in evaluation.valid_sboms and sbom.partition(":")[2] in statement.subjects:
         proved.add(_SBOM)
-    return _Proved(frozenset(proved), signer.slsa_build_level)
+    return Proved(frozenset(proved), signer.slsa_build_level)
 
 
-def _bom(evaluation: _Evaluation, statement: Statement, signer: Signer) -> _Proved:
-    if not evaluation.sbom_is_valid or evaluation.sbom is None:
+def _bom(evaluation: Evaluation, statement: Statement, signer: Signer, subject: Subject) -> Proved:
+    sbom = subject.sbom
+    if sbom.digest not in evaluation.valid_sboms:
         raise BadDocument("SBOM_NOT_HELD", "it is about an SBOM that the artifact does not have")
-    if statement.predicate_type == BOM_TYPE:
-        document = read_json(evaluation.sbom, max_bytes=MAX_SBOM_BYTES, max_values=MAX_SBOM_VALUES)
+    if statement.predicate_type != REFERENCE_TYPE:
+        document = read_json(
+            evaluation.blobs[sbom.digest], max_bytes=MAX_SBOM_BYTES, max_values=MAX_SBOM_VALUES
+        )
         if statement.predicate != document:
             raise BadDocument("SBOM_MISMATCH", "it holds another SBOM than the artifact has")
-        return _Proved(frozenset({_SBOM}))
+        return Proved(frozenset({_SBOM}))
     listed = statement.predicate.get("references")
     references = (
         [each for each in listed if isinstance(each, dict)] if isinstance(listed, list) else []
     )
     digests = [sha256_in(each.get("digest")) for each in references]
-    if evaluation.spec.sbom.digest.partition(":")[2] in digests:
-        return _Proved(frozenset({_SBOM}))
-    kinds = {str(each.get("mediaType", MEDIA_TYPE)).partition(";")[0] for each in references}
-    if None in digests or kinds != {MEDIA_TYPE}:
-        message = "it tells no SHA-256 of a CycloneDX document alone: it may mean this SBOM, or not"
+    if sbom.digest.partition(":")[2] in digests:
+        return Proved(frozenset({_SBOM}))
+    own_kind = sbom.media_type or MEDIA_TYPE
+    kinds = {str(each.get("mediaType", own_kind)).partition(";")[0] for each in references}
+    if None in digests or kinds != {own_kind}:
+        message = (
+            "it tells no SHA-256 of a document of this type alone: it may mean this SBOM, or not"
+        )
         raise BadDocument("SBOM_NOT_COMPARABLE", message)
     raise BadDocument("SBOM_MISMATCH", "it refers to another SBOM than the artifact has")
 
 
-def _release(evaluation: _Evaluation, statement: Statement, signer: Signer) -> _Proved:
+def _release(evaluation: Evaluation, statement: Statement, signer: Signer, subject: Subject) -> Proved:
     stated, spec = read_release_statement(statement), evaluation.spec
     if (stated.component, stated.version) != (spec.component, spec.version):
         message = f"it is signed as {stated.component[:80]} {stated.version[:128]}"
         raise BadDocument("SUBJECT_MISMATCH", message)
-    return _Proved(frozenset({_SIGNATURE}))
+    return Proved(frozenset(_signature_of(evaluation, subject)))
 
 
-def _other(evaluation: _Evaluation, statement: Statement, signer: Signer) -> _Proved:
-    return _Proved(frozenset({_SIGNATURE}))
+def _other(
+    evaluation: Evaluation, statement: Statement, signer: Signer, subject: Subject
+) -> Proved:
+    return Proved(frozenset(_signature_of(evaluation, subject)))
 
 
 def _verify_summary(
-    evaluation: _Evaluation,
+    evaluation: Evaluation,
     evidence: str,
     statement: Statement,
     signers: Sequence[_Signed],
@@ -397,12 +395,12 @@ def _verify_summary(
     if summary.expire_ms is not None and evaluation.now_ms >= summary.expire_ms:
         evaluation.reject(evidence, "SUMMARY_OUTDATED", "it has ended", name)
         return
-    proved = _Proved(summary.fulfilled, summary.slsa_build_level)
-    evaluation.accept(evidence, name, proved, (end, summary.expire_ms))
+    proved = Proved(summary.fulfilled, summary.slsa_build_level, is_summary=True)
+    evaluation.accept(evidence, name, [(evaluation.whole, proved)], (end, summary.expire_ms))
 
 
 def _verify_payload_signature(
-    evaluation: _Evaluation, signature: artifact_pb2.PayloadSignature
+    evaluation: Evaluation, signature: artifact_pb2.PayloadSignature
 ) -> None:
     evidence, digest = "payload_signature", bytes.fromhex(evaluation.digest)
     usable = [s for s in evaluation.usable_signers if artifact_pb2.SIGNER_USE_PAYLOAD in s.uses]
@@ -416,8 +414,8 @@ def _verify_payload_signature(
         evaluation.reject(evidence, error.reason, str(error))
         return
     if signers:
-        proved = _Proved(frozenset({_SIGNATURE}))
-        evaluation.accept(evidence, signers[0].signer.name, proved, (signers[0].expire_ms,))
+        proof = (evaluation.whole, Proved(frozenset({_SIGNATURE})))
+        evaluation.accept(evidence, signers[0].signer.name, [proof], (signers[0].expire_ms,))
     else:
         message = f"signed by nobody whom domain {evaluation.trust.domain} believes"
         evaluation.reject(evidence, "SIGNER_UNKNOWN", message)

@@ -13,7 +13,6 @@ import contextlib
 from collections.abc import Iterator
 from functools import partial
 
-from controller.features.sboms.sbom import MAX_SBOM_BYTES
 from controller.features.supply.summaries import sign_summary
 from controller.features.supply.verdict import verify_artifact
 from controller.fleet.facts import Facts, exists
@@ -27,7 +26,7 @@ from controller.fleet.supply.admission_policy import (
     verdict_of,
     why_version_is_unsigned,
 )
-from controller.fleet.supply.content_rights import may_have
+from controller.fleet.supply.content_rights import blobs_in, may_have
 from controller.fleet.supply.release_index import Claim, ReleaseIndex
 from controller.fleet.supply.trust import trust_of
 from controller.replica.blobs import BlobStore, BlobStoreError, chunks_in
@@ -91,9 +90,13 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
         """Returns the unsigned verdict by the trust settings of `domain`, or of `of_domain`, which is below it."""
         trust_domain = of_domain or domain
         trust = trust_of(self.state, trust_domain)
-        sbom = await self._document(domain, spec.sbom) if spec.HasField("sbom") else None
+        blobs = {
+            blob.digest: document
+            for blob in blobs_in(spec)
+            if (document := await self._document(domain, blob)) is not None
+        }
         above = trust_above(self.state, trust_domain)
-        verification = await asyncio.to_thread(verify_artifact, spec, trust, sbom, now_ms, *above)
+        verification = await asyncio.to_thread(verify_artifact, spec, trust, blobs, now_ms, *above)
         claim, index = (
             Claim(domain, spec.component, spec.version, spec.digest),
             ReleaseIndex(self.state),
@@ -128,14 +131,14 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
             proposal.write(*key, verdict, principal=self.principal)
 
     async def _document(self, domain: str, reference: observation_pb2.BlobRef) -> bytes | None:
-        """Returns the SBOM that an artifact names, or None if it is not stored here for the artifact's domain."""
+        """Returns a blob that an artifact names, or None if it is not stored here for the artifact's domain."""
         table, own = self.state.authority, self.replica.config.controller.domain
         if not table.is_within(own, domain):
             owners = await self._blobs.owners.uploaded.of(reference.digest)
             if not may_have(self.state, own, table.subtree_of(domain), reference.digest, owners):
                 return None
         with contextlib.suppress(BlobStoreError):
-            return await self._blobs.assemble(chunks_in(reference), MAX_SBOM_BYTES)
+            return await self._blobs.assemble(chunks_in(reference), reference.size_bytes)
         return None
 
 

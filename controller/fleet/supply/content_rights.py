@@ -14,14 +14,19 @@ from controller.fleet.supply.platforms import payloads_of
 from federation.events.aspects import ARTIFACT
 from federation.events.identifiers import Key
 from federation.state.state import State
-from souverix.v1 import artifact_pb2
+from souverix.v1 import artifact_pb2, observation_pb2
+
+
+def blobs_in(spec: artifact_pb2.ArtifactSpec) -> list[observation_pb2.BlobRef]:
+    """Returns the blobs that an artifact names: its SBOMs and large envelopes."""
+    named = (spec.sbom, *(c.sbom for c in spec.platforms), *(e.blob for e in spec.envelopes))
+    return [blob for blob in named if blob.digest]
 
 
 def digests_in(spec: artifact_pb2.ArtifactSpec) -> set[str]:
     """Returns the digests of the content that an artifact names."""
     payloads = (digest for content in spec.platforms for digest in payloads_of(content))
-    sboms = (content.sbom.digest for content in spec.platforms)
-    return {spec.digest, spec.sbom.digest, *payloads, *sboms} - {""}
+    return {spec.digest, *payloads, *(blob.digest for blob in blobs_in(spec))} - {""}
 
 
 def may_have(

@@ -44,6 +44,10 @@ STATEMENT_TYPES: Final = ("https://in-toto.io/Statement/v1", "https://in-toto.io
 #: The statement by which cosign signs an image. It has no predicate.
 COSIGN_TYPE: Final = "https://sigstore.dev/cosign/sign/v1"
 
+#: Statements whose predicate is an SBOM.
+CYCLONEDX_TYPE: Final = "https://cyclonedx.org/bom"
+SPDX_TYPES: Final = ("https://spdx.dev/Document", "https://spdx.dev/Document/v2.3")
+
 #: Signatures of whole models (OpenSSF Model Signing). They cover each file that the predicate lists. The subject is the
 #: model, with a digest computed from those of the files. It says nothing about files that are packed into one payload.
 MODEL_TYPE: Final = "https://model_signing/signature/v1.0"
@@ -156,9 +160,12 @@ def read_statement(envelope: Envelope) -> Statement:
             "STATEMENT_UNKNOWN",
             f"payload type {envelope.payload_type[:80]!r} is not {PAYLOAD_TYPE}",
         )
-    parsed = read_json(
-        envelope.payload, max_bytes=MAX_ATTESTATION_BYTES, max_values=MAX_STATEMENT_VALUES
-    )
+    return parse_statement(envelope.payload)
+
+
+def parse_statement(payload: bytes) -> Statement:
+    """Parses an in-toto statement. Raises `BadDocument`."""
+    parsed = read_json(payload, max_bytes=MAX_ATTESTATION_BYTES, max_values=MAX_STATEMENT_VALUES)
     if not isinstance(parsed, dict) or parsed.get("_type") not in STATEMENT_TYPES:
         raise BadDocument("STATEMENT_UNKNOWN", "the payload is no in-toto statement, v1 or v0.1")
     predicate_type, predicate = parsed.get("predicateType"), parsed.get("predicate", {})

@@ -261,7 +261,7 @@ async def test_bad_field_is_named(root: Controller, builder: CryptoSigner) -> No
         (changed(version=" " * 300), "spec.version"),
         (changed(purl="openssl"), "spec.purl"),
         (changed(envelopes=[envelope]), "spec.envelopes[0].document"),
-        (changed(envelopes=[enveloped(builder, provenance())] * 17), "spec.envelopes"),
+        (changed(envelopes=[enveloped(builder, provenance())] * 65), "spec.envelopes"),
         (
             changed(payload_signature=artifact_pb2.PayloadSignature()),
             "spec.payload_signature.signature",

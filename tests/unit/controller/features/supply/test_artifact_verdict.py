@@ -173,7 +173,7 @@ def test_sbom_is_proved_by_a_statement_that_names_it(builder: CryptoSigner, way:
     artifact = spec(enveloped(builder, payload), sbom=BOM_REFERENCE)
     believed = trust(trusted(builder, *ALL_USES))
 
-    found = verify_artifact(artifact, believed, BOM, NOW_MS)
+    found = verify_artifact(artifact, believed, {BOM_REFERENCE.digest: BOM}, NOW_MS)
 
     assert artifact_pb2.REQUIREMENT_SBOM in found.fulfilled
     not_held = verify_artifact(artifact, believed, None, NOW_MS)
@@ -185,13 +185,18 @@ def test_sbom_that_is_not_the_one_named_contradicts(builder: CryptoSigner) -> No
     believed = trust(trusted(builder, *ALL_USES))
     other = statement("https://cyclonedx.org/bom", {"bomFormat": "CycloneDX"}, DIGEST)
     held = verify_artifact(
-        spec(enveloped(builder, other), sbom=BOM_REFERENCE), believed, BOM, NOW_MS
+        spec(enveloped(builder, other), sbom=BOM_REFERENCE),
+        believed,
+        {BOM_REFERENCE.digest: BOM},
+        NOW_MS,
     )
     assert (held.state, reasons(held)) == (
         FAILED,
         ["HOLDS", "SBOM_MISMATCH", "REQUIREMENT_MISSING"],
     )
-    changed = verify_artifact(spec(sbom=BOM_REFERENCE), believed, BOM + b" ", NOW_MS)
+    changed = verify_artifact(
+        spec(sbom=BOM_REFERENCE), believed, {BOM_REFERENCE.digest: BOM + b" "}, NOW_MS
+    )
     assert (changed.state, reasons(changed)[0]) == (FAILED, "SBOM_MISMATCH")
 
 
@@ -201,7 +206,10 @@ def test_invalid_sbom_is_no_sbom(builder: CryptoSigner) -> None:
     reference = observation_pb2.BlobRef(digest=f"sha256:{digest}", size_bytes=len(data))
     envelope = enveloped(builder, provenance(DIGEST, digest))
     found = verify_artifact(
-        spec(envelope, sbom=reference), trust(trusted(builder, *ALL_USES)), data, NOW_MS
+        spec(envelope, sbom=reference),
+        trust(trusted(builder, *ALL_USES)),
+        {reference.digest: data},
+        NOW_MS,
     )
     assert reasons(found)[0] == "SBOM_INVALID"
     assert artifact_pb2.REQUIREMENT_SBOM not in found.fulfilled

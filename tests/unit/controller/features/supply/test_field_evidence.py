@@ -115,7 +115,10 @@ def test_reference_contradicts_an_sbom_only_where_it_names_another(
     refers = enveloped(builder, statement(names, {"references": [reference]}, DIGEST))
     artifact = spec(enveloped(builder, provenance()), refers, sbom=held)
     found = verify_artifact(
-        artifact, believing(trusted(builder, PROVENANCE, SBOM_USE)), bom, NOW_MS
+        artifact,
+        believing(trusted(builder, PROVENANCE, SBOM_USE)),
+        {artifact.sbom.digest: bom},
+        NOW_MS,
     )
     assert (found.state, reasons(found)[-1]) == (state, reason)
 
