@@ -25,6 +25,7 @@ MODULES = {
     "envelope/envelopes": "fleet.artifacts",
     "graph": "fleet.graph",
     "history": "fleet.node",
+    "image/images": "fleet.images",
     "impact": "fleet.graph",
     "lifecycle": "fleet.lifecycle",
     "move/moves": "federation.moves",

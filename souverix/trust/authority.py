@@ -25,6 +25,7 @@ from souverix.trust.certificates import (
     fingerprint,
     identity_of,
     ip_addresses_of,
+    is_pem,
     is_permitted,
     path_of,
     permitted_dns_names,
@@ -283,7 +284,7 @@ def requested_key(request: bytes) -> EllipticCurvePublicKey:
             f"a request of {len(request)} bytes; at most {MAX_REQUEST_BYTES} are read",
         )
     try:
-        pem = request.lstrip().startswith(b"-----BEGIN")
+        pem = is_pem(request)
         read = x509.load_pem_x509_csr(request) if pem else x509.load_der_x509_csr(request)
         key = _checked_key(read.public_key())
         signed = read.is_signature_valid

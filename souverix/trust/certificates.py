@@ -55,6 +55,11 @@ class Chain:
         return path_of(self.certificates[1:])
 
 
+def is_pem(data: bytes) -> bool:
+    """Whether data is PEM and not DER. Text may stand before the block, as openssl writes it (RFC 7468 section 5.2)."""
+    return b"-----BEGIN " in data
+
+
 def parse_pem(data: bytes, limit: int = MAX_CHAIN) -> tuple[x509.Certificate, ...]:
     """The certificates of a PEM file, in its order, without other blocks. Raises `CertificateRefused`."""
     if len(data) > MAX_PEM_BYTES:

@@ -343,7 +343,9 @@ def _bom(evaluation: Evaluation, statement: Statement, signer: Signer, subject: 
     raise BadDocument("SBOM_MISMATCH", "it refers to another SBOM than the artifact has")
 
 
-def _release(evaluation: Evaluation, statement: Statement, signer: Signer, subject: Subject) -> Proved:
+def _release(
+    evaluation: Evaluation, statement: Statement, signer: Signer, subject: Subject
+) -> Proved:
     stated, spec = read_release_statement(statement), evaluation.spec
     if (stated.component, stated.version) != (spec.component, spec.version):
         message = f"it is signed as {stated.component[:80]} {stated.version[:128]}"

@@ -19,7 +19,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from federation.errors import InvalidWrite, WrongState
 from federation.state.state import State
 from souverix.trust.authority import BACKDATED, MAX_LEAF_LIFETIME
-from souverix.trust.certificates import fingerprint, identity_of, parse_der, parse_pem
+from souverix.trust.certificates import fingerprint, identity_of, is_pem, parse_der, parse_pem
 from souverix.trust.errors import CertificateRefused, NameInvalid
 from souverix.trust.identity import Kind, check_identity_name
 from souverix.trust.renewal import MAX_RECOVERY
@@ -243,8 +243,7 @@ def _parse_certificate(
 ) -> x509.Certificate:
     """Returns the certificate. Raises `InvalidWrite` if it was not issued by the domain's authority."""
     try:
-        pem = data.lstrip().startswith(b"-----BEGIN")
-        certificate = parse_pem(data)[0] if pem else parse_der(data)
+        certificate = parse_pem(data)[0] if is_pem(data) else parse_der(data)
         identity = identity_of(certificate)
     except CertificateRefused as error:
         raise InvalidWrite(f"certificate: {error}", field="certificate") from error

@@ -39,23 +39,21 @@ class BadChain(ValueError):
 def verify_chain(documents: Sequence[bytes], root: x509.Certificate, now_ms: int) -> Chain:
     """Returns the verified chain from the signer's certificate to a root. Raises `BadChain`.
 
-    `documents` are the certificates in DER, the signer's first. Each must be valid now and issued by the next one. The
-    signer's must allow signatures. All others must belong to authorities that may sign certificates, and that allow
-    this many authorities below them.
+    `documents` are the certificates in DER, in any order. Each on the way to the root must be valid now. The signer's
+    must allow signatures. All others must belong to authorities that may sign certificates, and that allow this many
+    authorities below them.
     """
     if not 0 < len(documents) <= MAX_CHAIN:
         raise BadChain(f"a chain holds 1 to {MAX_CHAIN} certificates")
     now = datetime.fromtimestamp(now_ms / 1000, UTC)
     try:
-        chain = [parse_der(document) for document in documents]
-        if chain[-1] != root:
-            chain.append(root)
+        chain = _path([parse_der(document) for document in documents], root)
         for certificate in chain:
             check_time(certificate, now)
     except CertificateRefused as error:
         raise BadChain(str(error)) from error
     for below, authority in enumerate(chain[1:]):
-        _check_issued(chain[below], authority, below)
+        _check_authority(authority, below)
     usage = extension_of(chain[0], x509.KeyUsage)
     if usage is not None and not usage.digital_signature:
         raise BadChain("the signer's certificate does not allow signatures")
@@ -90,8 +88,38 @@ def chain_of(documents: Sequence[bytes]) -> list[supply_chain_pb2.Certificate]:
     return messages
 
 
-def _check_issued(certificate: x509.Certificate, authority: x509.Certificate, below: int) -> None:
-    """Raises `BadChain` unless an authority that allows `below` authorities below it issued the certificate."""
+def _path(
+    certificates: Sequence[x509.Certificate], root: x509.Certificate
+) -> list[x509.Certificate]:
+    """Returns the certificates from the signer's to the root, each issued by the next. Raises `BadChain`."""
+    chain = [next((each for each in certificates if not _is_authority(each)), certificates[0])]
+    while chain[-1] != root:
+        candidates = (each for each in (root, *certificates) if each not in chain)
+        issuer = next((each for each in candidates if _has_issued(each, chain[-1])), None)
+        if issuer is None:
+            name = chain[-1].subject.rfc4514_string()[:120]
+            raise BadChain(
+                f"the issuer of {name} is neither a trusted root nor among the certificates"
+            )
+        chain.append(issuer)
+    return chain
+
+
+def _is_authority(certificate: x509.Certificate) -> bool:
+    constraints = extension_of(certificate, x509.BasicConstraints)
+    return constraints is not None and constraints.ca
+
+
+def _has_issued(authority: x509.Certificate, certificate: x509.Certificate) -> bool:
+    try:
+        certificate.verify_directly_issued_by(authority)
+    except (InvalidSignature, ValueError, TypeError, UnsupportedAlgorithm):
+        return False
+    return True
+
+
+def _check_authority(authority: x509.Certificate, below: int) -> None:
+    """Raises `BadChain` unless a certificate is that of an authority that allows `below` authorities below it."""
     name = authority.subject.rfc4514_string()[:120]
     constraints = extension_of(authority, x509.BasicConstraints)
     usage = extension_of(authority, x509.KeyUsage)
@@ -99,7 +127,3 @@ def _check_issued(certificate: x509.Certificate, authority: x509.Certificate, be
         raise BadChain(f"the certificate of {name} is not that of an authority")
     if constraints.path_length is not None and below > constraints.path_length:
         raise BadChain(f"{name} allows only {constraints.path_length} authorities below it")
-    try:
-        certificate.verify_directly_issued_by(authority)
-    except (InvalidSignature, ValueError, TypeError, UnsupportedAlgorithm) as error:
-        raise BadChain(f"the certificate before that of {name} was not issued by it") from error

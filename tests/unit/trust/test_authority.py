@@ -215,10 +215,11 @@ def test_a_request_gives_its_key_and_nothing_else(
 
 
 @pytest.mark.usefixtures("outside")
-def test_a_request_made_by_openssl_is_taken(tmp_path: Path) -> None:
+@pytest.mark.parametrize("options", [(), ("-text",), ("-text", "-newhdr")])
+def test_a_request_made_by_openssl_is_taken(tmp_path: Path, options: tuple[str, ...]) -> None:
     command = "openssl req -new -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=n1"
     done = subprocess.run(
-        [*command.split(), "-keyout", tmp_path / "key"], check=True, capture_output=True
+        [*command.split(), *options, "-keyout", tmp_path / "key"], check=True, capture_output=True
     )
     assert requested_key(done.stdout)
 

@@ -8,9 +8,10 @@ from __future__ import annotations
 import base64
 import contextlib
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import click
 from cryptography import x509
@@ -43,13 +44,16 @@ from souverix.settings.options import option
 from souverix.trust.bounded_files import read_bounded
 from souverix.trust.certificates import to_der
 from souverix.trust.documents import sha256_digest
-from souverix.v1 import artifact_pb2, attestation_pb2, supply_chain_pb2
+from souverix.trust.evidence.envelopes import MAX_ENVELOPE_BYTES
+from souverix.v1 import artifact_pb2, attestation_pb2, observation_pb2, supply_chain_pb2
 
 #: Largest file that is read into memory. Payloads are hashed in parts and can be larger.
 MAX_FILE_BYTES = 16 * 1024 * 1024
 
 #: Bytes in one message of an upload.
 PIECE_BYTES = 128 * 1024
+
+_Request = TypeVar("_Request")
 
 
 def _state(verdict: Any) -> Cell:
@@ -214,7 +218,7 @@ def expected_measurements(
 )
 @option(
     "--certificates FILE",
-    "Certificates for --payload-signature, in PEM, the signer's first.",
+    "Certificates for --payload-signature, in PEM, in any order.",
     type=certificates_in,
 )
 @option(
@@ -275,7 +279,7 @@ def create_artifact(
     spec = request.spec
     fill(spec, given)
     for document in documents:
-        spec.envelopes.add(document=document)
+        spec.envelopes.append(envelope_of(session, document, domain, spec.envelopes))
     if signature:
         spec.payload_signature.signature = signature_in(signature)
         spec.payload_signature.certificates.extend(certificates or ())
@@ -288,7 +292,7 @@ def create_artifact(
     if measurements.ByteSize():
         spec.measurements.CopyFrom(measurements)
     if sbom_file:
-        spec.sbom.CopyFrom(upload(session, sbom_file, domain).sbom)
+        spec.sbom.CopyFrom(upload_sbom(session, read_file(sbom_file), domain))
     contents = (
         [(payload, spec)] if payload else [_add_platform(spec, text) for text in platform_files]
     )
@@ -304,7 +308,7 @@ def create_artifact(
             for each in spec.platforms
         )
         spec.digest = sha256_digest(listed.encode())
-    _present_verdict(session, send(session, request, given), f"artifact {domain}/{id} created")
+    present_verdict(session, send(session, request, given), f"artifact {domain}/{id} created")
 
 
 def _add_platform(spec: artifact_pb2.ArtifactSpec, text: str) -> tuple[str, Any]:
@@ -322,9 +326,9 @@ def _add_platform(spec: artifact_pb2.ArtifactSpec, text: str) -> tuple[str, Any]
 @verbs.create.command("envelope")
 @ARTIFACTS.argument
 @click.argument("document", metavar="FILE", type=read_file)
-@option("--certificates FILE", "Certificates in PEM, the signer's first.", type=certificates_in)
+@option("--certificates FILE", "Certificates in PEM, in any order.", type=certificates_in)
 @options.change_options
-def attach_envelope(session: Session, **given: Any) -> None:
+def attach_envelope(session: Session, document: bytes, **given: Any) -> None:
     """Add a signed envelope to an artifact. It is provenance, a statement about its SBOM, or a verification summary.
 
     FILE is a DSSE envelope, or a Sigstore bundle that contains one. To add or renew the certificates of an existing
@@ -333,10 +337,12 @@ def attach_envelope(session: Session, **given: Any) -> None:
     \b
     souverixctl create envelope edge-zone-b1/rempart-1-4-7 summary.json
     """
-    request = artifact_pb2.AttachEnvelopeRequest()
+    request = artifact_pb2.AttachEnvelopeRequest(
+        envelope=envelope_of(session, document, given["name"].split("/")[1])
+    )
     fill(request.envelope, given)
     reply = send(session, request, given)
-    _present_verdict(session, reply, f"artifact {scoped_id(reply.artifact)} changed")
+    present_verdict(session, reply, f"artifact {scoped_id(reply.artifact)} changed")
 
 
 @verbs.get.command("verdict")
@@ -397,20 +403,36 @@ def write_summary(session: Session, name: str, path: str) -> None:
         session.output.note(f"signed by {artifact.verdict.verifier}, written to {path}")
 
 
-def upload(session: Session, path: str, domain: str) -> artifact_pb2.UploadSbomResponse:
+def upload_sbom(session: Session, document: bytes, domain: str) -> observation_pb2.BlobRef:
     """Uploads an SBOM to the controller, which validates it. Raises Refused."""
-    content = read_file(path)
-
-    def pieces() -> Iterator[artifact_pb2.UploadSbomRequest]:
-        for offset in range(0, len(content), PIECE_BYTES):
-            yield artifact_pb2.UploadSbomRequest(
-                data=content[offset : offset + PIECE_BYTES], domain=domain
-            )
-
-    return session.connection.call(pieces)
+    reply = session.connection.call(
+        partial(_pieces, artifact_pb2.UploadSbomRequest, document, domain)
+    )
+    return reply.sbom
 
 
-def _present_verdict(session: Session, reply: Any, done: str) -> None:
+def envelope_of(
+    session: Session,
+    document: bytes,
+    domain: str,
+    others: Iterable[artifact_pb2.SignedEnvelope] = (),
+) -> artifact_pb2.SignedEnvelope:
+    """Returns an envelope. One that does not fit into the log beside `others` is uploaded. Raises Refused."""
+    if len(document) + sum(each.ByteSize() for each in others) <= MAX_ENVELOPE_BYTES:
+        return artifact_pb2.SignedEnvelope(document=document)
+    reply = session.connection.call(
+        partial(_pieces, artifact_pb2.UploadEnvelopeRequest, document, domain)
+    )
+    return artifact_pb2.SignedEnvelope(blob=reply.blob)
+
+
+def _pieces(request: Callable[..., _Request], document: bytes, domain: str) -> Iterator[_Request]:
+    for offset in range(0, len(document), PIECE_BYTES):
+        yield request(data=document[offset : offset + PIECE_BYTES], domain=domain)
+
+
+def present_verdict(session: Session, reply: Any, done: str) -> None:
+    """Shows the reply to a write of an artifact, with the verdict."""
     present_write(session, reply, done)
     if session.output.is_table:
         _show_verdict(session, reply.artifact.verdict)

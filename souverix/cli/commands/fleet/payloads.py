@@ -76,6 +76,22 @@ def upload_file(session: Session, path: str, domain: str) -> payload_pb2.Payload
         return _upload(session, digest, domain, file, progress)
 
 
+def claim_held(session: Session, digest: str, size_bytes: int, domain: str) -> bool:
+    """Makes a payload that the controller has an upload for a domain. False: it lacks some of it. Raises Refused."""
+    if _held_bytes(session, digest) != size_bytes:
+        return False
+    request = payload_pb2.UploadPayloadRequest(
+        digest=digest, size_bytes=size_bytes, offset=size_bytes, domain=domain
+    )
+    try:
+        session.connection.call(lambda: iter([request]))
+    except Refused as refused:
+        if refused.reason not in _RESUMABLE:
+            raise
+        return False
+    return True
+
+
 def _held_bytes(session: Session, digest: str) -> int:
     """Returns how much of a payload the controller has. Raises `Refused`."""
     try:

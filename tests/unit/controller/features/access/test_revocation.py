@@ -73,7 +73,7 @@ async def test_a_certificate_itself_says_whose_it_is_and_until_when(
     controller: Controller, certificate_tree: CertificateTree
 ) -> None:
     leaf = certificate_tree.leaf("region-a", Kind.USER, "bob").read().leaf
-    for data in (to_pem([leaf]), to_der(leaf)):
+    for data in (to_pem([leaf]), b"Certificate:\n    Data:\n" + to_pem([leaf]), to_der(leaf)):
         made = await revoke(controller, revoking(certificate=data))
         assert made.name == f"domains/region-a/revocations/sha256-{fingerprint(leaf)}"
         assert (made.update_principal, made.last_controller) == ("user:admin", "global-control")

@@ -1,0 +1,1 @@
+"""Reads container images, their signatures and attestations from registries and OCI layouts."""

@@ -1,0 +1,110 @@
+"""Evidence about one platform of a release, envelopes in blobs, and chains in any order."""
+
+from __future__ import annotations
+
+import itertools
+import json
+from typing import Any
+
+import pytest
+from cryptography.hazmat.primitives.asymmetric import ec
+from securesystemslib.signer._crypto_signer import CryptoSigner
+
+from controller.features.supply.verdict import verify_artifact
+from controller.fleet.supply.certificates import BadChain, verify_chain
+from controller.fleet.supply.trust import BASE_REQUIREMENTS, Trust, read_signer
+from controller.fleet.supply.verification import Verification
+from souverix.trust.documents import sha256_digest
+from souverix.trust.evidence.envelopes import COSIGN_TYPE, CYCLONEDX_TYPE, SPDX_TYPES
+from souverix.v1 import artifact_pb2, observation_pb2
+from souverix.v1.artifact_pb2 import REQUIREMENT_PROVENANCE, REQUIREMENT_SBOM, REQUIREMENT_SIGNATURE
+from tests.unit.controller.features.supply.signers import (
+    DIGEST,
+    NOW_MS,
+    Authority,
+    der,
+    enveloped,
+    provenance,
+    spec,
+    statement,
+    trusted,
+)
+from tests.unit.controller.features.supply.supplied import bom
+
+BUILDER = CryptoSigner.generate_ed25519()
+USES = artifact_pb2.SignerUse.values()[1:]
+TRUST = Trust(
+    "zone",
+    (read_signer(trusted(BUILDER, *USES, slsa_build_level=2)),),
+    BASE_REQUIREMENTS,
+    0,
+    "sha256:t",
+)
+AMD64, ARM64 = "a" * 64, "b" * 64
+
+
+def reference(document: bytes) -> observation_pb2.BlobRef:
+    return observation_pb2.BlobRef(digest=sha256_digest(document), size_bytes=len(document))
+
+
+def attested(count: int, subject: str) -> bytes:
+    return statement(CYCLONEDX_TYPE, json.loads(bom(count)), subject)
+
+
+def verified(*statements: bytes, image_id: str = "sha256:i") -> Verification:
+    """Verifies a release that has the SBOM `bom(1)`, and `bom(2)` for arm64."""
+    platforms: list[Any] = [
+        {"platform": {"architecture": name}, "digest": f"sha256:{digest}", "image_id": image_id}
+        for name, digest in (("amd64", AMD64), ("arm64", ARM64))
+    ]
+    platforms[1]["sbom"] = reference(bom(2))
+    envelopes = (enveloped(BUILDER, each) for each in statements)
+    release = spec(*envelopes, platforms=platforms, sbom=reference(bom(1)))
+    return verify_artifact(release, TRUST, {sha256_digest(bom(n)): bom(n) for n in (1, 2)}, NOW_MS)
+
+
+def test_a_requirement_is_met_once_it_is_proved_for_each_platform() -> None:
+    one, both = verified(provenance(AMD64)), verified(provenance(AMD64), provenance(ARM64))
+    assert (one.fulfilled, one.slsa_build_level) == (set(), 0)
+    assert (both.fulfilled, both.slsa_build_level) == ({REQUIREMENT_PROVENANCE}, 2)
+
+
+def test_signed_manifests_do_not_sign_an_index_but_signed_files_sign_their_list() -> None:
+    signatures = [statement(COSIGN_TYPE, {}, each) for each in (AMD64, ARM64)]
+    assert verified(*signatures).state == artifact_pb2.VERIFICATION_STATE_UNVERIFIABLE
+    assert verified(*signatures, image_id="").state == artifact_pb2.VERIFICATION_STATE_VERIFIED
+
+
+def test_each_platform_needs_an_attestation_of_the_sbom_that_holds_for_it() -> None:
+    assert verified(attested(1, DIGEST)).fulfilled == set()
+    assert verified(attested(1, DIGEST), attested(2, ARM64)).fulfilled == {REQUIREMENT_SBOM}
+    assert verified(attested(1, AMD64), attested(2, ARM64)).fulfilled == {REQUIREMENT_SBOM}
+    assert verified(attested(1, ARM64)).state == artifact_pb2.VERIFICATION_STATE_FAILED
+
+
+def test_a_statement_in_spdx_counts_as_before_for_an_artifact_without_such_an_sbom() -> None:
+    assert verified(statement(SPDX_TYPES[0], {}, DIGEST)).fulfilled == {REQUIREMENT_SIGNATURE}
+
+
+def test_an_envelope_in_a_blob_counts_only_if_it_is_held() -> None:
+    document, other = (
+        enveloped(BUILDER, each).document for each in (provenance(), provenance(DIGEST, AMD64))
+    )
+    blob = reference(document)
+    release = spec(artifact_pb2.SignedEnvelope(blob=blob))
+    reasons = [
+        verify_artifact(release, TRUST, blobs, NOW_MS).findings[0].reason
+        for blobs in ({blob.digest: document}, {blob.digest: other}, {})
+    ]
+    assert reasons == ["HOLDS", "ENVELOPE_NOT_HELD", "ENVELOPE_NOT_HELD"]
+
+
+def test_a_chain_may_come_in_any_order_but_not_with_a_gap() -> None:
+    root, key = Authority(), ec.generate_private_key(ec.SECP256R1()).public_key()
+    line = Authority("line", root)
+    chain = (line.issue("station", key), line.certificate, root.certificate)
+    for order in itertools.permutations(chain):
+        assert verify_chain(der(*order), root.certificate, NOW_MS).certificates == chain
+        assert verify_chain(der(*order), line.certificate, NOW_MS).certificates == chain[:2]
+    with pytest.raises(BadChain, match="the issuer of CN=station"):
+        verify_chain(der(chain[0], chain[2]), root.certificate, NOW_MS)
