@@ -23,7 +23,7 @@ from souverix.trust.evidence.envelopes import (
     read_envelope,
 )
 from souverix.trust.evidence.pins import MAX_SUCCESSIONS, read_succession
-from souverix.v1 import artifact_pb2, attestation_pb2, supply_chain_pb2
+from souverix.v1 import artifact_pb2, attestation_pb2, observation_pb2, supply_chain_pb2
 
 #: Maximum number of envelopes per artifact: signatures and summaries, and provenance and SBOM for each platform.
 MAX_ENVELOPES: Final = 64
@@ -69,7 +69,10 @@ def check_artifact_spec(spec: artifact_pb2.ArtifactSpec) -> None:
             f"{spec.purl[:80]!r} is no package URL, such as pkg:deb/debian/openssl@3.0.11-1",
         )
     if spec.HasField("sbom"):
-        _check_sbom(spec)
+        _check_sbom(spec.sbom, "spec.sbom")
+    for number, content in enumerate(spec.platforms):
+        if content.HasField("sbom"):
+            _check_sbom(content.sbom, f"spec.platforms[{number}].sbom")
     if spec.HasField("payload_signature"):
         signature = spec.payload_signature
         if not 1 <= len(signature.signature) <= MAX_SIGNATURE_BYTES:
@@ -211,17 +214,16 @@ def _check_measurements(measurements: attestation_pb2.ExpectedMeasurements) -> N
             raise InvalidField(field, "names a file or a register twice")
 
 
-def _check_sbom(spec: artifact_pb2.ArtifactSpec) -> None:
-    sbom = spec.sbom
-    check_digest(sbom.digest, "spec.sbom.digest")
+def _check_sbom(sbom: observation_pb2.BlobRef, field: str) -> None:
+    check_digest(sbom.digest, f"{field}.digest")
     if not 0 < sbom.size_bytes <= MAX_SBOM_BYTES:
         raise InvalidField(
-            "spec.sbom.size_bytes", f"is {sbom.size_bytes}; an SBOM has 1 to {MAX_SBOM_BYTES} bytes"
+            f"{field}.size_bytes", f"is {sbom.size_bytes}; an SBOM has 1 to {MAX_SBOM_BYTES} bytes"
         )
     if sbom.media_type not in MEDIA_TYPES:
-        raise InvalidField("spec.sbom.media_type", f"is not {' or '.join(MEDIA_TYPES)}")
+        raise InvalidField(f"{field}.media_type", f"is not {' or '.join(MEDIA_TYPES)}")
     for number, chunk in enumerate(sbom.chunks):
-        check_digest(chunk.digest, f"spec.sbom.chunks[{number}].digest")
+        check_digest(chunk.digest, f"{field}.chunks[{number}].digest")
 
 
 def _check_chain(
