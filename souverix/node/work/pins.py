@@ -11,7 +11,7 @@ from souverix.node.updates.pin_files import OFFERED_FILE, encode_successions, pa
 from souverix.node.updates.records import Verification
 from souverix.trust.documents import message_digest
 from souverix.trust.durable_files import write_durably
-from souverix.v1.node_verification_pb2 import NodeVerification, PinSuccessions, VerificationGrade
+from souverix.v1.node_verification_pb2 import NodeVerification, PinSuccessions
 
 
 class OfferedSuccessions:
@@ -46,7 +46,7 @@ def verification_message(verification: Verification) -> NodeVerification:
         generation=pins.generation,
         statement_required=pins.requires_statement,
         problem=pins.problem,
-        grade=VerificationGrade.Value(f"VERIFICATION_GRADE_{verification.grade}"),
+        grade=f"VERIFICATION_GRADE_{verification.grade}",
         signer=verification.signer,
         counter=verification.counter,
         highest_counter=verification.highest_counter,

@@ -48,7 +48,12 @@ T = TypeVar("T")
 _file = partial(option, type=options.FILE)
 _COUNTER = click.IntRange(1, MAX_COUNTER)
 _key_options = combined(
-    _file("--signing-key FILE", "The private key in PEM, as openssl writes it.", "key_file", required=True),
+    _file(
+        "--signing-key FILE",
+        "The private key in PEM, as openssl writes it.",
+        "key_file",
+        required=True,
+    ),
     option(
         "--passphrase-file FILE",
         "File with the key's passphrase. Default: it is asked for.",
@@ -58,7 +63,15 @@ _key_options = combined(
 )
 
 
-@verbs.create.command("statement")
+@verbs.create.command(
+    "statement",
+    help="Sign that a content is a version of a component. Works offline.\n\n"
+    "Nodes that have pinned the key verify the statement, and do not go back to a lower counter. Add it to the release"
+    " with `create artifact --envelope` or `create envelope`.\n\n"
+    "\b\n"
+    "souverixctl create statement --component gw --component-version 2 --counter 7 --payload gw.deb"
+    " --signing-key release.pem --out gw-2.json",
+)
 @option("--component NAME", "Name of the component, as in the settings of nodes.", required=True)
 @option("--component-version VERSION", "Version of the release.", "version", required=True)
 @option(
@@ -93,15 +106,7 @@ def create_statement(
     out: Path,
     **content: Any,
 ) -> None:
-    """Sign that a content is a version of a component. Works offline.
-
-    Nodes that have pinned the key verify the statement, and do not go back to a lower counter. Add it to the release
-    with `create artifact --envelope` or `create envelope`.
-
-    \b
-    souverixctl create statement --component gw --component-version 2 --counter 7 --payload gw.deb \\
-        --signing-key release.pem --out gw-2.json
-    """
+    """Raises `BadInput`, `FilesUnusable` and `OSError`."""
     if back_from is not None and back_from <= counter:
         raise BadInput(
             f"--back-from {back_from} is not above the counter {counter}",
