@@ -333,6 +333,8 @@ def _distinct() -> list[object]:
             made.append(("a", "b"))
         elif name == "labels":
             made.append((("k", "v"), ("l", "w")))
+        elif name == "installed":
+            made.append((("a", "1", "sha256:a"), ("b", "2", "")))
         elif name == "release":
             made.append(("1", "2", "3"))
         else:
