@@ -27,22 +27,26 @@ from tools.lab.waiting import wait_until
 pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
 
 PAGE = "how-to/deliver-an-image-over-an-air-gap.md"
-TOP, ZONE, NODE = "global", "island", "pump-1"
+TOP, ZONE, NODE, RELAY = "global", "island", "pump-1", "relay-1"
+CONFLICT = 4
 OWN, OTHER = oci_architecture(os.uname().machine), "s390x"
 
 
 class Gap:
-    """Both sides of an air gap, with one node in the zone. Its podman runs in `machine`."""
+    """Both sides of an air gap, with one node in the zone, behind a relay. Its podman runs in `machine`."""
 
     def __init__(self, federation: LocalFederation, machine: Machine, directory: Path) -> None:
         self.federation, self.machine, self._directory = federation, machine, directory
         self.top, self.zone = Ctl(federation.server(TOP)), Ctl(federation.server(ZONE))
         self._trips = 0
 
-    def carry(self, source: Ctl, to: str) -> None:
+    def carry(self, source: Ctl, to: str) -> str:
+        """Exports a bundle and imports it. Returns what `bundle inspect` says of it."""
         stick = self._new_stick()
         source("bundle", "export", "--to", f"{to}-control", "--out", str(stick))
-        (self.top if to == TOP else self.zone)("bundle", "import", *map(str, stick.iterdir()))
+        files = [str(file) for file in stick.iterdir()]
+        (self.top if to == TOP else self.zone)("bundle", "import", *files)
+        return source("bundle", "inspect", *files).out
 
     def start_node(self, public_key: str) -> None:
         """Starts an agent with the page's settings and pins."""
@@ -58,14 +62,15 @@ class Gap:
         file.write_text(settings.replace("--publish=8080:8080", here) + quick)
         pins = re.sub("(?s)-----BEGIN.*KEY-----\n", public_key, pins)
         file.with_suffix(".pins.toml").write_text(pins)
-        self.federation.start_agent(ZONE, NODE, "--config", str(file))
+        self.federation.start_relay(ZONE, RELAY)
+        relay = self.federation.relay_address(RELAY)
+        self.federation.start_agent(ZONE, NODE, "--config", str(file), server=relay)
         wait_until(lambda: self.twin().get("inventory") and self.component(), "the node")
 
-    def play(self, registry: Registry, version: str) -> str:
-        """Runs the page's commands for a version. Returns what they print."""
+    def play(self, registry: Registry) -> str:
+        """Runs the page's commands. Returns what they print."""
         stick, printed = self._new_stick(), []
         for ctl, block in zip((self.top, self.zone), commands_on(PAGE), strict=True):
-            block = block.replace("2.0", version).replace("2-0", version.replace(".", "-"))
             for line in block.replace("registry.example.org", registry.address).splitlines():
                 line = line.replace("stick/*.svxb", shlex.join(map(str, stick.glob("*.svxb"))))
                 done = ctl(*shlex.split(line.replace(" stick/", f" {stick}"))[1:])
@@ -74,7 +79,8 @@ class Gap:
         return "".join(printed)
 
     def twin(self) -> Any:
-        return next(iter(self.zone("get", "nodes", "-o", "json").json.get("nodes", [])), {})
+        twins = self.zone("get", "nodes", "-o", "json").json.get("nodes", [])
+        return next((twin for twin in twins if twin["name"] == f"nodes/{NODE}"), {})
 
     def component(self) -> Any:
         return next(iter(self.twin().get("actualState", {}).get("components", [])), {})
@@ -83,7 +89,7 @@ class Gap:
         """Returns the component, once its last update has ended."""
 
         def has_ended() -> bool:
-            last = next(iter(self.component().get("updates", [])), {})
+            last: Any = next(iter(self.component().get("updates", [])), {})
             return (last.get("version"), last.get("state")) == (version, f"UPDATE_STATE_{state}")
 
         wait_until(has_ended, f"the update to {version} is {state}", timeout_s=120)
@@ -137,7 +143,7 @@ def test_a_signed_image_crosses_the_gap_in_four_commands_and_the_node_verifies_i
     gap.carry(gap.zone, TOP)
     reference, image_id = push("2.0", "signed")
     cosign.sign(reference, 3)
-    printed = gap.play(registry, "2.0")
+    printed = gap.play(registry)
     push("2.0", "moved")
     assert f"image web 2.0 for {OWN}: 5 of its 5 payloads" in printed
     assert f"for {OTHER}:" not in printed
@@ -150,9 +156,20 @@ def test_a_signed_image_crosses_the_gap_in_four_commands_and_the_node_verifies_i
 
     # The moved tag is no new 2.0, and a container that somebody makes from it is put right.
     moved = gap.top.run("create", "image", f"{registry.address}/web:2.0", "--domain", TOP)
-    assert moved.code != 0
+    assert moved.code == CONFLICT, moved
+    gap.top("set", "domain", TOP, "--drift-correction", "correct")
+    gap.carry(gap.top, ZONE)
     by_hand = ("--name=web", "--label=souverix.version=2.0", "--tls-verify=false", *OPTIONS.split())
     gap.machine.run(
         "podman", "run", "--detach", "--replace", *by_hand, f"{registry.address}/web:2.0"
     )
     wait_until(lambda: gap.running() == "signed", "the signed image runs again", timeout_s=120)
+
+    # Of the next version, the shared layer does not travel. No controller demands a signature, but the node does.
+    gap.carry(gap.zone, TOP)
+    push("3.0", "unsigned")
+    gap.top("create", "image", f"{registry.address}/web:3.0", "--domain", TOP)
+    gap.top("create", "policy", f"{TOP}/web", "--target-version", "3.0", "--enforced", "--yes")
+    assert f"for {OWN}: 4 of its 5 payloads" in gap.carry(gap.top, ZONE)
+    assert "it is not signed" in gap.wait_for_update("3.0", "FAILED")["updates"][0]["reason"]
+    assert gap.running() == "signed"

@@ -1,5 +1,4 @@
-"""Finds the contents that the nodes of a subtree need: of each version that is desired there, those of their platforms.
-"""
+"""Finds the contents that a subtree needs: of each version that is desired there, those of its nodes' platforms."""
 
 from __future__ import annotations
 
@@ -120,18 +119,20 @@ def _levels_of_any_node(state: State, domain: str) -> Iterator[Level]:
 def _contents(supply_policy: AdmissionPolicy, wanted: _Wanted) -> Iterator[Content]:
     domain, component, version, machine = wanted
     for each in [component] if component else supply_policy.components_with(domain, version):
-        artifact = supply_policy.artifact(domain, version, each)
-        if artifact is None or not (spec := artifact[1]).digest:
-            continue
-        if not machine.architecture:
-            yield from (Content(spec, content) for content in contents_of(spec))
-        elif content := content_for(spec, release_pb2.Platform(**machine._asdict())):
-            yield Content(spec, content)
+        # Several artifacts can declare one release, each with some of its platforms.
+        for artifact in supply_policy.release_artifacts(domain, version, each):
+            spec = artifact.write.body()
+            if not machine.architecture:
+                yield from (Content(spec, one) for one in contents_of(spec))
+            elif content := content_for(spec, release_pb2.Platform(**machine._asdict())):
+                yield Content(spec, content)
+                break
 
 
 def _distinct(contents: Iterator[Content]) -> list[Content]:
     by_bytes = {
         (each.release.digest, each.of_platform.SerializeToString(deterministic=True)): each
         for each in contents
+        if each.of_platform.digest
     }
     return [by_bytes[key] for key in sorted(by_bytes)]

@@ -37,7 +37,7 @@ class _Hashing:
         self._file = file
         self.hasher = hashlib.sha256()
 
-    def read(self, size_bytes: int) -> bytes:
+    def read(self, size_bytes: int = -1, /) -> bytes:
         """Returns the next bytes."""
         data = self._file.read(size_bytes)
         self.hasher.update(data)

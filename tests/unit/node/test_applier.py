@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from souverix.fleetsim.host import SyntheticHost
+from souverix.formats.oci import Image
 from souverix.node.clock import first_set
 from souverix.node.errors import UpdateFailed
 from souverix.node.storage.backlog import Backlog
@@ -248,7 +249,7 @@ async def test_only_new_layers_are_fetched_and_two_installed_images_are_kept(
         node.applier.reporter, node.components, partial(fetch, source=source), lambda: True
     )
     node.applier, payloads = applier, node.components.payloads("gateway")
-    images, history = [], list[Update]()
+    images, history = list[Image](), list[Update]()
     async with node.running():
         for version in "1234":
             digest = blobs.index(blobs.manifest("amd64", b"base", version.encode()))
