@@ -28,7 +28,6 @@ pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
 
 PAGE = "how-to/deliver-an-image-over-an-air-gap.md"
 TOP, ZONE, NODE, RELAY = "global", "island", "pump-1", "relay-1"
-CONFLICT = 4
 OWN, OTHER = oci_architecture(os.uname().machine), "s390x"
 
 
@@ -155,8 +154,8 @@ def test_a_signed_image_crosses_the_gap_in_four_commands_and_the_node_verifies_i
     assert "build" in described
 
     # The moved tag is no new 2.0, and a container that somebody makes from it is put right.
-    moved = gap.top.run("create", "image", f"{registry.address}/web:2.0", "--domain", TOP)
-    assert moved.code == CONFLICT, moved
+    moved = gap.top("create", "image", f"{registry.address}/web:2.0", "--domain", TOP, code=2)
+    assert "if the tag was moved" in moved.err
     gap.top("set", "domain", TOP, "--drift-correction", "correct")
     gap.carry(gap.top, ZONE)
     by_hand = ("--name=web", "--label=souverix.version=2.0", "--tls-verify=false", *OPTIONS.split())
