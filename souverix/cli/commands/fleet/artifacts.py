@@ -100,7 +100,7 @@ ARTIFACTS = Resource(
 FINDINGS = columns_of("evidence", "holds", "reason", "signer", "proves", "message")
 UNVERIFIED = {
     **columns_of("node", "domain", "component", "version", "verdict"),
-    "ARTIFACT": _state,
+    "ARTIFACT": lambda node: _state(node) if node.artifact else "",
     "WHY": "reason",
 }
 
