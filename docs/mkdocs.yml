@@ -76,6 +76,7 @@ nav:
           - how-to/manage-components.md
           - how-to/write-an-updater.md
           - how-to/publish-artifacts.md
+          - how-to/import-images.md
           - how-to/limit-downloads.md
           - how-to/use-a-proxy.md
           - how-to/roll-out-a-version.md

@@ -102,9 +102,9 @@ class Cosign:
         """Runs cosign, and returns its output."""
         return run(self._programs[major], *arguments, home=self._directory)
 
-    def sign(self, reference: str, major: int) -> None:
+    def sign(self, reference: str, major: int, *options: str) -> None:
         """Signs HOST/REPOSITORY@DIGEST."""
-        self.run(major, "sign", *self._offline(major), reference)
+        self.run(major, "sign", *self._offline(major), *options, reference)
 
     def attest(self, reference: str, major: int, kind: str, predicate: Path) -> None:
         """Attaches an attestation. `kind` is such as cyclonedx, spdxjson or slsaprovenance1."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import json
 import os
 from collections.abc import Iterator
@@ -9,11 +10,16 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from cryptography.hazmat.primitives.serialization import load_pem_public_key
 
+from controller.fleet.supply.certificates import verify_chain
+from controller.scheduling.steady_clock import wall_clock_ms
 from souverix.cli.exit_codes import ExitCode
+from souverix.trust.certificates import to_pem
 from tests.e2e.ctl import Ctl
 from tests.images import DOCKER_TYPES, Blobs, layer
 from tests.registry import Cosign, Registry, SignedImage
+from tests.unit.controller.features.supply.signers import DAY_MS, Authority
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 
@@ -139,6 +145,26 @@ def test_a_second_import_adds_what_is_new_and_takes_the_newest_sbom_of_6_mb(
     assert int(artifact["spec"]["sbom"]["sizeBytes"]) > 6_000_000
 
 
+def test_the_certificates_of_a_signature_of_cosign_2_lead_to_a_trusted_root(
+    top: Ctl, registry: Registry, cosign: Cosign, tmp_path: Path
+) -> None:
+    now_ms, blobs = wall_clock_ms(), Blobs()
+    root = Authority(now_ms=now_ms)
+    key = load_pem_public_key(cosign.public_key.read_bytes())
+    leaf, chain = tmp_path / "leaf.pem", tmp_path / "chain.pem"
+    leaf.write_bytes(to_pem([root.issue("build", key, until_ms=now_ms + DAY_MS)]))
+    chain.write_text(root.pem)
+    reference = registry.push(
+        blobs, blobs.manifest("amd64", layer({"certified": b""}))["digest"], "certified:1"
+    )
+    cosign.sign(reference, 2, f"--certificate={leaf}", f"--certificate-chain={chain}")
+    artifact = top(*IMPORT, reference, "--component-version", "1", "--dry-run").json["artifact"]
+    (envelope,) = artifact["spec"]["envelopes"]
+    certificates = [base64.b64decode(each) for each in envelope["certificates"]]
+    assert verify_chain(certificates, root.certificate, now_ms).key == key
+    top("get", "artifact", "global/certified-1", code=ExitCode.NOT_FOUND)
+
+
 @pytest.mark.parametrize("major", [2, 3])
 def test_a_layout_that_cosign_saved_has_its_signature(
     top: Ctl, registry: Registry, cosign: Cosign, tmp_path: Path, major: int
@@ -149,6 +175,8 @@ def test_a_layout_that_cosign_saved_has_its_signature(
     cosign.sign(reference, major)
     cosign.attest(reference, major, "cyclonedx", sbom_file(tmp_path / "sbom", 1))
     cosign.run(major, "save", "--dir", directory, reference)
+    listed = json.loads((directory / "index.json").read_text())["manifests"]
+    assert len(listed) == {2: 3, 3: 1}[major], "cosign 3 saves its bundles, but does not list them"
 
     assert "add --component-version" in top(*IMPORT, f"oci:{directory}", code=ExitCode.USAGE).err
     artifact = top(*IMPORT, f"oci:{directory}", "--component-version", "1").json["artifact"]

@@ -373,3 +373,22 @@ async def test_zone_that_has_only_the_regions_summary_verifies_by_it(
         name = artifact_pb2.VerifyArtifactRequest(name=artifact.name)
         later = (await zone.stub.VerifyArtifact(name)).verdict
         assert later.findings[0].reason == "SUMMARY_OUTDATED"
+
+
+async def test_a_large_envelope_is_attached_as_a_blob(
+    root: Controller, builder: CryptoSigner
+) -> None:
+    await verify_controller(root, trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE))
+    await create(root, spec())
+    document = enveloped(builder, provenance() + b" " * 150_000).document
+
+    def upload(data: bytes) -> Any:
+        return root.stub.UploadEnvelope(iter([artifact_pb2.UploadEnvelopeRequest(data=data)]))
+
+    assert "the envelope is refused" in (await refusal(upload(bom())))[2]
+    envelope = artifact_pb2.SignedEnvelope(blob=(await upload(document)).blob)
+    request = artifact_pb2.AttachEnvelopeRequest(name=NAME, envelope=envelope)
+    assert (await root.stub.AttachEnvelope(request)).artifact.verdict.state == VERIFIED
+    assert (await refusal(root.stub.AttachEnvelope(request)))[0] == grpc.StatusCode.ALREADY_EXISTS
+    request.envelope.blob.size_bytes = 2**40
+    assert "envelope.blob.size_bytes" in (await refusal(root.stub.AttachEnvelope(request)))[2]

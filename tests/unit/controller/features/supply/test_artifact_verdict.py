@@ -313,7 +313,7 @@ def test_broken_chains_prove_nothing_and_broken_signatures_contradict() -> None:
     cases: dict[str, list[list[bytes]]] = {
         "CHAIN_BROKEN": [
             [good.certificates[0]],
-            [*good.certificates[::-1]],
+            [good.certificates[1]],
             [good.certificates[0], *der(leaf)],
             [
                 *der(below_leaf.issue("x", key.public_key()), below_leaf.certificate),
