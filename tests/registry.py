@@ -108,7 +108,7 @@ class Cosign:
 
     def attest(self, reference: str, major: int, kind: str, predicate: Path) -> None:
         """Attaches an attestation. `kind` is such as cyclonedx, spdxjson or slsaprovenance1."""
-        options = (*self._offline(major), "--type", kind, "--predicate", predicate)
+        options = (*self._offline(major), f"--type={kind}", f"--predicate={predicate}")
         self.run(major, "attest", *options, reference)
 
     def signatures(self, registry: Registry, reference: str, major: int) -> list[bytes]:

@@ -122,6 +122,7 @@ def test_a_swapped_blob_stops_the_import_which_then_continues(top: Ctl, registry
         {"architecture": "arm64"}
     ]
     assert "ABSENT" in top("get", "payload", blobs.image(digest, "amd64").layers[-1].digest).out
+    assert len(top(*command[:-2]).json["artifact"]["spec"]["platforms"]) == 2
 
 
 def test_a_second_import_adds_what_is_new_and_takes_the_newest_sbom_of_6_mb(

@@ -19,7 +19,8 @@ COMMANDS = {
 }
 #: Commands whose --domain says where one thing belongs. In all others, it selects.
 WITH_ONE_DOMAIN = {
-    "auth can-i", "create node", "create payload", "create relationship", "pki init", "pki pins publish", "pki revoke", "set placement",
+    "auth can-i", "create image", "create node", "create payload", "create relationship", "pki init",
+    "pki pins publish", "pki revoke", "set placement",
 }  # fmt: skip
 
 

@@ -50,7 +50,7 @@ _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 @option("--component-version VERSION", "Version of the release. Default: the tag.", "version")
 @option(
     "--platform ARCHITECTURE",
-    "Import only this platform, such as arm64. None can be added later. Repeatable. Default: all for Linux.",
+    "Import only this platform, such as arm64. Repeatable. Default: all for Linux.",
     "platforms",
     multiple=True,
 )
@@ -80,7 +80,7 @@ def create_image(
     REFERENCE is HOST/REPOSITORY:TAG, HOST/REPOSITORY@DIGEST, or oci:DIRECTORY[:TAG] for an OCI layout. The tag is
     resolved once, and each blob is checked against its digest. Only what the controller lacks is transferred.
 
-    Run it again to continue after an interruption, or to add signatures and attestations that are new.
+    Run it again to continue after an interruption, or to add platforms, signatures and attestations.
 
     \b
     souverixctl create image registry.example.org/plant/gateway:2.0 --domain global
@@ -141,7 +141,11 @@ class _Import:
         self._session.output.note(f"the image is {self._spec.digest}, for {architectures}")
         existing = self._existing()
         if existing is not None:
+            held = {content.platform.architecture for content in existing.spec.platforms}
             self._spec.CopyFrom(existing.spec)
+            self._spec.platforms.extend(
+                _content_of(each) for each in self._images if each.architecture not in held
+            )
         self._add_evidence()
         request: Any = artifact_pb2.CreateArtifactRequest(artifact_id=self._id, spec=self._spec)
         outcome = "created"
@@ -178,12 +182,6 @@ class _Import:
             raise BadInput(
                 f"{old.component} {old.version} is {old.digest} for ever, but the reference names {new.digest}",
                 "if the tag was moved on purpose, import the image with another --component-version",
-            )
-        held = [content.platform.architecture for content in old.platforms]
-        if sorted(held) != sorted(image.architecture for image in self._images):
-            raise BadInput(
-                f"artifact {self._name} has other platforms, which cannot change: {', '.join(held) or 'none'}",
-                "give these with --platform, or delete the artifact first",
             )
         return artifact
 
