@@ -12,6 +12,7 @@ from controller.features.moves.switch import Moved, complete_switch
 from controller.replica.node_rules import freshness_of
 from federation.state.moves import known_moves
 from souverix.v1 import (
+    artifact_pb2,
     attention_pb2,
     audit_pb2,
     command_pb2,
@@ -26,6 +27,7 @@ from tests.unit.controller.linked_federation import Tree
 from tools.lab.waiting import DEADLINE_S, until
 
 MODULES = (
+    artifact_pb2,
     move_pb2,
     node_pb2,
     policy_pb2,

@@ -13,6 +13,7 @@ from controller.features.moves import switch
 from controller.features.moves.progress import move_message
 from controller.features.moves.switch import complete_switch
 from controller.fleet.facts import exists, home_of
+from controller.fleet.supply.release_index import ReleaseIndex
 from controller.replica.directory import ReplicaDirectory
 from federation.events.aspects import DESIRED_STATE, ENROLLMENT, LINK_STATE, POLICY, TRUST_CHAIN
 from federation.events.identifiers import Key
@@ -80,6 +81,8 @@ async def test_nothing_that_was_acknowledged_is_lost_and_the_history_stays(tree:
 
 async def test_a_site_moves_twice_also_directly_below_the_leader(tree: Tree) -> None:
     root = tree["global"]
+    release = {"kind": 5, "component": "app", "version": "2.0", "digest": f"sha256:{'a' * 64}"}
+    await call(tree["zone"], "CreateArtifact", domain="zone", artifact_id="app", spec=release)
     await call(root, "StartMove", **MOVE)
     await stopped_for_the_switch(tree["zone"])
     successor = await start_successor(tree)
@@ -93,6 +96,8 @@ async def test_a_site_moves_twice_also_directly_below_the_leader(tree: Tree) -> 
     await until(lambda: "zone-b" in root.state.authority.retired, "the end of the second move")
     assert last.knows("zone-c", "own")
     assert last.knows("zone-c", "between")
+    claim = ReleaseIndex(last.state).claim("zone-c", "2.0", "app")
+    assert claim == ("zone-c", "app", "2.0", release["digest"])
     assert after_moves(tree["zone"].config) == last.config
 
 

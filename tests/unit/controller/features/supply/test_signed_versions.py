@@ -1,0 +1,54 @@
+"""The signed content of one version is not VERIFIED as another."""
+
+from __future__ import annotations
+
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec
+
+from souverix.trust.evidence.release_statements import ReleaseStatement, sign_release
+from souverix.v1 import artifact_pb2, node_pb2
+from tests.unit.controller.features.supply.signers import PAYLOAD, pem_of, spec
+from tests.unit.controller.features.supply.supplied import UNVERIFIABLE, VERIFIED, create, verify_controller
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import refusal
+
+ENFORCE = artifact_pb2.ENFORCEMENT_MODE_ENFORCE
+KEY = ec.generate_private_key(ec.SECP256R1())
+SIGNER = artifact_pb2.TrustedSigner(
+    name="release", public_key_pem=pem_of(KEY.public_key()), uses=[artifact_pb2.SIGNER_USE_PAYLOAD]
+)
+
+
+def declared_as(version: str, stated_as: str = "") -> artifact_pb2.ArtifactSpec:
+    """The same content with a signature of its digest, and perhaps with a statement about its version."""
+    declared = spec(payload_signature={"signature": KEY.sign(PAYLOAD, ec.ECDSA(hashes.SHA256()))})
+    declared.version = version
+    if stated_as:
+        statement = ReleaseStatement(component=declared.component, version=stated_as, counter=1)
+        declared.envelopes.add(document=sign_release(statement, declared.digest, KEY))
+    return declared
+
+
+async def test_a_signature_of_the_digest_counts_for_the_first_version_only(root: Controller) -> None:
+    await verify_controller(root, SIGNER, enforcement=ENFORCE)
+    old = await create(root, declared_as("1.0"), "app")
+    assert old.verdict.state == VERIFIED
+    await root.stub.DeleteArtifact(artifact_pb2.DeleteArtifactRequest(name=old.name))
+
+    verdict = (await create(root, declared_as("9.0"), "app")).verdict
+
+    assert (verdict.state, verdict.findings[-1].reason) == (UNVERIFIABLE, "VERSION_NOT_SIGNED")
+    assert not verdict.summary
+    node = node_pb2.CreateNodeRequest(domain="global", node_id="n1", desired_state={"target_version": "9.0"})
+    assert (await refusal(root.stub.CreateNode(node)))[1].reason == "VERSION_NOT_VERIFIED"
+    assert (await create(root, declared_as("1.0.0", "1.0.0"), "renamed")).verdict.state == VERIFIED
+
+
+async def test_a_policy_can_require_that_the_version_is_signed(root: Controller) -> None:
+    await verify_controller(root, SIGNER, requirements=[artifact_pb2.REQUIREMENT_VERSION])
+    for name, declared, state in (
+        ("bare", declared_as("9.0"), UNVERIFIABLE),
+        ("other", declared_as("8.0", "1.0"), artifact_pb2.VERIFICATION_STATE_FAILED),
+        ("true", declared_as("1.0", "1.0"), VERIFIED),
+    ):
+        assert (await create(root, declared, name)).verdict.state == state
