@@ -16,7 +16,9 @@ from tools.lab.waiting import wait_until
 
 
 @pytest.mark.system
-def test_a_node_gets_the_one_content_of_a_version_for_its_platform_or_keeps_what_it_runs(tmp_path: Path) -> None:
+def test_a_node_gets_the_one_content_of_a_version_for_its_platform_or_keeps_what_it_runs(
+    tmp_path: Path,
+) -> None:
     settings = 'component_type = "app"\n'
     for name in ("app", "dock"):
         (tmp_path / name).mkdir()
@@ -42,23 +44,48 @@ def test_a_node_gets_the_one_content_of_a_version_for_its_platform_or_keeps_what
         ctl = Ctl(federation.server("global"))
 
         def create(name: str, kind: str, version: str, *content: str) -> str:
-            details = ("--kind", kind, "--component", name.partition("-")[0], "--component-version", version)
+            details = (
+                "--kind",
+                kind,
+                "--component",
+                name.partition("-")[0],
+                "--component-version",
+                version,
+            )
             return ctl.run("create", "artifact", f"global/{name}", *details, *content).err
 
         foreign = f"--platform=s390x={packed('foreign')}"
         create("dock-2", "firmware", "2.0", "--payload", packed("firmware"))
-        create("app-2-0", "files", "2.0", foreign, f"--platform={os.uname().machine}={packed('tested')}")
-        assert "one release for ever" in create("app-2", "files", "2.0", "--payload", packed("untested"))
+        create(
+            "app-2-0",
+            "files",
+            "2.0",
+            foreign,
+            f"--platform={os.uname().machine}={packed('tested')}",
+        )
+        assert "one release for ever" in create(
+            "app-2", "files", "2.0", "--payload", packed("untested")
+        )
         create("app-3", "files", "3.0", foreign)
         wait_until(lambda: ctl.run("get", "node", "n1").code == 0, "the node")
         ctl("set", "domain", "global", "--drift-correction", "correct")
-        ctl("set", "desired-state", "n1", "--target-version", "2.0", "--target-component", "dock=2.0")
+        ctl(
+            "set",
+            "desired-state",
+            "n1",
+            "--target-version",
+            "2.0",
+            "--target-component",
+            "dock=2.0",
+        )
         wait_until(lambda: runs("app", "tested") and runs("dock", "firmware"), "both releases")
 
         assert "is in use" in ctl.run("delete", "artifact", "global/dock-2").err
         ctl("delete", "artifact", "global/dock-2", "--force")
         ctl("set", "desired-state", "n1", "--target-version", "3.0")
         reported = "version 3.0 is held back: domains/global/artifacts/app-3 is for s390x"
-        wait_until(lambda: reported in ctl("get", "node", "n1", "-o", "json").out, "the node's report")
+        wait_until(
+            lambda: reported in ctl("get", "node", "n1", "-o", "json").out, "the node's report"
+        )
         assert runs("app", "tested")
         assert runs("dock", "firmware")

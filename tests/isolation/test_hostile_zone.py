@@ -169,7 +169,7 @@ class HostileZone(RuleBasedStateMachine):
     )
     def ask_for_foreign_content(self, who: str, at: str, digest: str, declares: bool) -> None:
         if declares:
-            spec = {"kind": 1, "component": "copy", "version": "1", "digest": digest}
+            spec = {"kind": 1, "component": "copy", "version": digest[-8:], "digest": digest}
             self._try(
                 who, at, "CreateArtifact", domain="zone-a", artifact_id=digest[-8:], spec=spec
             )

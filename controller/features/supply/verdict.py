@@ -350,7 +350,8 @@ def _release(
     if (stated.component, stated.version) != (spec.component, spec.version):
         message = f"it is signed as {stated.component[:80]} {stated.version[:128]}"
         raise BadDocument("SUBJECT_MISMATCH", message)
-    return Proved(frozenset(_signature_of(evaluation, subject)))
+    signature = _signature_of(evaluation, subject)
+    return Proved(frozenset({*signature, artifact_pb2.REQUIREMENT_VERSION} if signature else ()))
 
 
 def _other(

@@ -13,7 +13,7 @@ from controller.fleet.supply.releases import NodeRelease, release_of
 from controller.fleet.twin.drift_waivers import VERSION_FIELD
 from controller.fleet.twin.effective import GovernedField, effective_state, versions_in
 from federation.events.aspects import ROLLOUT, ROLLOUT_ATTEMPT
-from souverix.v1 import artifact_pb2
+from souverix.v1 import artifact_pb2, release_pb2
 
 
 def resolved_release(
@@ -44,7 +44,8 @@ def resolved_release(
             return _refused(f"{claim}, and its artifact is deleted")
     if not artifacts:
         return None
-    platform = platform_of(facts, domain, subject)
+    has_platforms = bool(artifacts[0].write.body().platforms)
+    platform = platform_of(facts, domain, subject) if has_platforms else release_pb2.Platform()
     for artifact in artifacts:
         if (content := content_for(artifact.write.body(), platform)) is not None:
             return release_of(supply_policy, domain, artifact, content)

@@ -272,10 +272,14 @@ async def test_only_new_layers_are_fetched_and_two_installed_images_are_kept(
     assert kept == {blob.digest for image in images[1:] for blob in image.blobs}
 
 
-async def test_a_refused_version_is_reported_and_its_configuration_is_not_applied(tmp_path: Path) -> None:
+async def test_a_refused_version_is_reported_and_its_configuration_is_not_applied(
+    tmp_path: Path,
+) -> None:
     node = Node(tmp_path)
     node.components.set_target("gateway", Target(version="1"))
-    refused = command_pb2.ApplyConfig(target_version="2", document={"a": 1}, release={"refusal": "it is for arm64"})
+    refused = command_pb2.ApplyConfig(
+        target_version="2", document={"a": 1}, release={"refusal": "it is for arm64"}
+    )
     with pytest.raises(UpdateFailed, match="version 2 is held back: it is for arm64"):
         await node.applier.apply(refused, "c1")
     async with node.running():
@@ -283,9 +287,13 @@ async def test_a_refused_version_is_reported_and_its_configuration_is_not_applie
         await until(lambda: node.components.target("gateway").is_empty)
     report = node_pb2.ActualState()
     node.components.describe(report)
-    assert [(u.version, u.state) for u in report.components[0].updates] == [("2", node_pb2.UPDATE_STATE_FAILED)]
+    assert [(u.version, u.state) for u in report.components[0].updates] == [
+        ("2", node_pb2.UPDATE_STATE_FAILED)
+    ]
 
-    write_record(tmp_path / COMPONENTS_DIRECTORY / "gateway", Record(measured=Measured(version="2")))
+    write_record(
+        tmp_path / COMPONENTS_DIRECTORY / "gateway", Record(measured=Measured(version="2"))
+    )
     async with node.running():
         await until(lambda: node.components.target("gateway").config)
     assert not node.components.target("gateway").version

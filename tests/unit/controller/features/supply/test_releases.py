@@ -8,11 +8,20 @@ from typing import Any
 
 import pytest
 
+from controller.app import FEATURES
 from controller.fleet.command.desired_state import DesiredStates
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.platforms import platform_list_of
 from controller.fleet.supply.releases import MAX_SIGNATURES_BYTES, measured_release
-from federation.events.aspects import ACTUAL_STATE, ARTIFACT, EXISTENCE, INVENTORY, RELEASE_CLAIM, ROLLOUT, ROLLOUT_ATTEMPT
+from federation.events.aspects import (
+    ACTUAL_STATE,
+    ARTIFACT,
+    EXISTENCE,
+    INVENTORY,
+    RELEASE_CLAIM,
+    ROLLOUT,
+    ROLLOUT_ATTEMPT,
+)
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
 from souverix.trust.documents import sha256_digest
@@ -42,7 +51,9 @@ async def top(tmp_path: Path) -> AsyncIterator[Controller]:
     """The zones "za" and "zb" have a node each, with their name, that runs the component "app"."""
     async with root_served(tmp_path) as served:
         for zone in ("za", "zb"):
-            await served.stub.CreateDomain(domain_pb2.CreateDomainRequest(domain_id=zone, spec={"parent": "global"}))
+            await served.stub.CreateDomain(
+                domain_pb2.CreateDomainRequest(domain_id=zone, spec={"parent": "global"})
+            )
             await add_node(served, zone, zone)
         yield served
 
@@ -53,14 +64,21 @@ async def add_node(at: Controller, domain: str, node: str, model: str = "") -> N
 
 
 def release(digest: str, **fields: Any) -> artifact_pb2.ArtifactSpec:
-    given: dict[str, Any] = {"kind": "ARTIFACT_KIND_FILES", "component": "app", "version": "2.0", **fields}
+    given: dict[str, Any] = {
+        "kind": "ARTIFACT_KIND_FILES",
+        "component": "app",
+        "version": "2.0",
+        **fields,
+    }
     return artifact_pb2.ArtifactSpec(digest=digest, **given)
 
 
 def files(*contents: tuple[str, str, str]) -> artifact_pb2.ArtifactSpec:
     spec = release("")
     for architecture, model, digest in contents:
-        spec.platforms.add(platform={"architecture": architecture, "hardware_model": model}, digest=digest)
+        spec.platforms.add(
+            platform={"architecture": architecture, "hardware_model": model}, digest=digest
+        )
     spec.digest = sha256_digest(platform_list_of(spec).encode())
     return spec
 
@@ -68,7 +86,9 @@ def files(*contents: tuple[str, str, str]) -> artifact_pb2.ArtifactSpec:
 def image(*architectures: str, image_id: str = C) -> artifact_pb2.ArtifactSpec:
     spec, payloads = release(A), [{"digest": each, "size_bytes": 1} for each in (A, B, image_id)]
     for architecture in architectures:
-        spec.platforms.add(platform={"architecture": architecture}, digest=B, image_id=image_id, payloads=payloads)
+        spec.platforms.add(
+            platform={"architecture": architecture}, digest=B, image_id=image_id, payloads=payloads
+        )
     return spec
 
 
@@ -78,7 +98,9 @@ def name_of(short: str) -> str:
 
 async def create(at: Controller, name: str, spec: artifact_pb2.ArtifactSpec) -> None:
     domain, id_ = name.split("/")
-    await at.stub.CreateArtifact(artifact_pb2.CreateArtifactRequest(domain=domain, artifact_id=id_, spec=spec))
+    await at.stub.CreateArtifact(
+        artifact_pb2.CreateArtifactRequest(domain=domain, artifact_id=id_, spec=spec)
+    )
 
 
 async def edit(at: Controller, name: str, spec: artifact_pb2.ArtifactSpec) -> None:
@@ -89,7 +111,9 @@ async def edit(at: Controller, name: str, spec: artifact_pb2.ArtifactSpec) -> No
 
 
 async def delete(at: Controller, name: str, *, force: bool = False) -> None:
-    await at.stub.DeleteArtifact(artifact_pb2.DeleteArtifactRequest(name=name_of(name), force=force))
+    await at.stub.DeleteArtifact(
+        artifact_pb2.DeleteArtifactRequest(name=name_of(name), force=force)
+    )
 
 
 async def from_earlier_log(at: Controller, name: str, spec: artifact_pb2.ArtifactSpec) -> None:
@@ -99,12 +123,17 @@ async def from_earlier_log(at: Controller, name: str, spec: artifact_pb2.Artifac
 
 
 async def policy(at: Controller, domain: str) -> None:
-    request = policy_pb2.CreatePolicyRequest(domain=domain, policy_id="p", spec={"target_version": "2.0"})
+    request = policy_pb2.CreatePolicyRequest(
+        domain=domain, policy_id="p", spec={"target_version": "2.0"}
+    )
     await at.stub.CreatePolicy(request)
 
 
 async def machine(at: Controller, node: str, architecture: str, domain: str = "za") -> None:
-    await at.write(Key(domain, f"nodes/{node}", INVENTORY), observation_pb2.Inventory(architecture=architecture))
+    await at.write(
+        Key(domain, f"nodes/{node}", INVENTORY),
+        observation_pb2.Inventory(architecture=architecture),
+    )
 
 
 def sent(at: Controller, node: str, domain: str = "") -> command_pb2.ApplyConfig:
@@ -134,7 +163,9 @@ async def test_a_version_gets_no_other_content_by_any_write(top: Controller) -> 
     await create(top, "global/again", release(A))
 
 
-async def test_siblings_never_clash_and_an_ancestor_holds_back_only_the_lower_one(top: Controller) -> None:
+async def test_siblings_never_clash_and_an_ancestor_holds_back_only_the_lower_one(
+    top: Controller,
+) -> None:
     for zone, digest in (("za", A), ("zb", B)):
         await create(top, f"{zone}/app", release(digest))
         await policy(top, zone)
@@ -142,7 +173,9 @@ async def test_siblings_never_clash_and_an_ancestor_holds_back_only_the_lower_on
 
     await create(top, "global/app", release(B))
     assert (sent(top, "za").payload_digest, sent(top, "zb").payload_digest) == ("", B)
-    assert "domains/za/artifacts/app" in await held_back(top, "za") == sent(top, "za").release.refusal
+    assert (
+        "domains/za/artifacts/app" in await held_back(top, "za") == sent(top, "za").release.refusal
+    )
     listed = (await top.stub.ListArtifacts(artifact_pb2.ListArtifactsRequest())).artifacts
     assert [each.domain for each in listed if each.held_back] == ["za"]
 
@@ -151,12 +184,16 @@ async def test_siblings_never_clash_and_an_ancestor_holds_back_only_the_lower_on
 
 
 @pytest.mark.parametrize("by", ["policy", "rollout"])
-async def test_what_is_declared_above_never_gets_the_content_of_a_zone(top: Controller, by: str) -> None:
+async def test_what_is_declared_above_never_gets_the_content_of_a_zone(
+    top: Controller, by: str
+) -> None:
     await create(top, "za/app", release(A))
     if by == "policy":
         await policy(top, "global")
     else:
-        await top.stub.UpdateNode(node_pb2.UpdateNodeRequest(node={"name": "nodes/za", "desired_state": V2}))
+        await top.stub.UpdateNode(
+            node_pb2.UpdateNodeRequest(node={"name": "nodes/za", "desired_state": V2})
+        )
         assert sent(top, "za").payload_digest == A
         await top.write(Key("global", "rollouts/r", EXISTENCE), facts_pb2.Existence(exists=True))
         await top.write(Key("global", "rollouts/r", ROLLOUT), rollout_pb2.RolloutSpec(target=V2))
@@ -172,6 +209,7 @@ async def test_of_two_contents_that_were_declared_at_once_all_controllers_take_t
     tmp_path: Path, other_id: str
 ) -> None:
     async with federation_in(tmp_path) as federation:
+        federation.features = FEATURES
         root = await federation.start_root()
         zone = await federation.start_below(root, "za-control", "za")
         await root.receive_from(zone)
@@ -182,7 +220,10 @@ async def test_of_two_contents_that_were_declared_at_once_all_controllers_take_t
         for key, body in (
             (Key("za", f"artifacts/{other_id}", EXISTENCE), facts_pb2.Existence(exists=True)),
             (Key("za", f"artifacts/{other_id}", ARTIFACT), release(B)),
-            (Key("za", subject, RELEASE_CLAIM), facts_pb2.ReleaseClaim(component="app", version="2.0", digest=B)),
+            (
+                Key("za", subject, RELEASE_CLAIM),
+                facts_pb2.ReleaseClaim(component="app", version="2.0", digest=B),
+            ),
         ):
             await root.write(key, body, unconfirmed=True)
         await zone.receive_from(root)
@@ -193,7 +234,9 @@ async def test_of_two_contents_that_were_declared_at_once_all_controllers_take_t
             conflicts = zone.state.conflicts
             conflict = conflicts.open_keys[Key("za", "artifacts/app", ARTIFACT)]
             await until(lambda: conflict in conflicts.recorded, "the record")
-            restore = conflict_pb2.RestoreConflictValueRequest(name=f"conflicts/{conflict}", controller=root.name)
+            restore = conflict_pb2.RestoreConflictValueRequest(
+                name=f"conflicts/{conflict}", controller=root.name
+            )
             assert FOR_EVER in await why(zone.stub.RestoreConflictValue(restore))
             restore.controller = zone.name
             await zone.stub.RestoreConflictValue(restore)
@@ -203,7 +246,9 @@ async def test_of_two_contents_that_were_declared_at_once_all_controllers_take_t
         assert [sent(each, "za").payload_digest for each in (root, zone)] == [A, A]
 
 
-async def test_what_an_earlier_log_declares_stays_in_force_and_is_not_replaced(top: Controller) -> None:
+async def test_what_an_earlier_log_declares_stays_in_force_and_is_not_replaced(
+    top: Controller,
+) -> None:
     await policy(top, "global")
     for name, digest in (("za/a", A), ("za/b", B)):
         await from_earlier_log(top, name, release(digest))
@@ -215,7 +260,9 @@ async def test_what_an_earlier_log_declares_stays_in_force_and_is_not_replaced(t
     assert "its artifact is deleted" in sent(top, "za").release.refusal
 
 
-async def test_a_node_gets_the_content_of_its_platform_or_is_told_that_there_is_none(top: Controller) -> None:
+async def test_a_node_gets_the_content_of_its_platform_or_is_told_that_there_is_none(
+    top: Controller,
+) -> None:
     spec = files(("amd64", "", A), ("arm64", "", B), ("arm64", "gw-100", C))
     await create(top, "global/app", spec)
     await policy(top, "global")
@@ -229,7 +276,9 @@ async def test_a_node_gets_the_content_of_its_platform_or_is_told_that_there_is_
         await add_node(top, "za", node, model)
         await machine(top, node, architecture)
         assert sent(top, node, "za").payload_digest == digest
-    assert "is for amd64, arm64, arm64/gw-100, and this node is riscv64" in await held_back(top, "odd")
+    assert "is for amd64, arm64, arm64/gw-100, and this node is riscv64" in await held_back(
+        top, "odd"
+    )
     assert sha256_digest(sent(top, "pi", "za").release.platform_list.encode()) == spec.digest
     found = measured_release(AdmissionPolicy(top.state, 0), "za", "app", C)
     assert found is not None
@@ -253,7 +302,9 @@ async def test_platforms_must_be_what_the_digest_names(top: Controller) -> None:
         assert "with other platforms" in await why(create(top, "za/app", copy))
 
 
-async def test_an_earlier_agent_gets_a_file_but_no_image_and_its_twin_says_why(top: Controller) -> None:
+async def test_an_earlier_agent_gets_a_file_but_no_image_and_its_twin_says_why(
+    top: Controller,
+) -> None:
     await machine(top, "za", "x86_64")
     await machine(top, "zb", "x86_64", "zb")
     for zone, spec in (("za", image("amd64")), ("zb", files(("amd64", "", A)))):
@@ -264,14 +315,19 @@ async def test_an_earlier_agent_gets_a_file_but_no_image_and_its_twin_says_why(t
     desired = DesiredStates(top.state)
     plain = {zone: desired.for_earlier_agent(zone, zone, sent(top, zone)) for zone in ("za", "zb")}
     assert plain["za"] == command_pb2.ApplyConfig(policy="p")
-    assert plain["zb"] == command_pb2.ApplyConfig(policy="p", target_version="2.0", payload_digest=A)
+    assert plain["zb"] == command_pb2.ApplyConfig(
+        policy="p", target_version="2.0", payload_digest=A
+    )
     assert ("too old" in await held_back(top, "za"), await held_back(top, "zb")) == (True, "")
 
 
-async def test_a_command_gets_the_release_of_its_version_and_names_no_other(top: Controller) -> None:
+async def test_a_command_gets_the_release_of_its_version_and_names_no_other(
+    top: Controller,
+) -> None:
     await create(top, "global/app", release(A))
     issue = command_pb2.IssueCommandRequest(
-        targets={"nodes": ["za"]}, action={"apply_config": {"target_version": "2.0"}}
+        targets={"nodes": ["za"]},
+        action={"apply_config": {"document": {}, "target_version": "2.0"}},
     )
     apply = DesiredStates(top.state).action_for("za", "za", issue.action).apply_config
     assert (apply.payload_digest, apply.release.digest) == (A, A)
@@ -281,21 +337,27 @@ async def test_a_command_gets_the_release_of_its_version_and_names_no_other(top:
 
 async def test_a_node_gets_the_smallest_signatures_that_fit(top: Controller) -> None:
     large = bytes(MAX_SIGNATURES_BYTES)
-    await from_earlier_log(top, "global/app", release(A, envelopes=[{"document": large}, {"document": b"1"}]))
+    await from_earlier_log(
+        top, "global/app", release(A, envelopes=[{"document": large}, {"document": b"1"}])
+    )
     await from_earlier_log(top, "za/copy", release(A, envelopes=[{"document": b"22"}]))
     await policy(top, "global")
     assert sent(top, "za").release.signatures == [b"1", b"22"]
 
 
 async def test_content_that_is_declared_or_runs_is_deleted_only_by_force(top: Controller) -> None:
-    await top.stub.UploadPayload(iter([payload_pb2.UploadPayloadRequest(digest=A, size_bytes=1, data=b"a")]))
+    await top.stub.UploadPayload(
+        iter([payload_pb2.UploadPayloadRequest(digest=A, size_bytes=1, data=b"a")])
+    )
     deletion = payload_pb2.DeletePayloadRequest(digest=A)
     await create(top, "global/app", release(A))
     assert "artifacts/app declares it" in await why(top.stub.DeletePayload(deletion))
     report = node_pb2.ActualState(components=[{"name": "app", "version": "2.0"}])
     await top.write(Key("zb", "nodes/zb", ACTUAL_STATE), report)
     assert "nodes/zb runs version 2.0" in await why(delete(top, "global/app"))
-    await top.stub.UpdateNode(node_pb2.UpdateNodeRequest(node={"name": "nodes/za", "desired_state": V2}))
+    await top.stub.UpdateNode(
+        node_pb2.UpdateNodeRequest(node={"name": "nodes/za", "desired_state": V2})
+    )
     assert "nodes/za is to run" in await why(delete(top, "global/app"))
     await policy(top, "zb")
     assert "policies/p declares" in await why(delete(top, "global/app"))

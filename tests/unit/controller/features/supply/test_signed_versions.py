@@ -8,7 +8,12 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from souverix.trust.evidence.release_statements import ReleaseStatement, sign_release
 from souverix.v1 import artifact_pb2, node_pb2
 from tests.unit.controller.features.supply.signers import PAYLOAD, pem_of, spec
-from tests.unit.controller.features.supply.supplied import UNVERIFIABLE, VERIFIED, create, verify_controller
+from tests.unit.controller.features.supply.supplied import (
+    UNVERIFIABLE,
+    VERIFIED,
+    create,
+    verify_controller,
+)
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import refusal
 
@@ -29,7 +34,9 @@ def declared_as(version: str, stated_as: str = "") -> artifact_pb2.ArtifactSpec:
     return declared
 
 
-async def test_a_signature_of_the_digest_counts_for_the_first_version_only(root: Controller) -> None:
+async def test_a_signature_of_the_digest_counts_for_the_first_version_only(
+    root: Controller,
+) -> None:
     await verify_controller(root, SIGNER, enforcement=ENFORCE)
     old = await create(root, declared_as("1.0"), "app")
     assert old.verdict.state == VERIFIED
@@ -39,7 +46,9 @@ async def test_a_signature_of_the_digest_counts_for_the_first_version_only(root:
 
     assert (verdict.state, verdict.findings[-1].reason) == (UNVERIFIABLE, "VERSION_NOT_SIGNED")
     assert not verdict.summary
-    node = node_pb2.CreateNodeRequest(domain="global", node_id="n1", desired_state={"target_version": "9.0"})
+    node = node_pb2.CreateNodeRequest(
+        domain="global", node_id="n1", desired_state={"target_version": "9.0"}
+    )
     assert (await refusal(root.stub.CreateNode(node)))[1].reason == "VERSION_NOT_VERIFIED"
     assert (await create(root, declared_as("1.0.0", "1.0.0"), "renamed")).verdict.state == VERIFIED
 
