@@ -27,7 +27,7 @@ from controller.fleet.supply.admission_policy import (
     why_version_is_unsigned,
 )
 from controller.fleet.supply.content_rights import blobs_in, may_have
-from controller.fleet.supply.release_index import Claim, ReleaseIndex
+from controller.fleet.supply.release_index import ReleaseIndex
 from controller.fleet.supply.trust import trust_of
 from controller.replica.blobs import BlobStore, BlobStoreError, chunks_in
 from controller.replica.reconciler import Outcome, Reconciler
@@ -97,11 +97,8 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
         }
         above = trust_above(self.state, trust_domain)
         verification = await asyncio.to_thread(verify_artifact, spec, trust, blobs, now_ms, *above)
-        claim, index = (
-            Claim(domain, spec.component, spec.version, spec.digest),
-            ReleaseIndex(self.state),
-        )
-        if reason := why_version_is_unsigned(index, claim, verification.fulfilled):
+        index = ReleaseIndex(self.state)
+        if reason := why_version_is_unsigned(index, domain, spec, verification.fulfilled):
             verification = verification.without_proof("VERSION_NOT_SIGNED", reason)
         return verdict_of(verification, spec, trust.digest, self.me, now_ms)
 

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from controller.fleet.facts import Facts, timestamp
-from controller.fleet.supply.release_index import Claim, DeclaredArtifact, ReleaseIndex
+from controller.fleet.supply.release_index import DeclaredArtifact, ReleaseIndex
 from controller.fleet.supply.trust import effective_policy, trust_digest
 from controller.fleet.supply.verification import SummaryKey, Verification
 from federation.events.aspects import ARTIFACT_VERDICT
@@ -226,8 +226,8 @@ class AdmissionPolicy:
 
     def _evaluate(self, domain: str, artifact: DeclaredArtifact) -> Coverage:
         """Returns the state, in `domain`, of an artifact that belongs to this domain or to one above it."""
-        name, owner = artifact.name, artifact.claim.domain
-        verdict = recorded_verdict(self.facts, owner, artifact.subject, artifact.write.body())
+        name, owner, spec = artifact.name, artifact.claim.domain, artifact.write.body()
+        verdict = recorded_verdict(self.facts, owner, artifact.subject, spec)
         if verdict is None:
             return Coverage(name, 0, f"{name} was not judged yet")
         if is_stale(self.facts, owner, verdict, self._now_ms, trust_digest(self._policy(owner))):
@@ -241,20 +241,22 @@ class AdmissionPolicy:
         if missing or verdict.slsa_build_level < policy.min_slsa_build_level:
             unverifiable = artifact_pb2.VERIFICATION_STATE_UNVERIFIABLE
             return Coverage(name, unverifiable, f"{name} is not VERIFIED by the policy of {domain}")
-        if reason := why_version_is_unsigned(self.index, artifact.claim, verdict.fulfilled):
+        if reason := why_version_is_unsigned(self.index, owner, spec, verdict.fulfilled):
             unverifiable = artifact_pb2.VERIFICATION_STATE_UNVERIFIABLE
             return Coverage(name, unverifiable, f"{name} is not VERIFIED: {reason}")
         return Coverage(name, verdict.state, f"{name} is {state_name}")
 
 
-def why_version_is_unsigned(index: ReleaseIndex, artifact: Claim, fulfilled: Iterable[int]) -> str:
+def why_version_is_unsigned(
+    index: ReleaseIndex, domain: str, spec: artifact_pb2.ArtifactSpec, fulfilled: Iterable[int]
+) -> str:
     """Returns why the evidence of an artifact does not count for its version, for people; empty if it does.
 
     A signature that names only the digest counts for the first version that had this digest.
     """
     if artifact_pb2.REQUIREMENT_VERSION in fulfilled:
         return ""
-    earlier = index.earlier_version(artifact)
+    earlier = index.earlier_version(domain, spec)
     return earlier and (
-        f"its content is version {earlier} already, and no signer says that it is version {artifact.version} too"
+        f"content of it is version {earlier} already, and no signer says that it is version {spec.version} too"
     )

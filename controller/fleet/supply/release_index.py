@@ -76,6 +76,7 @@ class ReleaseIndex:
     def __init__(self, facts: Facts) -> None:
         self._facts = facts
         self._claims: dict[str, dict[str, list[Claim]]] = {}
+        self._content_digests: dict[Claim, tuple[str, ...]] = {}
         self._artifacts: dict[str, dict[str, list[DeclaredArtifact]]] = {}
 
     def path(self, domain: str) -> tuple[str, ...]:
@@ -141,15 +142,20 @@ class ReleaseIndex:
                     return f"{claim}, but {each.name} says {other.digest}: delete or settle that artifact"
         return ""
 
-    def earlier_version(self, artifact: Claim) -> str:
-        """Returns another version of the component that had an artifact's digest first; empty if there is none."""
-        for owner in self.path(artifact.domain):
+    def earlier_version(self, domain: str, spec: artifact_pb2.ArtifactSpec) -> str:
+        """Returns another version of the component that first had what signatures of an artifact can name: its digest,
+        or one of its files. Empty: there is none.
+        """
+        own = Claim(domain, spec.component, spec.version, spec.digest)
+        signed = {spec.digest, *(each.digest for each in spec.platforms if not each.image_id)}
+        for owner in self.path(domain):
             unclaimed = [a.claim for a in self.all_artifacts(owner) if not self.is_claimed(a.claim)]
-            if artifact in unclaimed:
+            if own in unclaimed:
                 return ""
             for each in (*unclaimed, *self._claims_of(owner)[""]):
-                if (each.component, each.digest) == (artifact.component, artifact.digest):
-                    return "" if each.version == artifact.version else each.version
+                digests = (each.digest, *self._content_digests.get(each, ()))
+                if each.component == spec.component and not signed.isdisjoint(digests):
+                    return "" if each.version == spec.version else each.version
         return ""
 
     def _declared_in(self, domain: str, version: str, component: str) -> Iterator[DeclaredArtifact]:
@@ -186,7 +192,9 @@ class ReleaseIndex:
                 for write in self._facts.siblings(key)
             )
             by_version = self._claims[domain] = {"": []}
-            for claim in (Claim(domain, *each[-1]) for each in ranked):
+            for _, _, (component, version, digest, contents) in ranked:
+                claim = Claim(domain, component, version, digest)
+                self._content_digests[claim] = contents
                 for spelling in ("", *_spellings(claim)):
                     by_version.setdefault(spelling, []).append(claim)
         return self._claims[domain]
@@ -203,6 +211,6 @@ def _identity_in(raw: bytes) -> tuple[int, str, str, str]:
 
 
 @lru_cache(CACHE_SIZE)
-def _claim_in(raw: bytes) -> tuple[str, str, str]:
+def _claim_in(raw: bytes) -> tuple[str, str, str, tuple[str, ...]]:
     claim = event_pb2.Event.FromString(raw).release_claim
-    return claim.component, claim.version, claim.digest
+    return claim.component, claim.version, claim.digest, tuple(claim.content_digests)

@@ -27,7 +27,7 @@ def check_artifact(change: FactChange[ArtifactSpec]) -> None:
     elif change.old is None or _release(change.old) != _release(change.new):
         _check_edit(change)
         _check_version(change, supply_policy)
-        _record_claim(change, _claim_of(change, change.new))
+        _record_claim(change, change.new)
 
 
 def _check_edit(change: FactChange[ArtifactSpec]) -> None:
@@ -80,16 +80,19 @@ def _check_deletion(change: FactChange[ArtifactSpec], supply_policy: AdmissionPo
         )
     # An artifact of an earlier release has no claim yet. Without one, another content could take its place.
     if is_own:
-        _record_claim(change, claim)
+        _record_claim(change, change.old)
 
 
-def _record_claim(change: FactChange, claim: Claim) -> None:
-    subject = claim_subject(claim.component, claim.version)
-    if RELEASE_CLAIM.read(change.after, claim.domain, subject) is None:
-        body = facts_pb2.ReleaseClaim(
-            component=claim.component, version=claim.version, digest=claim.digest
+def _record_claim(change: FactChange, spec: ArtifactSpec) -> None:
+    domain, subject = change.key.domain, claim_subject(spec.component, spec.version)
+    if RELEASE_CLAIM.read(change.after, domain, subject) is None:
+        claim = facts_pb2.ReleaseClaim(
+            component=spec.component,
+            version=spec.version,
+            digest=spec.digest,
+            content_digests=[content.digest for content in spec.platforms],
         )
-        change.context.write(claim.domain, subject, RELEASE_CLAIM, body)
+        change.context.write(domain, subject, RELEASE_CLAIM, claim)
 
 
 def _claim_of(change: FactChange, spec: ArtifactSpec) -> Claim:

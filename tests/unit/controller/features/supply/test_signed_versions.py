@@ -5,9 +5,12 @@ from __future__ import annotations
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from souverix.trust.evidence.release_statements import ReleaseStatement, sign_release
+from controller.fleet.supply.platforms import platform_list_of
+from souverix.trust.documents import sha256_digest
+from souverix.trust.evidence.envelopes import PAYLOAD_TYPE
+from souverix.trust.evidence.release_statements import ReleaseStatement, sign_envelope, sign_release
 from souverix.v1 import artifact_pb2, node_pb2
-from tests.unit.controller.features.supply.signers import PAYLOAD, pem_of, spec
+from tests.unit.controller.features.supply.signers import DIGEST, PAYLOAD, pem_of, spec, statement
 from tests.unit.controller.features.supply.supplied import (
     UNVERIFIABLE,
     VERIFIED,
@@ -61,3 +64,16 @@ async def test_a_policy_can_require_that_the_version_is_signed(root: Controller)
         ("true", declared_as("1.0", "1.0"), VERIFIED),
     ):
         assert (await create(root, declared, name)).verdict.state == state
+
+
+async def test_a_signed_file_is_no_other_version_as_the_file_of_a_platform(
+    root: Controller,
+) -> None:
+    await verify_controller(root, SIGNER)
+    old = await create(root, declared_as("1.0"), "old")
+    wrapped = spec(platforms=[{"platform": {"architecture": "amd64"}, "digest": old.spec.digest}])
+    wrapped.version, wrapped.digest = "9.0", sha256_digest(platform_list_of(wrapped).encode())
+    signed = statement("https://example.org/tested", {}, DIGEST)
+    wrapped.envelopes.add(document=sign_envelope(PAYLOAD_TYPE, signed, KEY))
+    verdict = (await create(root, wrapped, "wrapped")).verdict
+    assert (verdict.state, verdict.findings[-1].reason) == (UNVERIFIABLE, "VERSION_NOT_SIGNED")
