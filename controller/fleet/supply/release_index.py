@@ -128,9 +128,11 @@ class ReleaseIndex:
         They may mean the content of an artifact that has lost. Its nodes must not get another content unasked.
         """
         claim = self.claim(domain, version, component)
-        for each in self.declared(domain, version, component) if claim is not None else ():
+        if claim is None:
+            return ""
+        for each in self.declared(domain, version, component):
             values = self._facts.siblings(Key(each.claim.domain, each.subject, ARTIFACT))
-            for value in values if each.exists and claim is not None else ():
+            for value in values if each.exists else ():
                 other = Claim(each.claim.domain, *_identity_in(value.raw)[1:])
                 # Beside a claim, one of an earlier release was not in force before either.
                 has_counted = other.domain != claim.domain or self.is_claimed(other)
