@@ -104,13 +104,20 @@ class Site:
             settings.with_suffix(".pins.toml").write_text(pins)
         return self._federation.start_agent(_ZONE, node, "--config", str(settings))
 
-    def publish(self, component: str, version: str, content: bytes) -> str:
-        """Declares a file as a release, and returns the artifact's name."""
+    def publish(
+        self, component: str, version: str, content: bytes, key: Path | None = None
+    ) -> None:
+        """Declares a file as a release. With a key, the version is also the counter of its statement."""
         name = f"{_ROOT}/{component}-{version.replace('.', '-')}"
         (file := self.directory / "payload").write_bytes(content)
         release = ("--component", component, "--component-version", version)
-        self.ctl("create", "artifact", name, "--kind", "files", *release, "--payload", file)
-        return name
+        options: list[object] = [*release, "--payload", file]
+        if key is not None:
+            statement = self.directory / f"statement-{version}.json"
+            signing = ("--counter", version, "--signing-key", key, "--out", statement)
+            self.ctl("create", "statement", *options, *signing)
+            options += ["--envelope", statement]
+        self.ctl("create", "artifact", name, "--kind", "files", *options)
 
     def publish_image(self, version: str, layout: Mapping[str, bytes]) -> None:
         """Declares the files of an OCI layout as a release of the component "image"."""
@@ -196,15 +203,15 @@ def memory() -> dict[str, float]:
     """Returns the medians of the resident memory of idle agents and their updating processes, in MiB."""
     nodes = [f"n{number}" for number in range(RUNS)]
     with _site() as site:
-        # The second release arrives as a delta.
-        names = [
-            site.publish("app", version, _tar({"version": version.encode()})) for version in "12"
-        ]
-        pins = _sign(site, names) if site.can_create("statement") else ""
+        key = site.directory / "signer.key" if site.can_create("statement") else None
+        pins = _new_signer(key) if key else ""
+        for version in "12":  # The second arrives as a delta.
+            site.publish("app", version, _tar({"version": version.encode()}), key)
         agents = [site.start_agent(node, {"app": "files"}, pins) for node in nodes]
         for version in "12":
             site.update("app", version, nodes)
         time.sleep(IDLE_S)
+        assert not key or "statement by" in site.ctl("describe", "node", _NODE, "--summary")
         own = statistics.median(_resident_mib(agent.pid) for agent in agents)
         updating = statistics.median(_resident_mib(_child_of(agent.pid)) for agent in agents)
     return {
@@ -214,16 +221,13 @@ def memory() -> dict[str, float]:
     }
 
 
-def _sign(site: Site, artifacts: Sequence[str]) -> str:
-    """Signs releases of "app" with a new key. Returns the pins that demand it."""
+def _new_signer(file: Path) -> str:
+    """Writes a new private key. Returns pins that demand its statements for the component "app"."""
     key, pem = ec.generate_private_key(ec.SECP256R1()), serialization.Encoding.PEM
-    file = site.directory / "signer.key"
     file.touch(0o600)
     file.write_bytes(
         key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
     )
-    for counter, name in enumerate(artifacts, 1):
-        site.ctl("create", "statement", name, "--key", file, "--counter", counter)
     public = key.public_key().public_bytes(pem, serialization.PublicFormat.SubjectPublicKeyInfo)
     return (
         "name = 'benchmark'\nrequire_statement = ['app']\n"
