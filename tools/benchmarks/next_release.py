@@ -85,6 +85,7 @@ class Site:
         """Runs `souverixctl` at the root, and returns what it prints. Raises `CalledProcessError`."""
         operator = self._federation.certificates.leaf(_ROOT, Kind.USER, "operator")
         context = {"SOUVERIX_SERVER": self._federation.server(_ROOT), "SOUVERIX_TLS": str(operator)}
+        context["COLUMNS"] = "250"  # Tables are not wrapped.
         command = [sys.executable, "-P", "-m", "souverix.cli.main", *map(str, arguments)]
         return subprocess.check_output(command, env=os.environ | context, text=True)
 
