@@ -227,6 +227,11 @@ class SessionDriver:
         """Tells the session that a chunk has arrived, or is lost. Events that name it may now be acknowledged."""
         self._execute(self.session.value_settled(chunk, monotonic_ms()))
 
+    def set_fetching(self, is_fetching: bool) -> None:
+        """Keeps a session that ends when both sides are in sync open, while an SBOM is fetched."""
+        self.session.is_fetching = is_fetching
+        self._announce_in_sync()
+
     def values_compared(self) -> None:
         """Tells the session that all telemetry received earlier was checked for missing chunks."""
         self._execute(self.session.values_compared(monotonic_ms()))

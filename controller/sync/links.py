@@ -1,5 +1,5 @@
 """All open sync sessions of a replica. Passes acknowledgements down to the children, and hands forwarded writes and
-chunks to `forwarded_writes` and `blobs`.
+chunks to `forwarded_writes`, `blobs` and `sboms`.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from controller.sync.child_budgets import ChildBudgets
 from controller.sync.driver import TICK_S, SessionDriver, monotonic_ms, wall_ms
 from controller.sync.forwarded_writes import Forwards, LocalExecutor
 from controller.sync.parent_addresses import ParentAddresses
+from controller.sync.sboms import SbomExchange
 from controller.sync.schedules import Schedules
 from federation.events.identifiers import StreamId
 from federation.sync.child_limits import Use, Wait
@@ -92,6 +93,7 @@ class Links:
     # Set by `attach`.
     budgets: ChildBudgets
     parent_addresses: ParentAddresses
+    sboms: SbomExchange
     _replica: Replica
     _local: LocalExecutor
     _blob_exchange: BlobExchange
@@ -115,14 +117,13 @@ class Links:
         self.dial_now: Callable[[], None] = lambda: None
 
     def attach(self, replica: Replica, blobs: BlobStore, local: LocalExecutor) -> None:
-        """Connects the links to their replica. This is a separate step, because the replica's write path needs the
-        links, and the links need the replica.
-        """
+        """Connects the links to their replica. It is a step of its own, because each of the two needs the other."""
         self._replica = replica
         self.budgets = ChildBudgets(replica)
         self.parent_addresses = ParentAddresses(replica)
         self._local = local
         self._blob_exchange = BlobExchange(replica, blobs, self.budgets, self.note_refusal)
+        self.sboms = SbomExchange(replica, blobs, self.budgets, self.note_refusal)
         self._forwards = Forwards(replica, local, self._next_hop)
 
     # Sessions.
@@ -173,6 +174,7 @@ class Links:
                 next_attempt_ms,
             )
         self._blob_exchange.ended(driver)
+        self.sboms.ended(driver)
         self._forwards.ended(driver)
 
     def attempt_failed(self, controller: str, message: str, next_attempt_ms: int) -> None:
@@ -188,6 +190,7 @@ class Links:
         """Registers a session that now exchanges events. Tells a child what is durable at higher levels."""
         self._last_session[driver.session.peer] = driver.session
         self._blob_exchange.live(driver)
+        self.sboms.live(driver)
         self.schedules.began(self._replica, driver)
         if not driver.is_child:
             if self.parent is not None and self.parent is not driver:
@@ -241,14 +244,15 @@ class Links:
     def on_frame(self, driver: SessionDriver, frame: sync_pb2.Frame) -> None:
         """Handles frames that are not part of syncing."""
         kind = frame.WhichOneof("kind")
+        exchange = self.sboms if frame.want_chunks.sbom or frame.chunk.sbom else self._blob_exchange
         if kind == "forward":
             self._spawn(self._forwards.serve(driver, frame.forward))
         elif kind == "forward_reply":
             self._forwards.answered(driver, frame.forward_reply)
         elif kind == "want_chunks":
-            self._blob_exchange.on_want(driver, frame.want_chunks)
+            exchange.on_want(driver, frame.want_chunks)
         elif kind == "chunk":
-            self._blob_exchange.on_chunk(driver, frame.chunk)
+            exchange.on_chunk(driver, frame.chunk)
 
     async def note_refusal(self, driver: SessionDriver, frame: str, error: AccessDenied) -> None:
         """Records in the audit log that a peer did not get what it requested with a frame, such as "WantChunks"."""

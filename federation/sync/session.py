@@ -77,6 +77,8 @@ class Session:
         self.peer_replica = ""
         self.peer_hello = sync_pb2.Hello()
         self.peer_in_sync = False
+        #: Set by the driver while it fetches an SBOM. This side is not in sync then.
+        self.is_fetching = False
         #: What the parent does not accept from this controller now, and why.
         self.waits: tuple[Wait, ...] = ()
         #: The driver puts frames into it, and takes from it what to write to the stream.
@@ -241,10 +243,7 @@ class Session:
         return sends(self._acknowledgements.frames(sorted(streams)))
 
     def values_compared(self, now_ms: int) -> list[Effect]:
-        """Starts acknowledging telemetry.
-
-        The driver calls this after it has reported the missing chunks of all telemetry received before this session.
-        """
+        """Starts acknowledging telemetry, once the missing chunks of all earlier telemetry are reported."""
         self._acknowledgements.pending.known = True
         if self.phase is not Phase.SYNCING:
             return []
@@ -295,7 +294,8 @@ class Session:
     @property
     def is_in_sync(self) -> bool:
         """Tells whether the peer has acknowledged everything that this side holds for it."""
-        return self._is_live and self._outbox.exhausted and self._acknowledgements.all_acknowledged
+        is_done = self._outbox.exhausted and not self.is_fetching
+        return self._is_live and is_done and self._acknowledgements.all_acknowledged
 
     @property
     def is_idle(self) -> bool:

@@ -4,7 +4,8 @@ one row for each node and component.
 The fleet has 25 images in 12 patch states, with 2,000 packages of 12 versions each. Each node has a different SBOM,
 which is the hard case, because equal ones are stored only once. The benchmark measures the work of
 `FindAffectedNodes` for a page of 100 nodes in this process: it compares versions, reads the index, and checks all
-nodes. The baseline must return the same numbers.
+nodes. Each node also runs three of 300 releases, whose SBOMs have other packages. The baseline must return the same
+numbers.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from controller.features.sboms.exposure import NodeDocuments
+from controller.features.sboms.exposure import OUTSIDE, RANK, DocumentRanks, NodeDocuments
 from controller.features.sboms.purls import Package, read_range
 from controller.features.sboms.question import read_question
 from controller.features.sboms.sbom import Component, Sbom, read_sbom
@@ -29,6 +30,7 @@ from controller.features.sboms.store import SbomStore
 from controller.features.sboms.version_ranges import InRange
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.node_summary import NodeSummary
+from souverix.v1.artifact_pb2 import EXPOSURE_AFFECTED
 from tools.benchmarks.report import percentile, report, rounded, say
 
 NODES = 100_000
@@ -38,6 +40,11 @@ VERSIONS = 12
 IMAGES = 25
 #: Number of components in which a node differs from its image.
 OWN = 6
+
+#: Releases with an SBOM, and how many of them a node runs. Each zone has its own choice, in several states.
+RELEASES = 300
+RUNNING = 3
+STATES = 20
 
 COVERED = frozenset({"deb", "pypi"})
 
@@ -156,10 +163,24 @@ def _index(
             for node, row in enumerate(fleet[first : first + LOT].tolist(), first)
         ]
         for number, document in enumerate(store.add(lot).values(), first):
-            nodes.put(number, document.number, 1)
+            nodes.put_host(number, document.number, 1)
     indexed_s = time.perf_counter() - began_s
+    _add_releases(store, nodes)
     store.close()
     return columns, nodes, indexed_s
+
+
+def _add_releases(store: SbomStore, nodes: NodeDocuments) -> None:
+    library = Package("maven", "org.example", "library")
+    sboms: list[tuple[str, Sbom | str]] = [
+        (f"release-{n}", Sbom("1.6", (Component(library, f"1.{n}"),), 1, 0, covers=COVERED))
+        for n in range(RELEASES)
+    ]
+    numbers = [document.number for document in store.add(sboms).values()]
+    chance = random.Random(SEED)
+    choices = [chance.sample(numbers, RUNNING) for _ in range(ZONES * STATES)]
+    for node in range(NODES):
+        nodes.put_releases(node, choices[node % len(choices)])
 
 
 def _node_id(node: int) -> str:
@@ -181,11 +202,12 @@ def _ask(
 ) -> tuple[int, int, list[str]]:
     """Returns the number of nodes in the query, the number of affected nodes, and the first page."""
     found = store.find(read_question(question.package.purl(), question.text))
-    result = nodes.evaluate(found, {f"zone-{zone}" for zone in question.zones})
-    rows = columns.ids.next_rows(result.affected, "", PAGE)
+    result = nodes.evaluate(DocumentRanks(found), {f"zone-{zone}" for zone in question.zones})
+    affected = result == RANK[EXPOSURE_AFFECTED]
+    rows = columns.ids.next_rows(affected, "", PAGE)
     return (
-        int(np.count_nonzero(result.selected)),
-        int(np.count_nonzero(result.affected)),
+        int(np.count_nonzero(result != OUTSIDE)),
+        int(np.count_nonzero(affected)),
         [columns.ids.id_of(int(row)) for row in rows],
     )
 

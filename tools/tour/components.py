@@ -71,7 +71,7 @@ async def who_runs_it(stage: Stage) -> str:
         f"this host is said to run an older version than {package.version}",
     )
     counts = older.counts
-    unknown = counts.unknown_no_sbom
+    unknown = found.counts.unknown_no_sbom
     expect(
         unknown > 0 and f"unknown: {unknown} without an SBOM" in told,
         f"{unknown} nodes cannot be told of, and this is said of them: {counts}",

@@ -30,11 +30,13 @@ from controller.sync.bundle.ledger import Ledger
 from controller.sync.bundle.needed import declared_with, needed_in
 from controller.sync.bundle.payloads import ALL, PayloadChoice, choose, images_of, payloads_in
 from controller.sync.bundle.peers import AUDITING, BundlePeer, peer_of
+from controller.sync.bundle.sboms import SbomChoice, choose_sboms
 from controller.sync.links import Links
 from controller.sync.payload_rights import PayloadRights
 from federation.errors import InvalidWrite
 from federation.events.identifiers import StreamId
 from federation.state.data_policy import PAYLOADS, restricting_domain
+from federation.sync.link_scope import LinkScope
 from souverix.formats.bundle.layout import AUDITORS
 from souverix.formats.bundle.writer import MIN_VOLUME_BYTES
 from souverix.formatting import enum_name
@@ -230,6 +232,14 @@ class BundleMethods(Part):
             )
         config = self._replica.config
         peer = AUDITING if request.for_auditors else peer_of(config, self._state, request.audience)
+        held = {} if request.full or request.for_auditors else self._peer_positions(peer.controller)
+        payloads, sboms = await self._choose_payloads(request, peer), SbomChoice()
+        if isinstance(peer.scope, LinkScope):
+            known = self.ledger.peer(peer.controller) or bundle_pb2.LedgerPeer()
+            digests = {payload.digest for payload in payloads.included}
+            sboms = await choose_sboms(
+                self._links.sboms, peer.scope, held, digests, known.wanted_sboms
+            )
         now_ms = wall_clock_ms()
         return ExportOptions(
             peer,
@@ -237,8 +247,9 @@ class BundleMethods(Part):
             now_ms + int(validity_s * 1000),
             None if request.for_auditors else request.volume_bytes or MAX_VOLUME_BYTES,
             recipient,
-            {} if request.full or request.for_auditors else self._peer_positions(peer.controller),
-            await self._choose_payloads(request, peer),
+            held,
+            payloads,
+            sboms,
         )
 
     async def _choose_payloads(

@@ -6,13 +6,14 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from itertools import islice, takewhile
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 
 from controller.auth.caller import Caller
-from controller.features.sboms.exposure import INVALID, NEVER, ExposureRows
+from controller.features.sboms.exposure import NEVER, RANK, RANKED, DocumentRanks, Ranks
 from controller.features.sboms.index import LiveSboms
+from controller.features.sboms.lineage import history_of
 from controller.features.sboms.purls import (
     Package,
 )
@@ -28,8 +29,10 @@ from controller.rpc.blobs import check_digest
 from controller.rpc.paging import PageBudget, page_of
 from controller.rpc.scopes import Scope
 from controller.rpc.services import Part
+from controller.sync.stored_sboms import declared_sbom
 from federation.errors import InvalidWrite
 from federation.events.aspects import NODE_SBOM
+from souverix.internal.v1 import facts_pb2
 from souverix.v1 import artifact_pb2
 
 #: Maximum number of package URLs shown per node. They are versions of one package; a host rarely has more
@@ -56,8 +59,13 @@ class SbomQueries(Part):
         domains = Scope(self._replica, request).domains()
         await self._replica.nodes.caught_up()
         matches = await asyncio.to_thread(self._sboms.store.find, question)
-        result = self._sboms.nodes.evaluate(matches, set(domains))
-        mask = result.affected | result.unknown if request.include_unknown else result.affected
+        ranks = DocumentRanks(matches)
+        result = self._sboms.nodes.evaluate(ranks, set(domains))
+        mask = (
+            result > RANK[artifact_pb2.EXPOSURE_NOT_AFFECTED]
+            if request.include_unknown
+            else result == RANK[artifact_pb2.EXPOSURE_AFFECTED]
+        )
         rows = self._replica.nodes.columns.ids.next_rows(mask, page.after, page.size + 1).tolist()
         reply = artifact_pb2.FindAffectedNodesResponse(
             counts=_counts(result),
@@ -65,7 +73,7 @@ class SbomQueries(Part):
             oldest_sbom_time=optional_timestamp(self._sboms.nodes.oldest_ms(result)),
             as_of_time=freshness_of(self._replica).oldest(domains),
         )
-        exposures = (_exposure(self._replica, self._sboms, matches, result, row) for row in rows)
+        exposures = (self._exposure(row, RANKED[result.item(row)], matches, ranks) for row in rows)
         reply.nodes.extend(takewhile(PageBudget().try_add, islice(exposures, page.size)))
         if len(rows) > len(reply.nodes):
             reply.next_page_token = page.token(reply.nodes[-1].node)
@@ -74,89 +82,106 @@ class SbomQueries(Part):
     async def get_sbom_lineage(
         self, request: artifact_pb2.GetSbomLineageRequest, caller: Caller
     ) -> artifact_pb2.GetSbomLineageResponse:
-        """Returns the SBOMs that a node had. Raises `InvalidWrite` if `compare_with` is not among them."""
+        """Returns the SBOMs that a node had. Raises `InvalidWrite` if what is to be compared is not among them."""
         subject = f"nodes/{check_id(request.node, 'node')}"
         if request.compare_with:
             check_digest(request.compare_with, "compare_with")
         node_at = required_node(self._state, subject)
-        node_sbom = NODE_SBOM.read(self._state, node_at.home.domain, subject)
-        versions = list(node_sbom.versions) if node_sbom is not None else []
-        reply = artifact_pb2.GetSbomLineageResponse(versions=versions)
-        digest = request.compare_with or (versions[1].digest if len(versions) > 1 else "")
-        if not digest:
-            return reply
-        if digest not in [version.digest for version in versions]:
+        lineage = NODE_SBOM.read(self._state, node_at.home.domain, subject) or facts_pb2.NodeSbom()
+        reply = artifact_pb2.GetSbomLineageResponse(
+            versions=lineage.versions,
+            releases=lineage.releases,
+            unknown_components=self._unknown_components(subject, lineage),
+        )
+        versions = history_of(lineage, request.component)
+        if request.component and not versions:
             raise InvalidWrite(
-                f"{digest} is not in the lineage of {subject}",
+                f"component {request.component[:80]!r} is not in the lineage of {subject}",
+                field="component",
+                subject=subject,
+            )
+        asked = [version for version in versions if version.digest == request.compare_with]
+        if request.compare_with and not asked:
+            raise InvalidWrite(
+                f"{request.compare_with} is not in the lineage of {subject}",
                 field="compare_with",
                 subject=subject,
             )
-        new = await _document(self._sboms, node_at, versions[0].digest)
-        old = await _document(self._sboms, node_at, digest)
-        if new is not None and old is not None:
-            reply.compared = True
-            reply.changes.extend(_changes(old, new))
+        if earlier := asked or versions[1:]:
+            new = await self._document(node_at, versions[0])
+            old = await self._document(node_at, earlier[0])
+            if new is not None and old is not None:
+                reply.compared = True
+                reply.changes.extend(_changes(old, new))
         return reply
 
+    def _exposure(
+        self,
+        row: int,
+        exposure: artifact_pb2.Exposure,
+        matches: PackageMatches,
+        ranks: DocumentRanks,
+    ) -> artifact_pb2.NodeExposure:
+        columns, sboms = self._replica.nodes.columns, self._sboms
+        domain = columns.values["domain"].values[int(columns.column("domain")[row])]
+        node = artifact_pb2.NodeExposure(
+            node=columns.ids.id_of(row), domain=domain, exposure=exposure
+        )
 
-def _counts(result: ExposureRows) -> artifact_pb2.ExposureCounts:
-    def count(mask: Any) -> int:
-        return int(np.count_nonzero(mask))
+        def add(document: int, digest: str, component: str = "", artifact: str = "") -> None:
+            is_read = 0 <= document < matches.documents
+            purls = {match.purl for match in matches.versions if is_read and match.is_in(document)}
+            node.components.add(
+                component=component,
+                exposure=ranks.exposure(document),
+                purls=sorted(purls)[:MAX_PURLS],
+                sbom_digest=digest,
+                artifact=artifact,
+            )
 
-    not_affected = result.selected & ~result.affected & ~result.unknown
-    return artifact_pb2.ExposureCounts(
-        nodes=count(result.selected),
-        affected=count(result.affected),
-        not_affected=count(not_affected),
-        unknown_no_sbom=count(result.no_sbom),
-        unknown_not_read=count(result.not_read),
-        unknown_invalid_sbom=count(result.invalid),
-        unknown_version=count(result.unknown_version),
-        unknown_not_covered=count(result.not_covered),
-    )
+        if (claim := sboms.sbom_of(f"nodes/{node.node}")) is not None:
+            node.sbom_digest = claim.digest
+            if claim.observed_ms != NEVER:
+                node.sbom_time.CopyFrom(timestamp(claim.observed_ms))
+        add(sboms.nodes.host_document(row), node.sbom_digest)
+        for each in sboms.running_on(row):
+            sbom = each.release.sbom
+            add(each.number, sbom.digest if sbom else "", each.component, each.release.artifact)
+        node.purls.extend(sorted({p for each in node.components for p in each.purls})[:MAX_PURLS])
+        return node
 
+    def _unknown_components(self, subject: str, lineage: facts_pb2.NodeSbom) -> Iterator[str]:
+        row = self._replica.nodes.read_now(subject)
+        for component, release, _ in self._sboms.running_on(row) if row is not None else ():
+            newest = [version.digest for version in history_of(lineage, component)[:1]]
+            if release.sbom is None or newest != [release.sbom.digest]:
+                yield component
 
-def _exposure(
-    replica: Replica, sboms: LiveSboms, matches: PackageMatches, result: ExposureRows, row: int
-) -> artifact_pb2.NodeExposure:
-    columns = replica.nodes.columns
-    node = columns.ids.id_of(row)
-    domain = columns.values["domain"].values[int(columns.column("domain")[row])]
-    exposure = artifact_pb2.NodeExposure(
-        node=node, domain=domain, exposure=_exposure_of(result, row)
-    )
-    document = sboms.nodes.document_of(row)
-    if 0 <= document < matches.documents:
-        purls = {match.purl for match in matches.versions if match.is_in(document)}
-        exposure.purls.extend(sorted(purls)[:MAX_PURLS])
-    claim = sboms.sbom_of(f"nodes/{node}") if document >= INVALID else None
-    if claim is not None:
-        exposure.sbom_digest = claim.digest
-        if claim.observed_ms != NEVER:
-            exposure.sbom_time.CopyFrom(timestamp(claim.observed_ms))
-    return exposure
-
-
-def _exposure_of(result: ExposureRows, row: int) -> artifact_pb2.Exposure:
-    for mask, exposure in (
-        (result.affected, artifact_pb2.EXPOSURE_AFFECTED),
-        (result.no_sbom, artifact_pb2.EXPOSURE_UNKNOWN_NO_SBOM),
-        (result.not_read, artifact_pb2.EXPOSURE_UNKNOWN_NOT_READ),
-        (result.invalid, artifact_pb2.EXPOSURE_UNKNOWN_INVALID_SBOM),
-        (result.unknown_version, artifact_pb2.EXPOSURE_UNKNOWN_VERSION),
-        (result.not_covered, artifact_pb2.EXPOSURE_UNKNOWN_NOT_COVERED),
-    ):
-        if mask[row]:
-            return exposure
-    return artifact_pb2.EXPOSURE_NOT_AFFECTED
+    async def _document(self, node_at: NodeAt, version: artifact_pb2.SbomVersion) -> Sbom | None:
+        """Returns a document of a node's lineage, or None. That of a release is found while an artifact names it, an
+        older one of the host only if it is a single chunk.
+        """
+        domain, digest = node_at.home.domain, version.digest
+        if version.component:
+            # Not by the recorded artifact: a child writes the lineage, and could name one of another domain.
+            path = self._state.authority.path_of(domain) or ()
+            sbom = next(filter(None, (declared_sbom(self._state, at, digest) for at in path)), None)
+            return await self._sboms.release_document(sbom) if sbom is not None else None
+        claim = self._sboms.sbom_of(node_at.subject)
+        if claim is None or claim.digest != digest:
+            claim = SbomClaim(Reference(digest, (digest,)), NEVER)
+        return await self._sboms.document(domain, claim)
 
 
-async def _document(sboms: LiveSboms, node_at: NodeAt, digest: str) -> Sbom | None:
-    """Returns a document of a node's lineage, or None. An older one is found only if it is a single chunk."""
-    claim = sboms.sbom_of(node_at.subject)
-    if claim is None or claim.digest != digest:
-        claim = SbomClaim(Reference(digest, (digest,)), NEVER)
-    return await sboms.document(node_at.home.domain, claim)
+def _counts(result: Ranks) -> artifact_pb2.ExposureCounts:
+    """Counts the nodes. Each exposure has a field of its name."""
+    counts = {
+        artifact_pb2.Exposure.Name(exposure).removeprefix("EXPOSURE_").lower(): int(
+            np.count_nonzero(result == rank)
+        )
+        for exposure, rank in RANK.items()
+    }
+    return artifact_pb2.ExposureCounts(nodes=sum(counts.values()), **counts)
 
 
 def _changes(old: Sbom, new: Sbom) -> Iterator[artifact_pb2.ComponentChange]:

@@ -1,9 +1,10 @@
-"""Keeps the SBOM index of a running replica: which node has which SBOM, and what each SBOM contains.
+"""Keeps the SBOM index of a running replica: which node has which SBOMs, and what each SBOM contains.
 
-A node's inventory names its SBOM document. A document that is not in the index is read once from the blobs, in a
-worker thread. Until its chunks have arrived, its nodes count as not read. The indexed documents are kept across
-restarts. A document that others have sent counts for a node only once the node's domain has sent it, too.
-Which node has which document is read again from the state at each start.
+A node's inventory names the SBOM of its host. The digests that it measures lead to releases, and so to their SBOMs. A
+document that is not in the index is read once from the blobs, in a worker thread. Until its chunks have arrived, its
+nodes count as not read. The indexed documents are kept across restarts. A document that others have sent counts for a
+node only once the domain of the node, or of the release, has it too. Which node has which documents is read again from
+the state at each start.
 """
 
 from __future__ import annotations
@@ -15,10 +16,20 @@ from collections import OrderedDict
 from collections.abc import Iterator
 from itertools import islice
 from pathlib import Path
-from typing import Final
+from typing import Any, Final, NamedTuple
 
-from controller.features.sboms.exposure import INVALID, NO_SBOM, NOT_READ, NodeDocuments
-from controller.features.sboms.lineage import Lineage
+import numpy as np
+import numpy.typing as npt
+
+from controller.features.sboms.exposure import (
+    INVALID,
+    NO_SBOM,
+    NOT_MEASURED,
+    NOT_READ,
+    NodeDocuments,
+)
+from controller.features.sboms.lineage import Lineage, Observed
+from controller.features.sboms.releases import ReleaseSbom, ReleaseSboms
 from controller.features.sboms.sbom import (
     MAX_SBOM_BYTES,
     Reference,
@@ -29,13 +40,17 @@ from controller.features.sboms.sbom import (
 )
 from controller.features.sboms.store import Document, SbomStore
 from controller.fleet.facts import domains_of, home_of
+from controller.fleet.twin.measurements import Change
 from controller.fleet.twin.node_flags import HAS_BLOBS, may_be
+from controller.readmodel.ids import GROWTH
 from controller.replica.blobs import BlobStore, BlobStoreError
 from controller.replica.owners import Owned
 from controller.replica.replica import Replica
 from controller.scheduling.work_queue import WorkQueue
+from controller.sync.sboms import SbomExchange
+from controller.sync.stored_sboms import DeclaredSbom, declared_sbom
 from controller.telemetry import catalogue
-from federation.events.aspects import EXISTENCE, INVENTORY, PLACEMENT
+from federation.events.aspects import ARTIFACT, EXISTENCE, INVENTORY, PLACEMENT
 from federation.events.identifiers import Key
 from federation.state.scan import Scan
 from federation.state.state import Applied
@@ -65,24 +80,56 @@ DOCUMENT_CACHE_SIZE: Final = 65_536
 #: A domain, and a document that one of its nodes names.
 _Claim = tuple[str, Reference]
 
+#: Stands for the document of a release whose chunks do not match its digest.
+_MISMATCH: Final = Document(INVALID, "SBOM_MISMATCH", 0, 0)
+
+
+class Running(NamedTuple):
+    """A component of a node."""
+
+    #: Its name, or the node's id if it has none.
+    component: str
+    release: ReleaseSbom
+    #: None: the release has no SBOM, or it is not read yet.
+    document: Document | None
+
+    @property
+    def number(self) -> int:
+        """The number of its document, or the value in its place."""
+        if self.release.sbom is None:
+            return NO_SBOM if self.release.is_measured else NOT_MEASURED
+        return _number_of(self.document)
+
 
 class LiveSboms:
     """The SBOM index of one replica. `run` must be running, and `lineage.run` while the replica is master."""
 
-    def __init__(self, replica: Replica, blobs: BlobStore, path: Path) -> None:
+    def __init__(
+        self, replica: Replica, blobs: BlobStore, exchange: SbomExchange, path: Path
+    ) -> None:
         self.nodes = NodeDocuments(replica.nodes.columns)
         self.lineage = Lineage(replica, self._requeue_all)
         self._replica = replica
         self._blobs = blobs
+        self._exchange = exchange
+        self._releases = ReleaseSboms(replica.state)
         self._path = path
         self._opened: SbomStore | None = None
         self._opening = threading.Lock()
         errors = replica.telemetry.instrument(catalogue.RECONCILE_ERRORS)
-        #: Nodes to check, and `DOCUMENTS` to read missing documents.
-        self._queue: WorkQueue[str] = WorkQueue(type(self).__name__, errors)
+        #: Nodes to check, `DOCUMENTS` to read missing documents of hosts, SBOMs of releases to read, and artifacts that
+        #: have changed.
+        self._queue: WorkQueue[str | DeclaredSbom | Key] = WorkQueue(type(self).__name__, errors)
         self._documents: OrderedDict[Owned, Document] = OrderedDict()
         #: Missing documents, and the nodes that have them.
         self._waiting: dict[_Claim, set[str]] = {}
+        self._release_documents: OrderedDict[DeclaredSbom, Document] = OrderedDict()
+        #: Missing SBOMs of releases, and the domains whose nodes have them.
+        self._waiting_releases: dict[DeclaredSbom, set[str]] = {}
+        #: By row, the code of the column "installed" when the node was checked.
+        self._checked = np.zeros(0, np.int32)
+        #: Domains whose nodes with components must be checked again.
+        self._stale_domains: set[str] = set()
 
     @property
     def store(self) -> SbomStore:
@@ -102,14 +149,13 @@ class LiveSboms:
         """Checks all nodes, then follows the log, until cancelled."""
         await self._replica.replayed()
         self._requeue_all()
+        replica = self._replica
         try:
-            with self._replica.changes.listen(self._on_commit):
+            with replica.changes.listen(self._on_commit), replica.nodes.listen(self._on_rows):
                 while True:
                     for key in self._queue.due():
                         with self._queue.attempt(key):
-                            await (self._read_some() if key == DOCUMENTS else self._index_node(key))
-                            is_done = key != DOCUMENTS or not self._waiting
-                            self._queue.done(key, None if is_done else RETRY_S)
+                            self._queue.done(key, None if await self._process(key) else RETRY_S)
                     await self._queue.wait()
         finally:
             self.close()
@@ -123,6 +169,24 @@ class LiveSboms:
         content = await self._content((domain, named.reference))
         parsed = await asyncio.to_thread(read_named, content, named.digest) if content else None
         return parsed if isinstance(parsed, Sbom) else None
+
+    async def release_document(self, sbom: DeclaredSbom) -> Sbom | None:
+        """Returns the contents of a release's SBOM, or None if it is not stored here, or is invalid."""
+        content = await self._exchange.read(sbom)
+        parsed = await asyncio.to_thread(read_named, content, sbom.digest) if content else None
+        return parsed if isinstance(parsed, Sbom) else None
+
+    def running_on(self, row: int) -> list[Running]:
+        """Returns the components of the node in a row."""
+        columns, domain = self._replica.nodes.columns, self._value_of("domain", row)
+        running = []
+        for installed in self._value_of("installed", row):
+            release = self._releases.of(domain, installed)
+            document = self._release_documents.get(release.sbom) if release.sbom else None
+            running.append(
+                Running(installed.component or columns.ids.id_of(row), release, document)
+            )
+        return running
 
     def claim_of(self, subject: str) -> tuple[str, SbomClaim | None]:
         """Returns the domain of a node, and the SBOM that its inventory names."""
@@ -149,10 +213,57 @@ class LiveSboms:
     def _on_commit(self, applied: Applied) -> None:
         keys = applied.of(INVENTORY, PLACEMENT, EXISTENCE)
         self._queue.add_all(subject for _, subject, _ in keys if subject.startswith("nodes/"))
+        artifacts = applied.of(ARTIFACT, EXISTENCE)
+        self._queue.add_all(key for key in artifacts if key.subject.startswith("artifacts/"))
+        if applied.authority_changed:
+            self._requeue_domains(self._releases.forget_all())
+
+    def _on_rows(self, rows: npt.NDArray[np.int64], change: Change) -> None:
+        """Requeues the nodes on which something else is installed. Most reports change nothing of that."""
+        columns = self._replica.nodes.columns
+        if Change.FACTS in change:
+            changed = rows[self._checked_codes()[rows] != columns.column("installed", rows)]
+            self._queue.add_all(columns.subjects(changed))
+
+    def _checked_codes(self) -> npt.NDArray[np.int32]:
+        rows = len(self._replica.nodes.columns)
+        if rows > len(self._checked):
+            self._checked = np.pad(
+                self._checked, (0, int(rows * (1 + GROWTH)) - len(self._checked))
+            )
+        return self._checked
+
+    def _requeue_domains(self, domains: set[str]) -> None:
+        if domains:
+            self._stale_domains |= domains
+            self._queue.scan(self._stale_subjects)
+
+    def _stale_subjects(self) -> Iterator[str]:
+        columns = self._replica.nodes.columns
+        domains, self._stale_domains = self._stale_domains, set()
+        is_stale = columns.in_domains(domains) & (columns.column("installed") != 0)
+        return columns.subjects(np.flatnonzero(is_stale))
+
+    def _value_of(self, column: str, row: int) -> Any:
+        columns = self._replica.nodes.columns
+        return columns.values[column].values[columns.column(column).item(row)]
 
     def _row_of(self, subject: str) -> int | None:
         row = self._replica.nodes.columns.ids.row_of(subject.partition("/")[2])
         return row if row is not None else self._replica.nodes.read_now(subject)
+
+    async def _process(self, key: str | DeclaredSbom | Key) -> bool:
+        """Processes a key of the queue. Returns False if something is still missing."""
+        if isinstance(key, DeclaredSbom):
+            return await self._read_release(key)
+        if not isinstance(key, str):
+            self._requeue_domains(self._releases.forget(key.domain, key.subject))
+        elif key == DOCUMENTS:
+            await self._read_some()
+            return not self._waiting
+        else:
+            await self._index_node(key)
+        return True
 
     async def _index_node(self, subject: str) -> None:
         domain, named = self.claim_of(subject)
@@ -160,18 +271,58 @@ class LiveSboms:
         row = self._row_of(subject)
         if row is None:
             return
+        if self._replica.nodes.is_touched(subject) and self._value_of("installed", row):
+            self._replica.nodes.read_now(
+                subject
+            )  # It may have moved to a domain with other releases.
+        observed = self._index_releases(row)
         if named is None:
-            self.nodes.put(row, NO_SBOM, 0)
-        elif document is not None:
-            number = INVALID if document.reason else document.number
-            self.nodes.put(row, number, named.observed_ms)
-            self.lineage.observe(subject, named.digest, named.observed_ms, document)
+            self.nodes.put_host(row, NO_SBOM, 0)
         else:
-            self.nodes.put(row, NOT_READ, named.observed_ms)
+            self.nodes.put_host(row, _number_of(document), named.observed_ms)
             claim = (domain, named.reference)
-            if claim in self._waiting or len(self._waiting) < MAX_WAITING:
+            if document is not None:
+                observed.append(Observed(named.digest, document, named.observed_ms))
+            elif claim in self._waiting or len(self._waiting) < MAX_WAITING:
                 self._waiting.setdefault(claim, set()).add(subject)
                 self._queue.add(DOCUMENTS)
+        self.lineage.observe(subject, observed)
+
+    def _index_releases(self, row: int) -> list[Observed]:
+        """Stores the documents of a row's components, and returns those that are read."""
+        self._checked_codes()[row] = self._replica.nodes.columns.column("installed")[row]
+        running, observed = self.running_on(row), []
+        self.nodes.put_releases(row, (each.number for each in running))
+        for component, (_, artifact, version, sbom), document in running:
+            if sbom is not None and document is not None:
+                observed.append(Observed(sbom.digest, document, 0, component, artifact, version))
+            elif sbom is not None:
+                if sbom not in self._waiting_releases:
+                    self._queue.add(sbom)
+                self._waiting_releases.setdefault(sbom, set()).add(self._value_of("domain", row))
+        return observed
+
+    async def _read_release(self, sbom: DeclaredSbom) -> bool:
+        """Reads the SBOM of a release. Returns False while it is missing, and an artifact names it."""
+        content = await self._exchange.read(sbom)
+        document: Document | None = _MISMATCH
+        if content is None:
+            if declared_sbom(self._replica.state, sbom.domain, sbom.digest) is not None:
+                return False
+            del self._waiting_releases[sbom]
+            return True
+        if content:
+            document = (await asyncio.to_thread(self.store.lookup, [sbom.digest])).get(sbom.digest)
+        if document is None:
+            parsed = await asyncio.to_thread(read_named, content, sbom.digest)
+            added = await self._add([(sbom.digest, parsed or _MISMATCH.reason)])
+            if (document := added.get(sbom.digest)) is None:
+                return False
+        self._release_documents[sbom] = document
+        if len(self._release_documents) > DOCUMENT_CACHE_SIZE:
+            self._release_documents.popitem(last=False)
+        self._requeue_domains(self._waiting_releases.pop(sbom))
+        return True
 
     async def _indexed(self, owned: Owned) -> Document | None:
         """Returns a document of the index, or None if it is not there, or the domain has not sent it."""
@@ -223,16 +374,26 @@ class LiveSboms:
         for subject in self._waiting.pop(claim, ()):
             row = self._row_of(subject)
             if row is not None:
-                self.nodes.put(row, INVALID, 0)
+                self.nodes.put_host(row, INVALID, 0)
 
     async def _index(self, batch: dict[_Claim, Sbom | str]) -> None:
         proven = {claim: Owned(claim[0], claim[1].digest) for claim in batch}
         await self._blobs.owners.reported.add(proven.values())
         documents = [(proven[claim].digest, parsed) for claim, parsed in batch.items()]
-        added = await asyncio.to_thread(self.store.add, documents)
+        added = await self._add(documents)
         for claim, owned in proven.items():
             if owned.digest in added:
                 self._remember(owned, added[owned.digest])
                 self._queue.add_all(self._waiting.pop(claim, ()))
+
+    async def _add(self, documents: list[tuple[str, Sbom | str]]) -> dict[str, Document]:
+        added = await asyncio.to_thread(self.store.add, documents)
         if len(added) < len({digest for digest, _ in documents}):
             _log.error("SBOM index is full", extra={"path": str(self._path)})
+        return added
+
+
+def _number_of(document: Document | None) -> int:
+    if document is None:
+        return NOT_READ
+    return INVALID if document.reason else document.number

@@ -28,6 +28,7 @@ from controller.features.sboms.purls import (
     unidentified,
     with_epoch,
 )
+from controller.fleet.supply import content_rights
 from souverix.trust.documents import sha256_digest
 from souverix.trust.evidence.documents import BadDocument, read_json
 from souverix.v1 import observation_pb2
@@ -35,8 +36,8 @@ from souverix.v1 import observation_pb2
 MEDIA_TYPE: Final = "application/vnd.cyclonedx+json"
 MEDIA_TYPES: Final = (MEDIA_TYPE, spdx.MEDIA_TYPE)
 
-#: The SBOM of a complete desktop distribution, without its files, has 3 MiB.
-MAX_SBOM_BYTES: Final = 8 * 1024 * 1024
+#: Largest document.
+MAX_SBOM_BYTES: Final = content_rights.MAX_SBOM_BYTES
 
 #: Most values in one document: fifty for each component of the largest.
 MAX_VALUES: Final = 1_000_000

@@ -23,6 +23,10 @@ def blobs_in(spec: artifact_pb2.ArtifactSpec) -> list[observation_pb2.BlobRef]:
     return [blob for blob in named if blob.digest]
 
 
+#: The SBOM of a complete desktop distribution, without its files, has 3 MiB.
+MAX_SBOM_BYTES = 8 * 1024 * 1024
+
+
 def digests_in(spec: artifact_pb2.ArtifactSpec) -> set[str]:
     """Returns the digests of the content that an artifact names."""
     payloads = (digest for content in spec.platforms for digest in payloads_of(content))

@@ -136,9 +136,9 @@ def fill_supply_chain(node: node_pb2.Node, winners: Winners) -> None:
     if write is None:
         return
     lineage: facts_pb2.NodeSbom = write.body()
-    for version in lineage.versions:
+    for version in (*lineage.versions, *lineage.releases):
         node.trust.sbom_lineage.add(
-            component=node.spec.component_type or node.id,
+            component=version.component or node.id,
             version=version.software_version,
             sbom_hash=version.digest,
         )

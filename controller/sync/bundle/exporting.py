@@ -9,7 +9,7 @@ import shutil
 import tempfile
 import uuid
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
-from contextlib import aclosing, asynccontextmanager
+from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -20,6 +20,7 @@ from controller.scheduling.tasks import cancel_and_wait
 from controller.sync.blobs import named_by
 from controller.sync.bundle.payloads import PayloadChoice
 from controller.sync.bundle.peers import BundlePeer
+from controller.sync.bundle.sboms import SbomChoice
 from federation.events.chain import Signer
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Lane, StreamId
@@ -48,6 +49,7 @@ class ExportOptions:
     #: What the recipient is known to hold.
     held: Mapping[StreamId, int]
     payloads: PayloadChoice = field(default_factory=PayloadChoice)
+    sboms: SbomChoice = field(default_factory=SbomChoice)
 
 
 class Exporter:
@@ -98,6 +100,7 @@ class Exporter:
             self.manifest.held_payloads.extend(digests[:MAX_HELD_PAYLOADS])
         for payload in self._options.payloads.included:
             await self._put_payload(payload.digest)
+        await self._put_sboms()
         selection = Selection(
             self._replica.state, self._options.peer.scope.is_sent, self._options.held
         )
@@ -124,6 +127,17 @@ class Exporter:
                     put = self._writer.put_payload
                     await asyncio.to_thread(put, digest, piece.size_bytes, piece.offset, piece.data)
                     self.payload_bytes += len(piece.data)
+
+    async def _put_sboms(self) -> None:
+        for sbom in self._options.sboms.included:
+            # If a chunk was damaged meanwhile, the recipient asks for the SBOM again.
+            with suppress(BlobStoreError):
+                for digest in dict.fromkeys(sbom.chunks):
+                    data = await self._blobs.get(digest)
+                    chunk = sync_pb2.Chunk(
+                        digest=digest, data=data, domain=sbom.domain, sbom=sbom.digest
+                    )
+                    await asyncio.to_thread(self._writer.put_value, chunk)
 
     async def _write(self, runs: Sequence[event_pb2.Run]) -> None:
         await asyncio.to_thread(self._put, runs)
@@ -193,6 +207,8 @@ def _new_manifest(replica: Replica, options: ExportOptions) -> bundle_pb2.Manife
     )
     for image in manifest.images:
         image.ClearField("release")  # Manifests are not encrypted.
+    for sbom in options.sboms.wanted:
+        manifest.wanted_sboms.add(domain=sbom.domain, digest=sbom.digest)
     manifest.create_time.FromMilliseconds(options.create_ms)
     manifest.expire_time.FromMilliseconds(options.expire_ms)
     for domain, vector in sorted(replica.durability.vectors().items()):

@@ -28,6 +28,7 @@ from controller.scheduling.tasks import run_uninterrupted
 from controller.sync.bundle.ledger import Ledger
 from controller.sync.bundle.own_streams import OwnStreams
 from controller.sync.bundle.peers import BundlePeer, RingKeys, link_with, peer_of
+from controller.sync.stored_sboms import lacking_chunks, store_chunk
 from federation.errors import InvalidWrite
 from federation.events.clock import wall_ms_of
 from federation.events.codec import stream_from_message, stream_to_message
@@ -238,8 +239,10 @@ class Importer:
             volume=manifest.volume,
             volumes=manifest.volumes,
         )
-        contents = reader.contents(self._private_key)
+        contents, has_new_sbom = reader.contents(self._private_key), False
         while (content := await asyncio.to_thread(next, contents, None)) is not None:
+            sboms = [Owned(chunk.domain, chunk.digest) for chunk in content.values if chunk.sbom]
+            has_new_sbom = has_new_sbom or bool(sboms and await lacking_chunks(self._blobs, sboms))
             for run in content.runs:
                 status = _classify(checker, run)
                 if (
@@ -274,6 +277,7 @@ class Importer:
         elif (
             checker.new_events
             or checker.shows_clash
+            or has_new_sbom
             or any(payload.held_bytes < part.offset + part.length for part, payload in parts)
         ):
             result.outcome = controller_pb2.IMPORT_OUTCOME_GOOD
@@ -387,7 +391,10 @@ class Importer:
             if not scope.may_hold(domain):
                 continue
             try:
-                await self._blobs.put(chunk.digest, chunk.data, domain)
+                if chunk.sbom:
+                    await store_chunk(self._blobs, Owned(domain, chunk.digest), chunk.data)
+                else:
+                    await self._blobs.put(chunk.digest, chunk.data, domain)
             except BlobStoreError as error:
                 raise ServiceError(
                     grpc.StatusCode.FAILED_PRECONDITION,

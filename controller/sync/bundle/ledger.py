@@ -12,6 +12,7 @@ from pathlib import Path
 
 from google.protobuf.message import DecodeError
 
+from controller.sync.sboms import MAX_WANTED
 from federation.errors import InvalidWrite
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import StreamId
@@ -85,6 +86,8 @@ class Ledger:
             peer.imported_incarnation, peer.imported_counter = version
             peer.imported_create_time.CopyFrom(manifest.create_time)
             peer.held_payloads[:] = manifest.held_payloads
+            del peer.wanted_sboms[:]
+            peer.wanted_sboms.extend(manifest.wanted_sboms[:MAX_WANTED])
         peer.import_time.FromMilliseconds(now_ms)
         for stream, sequence in positions.items():
             known[stream] = max(sequence, known.get(stream, 0))

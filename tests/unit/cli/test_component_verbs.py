@@ -48,3 +48,36 @@ async def test_who_runs_says_of_how_many_it_cannot_be_told_and_why(
     assert "--unknown lists" not in named.err
     first, second = controller.requests(artifact_pb2.FindAffectedNodesRequest)
     assert (first.version_range, second.include_unknown) == ("[2.0,2.17.1)", True)
+
+
+async def test_who_runs_names_the_component_that_has_the_package(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    node = artifact_pb2.NodeExposure(node="n1", exposure="EXPOSURE_AFFECTED")
+    node.components.add(exposure="EXPOSURE_UNKNOWN_NOT_COVERED")
+    node.components.add(component="web", exposure="EXPOSURE_AFFECTED", purls=[f"{LOG4J}@2.14.1"])
+    counts = artifact_pb2.ExposureCounts(
+        nodes=3, affected=1, unknown_not_measured=1, unknown_not_covered=1
+    )
+    reply = artifact_pb2.FindAffectedNodesResponse(nodes=[node], counts=counts)
+    controller.on(artifact_pb2.FindAffectedNodesRequest, reply)
+    ran = await ctl("get", "affected-nodes", "log4j-core", "--server", await serve(controller))
+    assert f"AFFECTED web {LOG4J}@2.14.1" in " ".join(ran.out.split())
+    assert "1 with a component that is not measured" in ran.out
+    assert "a package URL can also tell" in ran.err
+
+
+async def test_the_lineage_shows_host_and_releases_and_what_it_lacks(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    reply = artifact_pb2.GetSbomLineageResponse(
+        versions=[{"digest": "sha256:aa"}],
+        releases=[{"digest": f"sha256:{each}", "component": "web"} for each in ("bb", "cc")],
+        unknown_components=["modem"],
+    )
+    controller.on(artifact_pb2.GetSbomLineageRequest, reply)
+    ran = await ctl("get", "sboms", "n1", "--component", "web", "--server", await serve(controller))
+    assert [line.split()[0] for line in ran.out.splitlines()[1:]] == ["(host)", "web", "web"]
+    assert "cannot be compared" in ran.err
+    assert "run now: modem" in ran.err
+    assert controller.requests(artifact_pb2.GetSbomLineageRequest)[0].component == "web"

@@ -21,47 +21,63 @@ from souverix.v1 import artifact_pb2
 #: Package URLs shown for a node; `-o json` has all of them.
 PURLS_SHOWN = 3
 
+#: Stands for the host among the names of components.
+HOST = "(host)"
+
+
+def _deciding(node: artifact_pb2.NodeExposure) -> list[artifact_pb2.ComponentExposure]:
+    """Returns the host and the components that give a node its exposure."""
+    return [each for each in node.components if each.exposure == node.exposure]
+
 
 def _runs(node: artifact_pb2.NodeExposure) -> str:
     """Lists the first packages. One source package can produce many."""
-    more = len(node.purls) - PURLS_SHOWN
-    return ", ".join(node.purls[:PURLS_SHOWN]) + (f" and {more} more" if more > 0 else "")
+    # Earlier controllers name no components.
+    purls = list(dict.fromkeys(p for each in _deciding(node) for p in each.purls)) or node.purls
+    more = len(purls) - PURLS_SHOWN
+    return ", ".join(purls[:PURLS_SHOWN]) + (f" and {more} more" if more > 0 else "")
 
 
 AFFECTED: Columns = {
     **columns_of("node", "domain", "exposure"),
+    "IN": lambda node: ", ".join(each.component or HOST for each in _deciding(node)),
     "RUNS": _runs,
     "SBOM AGE": "sbom_time",
-    "SBOM": "sbom_digest",
+    "HOST SBOM": "sbom_digest",
 }
 VERSIONS: Columns = {
+    "OF": lambda version: version.component or HOST,
     "SBOM": "digest",
     "STATE": lambda version: version.reason or word(version, "state"),
-    "COMPONENTS": "component_count",
+    "PACKAGES": "component_count",
     "UNIDENTIFIED": "unidentified_count",
     "SOFTWARE": "software_version",
     "OBSERVED": "observe_time",
+    "RECORDED": "record_time",
 }
-CHANGES = {"COMPONENT": "purl", "BEFORE": "versions_before", "AFTER": "versions_after"}
+CHANGES = {"PACKAGE": "purl", "BEFORE": "versions_before", "AFTER": "versions_after"}
 
 
-@verbs.get.command("affected-nodes", short_help="List the nodes that run a software component.")
-@click.argument("purl", metavar="PURL")
+@verbs.get.command("affected-nodes", short_help="List the nodes that run a package.")
+@click.argument("purl", metavar="PACKAGE")
 @click.argument("version_range", metavar="[RANGE]", default="")
 @options.scope_options
 @option("--unknown", "Include nodes for which this is unknown.", "include_unknown")
 @listing.options(artifact_pb2.FindAffectedNodesRequest)
 def get_affected_nodes(session: Session, **given: Any) -> None:
-    """List the nodes whose SBOM contains a component in a range of versions; without RANGE, in any version.
+    """List the nodes that have a package in a range of versions, on the host or in a release that they run. Without
+    RANGE, in any version.
 
-    PURL is a package URL, such as pkg:deb/debian/openssl. Packages that are built from a source package of this name
-    are found too. Write RANGE as advisories do: '<3.0.11-1', '>=4.0 <4.17.20', '[2.0,2.17.1)', or a vers URI.
+    PACKAGE is a name, or a package URL such as pkg:deb/debian/openssl?distro=debian-12. Packages that are built from a
+    source package of this name are found too. Write RANGE as advisories do: '<3.0.11-1', '>=4.0 <4.17.20',
+    '[2.0,2.17.1)', or a vers URI.
 
-    A node counts as unknown, never as safe, if it has no SBOM, if its SBOM does not cover this kind of package, or if
-    the versions cannot be compared. The exit code is 0 whether nodes are found or not.
+    A node counts as unknown, never as safe, if its host or a component has no SBOM, if an SBOM does not cover this kind
+    of package, or if the versions cannot be compared. The exit code is 0 whether nodes are found or not.
 
     \b
-    souverixctl get affected-nodes pkg:deb/debian/openssl '<3.0.11-1~deb12u2' --domain region-a --subtree
+    souverixctl get affected-nodes log4j-core '<2.17.1'
+    souverixctl get affected-nodes 'pkg:deb/debian/openssl?distro=debian-12' '<3.0.11-1~deb12u2'
     souverixctl get affected-nodes 'pkg:deb/debian/gcc-12?arch=source' '<12.2.0-14+deb12u1'
     souverixctl get affected-nodes pkg:pypi/cryptography '<42' --unknown -o json
     """
@@ -74,6 +90,10 @@ def get_affected_nodes(session: Session, **given: Any) -> None:
             session.output.note(
                 "--unknown lists the nodes for which this is unknown, each with the reason"
             )
+        if reply.counts.unknown_not_covered and not given["purl"].startswith("pkg:"):
+            session.output.note(
+                "a name may be any kind of package; a package URL can also tell which nodes are not affected"
+            )
     note_freshness(session, reply)
 
 
@@ -82,6 +102,7 @@ def _print_counts(session: Session, reply: artifact_pb2.FindAffectedNodesRespons
     counts = reply.counts
     unknown_counts = {
         "without an SBOM": counts.unknown_no_sbom,
+        "with a component that is not measured": counts.unknown_not_measured,
         "with an SBOM that is not processed yet": counts.unknown_not_read,
         "with a refused SBOM": counts.unknown_invalid_sbom,
         "with a version that cannot be compared": counts.unknown_version,
@@ -101,25 +122,32 @@ def _print_counts(session: Session, reply: artifact_pb2.FindAffectedNodesRespons
 @option(
     "--compare-with DIGEST", "Compare the newest SBOM with this one. Default: the one before it."
 )
+@option("--component NAME", "Compare the SBOMs of this component. Default: those of the host.")
 @listing.options()
 def get_sboms(session: Session, name: str, **given: Any) -> None:
-    """Show the SBOMs that a node had, newest first, and the differences between two of them.
+    """Show the SBOMs that the host and the components of a node had, newest first, and compare two of them.
 
-    To download the document itself, use `get blob NODE --name sbom`.
+    To download that of the host, use `get blob NODE --name sbom`.
 
     \b
     souverixctl get sboms a1-gw-1
+    souverixctl get sboms a1-gw-1 --component gateway
     """
     request = artifact_pb2.GetSbomLineageRequest(node=name.removeprefix("nodes/"))
     reply = send(session, request, given)
+    component = given["component"] or ""
 
     def show() -> None:
-        show_table(session, VERSIONS, reply.versions, "no SBOM of this node was processed yet")
+        versions = [*reply.versions, *reply.releases]
+        show_table(session, VERSIONS, versions, "no SBOM of this node was processed yet")
         if reply.compared:
-            show_table(session, CHANGES, reply.changes, "no component changed")
-        elif len(reply.versions) > 1:
+            show_table(session, CHANGES, reply.changes, "no package changed")
+        elif sum(each.component == component for each in versions) > 1:
             session.output.note(
                 "the two SBOMs cannot be compared: the controller no longer has one of them"
             )
+        if reply.unknown_components:
+            unknown = ", ".join(reply.unknown_components)
+            session.output.note(f"no SBOM is known of what these components run now: {unknown}")
 
     present(session, reply, show)

@@ -13,7 +13,8 @@ from controller.features.sboms.question import read_question
 from controller.features.sboms.sbom import read_sbom
 from controller.features.sboms.store import SbomStore
 from tests.conftest import find_program
-from tests.registry import run
+from tests.images import Blobs, layer
+from tests.registry import Registry, run
 
 pytestmark = pytest.mark.system
 
@@ -29,7 +30,7 @@ ANSWERS = {
 }
 
 
-def write_system(root: Path) -> None:
+def system_files() -> dict[str, bytes]:
     jar = io.BytesIO()
     with zipfile.ZipFile(jar, "w") as archive:
         archive.writestr("META-INF/MANIFEST.MF", "Manifest-Version: 1.0\n")
@@ -39,30 +40,30 @@ def write_system(root: Path) -> None:
         )
     licences = [{"type": "MIT"}, {"type": "Apache-2.0 OR ISC"}]
     module = {"name": "two-licences", "version": "1.0.0", "licenses": licences}
-    for name, content in {
+    return {
         "etc/os-release": b'ID=debian\nVERSION_ID="12"\n',
         "var/lib/dpkg/status": b"Package: libssl3\nStatus: install ok installed\nArchitecture: amd64\n"
         b"Source: openssl\nVersion: 3.0.11-1~deb12u2\n\n",
         "app/log4j-core-2.14.1.jar": jar.getvalue(),
         "app/node_modules/two-licences/package.json": json.dumps(module).encode(),
-    }.items():
-        (root / name).parent.mkdir(parents=True, exist_ok=True)
-        (root / name).write_bytes(content)
+    }
 
 
-def test_both_formats_give_the_same_answers(tmp_path: Path) -> None:
-    write_system(tmp_path / "root")
+def test_both_formats_give_the_same_answers(registry: Registry, tmp_path: Path) -> None:
+    blobs = Blobs()
+    manifest = blobs.manifest("amd64", layer(system_files()))
+    image = registry.push(blobs, manifest["digest"], "sboms/web:1")
     formats = {
         "cyclonedx-json": "application/vnd.cyclonedx+json",
         "spdx-json": "application/spdx+json",
     }
     outputs = [f"--output={form}={form}" for form in formats]
-    as_an_image = "--override-default-catalogers=image"
-    run(find_program("syft"), "scan", as_an_image, *outputs, "dir:root", home=tmp_path)
+    run(find_program("syft"), "scan", *outputs, f"registry:{image}", home=tmp_path)
 
     for form, media_type in formats.items():
         sbom = read_sbom((tmp_path / form).read_bytes())
-        assert (sbom.media_type, sbom.covers) == (media_type, {"deb", "maven", "npm"})
+        # In SPDX, the image itself is a package, too.
+        assert (sbom.media_type, sbom.covers - {"oci"}) == (media_type, {"deb", "maven", "npm"})
         store = SbomStore(tmp_path / f"{form}.sqlite")
         store.add([(form, sbom)])
         found = {question: store.find(read_question(*question)) for question in ANSWERS}

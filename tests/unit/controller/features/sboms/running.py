@@ -1,0 +1,94 @@
+"""Releases with SBOMs, nodes that run them, and what controllers answer about Log4Shell."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from federation.events.aspects import ACTUAL_STATE, INVENTORY
+from souverix.trust.documents import sha256_digest
+from souverix.v1 import artifact_pb2, node_pb2, observation_pb2
+from tests.unit.controller.harness import Controller
+from tools.lab.waiting import until
+
+LOG4J = "pkg:maven/org.apache.logging.log4j/log4j-core"
+
+
+def complete(*purls: str, padding: int = 0) -> bytes:
+    """An SBOM that covers all kinds of packages."""
+    document = {
+        "bomFormat": "CycloneDX",
+        "specVersion": "1.6",
+        "components": [{"type": "library", "name": "x", "purl": purl} for purl in purls],
+        "compositions": [{"aggregate": "complete"}],
+    }
+    return json.dumps(document).encode() + b" " * padding
+
+
+HOST = complete("pkg:deb/debian/bash@5")
+#: It has two chunks.
+VULNERABLE = complete(f"{LOG4J}@2.14.1", padding=140_000)
+FIXED = complete(f"{LOG4J}@2.17.1")
+
+
+def content_of(version: str) -> str:
+    return sha256_digest(version.encode())
+
+
+async def upload(place: Controller, document: bytes, domain: str = "") -> Any:
+    request = artifact_pb2.UploadSbomRequest(data=document, domain=domain)
+    return (await place.stub.UploadSbom(iter([request]))).sbom
+
+
+async def declare(place: Controller, domain: str, version: str, **spec: Any) -> None:
+    """Declares a release of the component "web"."""
+    spec = {"kind": "ARTIFACT_KIND_FILES", "digest": content_of(version), **spec}
+    request = artifact_pb2.CreateArtifactRequest(
+        domain=domain,
+        artifact_id=f"web-{version}",
+        spec=artifact_pb2.ArtifactSpec(component="web", version=version, **spec),
+    )
+    await place.stub.CreateArtifact(request)
+
+
+async def add_node(place: Controller, node: str, domain: str = "") -> None:
+    """Adds a node whose host has no Java."""
+    domain = domain or place.domain
+    await place.stub.CreateNode(node_pb2.CreateNodeRequest(domain=domain, node_id=node))
+    await place.host.blobs.put(sha256_digest(HOST), HOST, domain)
+    blob = observation_pb2.BlobRef(name="sbom", digest=sha256_digest(HOST), size_bytes=len(HOST))
+    inventory = observation_pb2.Inventory(blobs=[blob])
+    await place.replica.journal().submit(
+        lambda p: p.write(domain, f"nodes/{node}", INVENTORY, inventory, principal=f"node:{node}")
+    )
+
+
+def web(version: str, **fields: Any) -> node_pb2.ComponentState:
+    fields = {"name": "web", "digest": content_of(version), **fields}
+    return node_pb2.ComponentState(version=version, **fields)
+
+
+async def measure(place: Controller, node: str, *components: node_pb2.ComponentState) -> None:
+    report = node_pb2.ActualState(components=components)
+    await place.replica.journal().submit(
+        lambda p: p.write(
+            place.domain, f"nodes/{node}", ACTUAL_STATE, report, principal=f"node:{node}"
+        )
+    )
+
+
+async def answer(place: Controller, **exposures: str) -> artifact_pb2.FindAffectedNodesResponse:
+    """Waits until these nodes have these exposures, and all others are not affected."""
+    request = artifact_pb2.FindAffectedNodesRequest(
+        purl=LOG4J, version_range="[2.0,2.17.1)", include_unknown=True
+    )
+    expected = {n: artifact_pb2.Exposure.Value(f"EXPOSURE_{e}") for n, e in exposures.items()}
+
+    async def matching() -> Any:
+        reply = await place.stub.FindAffectedNodes(request)
+        return reply if {n.node: n.exposure for n in reply.nodes} == expected else None
+
+    found: artifact_pb2.FindAffectedNodesResponse = await until(
+        matching, f"{exposures} at {place.domain}"
+    )
+    return found

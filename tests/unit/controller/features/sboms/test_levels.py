@@ -1,0 +1,180 @@
+"""The SBOM of a release reaches the controllers that answer for its nodes, and no others."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from controller.config.upstream import SyncSection
+from souverix.internal.v1 import sync_pb2
+from souverix.trust.documents import sha256_digest
+from souverix.v1 import controller_pb2, domain_pb2, payload_pb2
+from tests.unit.controller.features.peers.bundle_results import result_of
+from tests.unit.controller.features.sboms.running import (
+    FIXED,
+    VULNERABLE,
+    add_node,
+    answer,
+    content_of,
+    declare,
+    measure,
+    upload,
+    web,
+)
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.linked_federation import PlayedChild, tree_in
+from tests.unit.controller.sync.blob_steps import describe
+from tools.lab.waiting import until
+
+MANUAL = SyncSection(mode="manual")
+
+
+async def run_on(zone: Controller, node: str, version: str) -> None:
+    await add_node(zone, node)
+    await measure(zone, node, web(version))
+
+
+async def carry(source: Controller, to: Controller) -> bytes:
+    request = controller_pb2.ExportBundleRequest(audience=to.name)
+    bundle = b"".join([reply.data async for reply in source.stub.ExportBundle(request)])
+    await result_of(to.stub.ImportBundle(iter([controller_pb2.ImportBundleRequest(data=bundle)])))
+    return bundle
+
+
+async def sync_now(zone: Controller) -> None:
+    async for _ in zone.links.sync_now(10):
+        pass
+
+
+async def start_apart(tree: Any) -> tuple[Controller, Controller]:
+    """Starts a root, and a zone that connects only when it is told to."""
+    top, zone = tree.add("global"), tree.add("zone", "global", sync=MANUAL)
+    await tree.start()
+    await until(lambda: zone.links.parent is None, "the end of the first session")
+    return top, zone
+
+
+async def test_all_levels_answer_wherever_the_release_is_declared(tmp_path: Path) -> None:
+    async with tree_in(tmp_path) as tree:
+        top, region = tree.add("global"), tree.add("region", "global")
+        zone = tree.add("zone", "region")
+        await tree.start()
+        unused = await upload(top, FIXED)
+        await declare(top, "global", "0", sbom=unused)
+        await declare(top, "global", "1", sbom=await upload(top, VULNERABLE))
+        await declare(zone, "zone", "2", sbom=await upload(zone, b" " + VULNERABLE))
+        await run_on(zone, "a", "1")
+        await run_on(zone, "b", "2")
+        for place in (top, region, zone):
+            await answer(place, a="AFFECTED", b="AFFECTED")
+        assert await region.host.blobs.missing([unused.digest])
+
+
+async def test_short_sessions_stay_open_for_sboms(tmp_path: Path) -> None:
+    async with tree_in(tmp_path) as tree:
+        top, zone = await start_apart(tree)
+        await declare(top, "global", "1", sbom=await upload(top, VULNERABLE))
+        await declare(zone, "zone", "2", sbom=await upload(zone, b" " + VULNERABLE))
+        await run_on(zone, "a", "1")
+        await run_on(zone, "b", "2")
+
+        async def nothing_is_missing() -> bool:
+            await sync_now(zone)
+            both = (VULNERABLE, b" " + VULNERABLE)
+            stored = [
+                p.host.blobs.owners.uploaded.of(sha256_digest(d)) for p in (top, zone) for d in both
+            ]
+            return all([await each for each in stored])
+
+        await until(nothing_is_missing, "both SBOMs on both sides")
+        for place in (top, zone):
+            await answer(place, a="AFFECTED", b="AFFECTED")
+
+
+async def test_bundles_bring_sboms_with_payloads_and_artifacts_or_when_asked(
+    tmp_path: Path,
+) -> None:
+    async with tree_in(tmp_path) as tree:
+        top, zone = await start_apart(tree)
+        piece = payload_pb2.UploadPayloadRequest(digest=content_of("1"), size_bytes=1, data=b"1")
+        await top.stub.UploadPayload(iter([piece]))
+        await declare(top, "global", "1", sbom=await upload(top, VULNERABLE))
+        await declare(top, "global", "3", sbom=await upload(top, b"  " + VULNERABLE))
+        await declare(zone, "zone", "2", sbom=await upload(zone, b" " + VULNERABLE))
+        request = controller_pb2.ExportBundleRequest(audience=zone.name, payloads=[content_of("1")])
+        bundle = b"".join([reply.data async for reply in top.stub.ExportBundle(request)])
+        brought = iter([controller_pb2.ImportBundleRequest(data=bundle)])
+        await result_of(zone.stub.ImportBundle(brought))
+        for node, version in zip("abc", "123", strict=True):
+            await run_on(zone, node, version)
+        await answer(zone, a="AFFECTED", b="AFFECTED", c="UNKNOWN_NOT_READ")
+
+        await carry(zone, top)
+        await answer(top, a="AFFECTED", b="AFFECTED", c="AFFECTED")
+        await carry(top, zone)
+        await answer(zone, a="AFFECTED", b="AFFECTED", c="AFFECTED")
+
+
+@pytest.mark.parametrize("kind", ["DATA_KIND_BLOBS", "DATA_KIND_PAYLOADS"])
+async def test_a_data_policy_keeps_the_sboms_of_releases(tmp_path: Path, kind: Any) -> None:
+    async with tree_in(tmp_path) as tree:
+        top, zone = tree.add("global"), tree.add("zone", "global")
+        await tree.start()
+        await describe(zone, domain_pb2.DomainSpec(kept_data=[kind]))
+        await declare(zone, "zone", "1", sbom=(sbom := await upload(zone, VULNERABLE)))
+        await run_on(zone, "a", "1")
+        await answer(zone, a="AFFECTED")
+        await answer(top, a="UNKNOWN_NOT_READ")
+        chunks = [chunk.digest for chunk in sbom.chunks]
+
+        # As a parent that ignores the policy.
+        (driver,) = top.links.children.values()
+        answers: list[Any] = []
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(top.links.sboms, "on_chunk", lambda _, chunk: answers.append(chunk))
+            want = {"domain": "zone", "digests": chunks, "sbom": sbom.digest}
+            driver.send(sync_pb2.Frame(want_chunks=want))
+            await until(lambda: answers, "the refusal")
+        assert [(each.missing, each.data) for each in answers] == [(True, b"")]
+        await carry(zone, top)
+        assert await top.host.blobs.missing(chunks) == chunks
+
+        await describe(zone, domain_pb2.DomainSpec())
+        await answer(top, a="AFFECTED")
+
+
+async def test_naming_the_sbom_of_another_zone_gives_no_right(tmp_path: Path) -> None:
+    async with tree_in(tmp_path) as tree:
+        top = tree.add("global")
+        ours = tree.add("ours", "global")
+        tree.add("theirs", "global", master=top.name)
+        await top.start()
+        await ours.start()
+        await until(lambda: ours.replica.state.authority.path_of("ours"), "the zone")
+        await declare(top, "theirs", "9", sbom=(foreign := await upload(top, VULNERABLE, "theirs")))
+        await declare(ours, "ours", "1", sbom=foreign)
+        # An SBOM of its own, which is said to consist of the foreign chunks.
+        own = await upload(top, FIXED, "ours")
+        own.chunks.extend(foreign.chunks)
+        await declare(ours, "ours", "2", sbom=own)
+        await run_on(ours, "a", "1")
+        await run_on(ours, "b", "2")
+        await answer(top, a="UNKNOWN_NOT_READ", b="UNKNOWN_INVALID_SBOM")
+        await ours.stop()
+
+        chunks = [chunk.digest for chunk in foreign.chunks]
+        for domain, gets in (("ours", False), ("theirs", True)):
+            child = PlayedChild(top, f"{domain}-control", domain)
+            await child.begin(serves_sboms=True)
+            for claimed, sbom in (
+                ("ours", own),
+                ("ours", foreign),
+                ("global", foreign),
+                ("theirs", foreign),
+            ):
+                want = {"domain": claimed, "digests": chunks[:1], "sbom": sbom.digest}
+                await child.send(want_chunks=want)
+                assert bool((await child.receive("chunk")).data) == (gets and claimed == "theirs")
+            child.call.cancel()

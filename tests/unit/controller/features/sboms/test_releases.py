@@ -1,0 +1,194 @@
+"""A node's SBOMs are its host's and those of the releases that it has measured."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from controller.features.sboms import exposure, lineage
+from controller.features.sboms.exposure import RANK, DocumentRanks, NodeDocuments
+from controller.features.sboms.store import PackageMatches
+from controller.readmodel.columns import NodeColumns
+from controller.readmodel.node_summary import NodeSummary
+from souverix.payloads.platforms import platform_list
+from souverix.trust.documents import sha256_digest
+from souverix.v1 import artifact_pb2, node_pb2
+from tests.unit.controller.features.sboms.running import (
+    FIXED,
+    HOST,
+    LOG4J,
+    VULNERABLE,
+    add_node,
+    answer,
+    content_of,
+    declare,
+    measure,
+    upload,
+    web,
+)
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import refusal
+from tools.lab.waiting import until
+
+ARTIFACT = "domains/global/artifacts/web-1"
+
+
+async def test_a_package_in_a_release_is_found_by_what_is_measured(root: Controller) -> None:
+    await declare(root, "global", "1", sbom=await upload(root, VULNERABLE))
+    await declare(root, "global", "2", sbom=await upload(root, FIXED))
+    await declare(root, "global", "3")
+    for node, components in {
+        "old": [web("1"), web("7", name="modem", digest="")],
+        "mislabelled": [web("2", digest=content_of("1"))],
+        "fixed": [web("2")],
+        "bare": [],
+        "unmeasured": [web("2", digest="")],
+        "damaged": [web("2", damage="a file has changed")],
+        "undeclared": [web("2", digest=content_of("other"))],
+        "undescribed": [web("3")],
+        "beside": [web("2"), web("7", name="modem")],
+    }.items():
+        await add_node(root, node)
+        await measure(root, node, *components)
+
+    reply = await answer(
+        root,
+        old="AFFECTED",
+        mislabelled="AFFECTED",
+        unmeasured="UNKNOWN_NOT_MEASURED",
+        damaged="UNKNOWN_NOT_MEASURED",
+        undeclared="UNKNOWN_NO_SBOM",
+        undescribed="UNKNOWN_NO_SBOM",
+        beside="UNKNOWN_NO_SBOM",
+    )
+    assert reply.counts == artifact_pb2.ExposureCounts(
+        nodes=9, affected=2, not_affected=2, unknown_not_measured=2, unknown_no_sbom=3
+    )
+    old = next(each for each in reply.nodes if each.node == "old")
+    assert list(old.components) == [
+        artifact_pb2.ComponentExposure(
+            exposure="EXPOSURE_NOT_AFFECTED", sbom_digest=sha256_digest(HOST)
+        ),
+        artifact_pb2.ComponentExposure(
+            component="web",
+            exposure="EXPOSURE_AFFECTED",
+            purls=[f"{LOG4J}@2.14.1"],
+            sbom_digest=sha256_digest(VULNERABLE),
+            artifact=ARTIFACT,
+        ),
+        artifact_pb2.ComponentExposure(component="modem", exposure="EXPOSURE_UNKNOWN_NOT_MEASURED"),
+    ]
+
+
+async def test_each_platform_has_its_own_sbom(root: Controller) -> None:
+    files = {each: content_of(each) for each in ("amd64", "arm64")}
+    platforms: Any = [{"platform": {"architecture": a}, "digest": d} for a, d in files.items()]
+    platforms[1]["sbom"] = await upload(root, VULNERABLE)
+    digest = sha256_digest(platform_list(files.items()).encode())
+    common = await upload(root, FIXED)
+    await declare(root, "global", "1", digest=digest, platforms=platforms, sbom=common)
+    for node, content in files.items():
+        await add_node(root, node)
+        await measure(root, node, web("1", digest=content))
+    await answer(root, arm64="AFFECTED")
+
+
+async def test_the_answer_follows_changes_of_the_artifact(root: Controller) -> None:
+    await add_node(root, "n")
+    await measure(root, "n", web("1"))
+    await answer(root, n="UNKNOWN_NO_SBOM")
+    await declare(root, "global", "1", sbom=await upload(root, FIXED))
+    await answer(root)
+
+    async def change(sbom: Any) -> None:
+        artifact = artifact_pb2.Artifact(name=ARTIFACT, spec={"sbom": sbom})
+        mask: Any = {"paths": ["spec.sbom"]}
+        await root.stub.UpdateArtifact(
+            artifact_pb2.UpdateArtifactRequest(artifact=artifact, update_mask=mask)
+        )
+
+    await change(vulnerable := await upload(root, VULNERABLE))
+    await answer(root, n="AFFECTED")
+    del vulnerable.chunks[1]
+    await change(vulnerable)
+    await answer(root, n="UNKNOWN_INVALID_SBOM")
+    await root.stub.DeleteArtifact(artifact_pb2.DeleteArtifactRequest(name=ARTIFACT, force=True))
+    await answer(root, n="UNKNOWN_NO_SBOM")
+
+
+async def test_the_lineage_has_the_releases_and_compares_them(
+    root: Controller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(lineage, "MAX_VERSIONS", 3)
+    await declare(root, "global", "1", sbom=await upload(root, VULNERABLE))
+    await declare(root, "global", "2", sbom=await upload(root, FIXED))
+    spec: Any = {"kind": "ARTIFACT_KIND_FILES", "component": "db", "version": "5"}
+    spec |= {"digest": content_of("5"), "sbom": await upload(root, HOST)}
+    await root.stub.CreateArtifact(
+        artifact_pb2.CreateArtifactRequest(domain="global", artifact_id="db", spec=spec)
+    )
+    await add_node(root, "n")
+
+    async def ask(**fields: Any) -> Any:
+        return await root.stub.GetSbomLineage(
+            artifact_pb2.GetSbomLineageRequest(node="n", **fields)
+        )
+
+    async def recorded(*components: node_pb2.ComponentState) -> None:
+        async def is_newest() -> bool:
+            newest = [each.software_version for each in (await ask()).releases[:1]]
+            return newest == [components[0].version]
+
+        await measure(root, "n", *components)
+        await until(is_newest, "the lineage")
+
+    await recorded(db := web("5", name="db"))
+    for version in "212":
+        await recorded(web(version), db, web("7", name="modem"))
+
+    reply = await ask(component="web")
+    assert [(v.component, v.software_version) for v in reply.releases] == [
+        ("web", "2"),
+        ("web", "1"),
+        ("db", "5"),
+    ]
+    assert [version.digest for version in reply.versions] == [sha256_digest(HOST)]
+    assert list(reply.unknown_components) == ["modem"]
+    assert list(reply.changes) == [
+        artifact_pb2.ComponentChange(
+            purl=LOG4J, versions_before=["2.14.1"], versions_after=["2.17.1"]
+        )
+    ]
+    assert not (await ask()).compared
+    assert "modem" in (await refusal(ask(component="modem")))[2]
+    node = (await root.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n"))).node
+    assert [entry.component for entry in node.trust.sbom_lineage] == ["n", "web", "web", "db"]
+
+
+#: Four documents, one that was added after the query, and the values in place of a number.
+DOCUMENTS = st.integers(exposure.NOT_MEASURED, 4)
+
+
+@given(st.lists(st.tuples(st.integers(0, 3), DOCUMENTS, st.lists(DOCUMENTS, max_size=3))))
+def test_shared_sets_of_documents_give_what_each_document_gives(
+    changes: list[tuple[int, int, list[int]]],
+) -> None:
+    affected, unknown, uncovered, _ = np.eye(4, dtype=np.bool_)
+    ranks = DocumentRanks(PackageMatches(affected, unknown, uncovered, (), 4))
+    columns = NodeColumns()
+    for row in range(5):
+        columns.put(f"n{row}", NodeSummary(domain="ours" if row < 4 else "theirs"))
+    plain = {row: [exposure.NOT_READ] for row in range(4)}
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(exposure, "SPARE_SETS", 1)
+        nodes = NodeDocuments(columns)
+        for row, host, releases in changes:
+            nodes.put_host(row, host, 0)
+            nodes.put_releases(row, releases)
+            plain[row] = [host, *releases]
+    expected = [max(RANK[ranks.exposure(d)] for d in documents) for documents in plain.values()]
+    assert nodes.evaluate(ranks, {"ours"}).tolist() == [*expected, exposure.OUTSIDE]
