@@ -108,7 +108,7 @@ def test_a_swapped_blob_stops_the_import_which_then_continues(top: Ctl, registry
         *(blobs.manifest(each, layer({"a": os.urandom(9)})) for each in ("amd64", "arm64"))
     )
     registry.push(blobs, digest, "swapped:1")
-    command = (*IMPORT, f"{registry.address}/swapped:1", "--platform", "linux/arm64")
+    command = (*IMPORT, f"{registry.address}/swapped:1", "--architecture", "linux/arm64")
     last = blobs.image(digest, "arm64").layers[-1].digest
     registry.file_of(last).write_bytes(blobs[last][::-1])
 

@@ -67,6 +67,7 @@ class Evaluation:
     ) -> None:
         """Records what some evidence proves, and the times at which that ends."""
         platforms = ", ".join(subject.platform for subject, _ in proofs)
+        requirements = {each for _, proved in proofs for each in proved.requirements}
         scope = f", for {platforms[:200]}" if platforms else ""
         self.findings.append(
             artifact_pb2.Finding(
@@ -75,7 +76,7 @@ class Evaluation:
                 reason="HOLDS",
                 message=f"signed by {signed}{scope}" if signed else "valid",
                 signer=signed,
-                proves=sorted({each for _, proved in proofs for each in proved.requirements}),  # type: ignore[arg-type]
+                proves=sorted(requirements),  # type: ignore[arg-type]
             )
         )
         for subject, proved in proofs:

@@ -41,7 +41,7 @@ class Layout(Source):
         self._entries = index.manifests if isinstance(index, oci.Index) else ()
 
     def resolve(self) -> tuple[str, bytes]:
-        """See `Source.resolve`. It takes the image's tag from the layout, if the user gave none."""
+        """See `Source.resolve`. It takes the image's tag from the layout, if the user gave none. Raises BadInput."""
         if not self.digest:
             images = [entry for entry in self._entries if self._is_image(entry)]
             named = [entry for entry in images if self.tag in ("", _tag(entry))]
@@ -59,12 +59,12 @@ class Layout(Source):
         return joined(self.blob(digest), oci.MAX_DOCUMENT_BYTES, digest)
 
     def blob(self, digest: str) -> Chunks:
-        """See `Source.blob`."""
+        """See `Source.blob`. Raises BadInput."""
         path = self._directory / "blobs" / digest.replace(":", "/")
         if not path.is_file():
             raise BadInput(
                 f"{self._directory} lacks {digest}",
-                "copy the whole image, or choose the platforms that it has with --platform",
+                "copy the whole image, or choose the platforms that it has with --architecture",
             )
         return _chunks(path)
 

@@ -74,7 +74,7 @@ class RegistryClient:
 
     @contextmanager
     def get(self, path: str, headers: Mapping[str, str]) -> Iterator[httpx.Response]:
-        """Returns the answer for a path in the repository, with any status. Read its content with `body`."""
+        """Returns the answer for a path in the repository, with any status, for `body` to read. Raises ClientError."""
         try:
             with ExitStack() as responses:
                 response = responses.enter_context(closing(self._get(path, headers)))
@@ -90,7 +90,7 @@ class RegistryClient:
             raise self._explained(error) from error
 
     def body(self, response: httpx.Response) -> Chunks:
-        """Yields the content of an answer as it was sent, so that nothing is decompressed."""
+        """Yields the content of an answer as it was sent, not decompressed. Raises RegistryUnavailable."""
         deadline_s = time.monotonic() + TIMEOUT_S
         for chunk in response.iter_raw():
             deadline_s += len(chunk) / MIN_BYTES_PER_S

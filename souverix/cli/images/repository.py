@@ -57,7 +57,7 @@ class Repository(Source):
         return self.digest or oci.digest_of(data), data
 
     def manifest(self, digest: str) -> bytes:
-        """See `Source.manifest`. It also takes a tag."""
+        """See `Source.manifest`. It also takes a tag. Raises the client's `refusal`."""
         with self.client.get(f"manifests/{digest}", _ACCEPT) as response:
             if not response.is_success:
                 raise self.client.refusal(response, digest)
@@ -78,7 +78,7 @@ class Repository(Source):
                 return
 
     def attached(self, digest: str) -> Iterator[bytes]:
-        """See `Source.attached`. Entries can have a wrong `artifactType`, so each manifest is read."""
+        """See `Source.attached`. Entries can have a wrong `artifactType`, so each is read. Raises InvalidImage."""
         for suffix in COSIGN_SUFFIXES:
             yield from self._tagged(tag_of(digest) + suffix)
         # Both lists are read: the tag stays when its repository moves to a registry that has the API.

@@ -87,7 +87,10 @@ class Reader:
         }
 
     def images(self, architectures: Sequence[str]) -> list[oci.Image]:
-        """Returns the images for some architectures; without any, for all. Nodes select no variant, such as arm/v6."""
+        """Returns the images for some architectures; without any, for all that are no variant.
+
+        Raises InvalidImage for a variant, such as arm/v6, because nodes select none.
+        """
         named = [oci.image_for(self.digest, each, self.document) for each in architectures]
         images = named or oci.images_in(self.digest, self.document)
         usable = [image for image in images if "/" not in image.architecture]
@@ -114,7 +117,7 @@ class Reader:
         return map(self._counted, self._source.attached(digest))
 
     def save(self, blob: oci.Descriptor, path: Path, advance: Callable[[int], object]) -> None:
-        """Writes a blob to a file, and tells `advance` the size of each piece. Also raises OSError."""
+        """Writes a blob, and tells `advance` the size of each piece. Raises BadInput, InvalidImage, OSError."""
         if blob.size_bytes > shutil.disk_usage(path.parent).free:
             raise BadInput(
                 f"{blob.digest} has {blob.size_bytes} bytes, for which {path.parent} has no room",

@@ -49,7 +49,7 @@ _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 @option("--component NAME", "Name of the component. Default: the last part of the image's name.")
 @option("--component-version VERSION", "Version of the release. Default: the tag.", "version")
 @option(
-    "--platform ARCHITECTURE",
+    "--architecture ARCH",
     "Import only this platform, such as arm64. Repeatable. Default: all for Linux.",
     "platforms",
     multiple=True,
@@ -84,7 +84,7 @@ def create_image(
 
     \b
     souverixctl create image registry.example.org/plant/gateway:2.0 --domain global
-    souverixctl create image oci:./gateway --component-version 2.0 --platform arm64 --domain region-a
+    souverixctl create image oci:./gateway --component-version 2.0 --architecture arm64 --domain region-a
     """
     # Not at the top: httpx is slow to load, and the list of kinds loads this module.
     from souverix.cli.images.repository import Repository

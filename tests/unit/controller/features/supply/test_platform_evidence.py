@@ -65,8 +65,8 @@ def verified(*statements: bytes, image_id: str = "sha256:i") -> Verification:
 
 def test_a_requirement_is_met_once_it_is_proved_for_each_platform() -> None:
     one, both = verified(provenance(AMD64)), verified(provenance(AMD64), provenance(ARM64))
-    assert (one.fulfilled, one.slsa_build_level) == (set(), 0)
-    assert (both.fulfilled, both.slsa_build_level) == ({REQUIREMENT_PROVENANCE}, 2)
+    assert (one.fulfilled, one.slsa_build_level) == (frozenset(), 0)
+    assert (both.fulfilled, both.slsa_build_level) == (frozenset({REQUIREMENT_PROVENANCE}), 2)
 
 
 def test_signed_manifests_do_not_sign_an_index_but_signed_files_sign_their_list() -> None:
