@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 from cryptography.hazmat.primitives.serialization import load_pem_public_key
+from securesystemslib.signer._crypto_signer import CryptoSigner
 
 from controller.fleet.supply.certificates import verify_chain
 from controller.scheduling.steady_clock import wall_clock_ms
@@ -19,7 +20,13 @@ from souverix.trust.certificates import to_pem
 from tests.e2e.ctl import Ctl
 from tests.images import DOCKER_TYPES, Blobs, layer
 from tests.registry import Cosign, Registry, SignedImage
-from tests.unit.controller.features.supply.signers import DAY_MS, Authority
+from tests.unit.controller.features.supply.signers import (
+    DAY_MS,
+    DIGEST,
+    Authority,
+    enveloped,
+    provenance,
+)
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 
@@ -183,3 +190,25 @@ def test_a_layout_that_cosign_saved_has_its_signature(
     artifact = top(*IMPORT, f"oci:{directory}", "--component-version", "1").json["artifact"]
     assert (artifact["id"], artifact["spec"]["digest"]) == (f"saved{major}-1", digest)
     assert proved(artifact) == {"SIGNATURE", "SBOM"}
+
+
+def test_large_envelopes_from_files_become_blobs(top: Ctl, tmp_path: Path) -> None:
+    files = [tmp_path / "first", tmp_path / "second"]
+    for file in files:
+        file.write_bytes(
+            enveloped(CryptoSigner.generate_ed25519(), provenance() + b" " * 124_000).document
+        )
+    release = (
+        "--kind=files",
+        "--component=large",
+        "--component-version=1",
+        f"--digest=sha256:{DIGEST}",
+    )
+    top("create", "artifact", "global/large", *release, "--envelope", str(files[0]))
+    artifact = top("create", "envelope", "global/large", str(files[1]), "-o", "json").json[
+        "artifact"
+    ]
+    assert [list(each) for each in artifact["spec"]["envelopes"]] == [["blob"]] * 2
+    assert [each["reason"] for each in artifact["verdict"]["findings"][:2]] == [
+        "SIGNER_UNKNOWN"
+    ] * 2
