@@ -212,7 +212,7 @@ class SbomExchange:
                     _log.warning("failed to store a blob chunk", extra=fields)
         finally:
             peer.fetching = None
-        driver.set_fetching(False)
+            driver.set_fetching(False)
 
     async def _fetch(self, driver: SessionDriver, peer: _Peer, sbom: DeclaredSbom) -> None:
         digests = (await self._lacking(sbom))[:MAX_IN_FLIGHT]

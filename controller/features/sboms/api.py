@@ -86,6 +86,7 @@ class SbomQueries(Part):
         subject = f"nodes/{check_id(request.node, 'node')}"
         if request.compare_with:
             check_digest(request.compare_with, "compare_with")
+        await self._replica.nodes.caught_up()
         node_at = required_node(self._state, subject)
         lineage = NODE_SBOM.read(self._state, node_at.home.domain, subject) or facts_pb2.NodeSbom()
         reply = artifact_pb2.GetSbomLineageResponse(
@@ -151,7 +152,7 @@ class SbomQueries(Part):
         return node
 
     def _unknown_components(self, subject: str, lineage: facts_pb2.NodeSbom) -> Iterator[str]:
-        row = self._replica.nodes.read_now(subject)
+        row = self._replica.nodes.columns.ids.row_of(subject.partition("/")[2])
         for component, release, _ in self._sboms.running_on(row) if row is not None else ():
             newest = [version.digest for version in history_of(lineage, component)[:1]]
             if release.sbom is None or newest != [release.sbom.digest]:

@@ -178,7 +178,8 @@ def test_spdx_packages_are_read_by_their_package_urls() -> None:
         Component(Package("npm", "", "a"), "1"),
     )
     assert found.doubtful == (Component(Package("", "", "b"), ""),)
-    assert (found.media_type, found.covers) == ("application/spdx+json", {"deb", "gem", "npm"})
+    assert found.media_type == "application/spdx+json"
+    assert found.covers == {"deb", "gem", "npm"}
 
 
 @pytest.mark.parametrize(

@@ -63,7 +63,8 @@ def test_both_formats_give_the_same_answers(registry: Registry, tmp_path: Path) 
     for form, media_type in formats.items():
         sbom = read_sbom((tmp_path / form).read_bytes())
         # In SPDX, the image itself is a package, too.
-        assert (sbom.media_type, sbom.covers - {"oci"}) == (media_type, {"deb", "maven", "npm"})
+        assert sbom.covers - {"oci"} == {"deb", "maven", "npm"}
+        assert sbom.media_type == media_type
         store = SbomStore(tmp_path / f"{form}.sqlite")
         store.add([(form, sbom)])
         found = {question: store.find(read_question(*question)) for question in ANSWERS}
