@@ -143,7 +143,9 @@ def test_the_next_release_crosses_each_link_as_one_delta(tree: Tree) -> None:
         )
         tree.top.stub.CreateArtifact(request, timeout=DEADLINE_S)
     listing = artifact_pb2.ListArtifactsRequest(domain=ROOT)
-    wait_until(lambda: newest in str(tree.zone.stub.ListArtifacts(listing)), "the releases")
+    operator = tree.federation.certificates.client_tls(ZONE, of=ROOT)
+    with Clients(tree.federation.address(ZONE), operator) as zone:
+        wait_until(lambda: newest in str(zone.stub.ListArtifacts(listing)), "the releases")
     with LinkProxy(tree.federation.address(ZONE)) as link:
         tree.federation.start_relay(ZONE, "relay-2", server=link.endpoint)
         relay = tree.federation.relay_address("relay-2")
