@@ -90,7 +90,7 @@ class Site:
         return subprocess.check_output(command, env=os.environ | context, text=True)
 
     def can_create(self, kind: str) -> bool:
-        """Whether this build has `souverixctl create KIND`."""
+        """Whether the command line of this build can create a kind."""
         return f"\n  {kind} " in self.ctl("create", "--help")
 
     def start_agent(self, node: str, updaters: Mapping[str, str], pins: str = "") -> RunningProcess:
