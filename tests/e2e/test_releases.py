@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import json
 import os
 import tarfile
 from pathlib import Path
@@ -25,6 +26,9 @@ def test_a_node_gets_the_one_content_of_a_version_for_its_platform_or_keeps_what
         settings += f'[components.{name}]\nupdater = "files"\nhealthy_s = 0.1\n'
         settings += f'environment = {{ DIRECTORY = "{tmp_path / name}" }}\n'
     (tmp_path / "node.toml").write_text(settings)
+    library = {"referenceType": "purl", "referenceLocator": "pkg:maven/org.example/logger@2.14.1"}
+    sbom = {"spdxVersion": "SPDX-2.3", "packages": [{"name": "logger", "externalRefs": [library]}]}
+    (tmp_path / "sbom.json").write_text(json.dumps(sbom))
 
     def packed(text: str) -> str:
         with tarfile.open(tmp_path / f"{text}.tar", "w") as archive:
@@ -60,6 +64,7 @@ def test_a_node_gets_the_one_content_of_a_version_for_its_platform_or_keeps_what
             "app-2-0",
             "files",
             "2.0",
+            f"--sbom={tmp_path / 'sbom.json'}",
             foreign,
             f"--platform={os.uname().machine}={packed('tested')}",
         )
@@ -79,6 +84,14 @@ def test_a_node_gets_the_one_content_of_a_version_for_its_platform_or_keeps_what
             "dock=2.0",
         )
         wait_until(lambda: runs("app", "tested") and runs("dock", "firmware"), "both releases")
+        wait_until(
+            lambda: (
+                {"n1", "AFFECTED", "app"}
+                <= {*ctl("get", "affected-nodes", "logger", "<2.17").out.split()}
+            ),
+            "the library in the SBOM of what the node has measured",
+        )
+        wait_until(lambda: "run now: dock\n" in ctl("get", "sboms", "n1").err, "the lineage")
 
         assert "is in use" in ctl.run("delete", "artifact", "global/dock-2").err
         ctl("delete", "artifact", "global/dock-2", "--force")
