@@ -23,7 +23,18 @@ SEEDS_A_BUG = 1000
 
 #: Where the search for a rare bug begins: at the seed that found it last. This only saves time. After a change of the
 #: simulation the search goes on from there, and prints the new seed.
-FIRST_SEEDS: dict[str, int] = {}
+FIRST_SEEDS = {
+    "deletions-hide-changes": 75,
+    "terms-unranked": 77,
+    "master-always-wins": 15,
+    "strategy-turns-winners": 67,
+    "only-master-lifted": 106,
+    "passed-on-forgotten": 138,
+    "no-way-is-doubt": 51,
+    "versions-refused": 72,
+    "parents-uncompared": 31,
+    "nodes-fall-to-winner": 63,
+}
 
 #: Bugs that appear only after a restore. Their fleets always have restores.
 AFTER_A_RESTORE = {"not-reappended", "old-versions-return", "versions-refused"}
