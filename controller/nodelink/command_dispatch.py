@@ -79,6 +79,14 @@ MAX_INBOX = 50_000
 #: Facts read between pauses when the dispatcher starts again from the facts.
 FACTS_PER_SLICE = 500
 
+#: What an agent that takes no releases answers to the empty command that it gets instead of a release, and what that
+#: means. The agent is asked, because only it knows whether it has run the command before.
+_EMPTY_COMMAND_ERROR = "apply_config needs a document; an empty one is {}"
+_HELD_BACK = (
+    "the version is held back: its release cannot be given to this node, or is an image in layers, for which the agent "
+    "must be updated first"
+)
+
 
 class Dispatcher:
     """Delivers commands while this replica is master."""
@@ -117,6 +125,8 @@ class Dispatcher:
         """Takes a node's answer to a command."""
         answer = answer_from_result(result)
         if answer is not None:
+            if answer.error_message == _EMPTY_COMMAND_ERROR and not link.takes_releases:
+                answer = replace(answer, error_message=_HELD_BACK)
             target = Target(link.domain, result.command_id, link.node)
             self._traces.answered(target, result)
             self._put(Answered(target, answer, None))

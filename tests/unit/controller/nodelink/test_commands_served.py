@@ -62,6 +62,22 @@ async def test_invalid_values_in_the_output_of_a_command_do_not_reach_the_log(
     assert dict(write.event().delivery.output.items()) == {"level": None, "port": 1}
 
 
+async def test_an_earlier_agents_rejection_of_a_withheld_version_is_explained(
+    served: Controller,
+) -> None:
+    agent = ScriptedAgent(served)
+    await agent.greet()
+    command = await issue(served, "n1")
+    await agent.hear("command")
+    error = "apply_config needs a document; an empty one is {}"
+    await agent.say(
+        result=nodelink_pb2.CommandResult(
+            command_id=command.id, state=REJECTED, error_message=error
+        )
+    )
+    assert "is held back" in (await reached(served, command.name, REJECTED)).error_message
+
+
 async def test_a_command_reaches_the_node_and_its_result_comes_back(served: Controller) -> None:
     agent = ScriptedAgent(served)
     await agent.greet()
