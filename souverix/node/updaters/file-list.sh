@@ -44,10 +44,17 @@ matches_list() { # LIST ROOT
     entries_in "$2" | awk 'FILENAME == "-" { found[$0]; next } !/^#/ && !($0 in found) { exit 1 }' - "$1"
 }
 
+# A component that was installed without a list may always have changed its own files. Until its owner sets MUTABLE, a
+# change makes its content unknown, and is no damage.
+note_if_unlisted() { # LIST
+    [ -e "$1" ] || touch "$SOUVERIX_DIR/unlisted"
+}
+
 # Prints the lines of `inspect` about the content.
 print_list() { # LIST ROOT
     if [ -e "$1" ] && read -r _ digest < "$1"; then
         printf 'digest=%s\nfile_list=%s\nfile_root=%s\n' "$digest" "$1" "$2"
+        [ -n "${MUTABLE+set}" ] || [ ! -e "$SOUVERIX_DIR/unlisted" ] || printf 'file_changes=allowed\n'
     else
         printf 'digest=unknown\n'
     fi

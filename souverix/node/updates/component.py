@@ -22,7 +22,6 @@ from souverix.node.updates.comparison import content_variables, difference, new_
 from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, SHIPPED, ComponentSettings
 from souverix.node.updates.file_list import FileChecker
 from souverix.node.updates.records import (
-    MAX_HISTORY,
     RECORD_FILE,
     RUNNING_FILE,
     TARGET_FILE,
@@ -33,6 +32,7 @@ from souverix.node.updates.records import (
     Update,
     encode_record,
     parse_record,
+    with_finished,
 )
 from souverix.node.updates.states import FINAL, TRANSITIONS, VERBS, Outcome, State
 from souverix.node.updates.updater import (
@@ -257,7 +257,7 @@ class Component:
         if update.state is State.STAGING and is_installed:
             desired = replace(desired, version="", payload="", release=None)
         try:
-            desired = self._gate.admit(update.state, desired, lambda: self._measure(update.target))
+            desired = self._gate.admit(update, desired, lambda: self._measure(update.target))
             result = self._provide_payload(update.state, desired) or self._change(verb, desired)
         except ReleaseRefused as refusal:
             return self._refuse(update, str(refusal))
@@ -277,6 +277,8 @@ class Component:
             return self._wait(update, desired, result.reason)
         failed = result.exit_code != 0
         reason = f"{verb}: {result.reason}" if failed else ""
+        if update.state is State.STAGING and not failed:
+            self._gate.note_staged()
         if update.state in (State.STAGING, State.COMMITTING):
             outcome = Outcome.FAILED if failed else Outcome.DONE
             self._end_state(replace(update, reason=reason), outcome)
@@ -443,7 +445,7 @@ class Component:
         """Writes down the new state of an update, and prepares for its work."""
         if update.state in FINAL:
             self._gate.finish()
-            history = (update.summary(), *record.history)[:MAX_HISTORY]
+            history = with_finished(record.history, update)
             self._write(replace(record, update=None, history=history))
             self._work.remove_copies()
         else:

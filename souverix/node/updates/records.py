@@ -37,6 +37,9 @@ RUNNING_FILE = "running"
 MAX_HISTORY = 20
 """Most finished updates that are kept."""
 
+KEPT_RELEASES = 2
+"""Releases whose content stays after they were installed: the one that runs, and the one before."""
+
 _Version = Annotated[str, Rule("text without NUL", lambda text: "\0" not in text)]
 
 #: It becomes the name of a file.
@@ -198,10 +201,13 @@ class Update:
     refused_with: str = ""
 
     def summary(self) -> Update:
-        """The update without its configurations."""
-        target = replace(self.target, config=self.target.config_hash)
+        """The update without its configurations and signatures."""
+        target, previous = self.target, self.previous
+        release = target.release and replace(target.release, signatures=(), platform_list="")
         return replace(
-            self, target=target, previous=replace(self.previous, config=self.previous.config_hash)
+            self,
+            target=replace(target, config=target.config_hash, release=release, standing=None),
+            previous=replace(previous, config=previous.config_hash, release=None),
         )
 
 
@@ -283,6 +289,28 @@ class _RepeatedName(str):
     __slots__ = ()
     __hash__ = object.__hash__
     __eq__ = object.__eq__
+
+
+def last_releases(history: tuple[Update, ...]) -> list[Target]:
+    """Returns the newest target of each release whose content stays."""
+    releases: dict[str, Target] = {}
+    for update in history:
+        if update.state is State.SUCCEEDED and update.target.payload:
+            releases.setdefault(update.target.payload, update.target)
+    return [*releases.values()][:KEPT_RELEASES]
+
+
+def with_finished(history: tuple[Update, ...], update: Update) -> tuple[Update, ...]:
+    """Returns a history with one more update. Only its last releases list their payloads: it is read each second."""
+    history = (update.summary(), *history)[:MAX_HISTORY]
+    kept = last_releases(history)
+
+    def shortened(target: Target) -> Target:
+        if target.release is None or any(target is each for each in kept):
+            return target
+        return replace(target, release=replace(target.release, payloads=()))
+
+    return tuple(replace(each, target=shortened(each.target)) for each in history)
 
 
 def write_record(directory: Path, record: Target | Record) -> None:

@@ -165,6 +165,8 @@ def measured_in(output: str, checker: FileChecker) -> Measured:
     digest, damage = fields.get("digest", "").strip(), ""
     if "file_list" in fields:
         damage = checker.damage(FileList(fields["file_list"], fields.get("file_root", "/")))
+    if damage and fields.get("file_changes") == "allowed":
+        digest, damage = "", ""
     measured = Measured(
         version=fields.get("version", "").strip()[:MAX_REASON],
         digest=digest if _DIGEST.fullmatch(digest) and not damage else "",

@@ -19,8 +19,10 @@ class Proof:
     #: The digest that is signed.
     digest: str
     image_id: str = ""
-    grade: Grade = Grade.SIGNATURE
+    grade: Grade = Grade.NONE
     signer: str = ""
+    #: Names the signer's key. The grade holds while that key is pinned.
+    key_digest: str = ""
     #: 0: the grade has none.
     counter: int = 0
 
@@ -69,6 +71,8 @@ class Answer:
     pins: PinsInForce
     #: The successions that lead from the owner's file to the pins in force.
     followed: tuple[str, ...] = ()
+    #: Name the keys that are pinned for the component.
+    key_digests: tuple[str, ...] = ()
     proof: Proof | None = None
     #: Why there is no proof.
     refusal: str = ""

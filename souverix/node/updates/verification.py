@@ -66,10 +66,13 @@ class VerifyLater(Exception):
 class _Change:
     """The update in progress."""
 
+    #: Of the grade NONE if the component had no pins when it was staged.
     proof: Proof
     #: What this process measured before, for the way back.
     previous_version: str = ""
     previous_digest: str = ""
+    #: True: `stage` has succeeded. Before that, `apply` would put in force whatever the updater has.
+    is_staged: bool = False
     #: True: the updater was told to put it in force, and not to take it back.
     is_applied: bool = False
 
@@ -85,7 +88,7 @@ class _Ledger:
 
     def settled(self) -> _Ledger:
         """Returns the ledger after the end of the update. A release that was taken back has not run."""
-        if self.change is None or not self.change.is_applied:
+        if not (self.change and self.change.is_applied) or self.change.proof.grade is Grade.NONE:
             return replace(self, change=None)
         proof = self.change.proof
         others = (each for each in self.recent if each.identity != proof.identity)
@@ -115,6 +118,7 @@ class ReleaseGate:
         self._ledger_file = self._directory / f"{component}.json"
         self._ledger = _Ledger()
         self._pins = PinsInForce()
+        self._key_digests: tuple[str, ...] = ()
         #: The last release that was refused, until one is accepted.
         self.refusal: Refusal | None = reported.refusal if reported else None
         self._versions: object = None
@@ -142,25 +146,32 @@ class ReleaseGate:
         return hashlib.sha256(ascii(inputs).encode()).hexdigest()
 
     def admit(
-        self, state: State, desired: Target, measure: Callable[[], Measured | None]
+        self, update: Update, desired: Target, measure: Callable[[], Measured | None]
     ) -> Target:
-        """Returns what the updater may be told for the verb of a state: without a version, it keeps what it runs.
+        """Returns what the updater may be told for an update's next verb: without a version, it keeps what it runs.
 
         Raises ReleaseRefused and VerifyLater while staging, and OSError.
         """
-        if state is State.STAGING and desired.version:
-            return self._begin(desired, measure)
+        if update.state is State.STAGING:
+            self.finish()
+            if desired.version:
+                return self._begin(update, desired, measure)
         if not self._pins.is_pinned:
             return desired
         change = self._ledger.change
-        if change is None or state is State.STAGING:
+        if change is None:
             return _without_release(desired)
-        if state is State.ROLLING_BACK:
+        if update.state is State.ROLLING_BACK:
             return self._way_back(desired, change)
-        if not change.proof.is_about(desired):
+        if not (change.is_staged and change.proof.is_about(desired)):
             return _without_release(desired)
         self._write(replace(self._ledger, change=replace(change, is_applied=True)))
         return _with_required_content(desired)
+
+    def note_staged(self) -> None:
+        """Notes that the updater has staged what was admitted. Raises OSError."""
+        if change := self._ledger.change:
+            self._write(replace(self._ledger, change=replace(change, is_staged=True)))
 
     def trusted(self, update: Update | None, desired: Target) -> Update | None:
         """Returns an update with the digest for its way back as this process measured it, not as the record says."""
@@ -205,9 +216,13 @@ class ReleaseGate:
         report = Verification(
             pins=self._pins, highest_counter=ledger.highest_counter, refusal=self.refusal
         )
-        if measured is None:
+        if measured is None or self._pins.problem:
             return replace(report, grade=Grade.UNSPECIFIED)
-        proofs = [each for each in ledger.recent if each.version == measured.version]
+        proofs = [
+            each
+            for each in ledger.recent
+            if each.version == measured.version and each.key_digest in self._key_digests
+        ]
         for proof in proofs:
             if measured.digest == (proof.image_id or proof.payload):
                 return replace(
@@ -217,10 +232,18 @@ class ReleaseGate:
             replace(report, grade=Grade.UNSPECIFIED) if proofs and not measured.digest else report
         )
 
-    def _begin(self, desired: Target, measure: Callable[[], Measured | None]) -> Target:
-        self.finish()
+    def _begin(
+        self, update: Update, desired: Target, measure: Callable[[], Measured | None]
+    ) -> Target:
         answer = self._ask(desired)
         if not answer.pins.is_pinned:
+            # If pins come before its end, the update still needs its version and its way back.
+            change = _Change(
+                proof=Proof.of(desired),
+                previous_version=update.previous.version,
+                previous_digest=update.previous_digest,
+            )
+            self._write(replace(self._ledger, change=change))
             return desired
         if answer.proof is None:
             reason = answer.refusal or f"the pins are unusable: {answer.pins.problem}"
@@ -240,10 +263,13 @@ class ReleaseGate:
         if not desired.version or desired.version != change.previous_version:
             return _without_release(desired)
         self._write(replace(self._ledger, change=replace(change, is_applied=False)))
+        is_proved = any(each.is_about(desired) for each in self._ledger.recent)
         if change.previous_digest:
-            has_run = desired.installed_digest == change.previous_digest
+            # A manifest that nobody has signed can name the same image id with other layers.
+            is_whole = is_proved or not desired.image_id
+            has_run = is_whole and desired.installed_digest == change.previous_digest
         else:
-            has_run = any(each.is_about(desired) for each in self._ledger.recent)
+            has_run = is_proved
         known = desired if has_run else replace(desired, payload="", release=None)
         return _with_required_content(known)
 
@@ -254,16 +280,19 @@ class ReleaseGate:
         except (OSError, ValueError) as error:
             answer = Answer(pins=PinsInForce(is_pinned=True, problem=str(error)))
         self._pins = replace(answer.pins, problem=answer.pins.problem[:MAX_REASON])
+        self._key_digests = answer.key_digests
         return answer
 
     def _answer(self, target: Target | None) -> Answer:
         """Raises OSError and ValueError if the pins or the ledger are unusable, and VerifyLater."""
         file = self._pins_file
         if file is None or _version_of(file) is None:
+            with contextlib.suppress(OSError, ValueError):  # The counters stay for later pins.
+                self._read_own_files()
             return Answer(pins=PinsInForce())
+        accepted = self._read_own_files()
         if self._is_service and (problem := why_unprotected(file, os.geteuid())):
             raise ValueError(problem)
-        self._ledger, accepted = self._read_own_files()
         ledger = self._ledger.settled()
         question = Question(
             component=self._component,
@@ -282,18 +311,19 @@ class ReleaseGate:
                 raise VerifyLater(f"a succession cannot be stored: {error.strerror}") from error
         return answer
 
-    def _read_own_files(self) -> tuple[_Ledger, tuple[str, ...]]:
-        """Returns the ledger and the accepted successions. Raises OSError and ValueError."""
-        ledger: _Ledger = _Ledger()
+    def _read_own_files(self) -> tuple[str, ...]:
+        """Loads the ledger, and returns the accepted successions. Raises OSError and ValueError."""
+        ledger = _Ledger()
         accepted: tuple[str, ...] = ()
         try:
             with contextlib.suppress(FileNotFoundError):
                 ledger = from_table(_Ledger, json.loads(self._ledger_file.read_bytes()))
+            self._ledger = ledger
             with contextlib.suppress(FileNotFoundError):
                 accepted = parse_successions(self._accepted_file.read_bytes())
         except (ValueError, TypeError) as error:
             raise ValueError(f"a file in {self._directory} is damaged: {error}") from error
-        return ledger, accepted
+        return accepted
 
     def _offered(self) -> tuple[str, ...]:
         with contextlib.suppress(OSError, ValueError):

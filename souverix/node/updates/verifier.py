@@ -11,6 +11,7 @@ import contextlib
 import hashlib
 import json
 import os
+import re
 import sys
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, replace
@@ -18,6 +19,7 @@ from pathlib import Path
 
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric.utils import Prehashed
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from souverix.node.updates.records import Grade, PinsInForce, Release, Target
 from souverix.node.updates.verdicts import Answer, Proof, Question
@@ -43,6 +45,9 @@ from souverix.trust.evidence.release_statements import (
 MAX_DOCUMENTS = 32
 """Most signed documents of a release that are looked at. An artifact has fewer."""
 
+#: The key may have signed other texts, with such a line among others.
+_PLATFORM_LIST = re.compile(r"(sha256:[0-9a-f]{64} .+\n)+")
+
 _MODEL_FILES = ("/sys/class/dmi/id/product_name", "/proc/device-tree/model")
 
 
@@ -64,14 +69,25 @@ def answer(question: Question) -> Answer:
         generation=pins.generation,
         requires_statement=pins.requires_statement(question.component),
     )
-    result = Answer(pins=in_force, followed=tuple(each.decode() for each in followed))
+    keys = {name: _digest_of(key) for name, key in pins.keys_for(question.component).items()}
+    result = Answer(
+        pins=in_force,
+        followed=tuple(each.decode() for each in followed),
+        key_digests=tuple(keys.values()),
+    )
     if question.target is None or not in_force.is_pinned:
         return result
     try:
         release = _signed_release(question.target, own.hardware_model)
-        return replace(result, proof=_prove(question, question.target, release, pins))
+        proof = _prove(question, question.target, release, pins)
     except _Refused as refusal:
         return replace(result, refusal=str(refusal))
+    return replace(result, proof=replace(proof, key_digest=keys[proof.signer]))
+
+
+def _digest_of(key: PublicKey) -> str:
+    encoded = key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
+    return hashlib.sha256(encoded).hexdigest()
 
 
 def _signed_release(target: Target, hardware_model: str) -> Release:
@@ -80,6 +96,9 @@ def _signed_release(target: Target, hardware_model: str) -> Release:
     The content itself is compared with its digest when it is copied. So is the chain from an image's digest.
     """
     release = target.release
+    # A signature does not cover the version, and `inspect` would print its lines as measurements.
+    if not target.version.isprintable():
+        raise _Refused("its version is not printable")
     if not target.payload:
         raise _Refused("it has no content")
     if release is None or not release.digest or not release.signatures:
@@ -87,7 +106,8 @@ def _signed_release(target: Target, hardware_model: str) -> Release:
     if release.image_id or release.digest == target.payload:
         return release
     listed = release.platform_list
-    if release.digest != f"sha256:{hashlib.sha256(listed.encode(errors='replace')).hexdigest()}":
+    digest = f"sha256:{hashlib.sha256(listed.encode(errors='replace')).hexdigest()}"
+    if release.digest != digest or not _PLATFORM_LIST.fullmatch(listed):
         raise _Refused("its content is not the one that its signatures name")
     architecture, files = oci_architecture(os.uname().machine), files_in(listed)
     platform = platform_name(architecture, hardware_model or _model())
@@ -126,7 +146,7 @@ def _prove(question: Question, target: Target, release: Release, pins: Pins) -> 
         raise _Refused(reason or f"it has no statement of a signer who is pinned for {component}")
     for signer, key in keys.items():
         if any(_signs_digest(document, release.digest, key) for document in documents):
-            return replace(unproved, signer=signer)
+            return replace(unproved, grade=Grade.SIGNATURE, signer=signer)
     raise _Refused(reason or f"no signer who is pinned for {component} has signed it")
 
 

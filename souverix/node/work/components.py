@@ -14,7 +14,7 @@ import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from itertools import islice, takewhile
+from itertools import takewhile
 from pathlib import Path
 from typing import TypeVar
 
@@ -26,8 +26,14 @@ from souverix.node.updates.declaration import (
     PAYLOADS_DIRECTORY,
     ComponentSettings,
 )
-from souverix.node.updates.records import Record, Target, Update, read_record, write_record
-from souverix.node.updates.states import State
+from souverix.node.updates.records import (
+    Record,
+    Target,
+    Update,
+    last_releases,
+    read_record,
+    write_record,
+)
 from souverix.node.work.pins import verification_message
 from souverix.payloads.files import name_of
 from souverix.trust.documents import sha256_digest, struct_of
@@ -54,9 +60,6 @@ END_GRACE_S = 5.0
 STEADY_S = 300.0
 """A measured value that was the same for so long is reported at once when it changes. Others wait for the next report:
 a counter or a temperature would cause one after each inspection."""
-
-KEPT_RELEASES = 2
-"""Releases whose content stays after they were installed: the one that runs, and the one before."""
 
 MAX_REPORTED_UPDATES = 3
 """Newest updates of a component in a report."""
@@ -156,9 +159,7 @@ class Components:
         that images share.
         """
         record = self._record(name)
-        good = (update.target for update in record.history if update.state is State.SUCCEEDED)
-        releases = {target.payload: target for target in good if target.payload}
-        needed = [next_target, self.target(name), *islice(releases.values(), KEPT_RELEASES)]
+        needed = [next_target, self.target(name), *last_releases(record.history)]
         if record.update is not None:
             needed += [record.update.target, record.update.previous]
         in_use = {name_of(digest) for target in needed for digest in target.payloads}

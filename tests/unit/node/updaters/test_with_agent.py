@@ -32,10 +32,10 @@ IDLE_S = 29.0
 class Gateway:
     """A component with the updater `files`. It is healthy unless its release contains the file `broken`."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, **environment: str) -> None:
         self.place, self.directory = path / "gateway", path / "components/gateway"
-        self.place.mkdir()
-        self.directory.joinpath(PAYLOADS_DIRECTORY).mkdir(parents=True)
+        self.place.mkdir(exist_ok=True)
+        self.directory.joinpath(PAYLOADS_DIRECTORY).mkdir(parents=True, exist_ok=True)
         self.now_s = 0.0
         settings = ComponentSettings(
             updater="files",
@@ -43,6 +43,7 @@ class Gateway:
                 "DIRECTORY": str(self.place),
                 "RESTART": 'readlink "$DIRECTORY/current" > "$DIRECTORY/running"',
                 "CHECK": 'if [ -e "$DIRECTORY/current/broken" ]; then echo "it is broken"; false; fi',
+                **environment,
             },
             start_timeout_s=0.5,
             healthy_s=0.05,
@@ -195,3 +196,28 @@ def test_what_an_earlier_agent_installed_does_not_restart(
     gateway.bring_to(replace(target, command="1"))
     assert gateway.place.joinpath("running").exists() != is_intact
     assert gateway.measured.digest == target.payload
+
+
+@pytest.mark.parametrize("is_adopted", [True, False])
+def test_an_earlier_component_may_write_into_its_release_until_its_owner_says_where(
+    tmp_path: Path, *, is_adopted: bool
+) -> None:
+    restart = 'echo started >> "$DIRECTORY/current/log"'
+    gateway = Gateway(tmp_path)
+    first = Target(version="1.0", payload=gateway.store("program", "log"))
+    gateway.bring_to(first)
+    shutil.rmtree(gateway.place / ".lists")
+    gateway = Gateway(tmp_path, RESTART=restart)
+    if is_adopted:
+        gateway.bring_to(first)
+        gateway.place.joinpath("current/log").write_text("a line")
+        gateway.bring_to(first)
+        assert len(gateway.record.history) == 1
+
+    second = Target(version="2.0", payload=gateway.store("program", "log", "new"))
+    assert gateway.bring_to(second)[0] == State.SUCCEEDED
+    assert (len(gateway.record.history), gateway.measured.digest) == (2, "")
+
+    gateway = Gateway(tmp_path, RESTART=restart, MUTABLE="log")
+    gateway.bring_to(second)
+    assert (len(gateway.record.history), gateway.measured.digest) == (3, second.payload)

@@ -15,7 +15,9 @@ from souverix.node.updates.records import (
     Update,
     encode_record,
     parse_record,
+    with_finished,
 )
+from souverix.node.updates.states import State
 
 FILE = Path("record.json")
 DIGEST = "sha256:" + "a" * 64
@@ -48,3 +50,15 @@ def test_a_field_of_a_later_version_is_ignored() -> None:
     target = replace(PLAIN, release=RELEASE)
     content = encode_record(target).replace(b'"release"', b'"colour": 1, "release"')
     assert parse_record(content, Target, FILE) == target
+
+
+def test_the_history_has_no_signatures_and_only_the_payloads_of_the_last_releases() -> None:
+    history: tuple[Update, ...] = ()
+    for name in "123345":
+        target = Target(version=name, payload=f"sha256:{name * 64}", release=RELEASE)
+        state = State.ROLLED_BACK if name == "5" else State.SUCCEEDED
+        update = Update(target=replace(target, standing=target), previous=target, state=state)
+        history = with_finished(history, update)
+    assert [DIGEST in each.target.payloads for each in history] == [0, 1, 1, 0, 0, 0]
+    encoded = encode_record(Record(history=history))
+    assert (encoded.count(b"size_bytes"), encoded.count(b"e30=")) == (2, 0)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import os
 import shutil
 import subprocess
 import sys
@@ -29,7 +30,9 @@ from souverix.node.updates.states import State
 from souverix.node.updates.verification import MAX_RECENT
 from souverix.node.updates.verifier import answer
 from souverix.node.updates.work_directory import take_over_counters
+from souverix.payloads.platforms import oci_architecture
 from souverix.trust.documents import sha256_digest
+from tests.images import Blobs, layer
 from tests.signers import Signer, pins, succession
 
 pytestmark = pytest.mark.usefixtures("outside")
@@ -122,8 +125,14 @@ class Node:
             self.now_s += pause_s
         return self.read("content")
 
+    def run_until(self, target: Target, state: State) -> None:
+        """Steps until the update to a target has reached a state."""
+        write_record(self.directory, target)
+        while (update := self.record.update) is None or update.state is not state:
+            self.now_s += self._component.step()
+
     def read(self, name: str) -> str:
-        return (self.path / name).read_text() if (self.path / name).exists() else ""
+        return (self.path / name).read_text("latin-1") if (self.path / name).exists() else ""
 
     @property
     def record(self) -> Record:
@@ -202,6 +211,67 @@ def test_a_forged_record_installs_nothing(node: Node, state: State, version: str
     node.start()
     assert (node.run(), node.read("state")) == ("2", before)
     assert "evil" not in node.read("calls")
+
+
+def test_a_forged_record_does_not_skip_the_staging_of_a_signed_release(node: Node) -> None:
+    """Without `stage`, an updater would put in force what it has, such as the other slot of a system."""
+    waiting = node.release("3", 3)
+    node.fetched(waiting.payload).unlink()
+    node.run(waiting)
+    assert node.record.update is not None
+    forged = replace(node.record.update, state=State.APPLYING)
+    write_record(node.directory, replace(node.record, update=forged))
+    node.start()
+    node.run()
+    assert "apply 3" not in node.read("calls")
+    assert node.report.highest_counter == 2
+
+
+def test_the_way_back_gets_no_unsigned_image_with_the_id_that_ran(node: Node) -> None:
+    blobs = Blobs()
+    architecture = oci_architecture(os.uname().machine)
+    manifest = blobs.manifest(architecture, layer({"file": b"unsigned"}))["digest"]
+    image = blobs.image(manifest, architecture)
+    for blob in image.blobs:
+        node.fetched(blob.digest).write_bytes(blobs[blob.digest])
+    (node.path / "state").write_text(f"version=2 digest={image.id}")
+    # Only the configuration changes, so nothing is verified. But the history has the release then.
+    release = Release(digest=manifest, image_id=image.id)
+    node.run(Target(version="2", payload=manifest, release=release, config="{}"))
+    node.run(node.release("bad", 3))
+    assert node.record.history[0].state is State.ROLLED_BACK
+    assert node.read("content") == "bad", "the updater has got no archive"
+
+
+@pytest.mark.parametrize("state", [State.APPLYING, State.VERIFYING])
+@pytest.mark.parametrize("text", [PINS, "name ="], ids=["usable", "unusable"])
+def test_an_update_that_was_staged_before_the_pins_came_has_its_way_back(
+    node: Node, state: State, text: str
+) -> None:
+    node.pins_file.unlink()
+    node.run_until(node.release("bad"), state)
+    node.pin(text)
+    node.start()
+    assert (node.run(), node.record.history[0].state) == ("2", State.ROLLED_BACK)
+    assert node.report.highest_counter == 2
+
+
+def test_an_update_that_was_staged_before_the_pins_came_is_not_verified(node: Node) -> None:
+    node.pins_file.unlink()
+    node.run_until(node.release("3"), State.APPLYING)
+    node.pin(PINS)
+    assert (node.run(), node.report.grade) == ("3", Grade.NONE)
+
+
+def test_the_grade_ends_when_its_key_is_withdrawn(node: Node) -> None:
+    node.offer(succession(pins(NEXT.pinned("app"), generation=2), [OWNER]))
+    assert (node.run(), node.report.grade) == ("2", Grade.NONE)
+    node.run(node.release("2", 2, NEXT))
+    assert (node.report.grade, node.report.signer, node.read("calls")) == (
+        Grade.STATEMENT,
+        "next",
+        "",
+    )
 
 
 def test_a_release_that_fell_back_does_not_raise_the_counter(node: Node) -> None:

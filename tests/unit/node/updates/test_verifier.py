@@ -52,6 +52,7 @@ def test_a_statement_is_the_higher_grade_and_bad_documents_spoil_nothing() -> No
         (target(BUILD.signature(DIGEST), payload=""), "no content"),
         (Target(version="2.0", payload=DIGEST), "not signed"),
         (target(), "not signed"),
+        (replace(target(BUILD.signature(DIGEST)), version="2\nconfig_file=x"), "not printable"),
         (target(STRANGER.signature(DIGEST), STRANGER.statement(DIGEST, "2.0", 1)), "no signer"),
         (target(VENDOR.signature(DIGEST), VENDOR.statement(DIGEST, "2.0", 1)), "no signer"),
         (target(BUILD.signature(OTHER), BUILD.statement(OTHER, "2.0", 1)), "no signer"),
@@ -93,6 +94,13 @@ def test_only_the_file_for_this_platform_is_accepted() -> None:
 
     assert (accepted("m1"), accepted("m2")) == ([f"{here}/m1"], [here])
     assert accepted("m2", platform_list([(here, files["other"])])) == []
+
+
+def test_a_signed_text_that_only_contains_the_line_of_a_platform_is_no_list() -> None:
+    text = f"Withdrawn:\n{OTHER} {oci_architecture(os.uname().machine)}\n"
+    digest = sha256_digest(text.encode())
+    desired = target(BUILD.signature(digest), digest=digest, payload=OTHER, platform_list=text)
+    assert "not the one that its signatures name" in ask(desired).refusal
 
 
 def test_a_component_without_a_signer_is_not_pinned_and_unusable_pins_pin_all() -> None:
