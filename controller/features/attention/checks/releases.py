@@ -1,17 +1,21 @@
-"""Releases that nodes have refused by their pinned signers."""
+"""Releases that nodes have refused by their pinned signers, and artifacts that have lost their version."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
-from controller.features.attention.conditions import AttentionKind, Condition
+from controller.features.attention.conditions import AttentionKind, CheckResult, Condition
+from controller.features.attention.fact_check import CheckContext, Tracker
 from controller.features.attention.node_check import (
     CheckedNode,
     node_check,
 )
 from controller.fleet.attention.rules import Severity
-from controller.fleet.facts import optional_ms
+from controller.fleet.facts import authority_in, is_retired, optional_ms, state_of
 from controller.fleet.lifecycle.stages import Stage
+from controller.fleet.supply.release_index import ReleaseIndex
+from federation.events.aspects import ARTIFACT, EXISTENCE, RELEASE_CLAIM
+from federation.state.state import Applied
 from souverix.v1 import attention_pb2
 
 RELEASE_REFUSED = AttentionKind(
@@ -46,3 +50,57 @@ def check_refused_release(node: CheckedNode) -> Iterator[Condition]:
         report_ms = node.report_ms or 0
         since_ms = min(report_ms, refuse_ms or report_ms)
         yield node.condition(RELEASE_REFUSED, since_ms, message, severity=Severity.HIGH)
+
+
+ARTIFACT_HELD_BACK = AttentionKind(
+    attention_pb2.ATTENTION_KIND_ARTIFACT_HELD_BACK,
+    weight=12,
+    group="{count} artifacts of {domain} are held back",
+    group_step="get artifacts --domain {domain}",
+    dated=False,
+)
+
+
+class HeldBackArtifacts(Tracker):
+    """Its sources are the domains that have artifacts."""
+
+    def touched(self, applied: Applied) -> Iterable[str]:
+        """See `Tracker.touched`."""
+        if applied.authority_changed:
+            return self.everything()
+        keys = applied.of(ARTIFACT, EXISTENCE, RELEASE_CLAIM)
+        changed = {
+            key.domain for key in keys if key.subject.startswith(("artifacts/", "releases/"))
+        }
+        table = authority_in(self.facts)
+        return self._with_artifacts(
+            {below for each in changed for below in (each, *table.subtree_of(each))}
+        )
+
+    def everything(self) -> Iterable[str]:
+        """See `Tracker.everything`."""
+        return self._with_artifacts(authority_in(self.facts).records)
+
+    def _with_artifacts(self, domains: Iterable[str]) -> list[str]:
+        state = state_of(self.facts)
+        return [each for each in domains if any(state.subjects_of(each, "artifacts"))]
+
+    def evaluate(self, context: CheckContext, source: str) -> CheckResult:
+        """See `Tracker.evaluate`."""
+        if is_retired(self.facts, source):
+            return CheckResult()
+        index = ReleaseIndex(self.facts)
+        conditions = (
+            Condition(
+                ARTIFACT_HELD_BACK,
+                source,
+                each.subject,
+                Severity.MEDIUM,
+                context.now_ms,
+                f"{reason}: delete this artifact, and give its content another version",
+                f"souverixctl describe artifact {source}/{each.subject.partition('/')[2]}",
+            )
+            for each in index.all_artifacts(source)
+            if each.exists and (reason := index.why_held_back(each.claim))
+        )
+        return CheckResult(tuple(conditions))
