@@ -16,7 +16,10 @@ from securesystemslib.signer._crypto_signer import CryptoSigner
 from controller.fleet.supply.certificates import verify_chain
 from controller.scheduling.steady_clock import wall_clock_ms
 from souverix.cli.exit_codes import ExitCode
+from souverix.cli.images.source import tag_of
+from souverix.formats import oci
 from souverix.trust.certificates import to_pem
+from souverix.trust.evidence.envelopes import CYCLONEDX_TYPE
 from tests.e2e.ctl import Ctl
 from tests.images import DOCKER_TYPES, Blobs, layer
 from tests.registry import Cosign, Registry, SignedImage
@@ -26,6 +29,7 @@ from tests.unit.controller.features.supply.signers import (
     Authority,
     enveloped,
     provenance,
+    statement,
 )
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
@@ -151,6 +155,33 @@ def test_a_second_import_adds_what_is_new_and_takes_the_newest_sbom_of_6_mb(
     artifact = top(*command).json["artifact"]
     assert (artifact["verdict"]["state"], proved(artifact)) == (VERIFIED, {"SIGNATURE", "SBOM"})
     assert int(artifact["spec"]["sbom"]["sizeBytes"]) > 6_000_000
+
+
+def test_sboms_that_no_trusted_signer_has_attested_displace_nothing(
+    top: Ctl, registry: Registry, cosign: Cosign, tmp_path: Path
+) -> None:
+    blobs = Blobs()
+    manifest = blobs.manifest("amd64", layer({"displaced": b""}))
+    reference = registry.push(blobs, digest := blobs.index(manifest), "displaced:1")
+    cosign.attest(reference, 3, "cyclonedx", sbom_file(tmp_path / "true", 1))
+    newer = json.loads(sbom_file(tmp_path / "newer", 0, "2026-02-01T00:00:00Z").read_text())
+    for each in (digest, manifest["digest"]):
+        attested = statement(CYCLONEDX_TYPE, newer, each.partition(":")[2])
+        envelope = enveloped(CryptoSigner.generate_ed25519(), attested).document
+        attached = {
+            "schemaVersion": 2,
+            "mediaType": oci.MANIFEST,
+            "config": blobs.add(oci.CONFIG_TYPES[0], {}),
+            "layers": [blobs.add("application/vnd.dsse.envelope.v1+json", envelope)],
+        }
+        tag = f"displaced:{tag_of(each)}.att"
+        registry.push(blobs, blobs.add(oci.MANIFEST, attached)["digest"], tag)
+
+    printed = top(*IMPORT, reference, "--component-version", "1")
+
+    assert printed.err.count("left out: no signer") == 2
+    assert proved(printed.json["artifact"]) == {"SBOM"}
+    assert "sbom" not in printed.json["artifact"]["spec"]["platforms"][0]
 
 
 def test_the_certificates_of_a_signature_of_cosign_2_lead_to_a_trusted_root(

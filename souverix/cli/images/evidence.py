@@ -38,6 +38,8 @@ class Sbom(NamedTuple):
     document: bytes
     attestation: Signed | None = None
     created: str = ""
+    #: True: the image's index names it, so a signature of the image covers it.
+    is_in_image: bool = False
 
 
 @dataclass
@@ -97,7 +99,9 @@ def _add(evidence: Evidence, reader: Reader, layer: oci.Descriptor, digest: str)
         evidence.sboms.append(Sbom(data))
         return
     if layer.media_type == envelopes.PAYLOAD_TYPE:
-        evidence.sboms.append(_sbom_in(envelopes.parse_statement(data), None))
+        evidence.sboms.append(
+            _sbom_in(envelopes.parse_statement(data), None)._replace(is_in_image=True)
+        )
         return
     if layer.media_type == _SIMPLE_SIGNING:
         signature = layer.annotations.get("dev.cosignproject.cosign/signature", "")

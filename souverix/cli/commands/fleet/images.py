@@ -6,7 +6,7 @@ import re
 import tempfile
 from collections.abc import Sequence
 from contextlib import ExitStack
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
@@ -134,12 +134,13 @@ class _Import:
         )
         self._id = given["artifact_id"] or default_id(self._spec.component, self._spec.version)
         self._name = f"{self._domain}/{self._id}"
+        self._existing = self._earlier_import()
 
     def run(self) -> None:
         """Uploads what the controller lacks, writes the artifact, and shows its verdict."""
         architectures = ", ".join(image.architecture for image in self._images)
         self._session.output.note(f"the image is {self._spec.digest}, for {architectures}")
-        existing = self._existing()
+        existing = self._existing
         if existing is not None:
             held = {content.platform.architecture for content in existing.spec.platforms}
             self._spec.CopyFrom(existing.spec)
@@ -147,22 +148,25 @@ class _Import:
                 _content_of(each) for each in self._images if each.architecture not in held
             )
         self._add_evidence()
-        request: Any = artifact_pb2.CreateArtifactRequest(artifact_id=self._id, spec=self._spec)
+        # A refusal comes before the long transfer.
+        self._send(self._spec, validate_only=True)
+        self._upload_payloads()
+        reply = self._send(self._spec)
         outcome = "created"
         if existing is not None:
-            request = artifact_pb2.UpdateArtifactRequest(
-                artifact={"name": existing.name, "etag": existing.etag, "spec": self._spec},
-                update_mask={"paths": ["spec.envelopes", "spec.sbom", "spec.platforms"]},
-            )
             outcome = "is up to date" if existing.spec == self._spec else "changed"
-        if not self._given["validate_only"]:
-            # A refusal comes before the long transfer.
-            send(self._session, request, self._given | {"validate_only": True})
-            self._upload_payloads()
-        reply = send(self._session, request, self._given)
         present_verdict(self._session, reply, f"artifact {self._name} {outcome}")
 
-    def _existing(self) -> artifact_pb2.Artifact | None:
+    def _send(self, spec: artifact_pb2.ArtifactSpec, **options: Any) -> Any:
+        request: Any = artifact_pb2.CreateArtifactRequest(artifact_id=self._id, spec=spec)
+        if (existing := self._existing) is not None:
+            request = artifact_pb2.UpdateArtifactRequest(
+                artifact={"name": existing.name, "etag": existing.etag, "spec": spec},
+                update_mask={"paths": ["spec.envelopes", "spec.sbom", "spec.platforms"]},
+            )
+        return send(self._session, request, self._given | options)
+
+    def _earlier_import(self) -> artifact_pb2.Artifact | None:
         """Returns the artifact of an earlier import. Raises BadInput if it is another release."""
         request = artifact_pb2.GetArtifactRequest(
             name=f"domains/{self._domain}/artifacts/{self._id}"
@@ -219,6 +223,8 @@ class _Import:
                     f"another SBOM of {holder.digest[:19]} is left out: it has one"
                 )
                 continue
+            if not (holder.sbom.digest or self._is_believed(sbom, holder.digest)):
+                continue
             try:
                 holder.sbom.CopyFrom(upload_sbom(self._session, sbom.document, self._domain))
             except Refused as refused:
@@ -231,9 +237,43 @@ class _Import:
             if sbom.attestation:
                 self._add_envelope(sbom.attestation)
 
+    def _is_believed(self, sbom: Sbom, digest: str) -> bool:
+        """Tells whether to take an SBOM. Whoever can push can attach one, and it decides who is "not affected"."""
+        if sbom.is_in_image:
+            return True
+        warn, what = self._session.output.warn, f"an SBOM of {digest[:19]}"
+        if not self._has_signers:
+            warn(f"{what} is taken unverified: domain {self._domain} trusts no signer")
+            return True
+        if sbom.attestation and self._is_trusted(sbom.attestation):
+            return True
+        warn(f"{what} is left out: no signer whom domain {self._domain} trusts has attested it")
+        return False
+
+    @cached_property
+    def _has_signers(self) -> bool:
+        request = artifact_pb2.GetSupplyPolicyRequest(name=f"domains/{self._domain}/supply-policy")
+        return bool(self._session.connection.call(request).policy.effective.signers)
+
+    def _is_trusted(self, signed: Signed) -> bool:
+        """Asks the controller for its verdict on the artifact with this envelope alone."""
+        trial = artifact_pb2.ArtifactSpec()
+        trial.CopyFrom(self._spec)
+        del trial.envelopes[:]
+        trial.envelopes.append(envelope_of(self._session, signed.document, self._domain))
+        trial.envelopes[0].certificates.extend(signed.certificates)
+        findings = self._send(trial, validate_only=True).artifact.verdict.findings
+        return any(each.signer for each in findings if each.evidence == "envelopes[0]")
+
     def _upload_payloads(self) -> None:
-        session = self._session
-        blobs = {blob.digest: blob for image in self._images for blob in image.blobs}.values()
+        """A dry run leaves out the layers. The verdict needs the other blobs."""
+        session, is_dry = self._session, self._given["validate_only"]
+        blobs = {
+            blob.digest: blob
+            for image in self._images
+            for blob in image.blobs
+            if not (is_dry and blob in image.layers)
+        }.values()
         lacking = [
             blob
             for blob in blobs
