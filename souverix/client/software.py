@@ -21,7 +21,7 @@ class SoftwareRow(NamedTuple):
     digest: str
     #: "VERIFIED", "UNVERIFIED" or "UNKNOWN", by the controller.
     verdict: str
-    #: Why it is not verified.
+    #: Why it is not verified, or what "VERIFIED" leaves open.
     reason: str = ""
     #: Who has signed it and its provenance. Empty unless it is verified.
     origin: str = ""
@@ -44,7 +44,7 @@ def software_of(node: node_pb2.Node) -> list[SoftwareRow]:
             each.version,
             each.digest,
             enum_field_name(each, "verdict"),
-            each.reason,
+            each.reason or each.caveat,
             _origin_of(each),
             format_node_verification(reported.get(each.name, node_pb2.ComponentState())),
         )

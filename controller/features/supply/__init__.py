@@ -11,6 +11,7 @@ from controller.features.supply.artifacts import (
     SupplyPolicyMethods,
 )
 from controller.features.supply.content_owners import ContentOwners
+from controller.features.supply.image_chain import ImageChains
 from controller.features.supply.payloads import PayloadMethods
 from controller.features.supply.verifier import ArtifactVerifier
 from controller.rpc.host import Host
@@ -21,7 +22,8 @@ def install(host: Host) -> None:
     """Serves artifacts and payloads, and verifies artifacts."""
     replica, blobs = host.replica, host.blobs
     host.before_serving(ContentOwners(replica, blobs, host.payloads.store).start)
-    verifier = ArtifactVerifier(replica, blobs)
+    images = ImageChains(replica, host.payloads, host.payload_rights)
+    verifier = ArtifactVerifier(replica, blobs, images)
     host.run_on_master(verifier)
     host.serve(
         artifact_pb2,

@@ -49,7 +49,11 @@ class Summary:
 
 def resource_uri(spec: artifact_pb2.ArtifactSpec) -> str:
     """Returns the resource that a summary is about: the package URL, or a URI of our own if the artifact has none."""
-    return spec.purl or f"souverix:{spec.component}@{spec.version}"
+    return spec.purl or _release_uri(spec)
+
+
+def _release_uri(spec: artifact_pb2.ArtifactSpec) -> str:
+    return f"souverix:{spec.component}@{spec.version}"
 
 
 def sign_summary(
@@ -70,6 +74,8 @@ def sign_summary(
         "verifiedLevels": levels,
         "slsaVersion": "1.0",
     }
+    if artifact_pb2.REQUIREMENT_VERSION in verdict.fulfilled:
+        predicate["souverixRelease"] = _release_uri(spec)
     if verdict.HasField("expire_time"):
         predicate["souverixExpireTime"] = verdict.expire_time.ToJsonString()
     statement = {
@@ -101,6 +107,9 @@ def read_summary(statement: Statement, spec: artifact_pb2.ArtifactSpec) -> Summa
     level = max(_levels(levels), default=0)
     fulfilled = {each for each, level_name in _REQUIREMENT_LEVELS.items() if level_name in levels}
     fulfilled.add(artifact_pb2.REQUIREMENT_SIGNATURE)
+    # The author of an artifact chooses its package URL, so that tells nothing of the version.
+    if predicate.get("souverixRelease") != _release_uri(spec):
+        fulfilled.discard(artifact_pb2.REQUIREMENT_VERSION)
     if level > 0:
         fulfilled.add(artifact_pb2.REQUIREMENT_PROVENANCE)
     return Summary(

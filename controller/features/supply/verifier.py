@@ -13,10 +13,12 @@ import contextlib
 from collections.abc import Iterator
 from functools import partial
 
+from controller.features.supply.image_chain import IMAGE_MISMATCH, IMAGE_NOT_HELD, ImageChains
 from controller.features.supply.summaries import sign_summary
 from controller.features.supply.verdict import verify_artifact
 from controller.fleet.facts import Facts, exists
 from controller.fleet.supply.admission_policy import (
+    VERSION_NOT_PROVED,
     is_same_verdict,
     is_stale,
     policy_name,
@@ -29,6 +31,7 @@ from controller.fleet.supply.admission_policy import (
 from controller.fleet.supply.content_rights import blobs_in, may_have
 from controller.fleet.supply.release_index import ReleaseIndex
 from controller.fleet.supply.trust import trust_of
+from controller.fleet.supply.verification import Verification
 from controller.replica.blobs import BlobStore, BlobStoreError, chunks_in
 from controller.replica.reconciler import Outcome, Reconciler
 from controller.replica.replica import Replica
@@ -39,16 +42,17 @@ from federation.state.state import Applied
 from federation.writes.proposal import Proposal
 from souverix.v1 import artifact_pb2, observation_pb2
 
-#: Longest time between two checks of a verdict that expires, in seconds: the clock may be set.
+#: Longest time between two checks of a verdict that expires or lacks a payload, in seconds: the clock may be set.
 LONGEST_WAIT_S = 30.0
 
 
 class ArtifactVerifier(Reconciler[tuple[str, str]]):
     """The artifact verifier of one replica. A key is the domain and the subject of an artifact."""
 
-    def __init__(self, replica: Replica, blobs: BlobStore) -> None:
+    def __init__(self, replica: Replica, blobs: BlobStore, images: ImageChains) -> None:
         super().__init__(replica)
         self._blobs = blobs
+        self._images = images
 
     def begin(self) -> None:
         """Adds all artifacts."""
@@ -72,6 +76,11 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
         now_ms = wall_clock_ms()
         if verdict is None or is_stale(self.state, domain, verdict, now_ms):
             return await self._verify(domain, subject)
+        lack = next((each for each in verdict.findings if each.reason == IMAGE_NOT_HELD), None)
+        if spec is not None and lack is not None and self.decides(domain):
+            # No commit tells that a payload has arrived.
+            is_changed = await self._images.problem_of(domain, spec) != lack
+            return await self._verify(domain, subject) if is_changed else LONGEST_WAIT_S
         if not verdict.HasField("expire_time"):
             return None
         return min(LONGEST_WAIT_S, (verdict.expire_time.ToMilliseconds() - now_ms) / 1000)
@@ -97,10 +106,29 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
         }
         above = trust_above(self.state, trust_domain)
         verification = await asyncio.to_thread(verify_artifact, spec, trust, blobs, now_ms, *above)
-        index = ReleaseIndex(self.state)
-        if reason := why_version_is_unsigned(index, domain, spec, verification.fulfilled):
-            verification = verification.without_proof("VERSION_NOT_SIGNED", reason)
+        if verification.state == artifact_pb2.VERIFICATION_STATE_VERIFIED:
+            verification = await self._tied_to_release(verification, domain, spec)
         return verdict_of(verification, spec, trust.digest, self.me, now_ms)
+
+    async def _tied_to_release(
+        self, verified: Verification, domain: str, spec: artifact_pb2.ArtifactSpec
+    ) -> Verification:
+        """The evidence has proved a digest. Adds what that leaves open about the platforms and the version."""
+        unverifiable = artifact_pb2.VERIFICATION_STATE_UNVERIFIABLE
+        if (problem := await self._images.problem_of(domain, spec)) is not None:
+            is_false = problem.reason == IMAGE_MISMATCH
+            state = artifact_pb2.VERIFICATION_STATE_FAILED if is_false else unverifiable
+            return verified.with_finding(problem, state)
+        if artifact_pb2.REQUIREMENT_VERSION in verified.fulfilled:
+            return verified
+        finding = partial(artifact_pb2.Finding, evidence="policy")
+        index = ReleaseIndex(self.state)
+        if reason := why_version_is_unsigned(index, domain, spec, verified.fulfilled):
+            return verified.with_finding(
+                finding(reason="VERSION_NOT_SIGNED", message=reason), unverifiable
+            )
+        caveat = finding(reason="VERSION_NOT_PROVED", message=VERSION_NOT_PROVED)
+        return verified.with_finding(caveat, verified.state)
 
     async def _verify(self, domain: str, subject: str) -> Outcome:
         """Verifies an artifact. Returns what to write, if the verdict changed."""

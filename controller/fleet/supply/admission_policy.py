@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterable
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from controller.fleet.facts import Facts, timestamp
+from controller.fleet.supply.platforms import contents_of, installed_digest
 from controller.fleet.supply.release_index import DeclaredArtifact, ReleaseIndex
 from controller.fleet.supply.trust import effective_policy, trust_digest
 from controller.fleet.supply.verification import SummaryKey, Verification
@@ -20,6 +21,11 @@ from federation.events.aspects import ARTIFACT_VERDICT
 from federation.state.state import State
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, node_pb2, supply_chain_pb2
+
+#: What verdicts and twins say of a verified release whose evidence names only its digest.
+VERSION_NOT_PROVED: Final = (
+    "only its content is signed, not its version; REQUIREMENT_VERSION in the policy demands both"
+)
 
 
 def policy_name(domain: str) -> str:
@@ -156,12 +162,23 @@ class AdmissionPolicy:
             ranked[0][0] if ranked else Coverage("", 0, f"no artifact stands for version {version}")
         )
 
-    def artifact(self, domain: str, version: str, component: str = "") -> CoveringArtifact | None:
+    def artifact(
+        self, domain: str, version: str, component: str = "", measured: str = ""
+    ) -> CoveringArtifact | None:
         """Returns the artifact that covers a version in a domain, with its verdict, or None if there is none.
 
-        Products share version numbers. So if the component is not known, the version must name it.
+        Products share version numbers. So if the component is not known, the version must name it. The artifacts of
+        one image may have different platforms: one that has the digest `measured` comes first.
         """
-        for coverage, artifact in self._best_first(domain, version, component)[:1]:
+        ranked = self._best_first(domain, version, component)
+        if measured and len(ranked) > 1:
+            ranked = [
+                (coverage, each)
+                for coverage, each in ranked
+                if each.claim.digest == ranked[0][1].claim.digest
+                and measured in map(installed_digest, contents_of(each.write.body()))
+            ] or ranked
+        for coverage, artifact in ranked[:1]:
             if component or version != artifact.claim.version:
                 verdict = ARTIFACT_VERDICT.read(self.facts, artifact.claim.domain, artifact.subject)
                 return coverage, artifact.write.body(), verdict or artifact_pb2.ArtifactVerdict()

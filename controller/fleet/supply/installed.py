@@ -99,7 +99,7 @@ def compare_content(
     component, version, digest = installed
     if digest == DAMAGED:
         return Comparison(Match.OTHER, "its files are damaged")
-    artifact = supply_policy.artifact(domain, version, component)
+    artifact = supply_policy.artifact(domain, version, component, digest)
     if artifact is None:
         return Comparison(Match.NO_RELEASE, "it is not known which component this is")
     coverage, spec, _ = artifact
@@ -119,7 +119,9 @@ def verdict_on(
     """Returns whether a component is verified in a domain, and for people why not."""
     if not installed.version:
         return COMPONENT_VERDICT_UNKNOWN, "the node cannot tell what is installed"
-    coverage = supply_policy.coverage(domain, installed.version, installed.component)
+    component, version, digest = installed
+    artifact = supply_policy.artifact(domain, version, component, digest)
+    coverage = artifact[0] if artifact else supply_policy.coverage(domain, version, component)
     if not coverage.is_verified:
         return COMPONENT_VERDICT_UNVERIFIED, coverage.message
     match, reason, _ = compare_content(supply_policy, domain, installed)

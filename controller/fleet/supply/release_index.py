@@ -150,15 +150,27 @@ class ReleaseIndex:
         """
         own = Claim(domain, spec.component, spec.version, spec.digest)
         signed = {spec.digest, *(each.digest for each in spec.platforms if not each.image_id)}
+        # An artifact from before the claims stays in force, whatever its domain and those above have declared.
+        if self._is_from_before_claims(own):
+            return ""
         for owner in self.path(domain):
             unclaimed = [a.claim for a in self.all_artifacts(owner) if not self.is_claimed(a.claim)]
-            if own in unclaimed:
-                return ""
             for each in (*unclaimed, *self._claims_of(owner)[""]):
                 digests = (each.digest, *self._content_digests.get(each, ()))
                 if each.component == spec.component and not signed.isdisjoint(digests):
                     return "" if each.version == spec.version else each.version
         return ""
+
+    def _is_from_before_claims(self, artifact: Claim) -> bool:
+        domain, component, version, digest = artifact
+        if self.is_claimed(artifact):
+            return False
+        # A domain that has lost its claim can declare the release of an ancestor, but cannot claim it.
+        claim = self.claim(domain, version, component)
+        is_copy = claim is not None and claim.digest == digest
+        return not is_copy and any(
+            each.claim == artifact for each in self._artifacts_of(domain).get(version, ())
+        )
 
     def _declared_in(self, domain: str, version: str, component: str) -> Iterator[DeclaredArtifact]:
         for each in self._artifacts_of(domain).get(version, ()):

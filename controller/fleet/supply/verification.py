@@ -21,13 +21,9 @@ class Verification:
     #: When the first piece of the accepted evidence expires. None: never.
     expire_ms: int | None
 
-    def without_proof(self, reason: str, message: str) -> Verification:
-        """Returns the result with a finding that keeps it from being VERIFIED. Other results stay as they are."""
-        if self.state != artifact_pb2.VERIFICATION_STATE_VERIFIED:
-            return self
-        finding = artifact_pb2.Finding(evidence="policy", reason=reason, message=message)
-        unverifiable = artifact_pb2.VERIFICATION_STATE_UNVERIFIABLE
-        return replace(self, state=unverifiable, findings=(*self.findings, finding))
+    def with_finding(self, finding: artifact_pb2.Finding, state: int) -> Verification:
+        """Returns the result with one more finding, and the state that follows from it."""
+        return replace(self, state=state, findings=(*self.findings, finding))
 
 
 class SummaryKey(NamedTuple):

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from controller.fleet.supply.admission_policy import AdmissionPolicy, main_component
+from controller.fleet.supply.admission_policy import (
+    VERSION_NOT_PROVED,
+    AdmissionPolicy,
+    main_component,
+)
 from controller.fleet.supply.certificates import chain_of
 from controller.fleet.supply.installed import (
     DAMAGED,
@@ -55,7 +59,7 @@ def _fill_component(
         component.reason = f"its files are damaged: {next(damage)}"
     else:
         component.digest = digest
-    artifact = supply_policy.artifact(node.domain, version, name)
+    artifact = supply_policy.artifact(node.domain, version, name, digest)
     if artifact is None:
         return
     coverage, spec, verdict = artifact
@@ -68,6 +72,8 @@ def _fill_component(
     if coverage.is_verified:
         component.signer = next((f.signer for f in verdict.findings if f.holds and f.signer), "")
         component.provenance = _provenance_in(verdict)
+        if artifact_pb2.REQUIREMENT_VERSION not in verdict.fulfilled:
+            component.caveat = VERSION_NOT_PROVED
     for entry in node.trust.sbom_lineage:
         if (entry.component, entry.version) == (name, version):
             entry.provenance = component.provenance

@@ -272,7 +272,7 @@ def describe_node(
 
 
 def _show_software(session: Session, node: node_pb2.Node) -> None:
-    """Shows the node's operating system, containers, firmware and other components, and why one is not verified."""
+    """Shows the node's operating system, containers, firmware and other components, and what is not proved of them."""
     software = software_of(node)
     if not software:
         return

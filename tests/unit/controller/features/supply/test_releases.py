@@ -27,6 +27,7 @@ from souverix.internal.v1 import facts_pb2
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import (
     artifact_pb2,
+    attention_pb2,
     command_pb2,
     conflict_pb2,
     domain_pb2,
@@ -145,6 +146,18 @@ async def held_back(at: Controller, node: str) -> str:
     return "; ".join(each.reason for each in twin.effective_desired_state.held_back)
 
 
+async def attention_for(at: Controller, *artifacts: str) -> None:
+    """Waits until the attention queue says that exactly these artifacts are held back."""
+    kind = attention_pb2.ATTENTION_KIND_ARTIFACT_HELD_BACK
+
+    async def is_shown() -> bool:
+        request = attention_pb2.ListAttentionItemsRequest(kinds=[kind])
+        items = (await at.stub.ListAttentionItems(request)).items
+        return tuple(f"{each.domain}/{each.resource}" for each in items) == artifacts
+
+    await until(is_shown, f"items for {artifacts}")
+
+
 async def why(call: Any) -> str:
     return (await refusal(call))[2]
 
@@ -179,8 +192,21 @@ async def test_siblings_never_clash_and_an_ancestor_holds_back_only_the_lower_on
     listed = (await top.stub.ListArtifacts(artifact_pb2.ListArtifactsRequest())).artifacts
     assert [each.domain for each in listed if each.held_back] == ["za"]
 
+    await attention_for(top, "za/artifacts/app")
+
     await delete(top, "za/app", force=True)
     assert (sent(top, "za").payload_digest, await held_back(top, "za")) == (B, "")
+    await attention_for(top)
+
+
+async def test_one_content_as_two_versions_of_an_earlier_log_stays_in_force(
+    top: Controller,
+) -> None:
+    await from_earlier_log(top, "global/app", release(A))
+    await from_earlier_log(top, "za/app", renamed := release(A, version="2.0-za"))
+    await create(top, "zb/app", renamed)
+    index = AdmissionPolicy(top.state, 0).index
+    assert [index.earlier_version(zone, renamed) for zone in ("za", "zb")] == ["", "2.0"]
 
 
 @pytest.mark.parametrize("by", ["policy", "rollout"])

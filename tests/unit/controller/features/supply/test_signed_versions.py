@@ -6,6 +6,9 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from controller.fleet.supply.platforms import platform_list_of
+from federation.events.aspects import ACTUAL_STATE
+from federation.events.identifiers import Key
+from souverix.client.software import software_of
 from souverix.trust.documents import sha256_digest
 from souverix.trust.evidence.envelopes import PAYLOAD_TYPE
 from souverix.trust.evidence.release_statements import ReleaseStatement, sign_envelope, sign_release
@@ -64,6 +67,37 @@ async def test_a_policy_can_require_that_the_version_is_signed(root: Controller)
         ("true", declared_as("1.0", "1.0"), VERIFIED),
     ):
         assert (await create(root, declared, name)).verdict.state == state
+
+
+async def test_verdict_and_twin_say_if_only_the_content_is_signed(root: Controller) -> None:
+    await verify_controller(root, SIGNER)
+    await root.stub.CreateNode(node_pb2.CreateNodeRequest(domain="global", node_id="n1"))
+    for version, stated_as in (("9.0", ""), ("1.0", "1.0")):
+        artifact = await create(root, declared_as(version, stated_as), f"v{version[0]}")
+        installed = node_pb2.ComponentState(
+            name=artifact.spec.component, version=version, digest=artifact.spec.digest
+        )
+        await root.write(
+            Key("global", "nodes/n1", ACTUAL_STATE), node_pb2.ActualState(components=[installed])
+        )
+        (row,) = software_of(
+            (await root.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n1"))).node
+        )
+        assert (artifact.verdict.state, row.verdict) == (VERIFIED, "VERIFIED")
+        for text in (artifact.verdict.findings[-1].message, row.reason):
+            assert ("REQUIREMENT_VERSION" in text) == (not stated_as)
+
+
+async def test_a_summary_proves_only_the_version_that_was_verified(root: Controller) -> None:
+    await verify_controller(root, SIGNER, requirements=[artifact_pb2.REQUIREMENT_VERSION])
+    declared = declared_as("1.0", "1.0")
+    declared.purl = "pkg:generic/app@1.0"
+    summary = (await create(root, declared, "old")).verdict.summary
+    declared.ClearField("payload_signature")
+    declared.envelopes[0].document = summary
+    for version, state in (("1.0", VERIFIED), ("9.0", UNVERIFIABLE)):
+        declared.version = version
+        assert (await create(root, declared, f"v{version[0]}")).verdict.state == state
 
 
 async def test_a_signed_file_is_no_other_version_as_the_file_of_a_platform(

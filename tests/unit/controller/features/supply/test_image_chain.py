@@ -1,0 +1,124 @@
+"""A signed digest makes an image VERIFIED only with the manifests, image ids and layers that it leads to."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+from securesystemslib.signer._crypto_signer import CryptoSigner
+
+from controller.features.supply import verifier
+from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.installed import Installed, verdict_on
+from souverix.trust.evidence.envelopes import COSIGN_TYPE
+from souverix.v1 import artifact_pb2, payload_pb2, release_pb2, supply_chain_pb2
+from tests.images import Blobs
+from tests.unit.controller.features.supply.signers import enveloped, statement, trusted
+from tests.unit.controller.features.supply.supplied import (
+    UNVERIFIABLE,
+    VERIFIED,
+    artifact_when,
+    create,
+    verify_controller,
+)
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.linked_federation import tree_in
+from tests.unit.controller.rpc.neighbours import ADMIN
+from tools.lab.waiting import until
+
+BUILDER = CryptoSigner.generate_ed25519()
+SIGNER = trusted(BUILDER, artifact_pb2.SIGNER_USE_PAYLOAD)
+BLOBS = Blobs()
+SIGNED, OTHER = (
+    BLOBS.index(*(BLOBS.manifest(each, layer) for each in ("amd64", "arm64")))
+    for layer in (b"signed", b"other")
+)
+
+
+def content(digest: str, architecture: str) -> release_pb2.PlatformContent:
+    """The content of an image, declared as that of the signed one."""
+    image = BLOBS.image(digest, architecture)
+    digests = (SIGNED, *(blob.digest for blob in image.blobs[1:]))
+    return release_pb2.PlatformContent(
+        platform={"architecture": architecture},
+        digest=image.manifest.digest,
+        image_id=image.id,
+        payloads=[{"digest": each, "size_bytes": len(BLOBS[each])} for each in digests],
+    )
+
+
+def signed(*contents: release_pb2.PlatformContent) -> artifact_pb2.ArtifactSpec:
+    return artifact_pb2.ArtifactSpec(
+        kind="ARTIFACT_KIND_CONTAINER_IMAGE",
+        component="web",
+        version="2.0",
+        digest=SIGNED,
+        platforms=contents,
+        envelopes=[enveloped(BUILDER, statement(COSIGN_TYPE, {}, SIGNED.partition(":")[2]))],
+    )
+
+
+async def upload(place: Controller, **call: Any) -> None:
+    for digest, data in BLOBS.items():
+        request = payload_pb2.UploadPayloadRequest(digest=digest, size_bytes=len(data), data=data)
+        await place.stub.UploadPayload(iter([request]), **call)
+
+
+async def test_a_false_manifest_image_id_platform_or_layer_fails(root: Controller) -> None:
+    await verify_controller(root, SIGNER)
+    await upload(root)
+    other = content(OTHER, "amd64")
+    false_id, false_platform, no_layer = (content(SIGNED, "amd64") for _ in range(3))
+    false_id.image_id = other.image_id
+    false_id.payloads.append(other.payloads[2])
+    false_platform.platform.architecture = "riscv64"
+    del no_layer.payloads[-1]
+    for false in (other, false_id, false_platform, no_layer):
+        declared = signed(content(SIGNED, "arm64"), false)
+        verdict = (await create(root, declared, validate_only=True)).verdict
+        assert verdict.state == artifact_pb2.VERIFICATION_STATE_FAILED
+        finding = verdict.findings[-1]
+        assert (finding.evidence, finding.reason) == ("platforms[1]", "IMAGE_MISMATCH")
+
+
+async def test_an_image_is_verified_once_its_documents_are_there(
+    root: Controller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(verifier, "LONGEST_WAIT_S", 0.05)
+    await verify_controller(root, SIGNER)
+    verdict = (await create(root, signed(content(SIGNED, "amd64")))).verdict
+    assert (verdict.state, verdict.findings[-1].reason) == (UNVERIFIABLE, "IMAGE_NOT_HELD")
+    await upload(root)
+    await artifact_when(root, lambda artifact: artifact.verdict.state == VERIFIED)
+
+
+@pytest.mark.parametrize(("digest", "verdict"), [(SIGNED, "VERIFIED"), (OTHER, "UNVERIFIED")])
+async def test_a_platform_that_only_a_copy_has_counts_by_the_verdict_of_the_copy(
+    root: Controller, digest: str, verdict: str
+) -> None:
+    await verify_controller(root, SIGNER)
+    await upload(root)
+    await create(root, signed(content(SIGNED, "amd64")), "a")
+    await create(root, signed(arm64 := content(digest, "arm64")), "b")
+    installed = Installed("web", "2.0", arm64.image_id)
+    found, _ = verdict_on(AdmissionPolicy(root.state, 0), "global", installed)
+    assert supply_chain_pb2.ComponentVerdict.Name(found) == f"COMPONENT_VERDICT_{verdict}"
+
+
+async def test_a_zone_reads_the_documents_that_were_uploaded_above(tmp_path: Path) -> None:
+    async with tree_in(tmp_path) as tree:
+        top, zone = tree.add("global"), tree.add("zone", "global")
+        await tree.start()
+        await until(lambda: len(top.state.authority.records) == 2, "the domains")
+        await upload(top, **ADMIN)
+        policy = artifact_pb2.UpdateSupplyPolicyRequest(
+            policy={"name": "domains/zone/supply-policy", "spec": {"signers": [SIGNER]}},
+            update_mask={"paths": ["spec"]},
+        )
+        await zone.stub.UpdateSupplyPolicy(policy, **ADMIN)
+        request = artifact_pb2.CreateArtifactRequest(
+            domain="zone", artifact_id="web", spec=signed(content(SIGNED, "amd64"))
+        )
+        reply = await top.stub.CreateArtifact(request, **ADMIN)
+        assert reply.artifact.verdict.state == VERIFIED
