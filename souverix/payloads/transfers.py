@@ -6,6 +6,7 @@ import asyncio
 import hashlib
 import logging
 import os
+import sys
 import time
 from collections import Counter, OrderedDict
 from collections.abc import AsyncGenerator, Collection
@@ -194,6 +195,10 @@ class Payloads:
         remaining_bytes += sum(self._remaining_bytes.values())
         if remaining_bytes:
             await on_disk(self.store.make_room, remaining_bytes, in_use)
+
+    async def fetch(self, digest: str) -> None:
+        """Returns once a payload is stored here. `read` can end before that. Raises `PayloadError`."""
+        await self._arrival(digest).wait_beyond(sys.maxsize)
 
     async def read(self, digest: str, offset: int, piece_bytes: int = 0) -> Pieces:
         """Yields a payload from an offset on; the first piece has no data. Raises `PayloadError`, `OSError`.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
-from contextlib import aclosing
 from dataclasses import dataclass, field
 
 from controller.fleet.supply.platforms import payloads_of
@@ -83,9 +82,7 @@ async def choose(
 async def _fetch(payloads: Payloads, digest: str) -> bool:
     """Tries to fetch a payload. Returns whether the next one is worth a try: each failure can take a timeout."""
     try:
-        async with aclosing(payloads.read(digest, 0)) as pieces:
-            async for _ in pieces:
-                pass
+        await payloads.fetch(digest)
     except PayloadError as error:
         return isinstance(error, PayloadAbsent)
     return True

@@ -10,8 +10,12 @@ from typing import Any
 import pytest
 
 from controller.fleet.supply.platforms import payloads_of
+from controller.sync.bundle.payloads import choose
 from federation.events.aspects import INVENTORY
 from federation.events.identifiers import Key
+from souverix.payloads.files import PayloadStore, Piece, Pieces
+from souverix.payloads.transfers import Payloads
+from souverix.trust.documents import sha256_digest
 from souverix.v1 import (
     artifact_pb2,
     controller_pb2,
@@ -131,6 +135,18 @@ async def test_a_zone_whose_nodes_are_unknown_gets_all_platforms_and_images_can_
     assert (await carry(tree, "region", THEIRS))[0] == payloads(*first.platforms)
     options = {"without_payloads": [first.digest], "payloads": [second.platforms[0].digest]}
     assert (await carry(tree, "region", THEIRS, **options))[0] == payloads(second.platforms[0])
+
+
+async def test_an_export_has_a_fetched_payload_whose_download_ends_late(tmp_path: Path) -> None:
+    async def parent(digest: str, held_bytes: int) -> Pieces:
+        yield Piece(0, b"layer", 5)
+        for _ in range(50):  # A reader of the payload gets ahead.
+            await stored.stat(digest)
+
+    stored, layer = Payloads(PayloadStore(tmp_path, 1 << 20), parent), sha256_digest(b"layer")
+    choice = await choose(stored, [layer], (), ())
+    await stored.stop()
+    assert [each.digest for each in choice.included] == [layer]
 
 
 async def test_the_layers_of_an_image_are_only_for_the_domain_that_declares_it(tree: Tree) -> None:
