@@ -13,6 +13,7 @@ import hashlib
 import json
 import re
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 INDEX = "application/vnd.oci.image.index.v1+json"
@@ -77,7 +78,8 @@ class Manifest(NamedTuple):
     subject: Descriptor | None
 
 
-class Image(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class Image:
     """An image for one platform."""
 
     #: Such as "amd64" or "arm64". A variant other than the usual one is appended: "arm/v6".

@@ -63,12 +63,14 @@ class Deployment(LocalFederation):
     def _config(self, plan: DomainPlan, replica: int) -> str:
         return _LAB_SETTINGS.sub("", LocalFederation._config(self, plan, replica))
 
-    def start_controller(self, domain: str, replica: int = 1) -> RunningProcess:
+    def start_controller(
+        self, domain: str, replica: int = 1, module: str = "controller.main"
+    ) -> RunningProcess:
         """Starts one replica on its core."""
         position = self.plans.index(self.plan(domain))
         is_last = position == len(self.plans) - 1
         with _on_cores([_OWN_CORE if is_last else _OTHER_CORES[position % len(_OTHER_CORES)]]):
-            return LocalFederation.start_controller(self, domain, replica)
+            return LocalFederation.start_controller(self, domain, replica, module)
 
     def controller(self, domain: str, replica: int = 1) -> RunningProcess:
         """Returns the process of a replica."""

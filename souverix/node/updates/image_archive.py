@@ -16,6 +16,7 @@ import os
 import sys
 import tarfile
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import BinaryIO
 
@@ -113,7 +114,7 @@ def pack(files: AgentFiles, digest: str, manifest_digest: str, image_id: str, pa
                 for name, document in documents.items():
                     data = json.dumps(document).encode()
                     archive.addfile(_member(name, len(data)), io.BytesIO(data))
-                for blob in image._replace(index=None).blobs:
+                for blob in replace(image, index=None).blobs:
                     fetched.copy(blob, archive)
             file.flush()
             os.fsync(file.fileno())

@@ -74,7 +74,9 @@ async def test_a_statement_names_the_list_of_the_platforms(here: Path, kind: str
     ],
 )
 async def test_bad_input_signs_nothing(here: Path, words: tuple[str, ...], cause: str) -> None:
-    ran = await ctl(*STATEMENT, "--counter", "7", "--signing-key", "app.tar", "--out", "out", *words)
+    ran = await ctl(
+        *STATEMENT, "--counter", "7", "--signing-key", "app.tar", "--out", "out", *words
+    )
     assert (cause in ran.err, (here / "out").exists()) == (True, False), ran.err
 
 
