@@ -32,7 +32,6 @@ from controller.features import (
     replicas,
     rollouts,
     rotation,
-    sboms,
     supply,
 )
 from controller.features.moves.switch import Moved, complete_switch
@@ -62,7 +61,6 @@ FEATURES: tuple[Feature, ...] = (
     policies.install,
     commands.install,
     rollouts.install,
-    sboms.install,
     supply.install,
     attestation.install,
     conflicts.install,

@@ -4,7 +4,7 @@ import gc
 import pkgutil
 from importlib import import_module
 
-from controller.features.sboms.sbom import read_sbom
+from controller.features.supply.sboms.sbom import read_sbom
 
 PACKAGES = ("controller", "souverix.cli", "souverix.fleetsim", "souverix.node")
 LIBRARIES = (

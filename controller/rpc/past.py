@@ -28,7 +28,7 @@ from controller.replica.node_rules import freshness_of
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import InvalidField
-from federation.events.aspects import AUTHORITY, PEER_LINK
+from federation.events.aspects import AUTHORITY, PEER_LINK, SUPPLY_POLICY
 from federation.events.codec import Write, stream_from_message
 from federation.events.identifiers import B, Key, StreamId
 from federation.events.merge import Siblings, concurrent_writes, winner_of
@@ -250,8 +250,8 @@ class PastFacts:
 async def facts_at(
     replica: Replica, subjects: Sequence[str], time_ms: int, *, ahead: bool = False
 ) -> PastFacts:
-    """Returns what was known here at a past time about some nodes, the policies that may govern them, and
-    the authority over them. With `ahead`, the log since then is read once for all nodes.
+    """Returns what was known here at a past time about some nodes, the policies and releases that may govern them,
+    and the authority over them. With `ahead`, the log since then is read once for all nodes.
 
     Raises `ServiceError` or `LogError`.
     """
@@ -415,7 +415,7 @@ async def _siblings_at(reader: PastReader, key: Key, time_ms: int) -> Siblings:
 
 
 def _node_and_policy_keys(state: State, subjects: Iterable[str], above: Iterable[str]) -> list[Key]:
-    """Returns the keys of nodes, in every domain they lived in, and those of the policies of some domains."""
+    """Returns the keys of nodes, in every domain they lived in, and of the policies and releases of some domains."""
     keys = [
         Key(domain, subject, aspect)
         for subject in subjects
@@ -425,6 +425,10 @@ def _node_and_policy_keys(state: State, subjects: Iterable[str], above: Iterable
     for domain in above:
         for policy in state.subjects_of(domain, "policies"):
             keys += POLICY.keys(domain, policy)
+        keys.append(Key(domain, f"domains/{domain}", SUPPLY_POLICY))
+        for collection in ("artifacts", "releases"):
+            for subject in state.subjects_of(domain, collection):
+                keys += (Key(domain, subject, each) for each in state.table.peek(domain, subject))
     return keys
 
 

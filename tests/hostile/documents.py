@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from securesystemslib.dsse import Envelope
 from securesystemslib.signer._crypto_signer import CryptoSigner
 
-from controller.features.sboms.sbom import read_sbom
+from controller.features.supply.sboms.sbom import read_sbom
 from controller.features.supply.verdict import verify_artifact
 from controller.fleet.supply.trust import Trust, read_signer
 from controller.fleet.supply.verification import Verification

@@ -22,12 +22,12 @@ from typing import Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from controller.features.sboms.exposure import OUTSIDE, RANK, DocumentRanks, NodeDocuments
-from controller.features.sboms.purls import Package, read_range
-from controller.features.sboms.question import read_question
-from controller.features.sboms.sbom import Component, Sbom, read_sbom
-from controller.features.sboms.store import SbomStore
-from controller.features.sboms.version_ranges import InRange
+from controller.features.supply.sboms.exposure import OUTSIDE, RANK, DocumentRanks, NodeDocuments
+from controller.features.supply.sboms.purls import Package, read_range
+from controller.features.supply.sboms.question import read_question
+from controller.features.supply.sboms.sbom import Component, Sbom, read_sbom
+from controller.features.supply.sboms.store import SbomStore
+from controller.features.supply.sboms.version_ranges import InRange
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.node_summary import NodeSummary
 from souverix.v1.artifact_pb2 import EXPOSURE_AFFECTED

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from controller.features.sboms.api import SbomQueries
-from controller.features.sboms.index import LiveSboms
 from controller.features.supply.api import SupplyQueries
 from controller.features.supply.artifacts import (
     ArtifactMethods,
@@ -13,22 +11,28 @@ from controller.features.supply.artifacts import (
 from controller.features.supply.content_owners import ContentOwners
 from controller.features.supply.image_chain import ImageChains
 from controller.features.supply.payloads import PayloadMethods
+from controller.features.supply.sboms.api import SbomQueries
+from controller.features.supply.sboms.index import LiveSboms
 from controller.features.supply.verifier import ArtifactVerifier
 from controller.rpc.host import Host
 from souverix.v1 import artifact_pb2, payload_pb2
 
 
 def install(host: Host) -> None:
-    """Serves artifacts and payloads, and verifies artifacts."""
+    """Serves artifacts and payloads, verifies artifacts, and indexes SBOMs."""
     replica, blobs = host.replica, host.blobs
     host.before_serving(ContentOwners(replica, blobs, host.payloads.store).start)
     images = ImageChains(replica, host.payloads, host.payload_rights)
     verifier = ArtifactVerifier(replica, blobs, images)
     host.run_on_master(verifier)
+    path = host.config.controller.data_dir / "sboms.sqlite"
+    sboms = LiveSboms(replica, blobs, host.links.sboms, path)
+    host.run_always(sboms)
+    host.run_on_master(sboms.lineage)
     host.serve(
         artifact_pb2,
         SupplyQueries(replica),
-        SbomQueries(replica, host.get(LiveSboms)),
+        SbomQueries(replica, sboms),
         SupplyPolicyMethods(replica),
         ArtifactMethods(replica, verifier, blobs.owners.uploaded),
         DocumentUploads(replica, blobs),

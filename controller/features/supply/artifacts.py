@@ -14,13 +14,13 @@ from controller.auth.caller import Caller
 from controller.auth.methods import method_of
 from controller.auth.roles import Role
 from controller.errors.exceptions import ServiceError
-from controller.features.sboms.sbom import MAX_SBOM_BYTES, read_sbom
 from controller.features.supply.fields import (
     check_artifact_spec,
     check_envelope,
     check_envelopes,
     check_supply_policy,
 )
+from controller.features.supply.sboms.sbom import MAX_SBOM_BYTES, read_sbom
 from controller.features.supply.uploads import owner_of_upload, record_owner
 from controller.features.supply.verifier import ArtifactVerifier
 from controller.fleet.command.targets import delivering_controller

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Final
 
 from controller.features.attestation.api import check_register
-from controller.features.sboms.purls import MAX_PURL_BYTES, read_purl
-from controller.features.sboms.sbom import MAX_SBOM_BYTES, MEDIA_TYPES
 from controller.features.supply.platform_fields import check_platforms
+from controller.features.supply.sboms.purls import MAX_PURL_BYTES, read_purl
+from controller.features.supply.sboms.sbom import MAX_SBOM_BYTES, MEDIA_TYPES
 from controller.fleet.attestation.baseline import CONFIGURATION, FILES, MAX_FILES
 from controller.fleet.supply.certificates import MAX_CHAIN
 from controller.fleet.supply.content_rights import blobs_in

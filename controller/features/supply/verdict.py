@@ -19,9 +19,9 @@ from typing import Any, Final
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric.utils import Prehashed
 
-from controller.features.sboms.sbom import MAX_SBOM_BYTES, MEDIA_TYPE, read_sbom
-from controller.features.sboms.sbom import MAX_VALUES as MAX_SBOM_VALUES
 from controller.features.supply.evaluation import Evaluation, Proved, Subject
+from controller.features.supply.sboms.sbom import MAX_SBOM_BYTES, MEDIA_TYPE, read_sbom
+from controller.features.supply.sboms.sbom import MAX_VALUES as MAX_SBOM_VALUES
 from controller.features.supply.summaries import SUMMARY_TYPE, read_summary
 from controller.fleet.supply.certificates import BadChain, verify_chain
 from controller.fleet.supply.trust import Signer, Trust

@@ -23,7 +23,6 @@ from controller.features import (
     nodes,
     policies,
     rollouts,
-    sboms,
     supply,
 )
 from controller.pki.signing import Ed25519Signer
@@ -49,7 +48,6 @@ FEATURES = tuple(
         policies,
         commands,
         rollouts,
-        sboms,
         supply,
         attestation,
         graph,

@@ -22,7 +22,7 @@ from controller.app import running
 from controller.auth.methods import CONTRACT
 from controller.config.file import load_config
 from controller.config.sections import ConfigError
-from controller.features.sboms.index import LiveSboms
+from controller.features.supply.sboms.index import LiveSboms
 from controller.main import EXIT_CONFIG, EXIT_NOT_NOW, main
 from controller.pki.signing import Ed25519Signer
 from controller.replica.journal import Journal

@@ -89,6 +89,7 @@ def create_image(
     # Not at the top: httpx is slow to load, and the list of kinds loads this module.
     from souverix.cli.images.repository import Repository
 
+    _ = session.connection  # A mistake in the own settings is told before the registry is asked.
     architectures = [oci_architecture(each.removeprefix("linux/")) for each in platforms]
     try:
         with ExitStack() as connections:

@@ -420,7 +420,6 @@ async def test_an_operator_demands_and_does_not_decide(tmp_path: Path) -> None:
             artifact={"name": stated.name, "spec": {"version": "3.0"}}
         )
         await refuses(denied, controller.stub.UpdateArtifact(change, **ALICE), role="domain-admin")
-        await controller.stub.UpdateArtifact(change, **ADMIN)
         await quarantine(controller)
         release = node_pb2.TransitionNodeRequest(
             name="nodes/n1",

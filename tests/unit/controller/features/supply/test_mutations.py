@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from securesystemslib.signer._crypto_signer import CryptoSigner
 
-from controller.features.sboms.sbom import read_sbom
+from controller.features.supply.sboms.sbom import read_sbom
 from controller.features.supply.verdict import verify_artifact
 from controller.fleet.supply.trust import BASE_REQUIREMENTS, Trust, read_signer
 from souverix.trust.evidence.documents import BadDocument

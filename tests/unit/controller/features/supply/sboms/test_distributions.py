@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from controller.features.sboms.distributions import is_release
-from controller.features.sboms.purls import read_purl
-from controller.features.sboms.sbom import read_contents
+from controller.features.supply.sboms.distributions import is_release
+from controller.features.supply.sboms.purls import read_purl
+from controller.features.supply.sboms.sbom import read_contents
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from controller.features.sboms.purls import (
+from controller.features.supply.sboms.purls import (
     MAX_PURL_BYTES,
     MAX_RANGE_BYTES,
     Package,
@@ -17,8 +17,8 @@ from controller.features.sboms.purls import (
     read_purl,
     read_range,
 )
-from controller.features.sboms.version_ranges import BadRange, InRange, VersionRange
-from controller.features.sboms.version_schemes import SCHEMES
+from controller.features.supply.sboms.version_ranges import BadRange, InRange, VersionRange
+from controller.features.supply.sboms.version_schemes import SCHEMES
 from controller.fleet.twin.fields import check_text
 from federation.errors import InvalidField, InvalidWrite
 

@@ -21,16 +21,16 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from controller.features.sboms.exposure import (
+from controller.features.supply.sboms.exposure import (
     INVALID,
     NO_SBOM,
     NOT_MEASURED,
     NOT_READ,
     NodeDocuments,
 )
-from controller.features.sboms.lineage import Lineage, Observed
-from controller.features.sboms.releases import ReleaseSbom, ReleaseSboms
-from controller.features.sboms.sbom import (
+from controller.features.supply.sboms.lineage import Lineage, Observed
+from controller.features.supply.sboms.releases import ReleaseSbom, ReleaseSboms
+from controller.features.supply.sboms.sbom import (
     MAX_SBOM_BYTES,
     Reference,
     Sbom,
@@ -38,7 +38,7 @@ from controller.features.sboms.sbom import (
     read_named,
     sbom_claim_in,
 )
-from controller.features.sboms.store import Document, SbomStore
+from controller.features.supply.sboms.store import Document, SbomStore
 from controller.fleet.facts import domains_of, home_of
 from controller.fleet.twin.measurements import Change
 from controller.fleet.twin.node_flags import HAS_BLOBS, may_be

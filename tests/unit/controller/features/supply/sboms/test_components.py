@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from controller.features.sboms.purls import Package
-from controller.features.sboms.sbom import EVERY_KIND, Component, Sbom, read_contents
+from controller.features.supply.sboms.purls import Package
+from controller.features.supply.sboms.sbom import EVERY_KIND, Component, Sbom, read_contents
 
 LIBSSL = Package("deb", "debian", "libssl3")
 

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from controller.features.sboms.question import read_question
-from controller.features.sboms.sbom import read_sbom
-from controller.features.sboms.store import SbomStore
+from controller.features.supply.sboms.question import read_question
+from controller.features.supply.sboms.sbom import read_sbom
+from controller.features.supply.sboms.store import SbomStore
 from tests.conftest import find_program
 from tests.images import Blobs, layer
 from tests.registry import Registry, run

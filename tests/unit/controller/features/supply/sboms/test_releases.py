@@ -9,15 +9,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.features.sboms import exposure, lineage
-from controller.features.sboms.exposure import RANK, DocumentRanks, NodeDocuments
-from controller.features.sboms.store import PackageMatches
+from controller.features.supply.sboms import exposure, lineage
+from controller.features.supply.sboms.exposure import RANK, DocumentRanks, NodeDocuments
+from controller.features.supply.sboms.store import PackageMatches
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.node_summary import NodeSummary
 from souverix.payloads.platforms import platform_list
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, node_pb2
-from tests.unit.controller.features.sboms.running import (
+from tests.unit.controller.features.supply.sboms.running import (
     FIXED,
     HOST,
     LOG4J,

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from controller.features.sboms.version_ranges import (
+from controller.features.supply.sboms.version_ranges import (
     BadRange,
     InRange,
     parse_constraints,
     parse_range,
 )
-from controller.features.sboms.version_schemes import SCHEMES
+from controller.features.supply.sboms.version_schemes import SCHEMES
 
 
 @pytest.mark.parametrize(

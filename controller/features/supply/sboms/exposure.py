@@ -9,7 +9,7 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from controller.features.sboms.store import PackageMatches
+from controller.features.supply.sboms.store import PackageMatches
 from controller.readmodel.columns import Interner, NodeColumns
 from controller.readmodel.ids import FIRST_ROWS, GROWTH
 from souverix.v1 import artifact_pb2

@@ -6,7 +6,7 @@ from itertools import pairwise
 
 import pytest
 
-from controller.features.sboms.version_schemes import SCHEMES
+from controller.features.supply.sboms.version_schemes import SCHEMES
 
 
 @pytest.mark.parametrize(

@@ -20,7 +20,7 @@ from itertools import pairwise
 from typing import Any, Final, NamedTuple
 from urllib.parse import unquote
 
-from controller.features.sboms.version_schemes import Scheme
+from controller.features.supply.sboms.version_schemes import Scheme
 
 #: Most constraints in a range.
 MAX_CONSTRAINTS: Final = 64

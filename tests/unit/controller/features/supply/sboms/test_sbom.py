@@ -9,9 +9,9 @@ from cyclonedx.model.component import Component as BomComponent
 from cyclonedx.output.json import JsonV1Dot5, JsonV1Dot6
 from packageurl import PackageURL
 
-from controller.features.sboms import sbom
-from controller.features.sboms.purls import Package
-from controller.features.sboms.sbom import Component, read_sbom
+from controller.features.supply.sboms import sbom
+from controller.features.supply.sboms.purls import Package
+from controller.features.supply.sboms.sbom import Component, read_sbom
 from souverix.trust.evidence.documents import BadDocument
 
 

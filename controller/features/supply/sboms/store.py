@@ -27,11 +27,11 @@ import numpy as np
 import numpy.typing as npt
 
 from controller.eventlog.disk import closed_on_error, refusal_at
-from controller.features.sboms.distributions import is_release
-from controller.features.sboms.purls import Package, pypi_name
-from controller.features.sboms.question import Question
-from controller.features.sboms.sbom import EVERY_KIND, Component, Sbom
-from controller.features.sboms.version_ranges import InRange
+from controller.features.supply.sboms.distributions import is_release
+from controller.features.supply.sboms.purls import Package, pypi_name
+from controller.features.supply.sboms.question import Question
+from controller.features.supply.sboms.sbom import EVERY_KIND, Component, Sbom
+from controller.features.supply.sboms.version_ranges import InRange
 
 Bits = npt.NDArray[np.bool_]
 

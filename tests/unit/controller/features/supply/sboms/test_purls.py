@@ -2,8 +2,8 @@ from __future__ import annotations
 
 import pytest
 
-from controller.features.sboms.purls import Package, named_range, read_purl, read_range
-from controller.features.sboms.version_ranges import BadRange, InRange
+from controller.features.supply.sboms.purls import Package, named_range, read_purl, read_range
+from controller.features.supply.sboms.version_ranges import BadRange, InRange
 
 OPENSSL = Package("deb", "debian", "openssl")
 

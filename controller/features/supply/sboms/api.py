@@ -11,15 +11,15 @@ from typing import Final
 import numpy as np
 
 from controller.auth.caller import Caller
-from controller.features.sboms.exposure import NEVER, RANK, RANKED, DocumentRanks, Ranks
-from controller.features.sboms.index import LiveSboms
-from controller.features.sboms.lineage import history_of
-from controller.features.sboms.purls import (
+from controller.features.supply.sboms.exposure import NEVER, RANK, RANKED, DocumentRanks, Ranks
+from controller.features.supply.sboms.index import LiveSboms
+from controller.features.supply.sboms.lineage import history_of
+from controller.features.supply.sboms.purls import (
     Package,
 )
-from controller.features.sboms.question import read_question
-from controller.features.sboms.sbom import Reference, Sbom, SbomClaim
-from controller.features.sboms.store import PackageMatches
+from controller.features.supply.sboms.question import read_question
+from controller.features.supply.sboms.sbom import Reference, Sbom, SbomClaim
+from controller.features.supply.sboms.store import PackageMatches
 from controller.fleet.facts import optional_timestamp, timestamp
 from controller.fleet.twin.fields import check_id
 from controller.fleet.twin.node import NodeAt

@@ -15,8 +15,12 @@ from typing import Final, NamedTuple
 
 from packageurl import PackageURL
 
-from controller.features.sboms.distributions import distribution_in, distribution_name, release_in
-from controller.features.sboms.version_ranges import (
+from controller.features.supply.sboms.distributions import (
+    distribution_in,
+    distribution_name,
+    release_in,
+)
+from controller.features.supply.sboms.version_ranges import (
     BadRange,
     VersionRange,
     every_version,
@@ -24,7 +28,7 @@ from controller.features.sboms.version_ranges import (
     parse_constraints,
     parse_range,
 )
-from controller.features.sboms.version_schemes import SCHEMES
+from controller.features.supply.sboms.version_schemes import SCHEMES
 
 #: Longest package URL that is read.
 MAX_PURL_BYTES: Final = 1024

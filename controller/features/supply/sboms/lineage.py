@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
-from controller.features.sboms.store import Document
+from controller.features.supply.sboms.store import Document
 from controller.fleet.facts import Facts, exists, home_of, timestamp
 from controller.replica.reconciler import Outcome, Reconciler
 from controller.replica.replica import Replica

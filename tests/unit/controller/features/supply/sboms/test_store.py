@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from controller.features.sboms import store as tables
-from controller.features.sboms.purls import Package
-from controller.features.sboms.question import read_question
-from controller.features.sboms.sbom import EVERY_KIND, Component, Sbom
-from controller.features.sboms.store import PackageMatches, SbomStore
+from controller.features.supply.sboms import store as tables
+from controller.features.supply.sboms.purls import Package
+from controller.features.supply.sboms.question import read_question
+from controller.features.supply.sboms.sbom import EVERY_KIND, Component, Sbom
+from controller.features.supply.sboms.store import PackageMatches, SbomStore
 
 OPENSSL = Package("deb", "debian", "openssl")
 BASH = Package("deb", "debian", "bash")

@@ -18,9 +18,9 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
-from controller.features.sboms import spdx
-from controller.features.sboms.distributions import is_called, release_in
-from controller.features.sboms.purls import (
+from controller.features.supply.sboms import spdx
+from controller.features.supply.sboms.distributions import is_called, release_in
+from controller.features.supply.sboms.purls import (
     DISTRIBUTION_TYPES,
     Package,
     Purl,

@@ -1,0 +1,1 @@
+"""SBOMs: which nodes run a package, and which SBOMs a node had."""
