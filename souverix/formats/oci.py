@@ -13,7 +13,7 @@ import hashlib
 import json
 import re
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 INDEX = "application/vnd.oci.image.index.v1+json"
@@ -185,7 +185,7 @@ def _listed_image(index: Descriptor, entry: Descriptor, read: ReadBlob) -> Image
         raise InvalidImage(
             f"{entry.digest} is listed for {entry.architecture}, but is for {image.architecture}"
         )
-    return image._replace(architecture=entry.architecture)
+    return replace(image, architecture=entry.architecture)
 
 
 def _image(index: Descriptor | None, own: Descriptor, manifest: Manifest, read: ReadBlob) -> Image:
