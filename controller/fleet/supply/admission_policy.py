@@ -107,12 +107,16 @@ def trust_above(state: State, domain: str) -> tuple[list[SummaryKey], dict[str, 
 
 
 def main_component(spec: node_pb2.NodeSpec | None, actual: node_pb2.ActualState | None) -> str:
-    """Returns the component to which a node's version belongs: its declared type, otherwise the only component that
-    it reports. Empty: it is not known.
+    """Returns the component to which a node's version belongs: its declared type, otherwise the main or only
+    component that it reports. Empty: it is not known.
     """
     if spec is not None and spec.component_type:
         return spec.component_type
-    return actual.components[0].name if actual is not None and len(actual.components) == 1 else ""
+    if actual is None:
+        return ""
+    return actual.main_component or (
+        actual.components[0].name if len(actual.components) == 1 else ""
+    )
 
 
 class Coverage(NamedTuple):

@@ -214,7 +214,7 @@ class Components:
         """Adds the components to a report. What the main one runs is what the node runs."""
         if not self.names:
             return
-        state.takes_releases = True
+        state.takes_releases, state.main_component = True, self.main
         is_updater_running = self._is_updater_running()
         for name in self.names:
             record = self._record(name)

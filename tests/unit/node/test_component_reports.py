@@ -70,6 +70,7 @@ def test_the_version_of_the_node_is_that_of_its_main_component(tmp_path: Path) -
     known.set_target("gateway", Target(version="1", policy="p1", policy_version="3"))
     state = described(known, OK)
     assert (state.reported_version, state.policy, state.policy_version) == ("1", "p1", "3")
+    assert state.main_component == "gateway"
     assert [(each.name, each.version) for each in state.components] == [
         ("firmware", "7"),
         ("gateway", "1"),

@@ -113,7 +113,7 @@ def test_a_version_comes_with_its_content_and_one_that_is_not_admitted_does_not_
     assert sent(root) == DESIRED
 
 
-def test_a_node_without_a_type_gets_the_content_of_its_only_component_or_none() -> None:
+def test_a_node_without_a_type_gets_the_content_of_its_main_component_or_none() -> None:
     root = root_controller()
     write(root, "nodes/n1", desired_state=node_pb2.DesiredState(target_version="2.0"))
     digests = {"camera": f"sha256:{'0' * 64}", "gateway": f"sha256:{'1' * 64}"}
@@ -121,12 +121,15 @@ def test_a_node_without_a_type_gets_the_content_of_its_only_component_or_none() 
         spec = artifact_pb2.ArtifactSpec(component=name, version="2.0", digest=digest)
         evaluate(root, spec, artifact_pb2.VERIFICATION_STATE_VERIFIED, name)
 
-    def content_for(*components: str) -> str:
-        reported = node_pb2.ActualState(components=[{"name": name} for name in components])
+    def content_for(*components: str, main: str = "") -> str:
+        reported = node_pb2.ActualState(
+            components=[{"name": name} for name in components], main_component=main
+        )
         write(root, "nodes/n1", actual_state=reported)
         return sent(root).apply_config.payload_digest
 
     assert content_for("gateway") == digests["gateway"]
+    assert content_for("camera", "gateway", main="gateway") == digests["gateway"]
     assert content_for() == content_for("modem") == content_for("camera", "gateway") == ""
     enforced = artifact_pb2.SupplyPolicySpec(enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
     write(root, f"domains/{ROOT}", supply_policy=enforced)
