@@ -246,7 +246,7 @@ class State:
             raise CorruptLog(f"commit {offset} follows {self.next_offset - 1}")
         applied = Applied(offset)
         if commit.clock < self.clock:
-            self.timestamp_caps.note_clock_set_back(self.own_streams(), commit.time_ms)
+            self.timestamp_caps.note_clock_set_back(self.own_streams(), commit)
         self.clock = commit.clock
         truncations, truncated_late = self.validity.truncations, self.validity.truncated_late
         for run, dropped_by in truncations.runs(commit):

@@ -16,12 +16,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 
 from federation.events.aspects import ADMISSION
-from federation.events.clock import MAX_AHEAD_MS, stamp_of
+from federation.events.clock import MAX_AHEAD_MS, stamp_of, wall_ms_of
 from federation.events.codec import Write
 from federation.events.identifiers import Key, Lane, Origin, StreamId
 from federation.rules.authority import AuthorityTable
 from federation.rules.streams import StreamState
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import event_pb2, facts_pb2
 
 #: Largest number of runs of one stream that wait for a cap. Later runs are added to the last of these.
 MAX_UNCAPPED_PER_STREAM = 1000
@@ -114,12 +114,16 @@ class TimestampCaps:
             waiting[-1].last_sequence = ahead[-1]
             waiting[-1].received_stamp = received_stamp
 
-    def note_clock_set_back(self, own: Mapping[StreamId, StreamState], time_ms: int) -> None:
-        """Handles a clock that was set back to `time_ms`.
+    def note_clock_set_back(
+        self, own: Mapping[StreamId, StreamState], commit: event_pb2.Commit
+    ) -> None:
+        """Handles a commit whose clock went back.
 
-        Either own events of later commits were ahead, or the clock is behind now. Events made no later than `time_ms`
+        Either own events of later commits were ahead, or the clock is behind now. Events made no later than the commit
         were not ahead.
         """
+        # The clock follows the parent's, which can be corrected before the own wall clock.
+        time_ms = min(commit.time_ms, wall_ms_of(commit.clock))
         for stream, stream_state in own.items():
             waiting = [
                 record

@@ -13,6 +13,7 @@ from federation.events.identifiers import Dot, Key, Lane, Origin, StreamId
 from federation.events.merge import concurrent_writes
 from federation.state.deletions import VALUES
 from federation.state.state import State
+from federation.writes.due_records import conflicts_due
 from tests.simulation.fleet import Controller, Fleet
 from tests.simulation.history import SHARED_IDS, Mastership
 from tests.simulation.keys import ROOT, VERIFIER
@@ -483,5 +484,11 @@ def _check_replay(fleet: Fleet, states: dict[str, State]) -> None:
     live = states[controller.name]
     if _view(fresh) != _view(live) or fresh.authority.records != live.authority.records:
         _fail("I3", f"a replay of the log of {controller.name} gives another state")
-    if fresh.conflicts.due.keys() != live.conflicts.due.keys():
+    due, due_again = set(live.conflicts.due), set(fresh.conflicts.due)
+    needed = set(due)
+    if fleet.history.figures.removed:
+        # Others than the master-of-record keep conflicts of values that were replaced since. Those can be removed.
+        own = (each.conflict_id for each in conflicts_due(live, controller.name))
+        needed &= {*own, *live.conflicts.open_keys.values()}
+    if not needed <= due_again <= due:
         _fail("I3", f"a replay of the log of {controller.name} finds other conflicts due")

@@ -60,6 +60,7 @@ class Moving:
         above_both = [c for c in self._path(self._source)[1:] if c in self._path(self._parent)]
         self._leader = above_both[0] if world.happens(0.8) else above_both[-1]
         self._domain = f"d{len(fleet.controllers)}"
+        self._is_ordered = False
         self._successor: Controller | None = None
         self._nodes: list[str] = []
         self._acknowledged: list[tuple[Key, Write]] = []
@@ -89,6 +90,7 @@ class Moving:
                 self._world.trace(f"{self._leader.name} orders the move of {source} below {parent}")
 
         def answer(value: None, error: Exception | None) -> None:
+            self._is_ordered = error is None
             if error is not None:
                 self._world.after(100, self._order)
 
@@ -228,6 +230,8 @@ class Moving:
     def check(self) -> None:
         """Raises `InvariantViolated`."""
         state = _state(self._leader)
+        if not (self._is_ordered or known_moves(state)):
+            return  # The order was lost with its replica, and never answered.
         [move] = known_moves(state)
         if Phase(move.phase) == Phase.CANCELLED:
             if pause_reason(_state(self._source), move.source) or self._successor is not None:

@@ -77,6 +77,9 @@ def test_some_fleets_hold_every_invariant() -> None:
     [
         pytest.param(242924, id="a second restore loses a transfer"),
         pytest.param(243728, id="a rollout's draft waits during a transfer"),
+        pytest.param(313450, id="a value of an unrecorded conflict is removed"),
+        pytest.param(315992, id="a parent's clock is corrected before its child's"),
+        pytest.param(319640, id="a domain that lost its id holds a slot"),
     ],
 )
 def test_a_rare_fleet_that_failed_once_holds_every_invariant(seed: int) -> None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from dataclasses import replace
+from itertools import pairwise
 from typing import NamedTuple
 
 from controller.features.rollouts.accounts import (
@@ -35,6 +36,7 @@ from controller.fleet.rollout.demands import (
 from controller.fleet.rollout.orders import declared
 from federation.events.aspects import ROLLOUT, ROLLOUT_RUN
 from federation.events.identifiers import Key, Origin
+from federation.state.names import lost_in
 from federation.state.state import State
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import rollout_pb2
@@ -112,7 +114,7 @@ def rollout_in(state: State, run: Run, unreachable: Collection[str] = ()) -> Rol
     return Rollout(
         rollout.spec,
         rollout.order,
-        top=None if is_owner else run.key_in(run.owner).read(state),
+        top=None if is_owner or _is_unseen(state, run) else run.key_in(run.owner).read(state),
         above=None if is_owner else above or facts_pb2.RolloutRun(),
         below=[
             _as_deferred(record) if child in unreachable else record
@@ -123,6 +125,21 @@ def rollout_in(state: State, run: Run, unreachable: Collection[str] = ()) -> Rol
         missing_approval=missing_approval(state, rollout, run.domain),
         missing_approval_below=_missing_approval_below(state, run, rollout) if is_owner else "",
         retired=state.authority.retired,
+    )
+
+
+def _is_unseen(state: State, run: Run) -> bool:
+    """Tells whether the slots of a domain come from a controller that cannot see it, because an id on the way clashes.
+
+    That controller frees them when the rollout is resumed, and does not wait for this domain.
+    """
+    table = state.authority
+    return any(
+        table.is_decided_by(controller, parent)
+        for parent, domain in pairwise(table.path_of(run.domain) or ())
+        for link in lost_in(state, f"domains/{domain}")
+        if table.is_within(parent, link) and not table.is_within(run.owner, domain)
+        for controller in table.controllers_above(link)[1:]
     )
 
 
