@@ -80,6 +80,7 @@ def test_some_fleets_hold_every_invariant() -> None:
         pytest.param(313450, id="a value of an unrecorded conflict is removed"),
         pytest.param(315992, id="a parent's clock is corrected before its child's"),
         pytest.param(319640, id="a domain that lost its id holds a slot"),
+        pytest.param(318079, id="the domain that won an id begins its updates"),
     ],
 )
 def test_a_rare_fleet_that_failed_once_holds_every_invariant(seed: int) -> None:

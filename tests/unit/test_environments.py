@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import tomllib
 from importlib.metadata import packages_distributions
 from pathlib import Path
@@ -26,8 +27,11 @@ TELEMETRY = "opentelemetry"
 #: One of them depends on it.
 BY_TELEMETRY = {"prometheus-client"}
 
-#: Starlette imports it when a form is sent.
-NOT_IMPORTED_HERE = {"python-multipart"}
+#: Starlette imports the first when a form is sent. Python has the second from 3.14 on.
+NOT_IMPORTED_HERE = {
+    "python-multipart",
+    *(["backports-zstd"] if sys.version_info >= (3, 14) else []),
+}
 
 
 def package_of(module: str) -> str:

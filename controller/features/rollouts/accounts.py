@@ -44,6 +44,8 @@ class Rollout:
     missing_approval_below: str = ""
     #: The retired domains. Their nodes count no more, so their slots are free.
     retired: Container[str] = ()
+    #: True: its slots come from a controller that cannot see this domain, and can free them at any time.
+    is_unseen: bool = False
 
 
 def budget_of(spec: rollout_pb2.RolloutSpec) -> rollout_pb2.RolloutTokens:

@@ -114,7 +114,7 @@ def rollout_in(state: State, run: Run, unreachable: Collection[str] = ()) -> Rol
     return Rollout(
         rollout.spec,
         rollout.order,
-        top=None if is_owner or _is_unseen(state, run) else run.key_in(run.owner).read(state),
+        top=None if is_owner else run.key_in(run.owner).read(state),
         above=None if is_owner else above or facts_pb2.RolloutRun(),
         below=[
             _as_deferred(record) if child in unreachable else record
@@ -125,6 +125,7 @@ def rollout_in(state: State, run: Run, unreachable: Collection[str] = ()) -> Rol
         missing_approval=missing_approval(state, rollout, run.domain),
         missing_approval_below=_missing_approval_below(state, run, rollout) if is_owner else "",
         retired=state.authority.retired,
+        is_unseen=_is_unseen(state, run),
     )
 
 
@@ -139,6 +140,8 @@ def _is_unseen(state: State, run: Run) -> bool:
         for parent, domain in pairwise(table.path_of(run.domain) or ())
         for link in lost_in(state, f"domains/{domain}")
         if table.is_within(parent, link) and not table.is_within(run.owner, domain)
+        # Above the link, the id means the domain that has won it.
+        if state.controller not in table.controllers_above(link)[1:]
         for controller in table.controllers_above(link)[1:]
     )
 
@@ -196,6 +199,7 @@ def next_run(
         owner_run.target == target
         and ProgressState(owner_run.state) in UPDATING
         and not rollout.missing_approval
+        and not rollout.is_unseen
     )
     # After the budget was reduced, the domains below give back what they have, and get less.
     is_reduced = above is not None and owner_run.uncovered.unavailable > 0
