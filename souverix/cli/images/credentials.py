@@ -21,9 +21,6 @@ MAX_AUTH_FILE_BYTES = 1024 * 1024
 #: A helper may wait for its user to unlock a key ring.
 HELPER_TIMEOUT_S = 120.0
 
-#: Docker keeps the login for its own registry under this name.
-_DOCKER_HUB = "https://index.docker.io/v1/"
-
 
 class Login(NamedTuple):
     """What a user has for a registry."""
@@ -84,10 +81,8 @@ def _auth_files() -> list[Path]:
 
 
 def _login_in(document: Any, host: str, repository: str) -> Login | None:
-    server = _DOCKER_HUB if host == "docker.io" else host
-    helpers = document.get("credHelpers", {})
-    if helper := helpers.get(host) or helpers.get(server):
-        return _ask_helper(helper, server)
+    if helper := document.get("credHelpers", {}).get(host):
+        return _ask_helper(helper, host)
     entries = {_scope(name): entry for name, entry in document.get("auths", {}).items()}
     scope = f"{host}/{repository}"
     while scope and scope not in entries:
@@ -98,17 +93,12 @@ def _login_in(document: Any, host: str, repository: str) -> Login | None:
         return Login(user, token, is_token=True)
     if user:
         return Login(user, password)
-    return (
-        _ask_helper(document["credsStore"], server)
-        if scope and document.get("credsStore")
-        else None
-    )
+    store = document.get("credsStore")
+    return _ask_helper(store, host) if scope and store else None
 
 
 def _scope(name: str) -> str:
     """Returns the host, or the host and path, that an entry is for. Older entries are URLs."""
-    if name == _DOCKER_HUB:
-        return "docker.io"
     return name.partition("://")[2].partition("/")[0] or name
 
 

@@ -61,8 +61,7 @@ class RegistryClient:
         auth_file: Path | None = None,
     ) -> None:
         self._host, self._repository, self._auth_file = host, repository, auth_file
-        server = "registry-1.docker.io" if host == "docker.io" else host
-        self._url = httpx.URL(f"{'http' if plain_http else 'https'}://{server}/v2/{repository}/")
+        self._url = httpx.URL(f"{'http' if plain_http else 'https'}://{host}/v2/{repository}/")
         self._tls = tls_context(host, ca_file)
         self._authorization = ""
         self._clients: dict[tuple[str, bytes], httpx.Client] = {}

@@ -38,11 +38,9 @@ class Repository(Source):
         if match is None:
             raise BadInput(
                 f"{reference!r} is not HOST/REPOSITORY:TAG, HOST/REPOSITORY@DIGEST or oci:DIRECTORY",
-                "name the registry too, such as docker.io/library/nginx:1.27",
+                "name the registry too, such as registry.example.org/shop/web:1.27",
             )
         host, repository, self.tag, self.digest = match.groups("")
-        if host == "docker.io" and "/" not in repository:
-            repository = f"library/{repository}"
         self.name = repository.rpartition("/")[2]
         self._path = f"{host}/{repository}"
         self.client = RegistryClient(host, repository, **options)

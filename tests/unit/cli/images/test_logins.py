@@ -46,12 +46,11 @@ def test_the_first_file_and_the_longest_path_count(tmp_path: Path) -> None:
     team, docker = Login("team", "with:colon"), Login("docker", "x")
     podman = {"a.example": entry(ALICE), "a.example/team": entry(team)}
     written(tmp_path / "XDG_RUNTIME_DIR/containers/auth.json", {"auths": podman})
-    urls = ("https://index.docker.io/v1/", "https://b.example/v2/", "a.example")
+    urls = ("https://b.example/v2/", "a.example")
     written(tmp_path / "DOCKER_CONFIG/config.json", {"auths": dict.fromkeys(urls, entry(docker))})
     assert find_login("a.example", "team/app", None) == team
     assert find_login("a.example", "teammate/app", None) == ALICE
     assert find_login("b.example", "app", None) == docker
-    assert find_login("docker.io", "library/nginx", None) == docker
     assert find_login("a.example:5000", "app", None) is None
 
 

@@ -274,7 +274,7 @@ def test_a_layout_is_read_by_tag_and_may_have_one_platform_only(tmp_path: Path) 
 @pytest.mark.parametrize(
     ("reference", "uri"),
     [
-        ("docker.io/nginx:1.27", "docker.io/library/nginx@D"),
+        ("a.example/nginx:1.27", "a.example/nginx@D"),
         ("docker://registry:5000/a/b_c:v1", "registry:5000/a/b_c@D"),
         ("[::1]:5000/app", "[::1]:5000/app@D"),
         ("nginx:1.27", None),
