@@ -16,6 +16,9 @@ from typing import Any, NamedTuple
 from souverix.node.clock import US_PER_S, span_s
 from souverix.v1 import node_pb2, options_pb2
 
+MIN_CLOCK_STEP_S = 60
+"""Smallest step of the clock that is reported: half of what it may be ahead before its controller says so."""
+
 
 class _Quantity(NamedTuple):
     """A value that varies. A change matters if it is at least `min_change`, and this share of the larger value."""
@@ -46,8 +49,7 @@ _MIN_CHANGES: Mapping[str, float] = {
 }
 
 _QUANTITIES: Mapping[str, _Quantity] = {
-    # Half of what a node's clock may be ahead before its controller says so.
-    "host_start_s": _Quantity(_host_start_s, min_change=60),
+    "host_start_s": _Quantity(_host_start_s, min_change=MIN_CLOCK_STEP_S),
     **{
         name: _Quantity(partial(_runtime_value, name), min_change)
         for name, min_change in _MIN_CHANGES.items()

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from souverix.agent.v1 import nodelink_pb2
-from souverix.node.clock import Clock, first_set, timestamp
+from souverix.node.clock import US_PER_S, Clock, first_set, timestamp
 from souverix.node.errors import StateUnavailable
 from souverix.node.host.inventory import Host, Observed, change_digest, evaluate_health, observe
 from souverix.node.host.packages import Blob
@@ -20,7 +20,7 @@ from souverix.node.storage.configuration import Configuration, ConfigurationStor
 from souverix.node.storage.identity import Identity
 from souverix.node.work.components import Components
 from souverix.node.work.local_events import LocalEvents
-from souverix.node.work.reported_state import fingerprint_of, needs_report
+from souverix.node.work.reported_state import MIN_CLOCK_STEP_S, fingerprint_of, needs_report
 from souverix.trust.documents import struct_of
 from souverix.v1 import node_pb2
 
@@ -59,6 +59,8 @@ class Reporter:
         self._health = (node_pb2.RUNTIME_HEALTH_UNSPECIFIED, "")
         self._requested = asyncio.Event()
         self._has_reconnected = False
+        #: The result of `_clock_origin_s` when the state was last looked at.
+        self._seen_origin_s = self._clock_origin_s()
         #: Whether the node is being inspected.
         self.is_working = True
 
@@ -88,11 +90,18 @@ class Reporter:
     def on_reconnected(self) -> None:
         """Report a long outage, and the state after it, even if nothing has changed.
 
-        The controllers above learn only from events that the node was there.
+        The controllers above learn only from events that the node was there. A host often gets its time together with
+        its network, and its last report then says that its clock is wrong.
         """
         if self.events.outage_ended():
             self._has_reconnected = True
             self.report_soon()
+        elif abs(self._clock_origin_s() - self._seen_origin_s) >= MIN_CLOCK_STEP_S:
+            self.report_soon()
+
+    def _clock_origin_s(self) -> float:
+        """Returns the date at which the monotonic clock began. It moves when the wall clock is set."""
+        return self.clock.wall_us() / US_PER_S - self.clock.monotonic_s()
 
     async def report_inventory(self, *, always: bool = False) -> Observed:
         """Inspect the host, and report it if it has changed or `always` is set. Raises StateUnavailable."""
@@ -123,6 +132,7 @@ class Reporter:
 
         Raises StateUnavailable.
         """
+        self._seen_origin_s = self._clock_origin_s()
         state = self._actual_state()
         fingerprint = fingerprint_of(state)
         if always or needs_report(

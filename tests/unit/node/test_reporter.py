@@ -177,6 +177,19 @@ async def test_a_long_absence_is_followed_by_a_report(node: Reporting) -> None:
     await running
 
 
+async def test_a_clock_that_was_set_without_a_link_is_reported_when_the_link_begins(
+    node: Reporting,
+) -> None:
+    stop = asyncio.Event()
+    looking = asyncio.create_task(node.reporter.run(stop, DAY_S))
+    await until(lambda: node.states_waiting() == 1, "the first report")
+    node.clock.wall_us += 3600 * US_PER_S
+    node.reporter.on_reconnected()
+    await until(lambda: node.states_waiting() == 2, "a report with the right time")
+    stop.set()
+    await looking
+
+
 async def test_a_new_firmware_is_told_once_also_after_a_restart(node: Reporting) -> None:
     async def start() -> None:
         node.restart()
