@@ -233,3 +233,12 @@ def restored_logger() -> Iterator[None]:
     if not logger.propagate:
         logger.handlers, logger.propagate = [], True
         logger.setLevel(logging.NOTSET)
+
+
+@pytest.fixture(autouse=True)
+def _restored_umask() -> Iterator[None]:
+    """Undoes the umask that a controller sets, for tests that run its `main` within their process."""
+    umask = os.umask(0o022)
+    os.umask(umask)
+    yield
+    os.umask(umask)

@@ -137,7 +137,7 @@ def test_the_same_version_with_another_content_and_the_way_back(
         ("echo other > 'a b'", "a b was changed"),
         (r"echo other > 'unit\x2d'", r"unit\x2d was changed"),
         ("rm 'a b'; mkfifo 'a b'", "a b is not a file"),
-        ("chmod -x run", "run is not executable"),
+        ("chmod a-x run", "run is not executable"),
         ("ln -sf 'a b' link", "link is not the link that it was"),
         ("touch run; echo > new; echo > state.db; echo > __pycache__/a.pyc", ""),
     ],
