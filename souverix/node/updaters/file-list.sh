@@ -39,6 +39,10 @@ write_list() { # LIST DIGEST ROOT
     { printf '# %s\n' "$2" && entries_in "$3"; } > "$1" && sync "$1"
 }
 
+is_list_of() { # LIST DIGEST
+    [ "$(head -n 1 "$1" 2> /dev/null)" = "# $2" ]
+}
+
 # Reads names, and fails unless they are below ROOT as the list says.
 matches_list() { # LIST ROOT
     entries_in "$2" | awk 'FILENAME == "-" { found[$0]; next } !/^#/ && !($0 in found) { exit 1 }' - "$1"

@@ -69,6 +69,10 @@ def running(place: Path) -> str:
     return place.joinpath("running").read_text()
 
 
+def releases(place: Path) -> list[str]:
+    return sorted(each.parent.name for each in place.glob("releases/**/program"))
+
+
 def test_a_new_component_has_no_version(place: Path) -> None:
     updater = Updater(UPDATERS / "files", place, {"DIRECTORY": str(place)})
     assert updater.inspect() == {"health": "ok"}
@@ -86,7 +90,7 @@ def test_an_update(updater: Updater, place: Path, new: Target) -> None:
     }
     assert running(place) == '2.0{"level": 2}'
     updater.do("commit", target=new)
-    assert os.listdir(place / "releases") == ["2.0"]
+    assert releases(place) == ["1.0", "2.0"]
 
 
 def test_the_way_back(updater: Updater, place: Path, old: Target, new: Target) -> None:
@@ -94,6 +98,56 @@ def test_the_way_back(updater: Updater, place: Path, old: Target, new: Target) -
     updater.do("rollback", target=old)
     assert updater.inspect()["version"] == "1.0"
     assert running(place) == '1.0{"level": 1}'
+
+
+def test_a_bad_first_configuration_is_removed(updater: Updater, place: Path, new: Target) -> None:
+    updater.environment["RESTART"] = "ls > running"
+    updater.do("stage", "apply", target=new)
+    updater.do("rollback", target=Target("1.0"))
+    assert "config.json" in running(place)
+    assert updater.call("rollback", Target("1.0"), SOUVERIX_REMOVE_CONFIG="1") == (0, "")
+    assert "config.json" not in running(place)
+    assert "config_file" not in updater.inspect()
+
+
+def test_the_previous_release_outlasts_failed_updates_and_repairs(
+    updater: Updater, place: Path, old: Target, new: Target, tmp_path: Path
+) -> None:
+    updater.do("stage", "apply", "commit", target=new)
+    for bad in ("2.1", "1.0"):
+        updater.do("stage", "apply", target=Target(bad, archive(tmp_path / "bad", bad)))
+        updater.do("rollback", target=new)
+    updater.do("stage", "apply", "commit", target=new)
+    assert updater.call("stage", Target("1.0"), SOUVERIX_DIGEST=new.digest)[0] == NOT_NOW
+    updater.do("stage", "apply", "commit", target=Target("1.0"))
+    assert updater.measure().digest == old.digest
+    assert releases(place) == ["1.0", "2.0"]
+    place.joinpath(".previous/data").write_text("changed")
+    assert updater.call("stage", Target("2.0"))[0] == REFUSED
+    updater.do("stage", "apply", "commit", target=new)
+    assert updater.measure().digest == new.digest
+
+
+@pytest.mark.parametrize("verbs", [("stage", "apply", "commit"), ("stage", "apply")])
+@pytest.mark.parametrize("link", ["releases/1.0", "{place}/releases/1.0/"])
+def test_the_release_that_came_with_the_machine_stays(
+    place: Path, tmp_path: Path, verbs: tuple[str, ...], link: str
+) -> None:
+    program = place / "releases/1.0/program"
+    program.parent.mkdir(parents=True)
+    program.write_text("by hand")
+    place.joinpath("current").symlink_to(link.format(place=place))
+    updater = Updater(UPDATERS / "files", place, {"DIRECTORY": str(place)})
+    for version in ("2.0", "2.1", "2.2"):
+        updater.do(*verbs, target=Target(version, archive(tmp_path, version)))
+    updater.do("stage", "apply", target=Target("1.0", archive(tmp_path, "1.0")))
+    updater.do("rollback", "commit", target=Target("2.2"))
+    assert releases(place) == ["1.0", "2.1", "2.2"]
+    program.write_text("changed")
+    assert updater.call("stage", Target("1.0"))[0] == REFUSED
+    program.write_text("by hand")
+    updater.do(*verbs, target=Target("1.0"))
+    assert place.joinpath("current/program").read_text() == "by hand"
 
 
 def test_only_the_configuration_changes(updater: Updater, place: Path, new: Target) -> None:
@@ -301,11 +355,43 @@ def test_a_release_gives_nobody_the_rights_of_its_owner(
         ("helper", tarfile.REGTYPE, 0o6755),
         ("open", tarfile.REGTYPE, 0o666),
         ("key", tarfile.REGTYPE, 0o600),
+        ("unreadable", tarfile.REGTYPE, 0o000),
     )
     assert updater.call("stage", Target("3.0", content))[0] == 0
     release = place / "releases/3.0"
     modes = {each.name: each.stat().st_mode & 0o7777 for each in (release, *release.iterdir())}
-    assert modes == {"3.0": 0o755, "shared": 0o755, "helper": 0o755, "open": 0o644, "key": 0o600}
+    assert modes == {
+        "3.0": 0o755,
+        "shared": 0o755,
+        "helper": 0o755,
+        "open": 0o644,
+        "key": 0o600,
+        "unreadable": 0o400,
+    }
+
+
+def test_odd_modes_do_not_block_a_user_who_is_not_root(place: Path, tmp_path: Path) -> None:
+    content = archive_of(
+        tmp_path / "modes.tar",
+        (".", tarfile.DIRTYPE, 0o500),
+        ("read-only", tarfile.DIRTYPE, 0o555),
+        ("closed", tarfile.DIRTYPE, 0o000),
+        ("closed/unreadable", tarfile.REGTYPE, 0o000),
+        ("read-only/program", tarfile.REGTYPE, 0o555),
+    )
+    # There, root is an ordinary user who owns the same files.
+    drop = "unshare --map-user=1000 --map-group=1000" if os.geteuid() == 0 else ""
+    program = tmp_path / "unprivileged"
+    program.write_text(f'#!/bin/sh\nexec {drop} "{UPDATERS}/files" "$1"\n')
+    program.chmod(0o755)
+    # The component makes such directories, too.
+    restart = "mkdir current/cache && touch current/cache/file && chmod 555 current/cache"
+    updater = Updater(program, place, {"DIRECTORY": str(place), "RESTART": restart})
+    for version in "123":
+        updater.do("stage", "apply", "commit", target=Target(version, content))
+    assert sorted(os.listdir(place / "releases")) == ["2", "3"]
+    place.joinpath("current/closed/unreadable").unlink()
+    assert updater.measure().damage == "closed/unreadable is missing"
 
 
 def test_an_archive_makes_no_device(updater: Updater, place: Path, tmp_path: Path) -> None:

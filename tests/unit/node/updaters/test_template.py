@@ -61,6 +61,11 @@ def test_an_update_and_the_way_back(updater: Updater, old: Target, new: Target) 
     assert state(updater) == ["1.0", "1.0", '{"version": "1.0"}']
 
 
+def test_a_bad_first_configuration_is_removed(updater: Updater) -> None:
+    assert updater.call("rollback", Target("1.0"), SOUVERIX_REMOVE_CONFIG="1") == (0, "")
+    assert not Path(updater.environment["CONFIG"]).exists()
+
+
 def test_killed_at_every_step(updater: Updater, old: Target, new: Target, tmp_path: Path) -> None:
     for verb, target in (("stage", new), ("apply", new), ("rollback", old)):
         for _ in updater.cut_at_every_step(verb, target, tmp_path):
