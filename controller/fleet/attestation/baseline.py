@@ -215,12 +215,13 @@ def _reported_of(component: str, reported: node_pb2.ActualState) -> tuple[str, s
     return next(((each.version, each.config_hash) for each in matching), ("", ""))
 
 
-#: States of an update in which the component may be neither the old nor the new one.
+#: States of an update in which the component may be neither the old nor the new one, or may go back by itself.
 _CHANGING: Final = frozenset(
     {
         node_pb2.UPDATE_STATE_STAGING,
         node_pb2.UPDATE_STATE_APPLYING,
         node_pb2.UPDATE_STATE_VERIFYING,
+        node_pb2.UPDATE_STATE_SOAKING,
         node_pb2.UPDATE_STATE_COMMITTING,
         node_pb2.UPDATE_STATE_ROLLING_BACK,
     }

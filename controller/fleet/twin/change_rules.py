@@ -161,9 +161,9 @@ def required_battery_pct(levels: Iterable[Level]) -> int:
 
 
 def usual_update_s(report: node_pb2.ActualState) -> int:
-    """Returns how long the updates of a node usually take: the median of those that it reports."""
+    """Returns how long the updates of a node usually take: the median of those that it reports, without their soak."""
     durations_s = [
-        update.update_time.seconds - update.start_time.seconds
+        (update.soak_start_time.seconds or update.update_time.seconds) - update.start_time.seconds
         for component in report.components
         for update in component.updates
         if update.state == node_pb2.UPDATE_STATE_SUCCEEDED

@@ -99,6 +99,10 @@ def warnings_about(settings: Settings) -> Iterator[Finding]:
         **{
             f"components.{name}.updater": each.program for name, each in settings.components.items()
         },
+        **{
+            f"components.{name}.before_change": each.before_change
+            for name, each in settings.components.items()
+        },
         **{f"scripts.{name}": each for name, each in settings.scripts.items()},
         "decommissioning.move_workload": hooks.move_workload,
         "decommissioning.export_data": hooks.export_data,

@@ -52,11 +52,12 @@ def main(arguments: Sequence[str]) -> None:
         take_over_counters(state_dir, work_dir)
         take_over(directory, declared, work_dir)
         pins_file = pins_file_of(settings_file)
-        components = [
-            Component(name, each, state_dir, work_dir, pins_file=pins_file)
-            for name, each in declared.items()
-        ]
-        run(components, with_agent=with_agent)
+        components: dict[str, Component] = {}
+        for name, each in declared.items():
+            components[name] = Component(
+                name, each, state_dir, work_dir, pins_file=pins_file, members=components
+            )
+        run([*components.values()], with_agent=with_agent)
 
 
 def run(components: Sequence[Component], *, with_agent: bool) -> None:

@@ -7,14 +7,60 @@ from dataclasses import replace
 from souverix.node.updates.records import Measured, Record, Target, Update
 from souverix.node.updates.states import State
 
+MAX_REPEATS = 5
+"""Most updates to the same target within an hour, so that two programs that undo each other's changes do not restart
+the component all the time."""
+
+HOUR_US = 3_600_000_000
+
+
+def is_needed(target: Target, record: Record, gate_inputs: str, now_us: int) -> bool:
+    """Whether a component differs from a target, and an update to it may begin now.
+
+    `gate_inputs` is what decides now whether the node accepts the release.
+    """
+    measured, soaking = record.measured, record.soaking
+    if target.is_empty or measured is None:
+        return False
+    if measured.fits(target) and not (target.is_restart or measured.needs_content(target)):
+        return False
+    if soaking is not None and soaking.target.is_same_change(target):
+        # A release that does not stay as it was installed has failed its soak, and is not repaired.
+        is_done = bool(target.command) and soaking.target.key == target.key
+        if is_done or target.config in ("", measured.config):
+            return False
+    last = record.last_try(target)
+    if last is None:
+        return True
+    if target.command and last.target.key == target.key:
+        return last.state is State.UNDONE and not (
+            last.has_come_up or is_undone_often(target, record, now_us)
+        )
+    if last.state is State.UNDONE:
+        return not is_undone_often(target, record, now_us)
+    return last.has_come_up or last.refused_with not in ("", gate_inputs)
+
+
+def is_undone_often(target: Target, record: Record, now_us: int) -> bool:
+    """Whether a component was brought to a target so often that others must undo it."""
+    done = (
+        update.target.key == target.key
+        and update.has_come_up
+        # An update with a later time began when the clock was wrong.
+        and now_us - HOUR_US < update.start_us <= now_us
+        for update in record.history
+    )
+    return sum(done) >= MAX_REPEATS
+
 
 def new_update(target: Target, record: Record, now_us: int) -> Update:
     """Returns the update from what was measured to a target."""
     measured = record.measured or Measured()
     installed = (
         update.target
-        for update in record.history
-        if update.state is State.SUCCEEDED
+        for update in record.updates
+        if update.has_come_up
+        and update.target.payload
         and update.target.version == measured.version
         and measured.digest in ("", update.target.installed_digest)
     )
@@ -30,6 +76,7 @@ def new_update(target: Target, record: Record, now_us: int) -> Update:
         previous=previous,
         previous_digest=measured.digest,
         reinstalls=measured.version == target.version and measured.needs_content(target),
+        was_unwell=measured.health in ("degraded", "failed") and not previous.is_empty,
         start_us=now_us,
         change_us=now_us,
     )
@@ -42,17 +89,30 @@ def difference(measured: Measured, update: Update) -> str:
         # What was there before can have been damaged already, and its content need not be known.
         desired = replace(update.previous, payload=update.previous_digest, release=None)
         measured = replace(measured, damage="")
+        if update.is_first_config and measured.config == update.target.config:
+            return "it still has the configuration"
+    if update.state is State.SOAKING:
+        desired = replace(desired, config="")  # Another one may have been asked for since.
     if desired.version not in ("", measured.version):
         return f"version {measured.version or 'none'} is there, not {desired.version}"
     if not measured.has_release(desired):
         return measured.damage or f"{measured.digest} is there, not {desired.installed_digest}"
     if not measured.fits(desired):
         return "it does not use the configuration"
-    # For the same reason, it can have been degraded, and there is nothing better to go back to.
-    healthy = ("", "ok", "degraded") if update.state is State.ROLLING_BACK else ("", "ok")
+    # It need only be as well as before. On the way back, there is nothing better to go to.
+    may_be_degraded = update.was_unwell or update.state is State.ROLLING_BACK
+    healthy = ("", "ok", "degraded") if may_be_degraded else ("", "ok")
     if measured.health not in healthy:
         return f"it is {measured.health}: {measured.reason or 'no reason given'}"
     return ""
+
+
+def why_no_way_back(update: Update) -> str:
+    """Says why an update that was applied cannot be taken back; empty if it can."""
+    if update.no_way_back:
+        return f"there is no way back from {update.target.version}: {update.no_way_back}"
+    only_configures = update.is_first_config and not update.target.version
+    return "there was nothing before it" if update.previous.is_empty and not only_configures else ""
 
 
 def content_variables(verb: str, desired: Target, update: Update | None) -> dict[str, str]:

@@ -6,8 +6,6 @@ decides whether an update succeeded, never an exit code.
 
 from __future__ import annotations
 
-import contextlib
-import secrets
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
@@ -17,10 +15,16 @@ from typing import TypeVar
 
 from souverix.node.logs import EventLog
 from souverix.node.storage.agent_files import AgentFiles
-from souverix.node.storage.node_secrets import NodeSecrets
-from souverix.node.updates.comparison import content_variables, difference, new_update
-from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, SHIPPED, ComponentSettings
-from souverix.node.updates.file_list import FileChecker
+from souverix.node.updates.calls import Calls
+from souverix.node.updates.comparison import (
+    difference,
+    is_needed,
+    is_undone_often,
+    new_update,
+    why_no_way_back,
+)
+from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, ComponentSettings
+from souverix.node.updates.group import Group, Member
 from souverix.node.updates.records import (
     RECORD_FILE,
     RUNNING_FILE,
@@ -34,22 +38,11 @@ from souverix.node.updates.records import (
     parse_record,
     with_finished,
 )
+from souverix.node.updates.soak import Watch, in_attempt_of, is_replaced_by, with_way_back_of
 from souverix.node.updates.states import FINAL, TRANSITIONS, VERBS, Outcome, State
-from souverix.node.updates.updater import (
-    EXIT_REFUSED,
-    EXIT_TEMPFAIL,
-    RUN_VARIABLE,
-    CallResult,
-    call,
-    kill_orphans,
-    measured_in,
-)
+from souverix.node.updates.updater import EXIT_REFUSED, EXIT_TEMPFAIL, CallResult, kill_orphans
 from souverix.node.updates.verification import ReleaseGate, ReleaseRefused, VerifyLater
-from souverix.node.updates.work_directory import ImageRefused, PayloadUnusable, WorkDirectory
-from souverix.trust.errors import SecretUnreadable
-
-INSPECT_TIMEOUT_S = 30.0
-"""How long an inspection may take."""
+from souverix.node.updates.work_directory import PayloadUnusable, WorkDirectory
 
 CHECK_PAUSE_S = 1.0
 """Pause between two inspections while a component comes up."""
@@ -61,26 +54,17 @@ DISK_PAUSE_S = 5.0
 """Pause after the disk refused."""
 
 MAX_TEMPFAIL_S = 86_400.0
-"""How long an updater may say "not now" before the verb has failed."""
+"""How long an updater or an application may say "not now", or a group be incomplete, before the update has failed."""
 
 SHORT_TEMPFAIL_S = 600.0
 """The same for an update that a command asked for, because the node's other commands wait for its end, and for an
 updater that is killed again and again."""
 
-MAX_REPEATS = 5
-"""Most updates to the same target within an hour, so that two programs that undo each other's changes do not restart
-the component all the time."""
-
 MAX_INTERRUPTIONS = 5
 """How often the work of a state is begun again after this process was ended in the middle of it. Otherwise, an updater
 that restarts this process would do so for ever."""
 
-NOTHING: Mapping[str, str] = MappingProxyType({})
-
 T = TypeVar("T")
-
-US_PER_S = 1_000_000
-HOUR_US = 3_600 * US_PER_S
 
 
 class Component:
@@ -98,10 +82,11 @@ class Component:
         wall_us: Callable[[], int] = lambda: time.time_ns() // 1_000,
         monotonic_s: Callable[[], float] = lambda: time.monotonic(),
         pins_file: Path | None = None,
+        members: Mapping[str, Member] = MappingProxyType({}),
     ) -> None:
-        """Raises OSError."""
+        """`members` are the node's components, by name. Raises OSError."""
         self.name = name
-        self._settings = settings
+        self._settings, self._members = settings, members
         self._shared = AgentFiles(state_dir, COMPONENTS_DIRECTORY, name)
         self._work = WorkDirectory(work_dir / COMPONENTS_DIRECTORY / name, self._shared)
         self._wall_us, self._monotonic_s = wall_us, monotonic_s
@@ -109,22 +94,23 @@ class Component:
             self._work.erase()
             self._shared.create()
         self._log = EventLog(component=name)
-        self._secrets = NodeSecrets(state_dir)
-        self._record = self._read(Record) or Record()
-        self._gate = ReleaseGate(name, pins_file, state_dir, work_dir, self._record.verification)
+        self.record = self._read(Record) or Record()
+        self._gate = ReleaseGate(name, pins_file, state_dir, work_dir, self.record.verification)
         self._record_version = self._shared.version_of(RECORD_FILE)
-        #: Why the component could not be inspected the last time; empty if it could.
-        self._problem = self._record.problem
+        self._calls = Calls(name, settings, self._shared, self._work, self._gate, monotonic_s)
+        self._calls.problem = self.record.problem
         self._target: Target | None = None
         self._target_version: tuple[int, int] | None = None
         self._next_s = 0.0
-        self._files = FileChecker(monotonic_s)
+        self._watch = Watch(settings, monotonic_s())
+        #: When an update that waits for its group inspects the component again.
+        self._inspect_s = 0.0
         #: The last target with whose content the updater was to compare what is installed, and how it was verified.
         self._adopted = ("", "")
         #: For the present state: when it began, whether its verb is done, and since when the component is as
         #: it should be.
         self._start_s = monotonic_s()
-        self._verb_done = False
+        self.is_verb_done = False
         self._good_since_s: float | None = None
         self._gate.refresh()
         if self._shared.version_of(RUNNING_FILE) is not None:
@@ -133,14 +119,14 @@ class Component:
     def _clean_up(self) -> None:
         """Ends what is left of a call that was interrupted, and counts it."""
         kill_orphans(self._shared.read(RUNNING_FILE).decode(errors="replace"))
-        update = self._record.update
+        update = self.record.update
         if update is not None:
             counted = replace(update, interruptions=update.interruptions + 1)
-            self._write(replace(self._record, update=counted))
+            self._write(replace(self.record, update=counted))
         self._shared.remove(RUNNING_FILE)
 
     def step(self) -> float:
-        """Does what is due: at most one call of the updater, or two. Returns the seconds until more is due.
+        """Does what is due: at most one verb, and some inspections. Returns the seconds until more is due.
 
         If the disk refuses, the step is repeated after a pause.
         """
@@ -149,12 +135,25 @@ class Component:
                 self._work.erase()
                 return DISK_PAUSE_S
             changed = self._reload_target() | self._gate.refresh()
-            if self._monotonic_s() >= self._next_s or (changed and self._record.update is None):
-                self._next_s = self._monotonic_s() + self._act(self._record.update)
+            if self._monotonic_s() >= self._next_s or (changed and not self._is_changing):
+                self._next_s = self._monotonic_s() + self._act(self.record.update)
+            if self._watched is not None:
+                self._soak(self._watched)
         except OSError as error:
             self._log.error("disk_write_failed", cause=error)
-            self._next_s = self._monotonic_s() + DISK_PAUSE_S
-        return max(0.0, self._next_s - self._monotonic_s())
+            self._next_s = self._watch.next_s = self._monotonic_s() + DISK_PAUSE_S
+        next_s = self._next_s if self._watched is None else min(self._next_s, self._watch.next_s)
+        return max(0.0, next_s - self._monotonic_s())
+
+    @property
+    def is_well(self) -> bool:
+        """Whether the last inspection of its soak was good."""
+        return self._watch.is_well
+
+    def why_not_now(self) -> str:
+        """Asks the application whether it may be changed. Returns why not; empty if it may. Raises OSError."""
+        update = self.record.update
+        return self._calls.why_not_now(update.target.version if update else "")
 
     def _reload_target(self) -> bool:
         """Reads the target again if its file was replaced. Returns whether it was."""
@@ -167,62 +166,81 @@ class Component:
     def _act(self, update: Update | None) -> float:
         """Goes on with the update, or inspects the component. Returns the pause until the next act."""
         if update is None:
-            target = self._target or Target()
-            measured = self._adopt(target, self._measure(target))
-            self._gate.recognise(target, measured)
-            record = replace(self._record, measured=measured, compared_with=target.key)
-            if not self._is_needed(target, record):
-                self._write(record)
-                return self._settings.inspect_interval_s
-            # One write: the agent must not see a comparison without the update that follows from it.
-            self._enter(new_update(target, record, self._wall_us()), record)
-            return 0.0
-        is_replaced = self._target is not None and self._target.key != update.target.key
-        if update.state is State.STAGING and is_replaced:
-            # It was never tried, so nothing is remembered: the same may be desired again.
-            self._write(replace(self._record, update=None))
-            self._work.remove_copies()
-            self._log.info("update_replaced", version=update.target.version)
-            return 0.0
-        if update.state is State.STAGING and self._is_undone_often(update.target):
-            self._end_state(update, Outcome.UNDONE)
-            return 0.0
-        if update.state is State.ROLLING_BACK and update.previous.is_empty:
-            annotated = replace(update, reason=f"{update.reason}; there was nothing before it")
-            self._end_state(annotated, Outcome.FAILED)
-            return 0.0
-        if not self._verb_done and update.state in VERBS:
+            return self._compare(self._target or Target())
+        group = Group(self.name, update, self._members)
+        if update.state is State.STAGING:
+            return self._stage(update, group)
+        if update.state is State.VERIFYING and (given_up := group.given_up()):
+            return self._end_state(given_up, Outcome.FAILED)
+        if update.state is State.ROLLING_BACK and not self.is_verb_done:
+            if why := why_no_way_back(update):
+                annotated = replace(update, reason=f"{update.reason}; {why}")
+                return self._end_state(annotated, Outcome.FAILED)
+            if not group.may_go_back:
+                self._start_s = self._monotonic_s()
+                return CHECK_PAUSE_S
+        if update.state is State.COMMITTING and self.record.soaking is not None:
+            # `commit` would give up the way back of the update that soaks.
+            return self._end_state(replace(update, reason=""), Outcome.DONE)
+        if not self.is_verb_done and update.state in VERBS:
             return self._call_verb(update, VERBS[update.state])
         return self._check(update)
 
     # Beginning.
 
-    def _is_needed(self, target: Target, record: Record) -> bool:
-        """Whether the component differs from the target, and an update to it may begin now."""
-        measured = record.measured
-        if target.is_empty or measured is None:
-            return False
-        if measured.fits(target) and not (target.is_restart or measured.needs_content(target)):
-            return False
-        last = next((each for each in record.history if each.target.key == target.key), None)
-        if last is None:
-            return True
-        if last.state is State.UNDONE:
-            return not self._is_undone_often(target)
-        may_pass_now = last.refused_with not in ("", self._gate.inputs_of(target))
-        return (last.state is State.SUCCEEDED or may_pass_now) and not target.command
+    def _compare(self, target: Target) -> float:
+        """Inspects the component, and begins an update if it needs one."""
+        measured = self._adopt(target, self._measure(target))
+        if self.record.soaking is None:  # It would give up the way back.
+            self._gate.recognise(target, measured)
+        record = replace(self.record, measured=measured, compared_with=target.key)
+        if target.attempt and measured is not None:
+            record = replace(record, compared_attempt=target.attempt)
+        if not is_needed(target, record, self._gate.inputs_of(target), self._wall_us()):
+            self._write(replace(record, soaking=in_attempt_of(record.soaking, target, measured)))
+            return self._settings.inspect_interval_s
+        # One write: the agent must not see a comparison without the update that follows from it.
+        self._enter(new_update(target, record, self._wall_us()), record)
+        return 0.0
 
-    def _is_undone_often(self, target: Target) -> bool:
-        """Whether the component was brought to the target so often that others must undo it."""
-        now_us = self._wall_us()
-        done = (
-            update.target.key == target.key
-            and update.state is State.SUCCEEDED
-            # An update with a later time began when the clock was wrong.
-            and now_us - HOUR_US < update.start_us <= now_us
-            for update in self._record.history
+    def _stage(self, update: Update, group: Group) -> float:
+        """Prepares an update, and lets it change the component once its group and its application are ready."""
+        target = self._target or update.target
+        is_replaced = target.key != update.target.key or target.attempt not in (
+            "",
+            update.target.attempt,
         )
-        return sum(done) >= MAX_REPEATS
+        if given_up := group.given_up():
+            return self._end_state(given_up, Outcome.FAILED)
+        if is_replaced and not group.has_begun:
+            self._write(_without_staging(self.record))
+            self._work.remove_copies()
+            self._log.info("update_replaced", version=update.target.version)
+            return 0.0
+        if is_undone_often(update.target, self.record, self._wall_us()):
+            return self._end_state(update, Outcome.UNDONE)
+        # A restart has nothing to prepare, and `stage` may forget the way back of the update that soaks.
+        if not (self.is_verb_done or (update.target.is_restart and self.record.soaking)):
+            return self._call_verb(update, VERBS[update.state])
+        if awaited := group.awaited_to_change(is_attempt_open=bool(target.attempt)):
+            return self._hold(update, f"it waits for {awaited}", CHECK_PAUSE_S)
+        if not group.has_begun and (why := self.why_not_now() or group.why_not_now()):
+            return self._hold(update, why, TEMPFAIL_PAUSE_S)
+        # The controller learns from the times of an update how long the next one will take.
+        start_us = self._wall_us() if update.reason else update.start_us
+        return self._end_state(replace(update, reason="", start_us=start_us), Outcome.DONE)
+
+    def _hold(self, update: Update, reason: str, pause_s: float) -> float:
+        """Keeps a staged update waiting, for a limited time."""
+        now_s = self._monotonic_s()
+        if now_s - self._start_s > (SHORT_TEMPFAIL_S if update.target.command else MAX_TEMPFAIL_S):
+            return self._end_state(
+                replace(update, reason=f"{reason}; that took too long"), Outcome.FAILED
+            )
+        if reason != update.reason or now_s >= self._inspect_s:
+            self._inspect_s = now_s + self._settings.inspect_interval_s
+            self._wait(update, update.target, reason)
+        return pause_s
 
     def _adopt(self, target: Target, measured: Measured | None) -> Measured | None:
         """Has the updater compare what it did not install with the target's content, once. Nothing restarts."""
@@ -234,10 +252,7 @@ class Component:
         self._adopted = attempt
         if not self._gate.is_signed(target):
             return measured
-        with contextlib.suppress(PayloadUnusable, OSError):  # The content stays unknown.
-            self._work.provide_payload(target)
-            self._call("adopt", replace(target, config=""), self._settings.verb_timeout_s)
-        self._work.remove_copies()
+        self._calls.adopt(target)
         return self._measure(target)
 
     # Doing.
@@ -248,8 +263,7 @@ class Component:
             times = f"{verb} was interrupted {update.interruptions} times"
             why = f"{times}; does it restart the process that updates?"
             reason = "; ".join(filter(None, (update.reason, why)))
-            self._end_state(replace(update, reason=reason), Outcome.FAILED)
-            return 0.0
+            return self._end_state(replace(update, reason=reason), Outcome.FAILED)
         desired = update.previous if update.state is State.ROLLING_BACK else update.target
         if update.target.is_restart and update.state is State.APPLYING:
             desired = replace(desired, version="", payload="", release=None, config="")
@@ -257,8 +271,14 @@ class Component:
         if update.state is State.STAGING and is_installed:
             desired = replace(desired, version="", payload="", release=None)
         try:
-            desired = self._gate.admit(update, desired, lambda: self._measure(update.target))
-            result = self._provide_payload(update.state, desired) or self._change(verb, desired)
+            desired = self._gate.admit(
+                update,
+                desired,
+                lambda: self._measure(update.target),
+                is_soaking=self.record.soaking is not None,
+            )
+            unusable = self._calls.provide_payload(update.state, desired)
+            result = unusable or self._calls.change(verb, desired, update)
         except ReleaseRefused as refusal:
             return self._refuse(update, str(refusal))
         except VerifyLater as error:
@@ -278,13 +298,16 @@ class Component:
         failed = result.exit_code != 0
         reason = f"{verb}: {result.reason}" if failed else ""
         if update.state is State.STAGING and not failed:
-            self._gate.note_staged()
+            if desired.version:
+                self._gate.note_staged()
+            self.is_verb_done = True
+            self._write(replace(self.record, update=replace(update, reason="")))
+            return 0.0
         if update.state in (State.STAGING, State.COMMITTING):
             outcome = Outcome.FAILED if failed else Outcome.DONE
-            self._end_state(replace(update, reason=reason), outcome)
-            return 0.0
+            return self._end_state(replace(update, reason=reason), outcome)
         # The verb changed the component, whatever its exit code says. A measurement decides.
-        self._verb_done = True
+        self.is_verb_done = True
         if update.state is State.APPLYING:
             measured = self._measure(update.target)
             is_applied = measured is not None and measured.fits(update.target)
@@ -294,7 +317,7 @@ class Component:
             self._end_state(replace(update, reason=reason), outcome)
         elif failed:
             annotated = replace(update, reason=f"{update.reason}; {reason}")
-            self._write(replace(self._record, update=annotated))
+            self._write(replace(self.record, update=annotated))
         return 0.0
 
     def _refuse(self, update: Update, reason: str) -> float:
@@ -308,115 +331,70 @@ class Component:
             reason=f"the node refuses it: {reason}",
             refused_with=self._gate.inputs_of(target),
         )
-        self._end_state(refused, Outcome.FAILED)
-        return 0.0
+        return self._end_state(refused, Outcome.FAILED)
 
     def _wait(self, update: Update, desired: Target, reason: str) -> float:
         """Notes why a verb is called later. Meanwhile, the component is inspected."""
         waiting = replace(update, reason=reason)
-        self._write(replace(self._record, measured=self._measure(desired), update=waiting))
+        self._write(replace(self.record, measured=self._measure(desired), update=waiting))
         return TEMPFAIL_PAUSE_S
 
     def _check(self, update: Update) -> float:
         """Inspects the component after a change, and ends the state once it is decided."""
         desired = update.previous if update.state is State.ROLLING_BACK else update.target
         measured, now_s = self._measure(desired), self._monotonic_s()
-        self._write(replace(self._record, measured=measured))
-        problem = self._problem if measured is None else difference(measured, update)
+        self._write(replace(self.record, measured=measured))
+        problem = self._calls.problem if measured is None else difference(measured, update)
         if measured is not None and not problem:
             self._good_since_s = now_s if self._good_since_s is None else self._good_since_s
             if now_s - self._good_since_s >= self._settings.healthy_s:
-                self._end_state(update, Outcome.DONE)
-                return 0.0
+                soaks = update.state is State.VERIFYING and (
+                    update.target.soak_s or update.target.group
+                )
+                return self._end_state(update, Outcome.DONE_SO_FAR if soaks else Outcome.DONE)
             return CHECK_PAUSE_S
         self._good_since_s = None
         if now_s - self._start_s > self._settings.start_timeout_s:
             reason = "; ".join(filter(None, (update.reason, problem)))
-            self._end_state(replace(update, reason=reason), Outcome.FAILED)
-            return 0.0
+            return self._end_state(replace(update, reason=reason), Outcome.FAILED)
         return CHECK_PAUSE_S
 
     def _measure(self, expected: Target) -> Measured | None:
-        """Inspects the component, which should be like `expected`. None: nothing is known of it now."""
-        result = self._call("inspect", self._target or Target(), INSPECT_TIMEOUT_S)
-        measured, problem = None, result.reason
-        if result.exit_code == 0:
-            try:
-                measured = self._without_secrets(measured_in(result.output, self._files), expected)
-                problem = ""
-            except (ValueError, SecretUnreadable) as error:
-                problem = str(error)
-        if problem and problem != self._problem:
-            self._log.warning("inspect_failed", reason=problem)
-        self._problem = problem
-        return measured
+        return self._calls.measure(expected, self._target or Target(), self.record)
 
-    def _without_secrets(self, measured: Measured, expected: Target) -> Measured:
-        """Encrypts the secret values in a measured configuration, because it is written down and reported.
+    # Soaking.
 
-        Equal values get the texts of `expected`, so that the configurations are equal, too. Raises SecretUnreadable.
-        """
-        update, last = self._record.update, self._record.measured
-        known = [expected.config, last.config if last else ""]
-        if update is not None:
-            known += [update.target.config, update.previous.config]
-        return replace(measured, config=self._secrets.hidden(measured.config, known))
+    @property
+    def _is_changing(self) -> bool:
+        return self.record.update is not None and self.record.update.state is not State.STAGING
 
-    def _provide_payload(self, state: State, desired: Target) -> CallResult | None:
-        """Provides the version's content. Returns what counts as the result of the verb if it cannot be called.
+    @property
+    def _watched(self) -> Update | None:
+        """The update that soaks, unless a later one is changing the component."""
+        return None if self._is_changing else self.record.soaking
 
-        Raises PayloadUnusable while staging. Later, the agent may have deleted the content, and most updaters have
-        their own copy.
-        """
-        if not desired.payload:
-            if state is State.STAGING and desired.version and desired.requires_content:
-                return CallResult(EXIT_REFUSED, "the version has no content, and must have one")
-            return None
-        if state is not State.STAGING:
-            if not self._work.payload_file(desired).exists():
-                with contextlib.suppress(PayloadUnusable, OSError):
-                    self._work.provide_payload(desired)
-            return None
-        try:
-            self._work.provide_payload(desired)
-        except ImageRefused as error:
-            return CallResult(EXIT_REFUSED, str(error))
-        except OSError as error:
-            return CallResult(EXIT_TEMPFAIL, f"the content cannot be copied: {error.strerror}")
-        return None
-
-    def _change(self, verb: str, desired: Target) -> CallResult:
-        """Calls a verb that changes the component. Only now, the secret values in its configuration are decrypted."""
-        try:
-            config = self._secrets.decrypted(desired.config)
-        except SecretUnreadable as error:
-            return CallResult(EXIT_REFUSED, str(error))
-        run = secrets.token_hex(8)
-        self._shared.write(RUNNING_FILE, run.encode())
-        if config:
-            self._work.write_config(config)
-        result = self._call(verb, desired, self._settings.verb_timeout_s, {RUN_VARIABLE: run})
-        self._shared.remove(RUNNING_FILE)
-        return result
-
-    def _call(
-        self, verb: str, desired: Target, timeout_s: float, more: Mapping[str, str] = NOTHING
-    ) -> CallResult:
-        directory = self._work.updater_directory()
-        payload = self._work.payload_file(desired) if desired.payload else ""
-        environment = {
-            **self._settings.environment,
-            "SOUVERIX_COMPONENT": self.name,
-            "SOUVERIX_VERSION": desired.version,
-            "SOUVERIX_PAYLOAD": str(payload),
-            "SOUVERIX_IMAGE_ID": desired.image_id,
-            "SOUVERIX_CONFIG": str(self._work.config_file) if desired.config else "",
-            "SOUVERIX_DIR": str(directory),
-            "SOUVERIX_UPDATERS": str(SHIPPED),
-            **content_variables(verb, desired, self._gate.trusted(self._record.update, desired)),
-            **more,
-        }
-        return call(self._settings.program, verb, environment, directory, timeout_s)
+    def _soak(self, update: Update) -> None:
+        """Inspects the component if that is due, and ends the soak once it is decided."""
+        group = Group(self.name, update, self._members)
+        if given_up := group.given_up():
+            self._end_state(given_up, Outcome.FAILED)
+        elif group.is_committed:
+            self._end_state(update, Outcome.DONE)
+        elif group.is_coming_up:
+            # It may need the one that restarts. The soak time of a group begins when all are up.
+            self._watch = Watch(self._settings, self._monotonic_s() + CHECK_PAUSE_S)
+        elif self._monotonic_s() >= self._watch.next_s:
+            measured, now_s = self._measure(update.target), self._monotonic_s()
+            problem = self._calls.problem if measured is None else difference(measured, update)
+            if problem:
+                self._watch.note_problem(now_s)
+            else:
+                update = self._watch.note_well(update, now_s)
+            self._write(replace(self.record, measured=measured, soaking=update))
+            if self._watch.has_failed:
+                self._end_state(replace(update, reason=problem), Outcome.FAILED)
+            elif not problem and update.soaked_s >= update.target.soak_s and group.has_soaked:
+                self._end_state(update, Outcome.DONE)
 
     # Writing down.
 
@@ -432,33 +410,65 @@ class Component:
             self._log.error("file_damaged", cause=error)
             return None
 
-    def _end_state(self, update: Update, outcome: Outcome) -> None:
-        transition = TRANSITIONS[update.state, outcome]
-        reason = transition.description if outcome is Outcome.UNDONE else update.reason
-        now_us = self._wall_us()
-        update = replace(
-            update, state=transition.to, reason=reason, change_us=now_us, interruptions=0
-        )
-        self._enter(update, self._record)
+    def _end_state(self, update: Update, outcome: Outcome) -> float:
+        """Goes to the next state. Returns the pause until its work is due: none."""
+        record, now_us = self.record, self._wall_us()
+        if update.state is State.SOAKING:
+            record = replace(_without_staging(record), soaking=None)
+        update = _after(update, outcome, now_us)
+        soaking = record.soaking
+        if soaking is not None and is_replaced_by(soaking, update, record.measured):
+            history = with_finished(record.history, _after(soaking, Outcome.UNDONE, now_us))
+            record = replace(record, soaking=None, history=history)
+            update = with_way_back_of(soaking, update)
+        self._enter(update, record)
+        return 0.0
 
     def _enter(self, update: Update, record: Record) -> None:
         """Writes down the new state of an update, and prepares for its work."""
+        now_s = self._monotonic_s()
         if update.state in FINAL:
-            self._gate.finish()
+            if record.soaking is None:
+                self._gate.finish()
             history = with_finished(record.history, update)
             self._write(replace(record, update=None, history=history))
             self._work.remove_copies()
+        elif update.state is State.SOAKING:
+            self._write(replace(record, update=None, soaking=update))
         else:
             self._write(replace(record, update=update))
-        self._start_s, self._verb_done, self._good_since_s = self._monotonic_s(), False, None
+        if update.state is State.SOAKING or self._is_changing:
+            self._watch = Watch(self._settings, now_s, is_up=True)
+        self._start_s = self._next_s = now_s
+        self.is_verb_done, self._good_since_s = False, None
         is_bad = update.state in FINAL - {State.SUCCEEDED}
         log = self._log.warning if is_bad else self._log.info
         log("update", state=update.state, version=update.target.version, reason=update.reason)
 
     def _write(self, record: Record) -> None:
         verification = self._gate.report(record.measured)
-        record = replace(record, problem=self._problem, verification=verification)
+        record = replace(record, problem=self._calls.problem, verification=verification)
         # Somebody may have damaged or deleted the file, and the agent needs it.
-        if record != self._record or self._shared.version_of(RECORD_FILE) != self._record_version:
+        if record != self.record or self._shared.version_of(RECORD_FILE) != self._record_version:
             self._shared.write(RECORD_FILE, encode_record(record))
-            self._record, self._record_version = record, self._shared.version_of(RECORD_FILE)
+            self.record, self._record_version = record, self._shared.version_of(RECORD_FILE)
+
+
+def _after(update: Update, outcome: Outcome, now_us: int) -> Update:
+    """Returns an update in the state that follows an outcome."""
+    transition = TRANSITIONS[update.state, outcome]
+    return replace(
+        update,
+        state=transition.to,
+        reason=transition.description if outcome is Outcome.UNDONE else update.reason,
+        change_us=now_us,
+        interruptions=0,
+        soak_start_us=now_us if transition.to is State.SOAKING else update.soak_start_us,
+    )
+
+
+def _without_staging(record: Record) -> Record:
+    """Forgets an update that has changed nothing. It was never tried, so the same may be desired again."""
+    if record.update is None:
+        return record
+    return replace(record, update=None, compared_with="", compared_attempt="")

@@ -56,6 +56,8 @@ class ComponentSettings:
     start_timeout_s: _Seconds = 300.0
     #: How long it must stay healthy before the update has succeeded.
     healthy_s: _Seconds = 10.0
+    #: A program that is asked before the component is changed or restarted. Exit code 75: not now. Empty: none.
+    before_change: Annotated[str, Rule("an absolute path", lambda path: path[:1] in ("", "/"))] = ""
 
     @property
     def program(self) -> Path:

@@ -97,12 +97,33 @@ class Target:
     #: Policy from which it comes, and its version.
     policy: str = ""
     policy_version: str = ""
+    #: Names the attempt of a rollout that asks for it. Empty: none does, and the next two do not apply.
+    attempt: str = ""
+    #: How long the component is watched after it came up.
+    soak_s: float = 0.0
+    #: The components that change together, in their order. Empty: this one changes alone.
+    group: tuple[str, ...] = ()
+    #: Why the node must not go back from this version by itself. Empty: it may.
+    #: It is not in `release`, where earlier versions refuse a new field.
+    no_way_back: str = ""
 
     @property
     def key(self) -> str:
         """Equal for targets that are the same to the component. A failed one is not tried again."""
         parts = (self.version, self.payload, self.config_hash, self.command)
         return hashlib.sha256("\0".join(parts).encode()).hexdigest()
+
+    def is_same_change(self, other: Target) -> bool:
+        """Whether another target wants the same of the component, whoever asks for it."""
+        mine, others = (
+            (each.version, each.payload, each.config_hash, each.is_restart)
+            for each in (self, other)
+        )
+        return mine == others
+
+    def with_terms_of(self, other: Target) -> Target:
+        """Returns the target as part of another one's attempt."""
+        return replace(self, attempt=other.attempt, soak_s=other.soak_s, group=other.group)
 
     @property
     def config_hash(self) -> str:
@@ -199,6 +220,35 @@ class Update:
     interruptions: int = 0
     #: If the node refused the release: a digest of the signatures and pins by which it did. Otherwise empty.
     refused_with: str = ""
+    #: The component was degraded or had failed before. So it may be degraded afterwards.
+    was_unwell: bool = False
+    #: When it began to soak. 0: it has not.
+    soak_start_us: int = 0
+    #: For how long it was seen healthy since then, by the monotonic clock.
+    soaked_s: float = 0.0
+    #: The other component of its group for whose failure it is given up. Empty: none.
+    fails_with: str = ""
+
+    @property
+    def changes_release(self) -> bool:
+        """Whether it installs something."""
+        return self.reinstalls or self.target.version not in ("", self.previous.version)
+
+    @property
+    def no_way_back(self) -> str:
+        """Why it must not be taken back once it was applied; empty if it may."""
+        return "" if self.target.version == self.previous.version else self.target.no_way_back
+
+    @property
+    def is_first_config(self) -> bool:
+        """Whether it gives a configuration to a component that had none."""
+        return bool(self.target.config) and not self.previous.config
+
+    @property
+    def has_come_up(self) -> bool:
+        """Whether it came up, and has not failed since."""
+        is_replaced = self.state is State.UNDONE and self.soak_start_us != 0
+        return is_replaced or self.state in (State.SOAKING, State.COMMITTING, State.SUCCEEDED)
 
     def summary(self) -> Update:
         """The update without its configurations and signatures."""
@@ -272,6 +322,32 @@ class Record:
     history: tuple[Update, ...] = ()
     #: None: the updating process is of a version that verifies nothing.
     verification: Verification | None = None
+    #: The update that is SOAKING. It is not in `update`: others go on meanwhile, and earlier versions refuse its state.
+    soaking: Update | None = None
+    #: The last attempt with whose target it was compared.
+    compared_attempt: str = ""
+
+    @property
+    def updates(self) -> tuple[Update, ...]:
+        """All updates: first those that have not ended, then the history."""
+        return (*filter(None, (self.update, self.soaking)), *self.history)
+
+    def last_try(self, target: Target) -> Update | None:
+        """Returns the newest finished update that counts as a try of a target.
+
+        In an attempt, it does not matter whether a command or the desired state asked. After it, its tries still count
+        for the desired state.
+        """
+
+        def counts(tried: Target) -> bool:
+            if target.attempt:
+                is_same_attempt = tried.attempt == target.attempt
+                is_same_command = bool(target.command) and tried.key == target.key
+                return is_same_command or (is_same_attempt and tried.is_same_change(target))
+            is_left_over = bool(tried.attempt) and not target.command
+            return tried.key == target.key or (is_left_over and tried.is_same_change(target))
+
+        return next((update for update in self.history if counts(update.target)), None)
 
 
 #: The fields that every version knows. Never add one.
@@ -295,7 +371,7 @@ def last_releases(history: tuple[Update, ...]) -> list[Target]:
     """Returns the newest target of each release whose content stays."""
     releases: dict[str, Target] = {}
     for update in history:
-        if update.state is State.SUCCEEDED and update.target.payload:
+        if update.has_come_up and update.target.payload:
             releases.setdefault(update.target.payload, update.target)
     return [*releases.values()][:KEPT_RELEASES]
 

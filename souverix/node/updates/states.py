@@ -14,6 +14,7 @@ class State(StrEnum):
     STAGING = "STAGING"
     APPLYING = "APPLYING"
     VERIFYING = "VERIFYING"
+    SOAKING = "SOAKING"
     COMMITTING = "COMMITTING"
     SUCCEEDED = "SUCCEEDED"
     ROLLING_BACK = "ROLLING_BACK"
@@ -27,6 +28,7 @@ class Outcome(StrEnum):
     """How the work of a state ended."""
 
     DONE = "done"
+    DONE_SO_FAR = "done so far"
     FAILED = "failed"
     UNDONE = "undone"
 
@@ -45,6 +47,16 @@ TRANSITIONS: Final[Transitions[State, Outcome]] = {
     (_S.APPLYING, _O.FAILED): Transition(_S.ROLLING_BACK, "it is not known how much was changed"),
     (_S.VERIFYING, _O.DONE): Transition(_S.COMMITTING, "it was measured, and stayed healthy"),
     (_S.VERIFYING, _O.FAILED): Transition(_S.ROLLING_BACK, "it did not come up, or not healthy"),
+    (_S.VERIFYING, _O.DONE_SO_FAR): Transition(
+        _S.SOAKING, "its rollout has a soak time, or changes other components with it"
+    ),
+    (_S.SOAKING, _O.DONE): Transition(_S.COMMITTING, "it stayed healthy for the soak time"),
+    (_S.SOAKING, _O.FAILED): Transition(
+        _S.ROLLING_BACK, "it has failed, or a component that changes with it"
+    ),
+    (_S.SOAKING, _O.UNDONE): Transition(
+        _S.UNDONE, "another update replaced it before its soak time was over"
+    ),
     (_S.COMMITTING, _O.DONE): Transition(_S.SUCCEEDED, "the way back is no longer needed"),
     (_S.COMMITTING, _O.FAILED): Transition(
         _S.SUCCEEDED, "it works; what is left over does no harm"
@@ -55,7 +67,7 @@ TRANSITIONS: Final[Transitions[State, Outcome]] = {
     (_S.ROLLING_BACK, _O.FAILED): Transition(_S.STUCK, "a person must look at the node"),
 }
 
-#: The verb with which a state begins. In VERIFYING the component is only inspected.
+#: The verb with which a state begins. In VERIFYING and SOAKING the component is only inspected.
 VERBS = {
     State.STAGING: "stage",
     State.APPLYING: "apply",

@@ -146,14 +146,22 @@ class ReleaseGate:
         return hashlib.sha256(ascii(inputs).encode()).hexdigest()
 
     def admit(
-        self, update: Update, desired: Target, measure: Callable[[], Measured | None]
+        self,
+        update: Update,
+        desired: Target,
+        measure: Callable[[], Measured | None],
+        *,
+        is_soaking: bool = False,
     ) -> Target:
         """Returns what the updater may be told for an update's next verb: without a version, it keeps what it runs.
+
+        While an earlier update `is_soaking`, its way back stays until another release is admitted.
 
         Raises ReleaseRefused and VerifyLater while staging, and OSError.
         """
         if update.state is State.STAGING:
-            self.finish()
+            if not is_soaking:
+                self.finish()
             if desired.version:
                 return self._begin(update, desired, measure)
         if not self._pins.is_pinned:
@@ -243,7 +251,7 @@ class ReleaseGate:
                 previous_version=update.previous.version,
                 previous_digest=update.previous_digest,
             )
-            self._write(replace(self._ledger, change=change))
+            self._write(replace(self._ledger.settled(), change=change))
             return desired
         if answer.proof is None:
             reason = answer.refusal or f"the pins are unusable: {answer.pins.problem}"
@@ -254,7 +262,7 @@ class ReleaseGate:
         change = _Change(
             proof=answer.proof, previous_version=measured.version, previous_digest=measured.digest
         )
-        self._write(replace(self._ledger, change=change))
+        self._write(replace(self._ledger.settled(), change=change))
         self.refusal = None
         return _with_required_content(desired)
 

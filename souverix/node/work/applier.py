@@ -23,6 +23,7 @@ from souverix.node.logs import EventLog
 from souverix.node.storage.configuration import DEFAULT_NAME, Policy, check_document
 from souverix.node.updates.records import RESTART, PayloadRef, Release, Target, Update
 from souverix.node.updates.states import State
+from souverix.node.updates.updater import MAX_REASON
 from souverix.node.work.components import Components
 from souverix.node.work.local_events import WARNING
 from souverix.node.work.payloads import held_bytes
@@ -103,14 +104,17 @@ class Applier:
 
         Raises CommandRefused, StateUnavailable, UpdateFailed.
         """
-        targets = targets_of(request, self._components.main, command)
-        known = {name: targets[name] for name in self._components.names if name in targets}
+        known = self._targets(request, command)
         has_files = not self._components.main and (request.HasField("document") or request.policy)
         if not (known or has_files):
             raise UpdateFailed("this node has no component whose version could change")
         async with self._lock:
             if has_files:
                 self._store_files(request)
+            # No member of a group can begin without the content of the others.
+            await _for_each(
+                {name: each for name, each in known.items() if each.group}, self._fetched
+            )
             await _for_each(known, self._update)
         return self._output(request)
 
@@ -125,7 +129,8 @@ class Applier:
         async with self._lock:
             current = self._components.target(name)
             base = current if self._components.fits(name, current) else Target()
-            update = await self._update(name, replace(base, command=f"{RESTART}{command}"))
+            restart = replace(base.with_terms_of(Target()), command=f"{RESTART}{command}")
+            update = await self._update(name, restart)
         if update is None:
             raise UpdateFailed(
                 "the process that updates is older than the agent, and cannot restart components"
@@ -162,9 +167,25 @@ class Applier:
         """Brings the node to its desired state where it differs."""
         if not self._components.main:
             self._reconcile_files(desired)
-        targets = targets_of(desired, self._components.main)
+        targets = self._targets(desired)
         request = {name: targets.get(name, Target()) for name in self._components.names}
         await _for_each(request, self._set_target)
+
+    def _targets(self, request: command_pb2.ApplyConfig, command: str = "") -> dict[str, Target]:
+        """What those components should be that this node has, with the terms of a rollout. Raises CommandRefused."""
+        main, terms = self._components.main, request.terms
+        wanted = targets_of(request, main, command)
+        targets = {name: wanted[name] for name in self._components.names if name in wanted}
+        named = dict.fromkeys(name or main for name in terms.components)
+        group = tuple(name for name in named if name in targets and not targets[name].is_empty)
+        for name in group if terms.attempt else ():
+            targets[name] = replace(
+                targets[name],
+                attempt=terms.attempt,
+                soak_s=max(0.0, terms.soak_time.ToMilliseconds() / 1000),
+                group=group if len(group) > 1 else (),
+            )
+        return targets
 
     async def _set_target(self, name: str, target: Target) -> None:
         current = self._components.target(name)
@@ -212,16 +233,20 @@ class Applier:
         Returns the update, or None if none was needed. Raises UpdateFailed.
         """
         persistent = self._components.persistent_target(name)
-        try:
-            target = await self._wait_for_content(name, self._without_refused_version(name, target))
-        finally:
-            self._components.fetching.pop(name, None)
+        target = await self._fetched(name, target)
         update = await self._components.update_to(name, replace(target, standing=persistent))
         if persistent is not None:
             self._components.set_target(name, persistent)
-        if update is not None and update.state is not State.SUCCEEDED:
+        if update is not None and not update.has_come_up:
             raise UpdateFailed(f"{update.state}: {update.reason}")
         return update
+
+    async def _fetched(self, name: str, target: Target) -> Target:
+        """Returns what a command can have of a target, once its content is here. Raises UpdateFailed."""
+        try:
+            return await self._wait_for_content(name, self._without_refused_version(name, target))
+        finally:
+            self._components.fetching.pop(name, None)
 
     def _without_refused_version(self, name: str, target: Target) -> Target:
         """Returns what is left of a target whose version the controller cannot give to this node.
@@ -231,7 +256,7 @@ class Applier:
         if target.release is None or not target.release.refusal:
             return target
         if self._components.fits(name, Target(version=target.version)):
-            return replace(target, version="", payload="", release=None)
+            return replace(target, version="", payload="", release=None, no_way_back="")
         reason = f"version {target.version} is held back: {target.release.refusal}"
         refused = self._components.fetching.get(name)
         if refused is None or refused.target != target:
@@ -381,6 +406,7 @@ def targets_of(request: command_pb2.ApplyConfig, main: str, command: str = "") -
             version=part.target_version,
             payload=part.payload_digest,
             release=_release_in(part),
+            no_way_back=part.release.no_way_back[:MAX_REASON],
             config=canonical_document(part.document, name).decode()
             if part.HasField("document")
             else "",

@@ -160,8 +160,10 @@ class Components:
         """
         record = self._record(name)
         needed = [next_target, self.target(name), *last_releases(record.history)]
-        if record.update is not None:
-            needed += [record.update.target, record.update.previous]
+        # An undo by the name of a version has no payload of its own, but the update after it knows that one.
+        installed = [each for each in record.history if each.has_come_up and each.changes_release]
+        for update in filter(None, (record.update, record.soaking, *installed[:1])):
+            needed += [update.target, update.previous]
         in_use = {name_of(digest) for target in needed for digest in target.payloads}
         with contextlib.suppress(OSError):  # The next time, then.
             for file in self.payloads(name).iterdir():
@@ -178,7 +180,7 @@ class Components:
             raise DiskUnwritable(f"{directory} cannot be written: {error.strerror}") from error
 
     async def update_to(self, name: str, target: Target) -> Update | None:
-        """Sets what a component should be, and waits until that was tried. None: it was so already.
+        """Sets what a component should be, and waits until that was tried, but not for a soak. None: it was so already.
 
         Raises DiskUnwritable, and UpdateFailed if it cannot be tried now. Then it is not tried later either.
         """
@@ -187,9 +189,9 @@ class Components:
         while True:
             record = self._complete_record(name)
             if record.compared_with == target.key and record.update is None:
-                tried = [update for update in record.history if update.target.key == target.key]
+                tried = record.last_try(target)
                 if tried or record.measured is not None:
-                    return next(iter(tried), None)
+                    return tried
                 problem = f"the component cannot be inspected: {record.problem}"
                 break
             if self._is_updater_running():
@@ -241,8 +243,8 @@ class Components:
         if not target.is_empty and measured.fits(target):
             state.config_name = target.config_name if target.config else ""
             state.policy, state.policy_version = target.policy, target.policy_version
-        if record.history:
-            state.last_applied_time.CopyFrom(timestamp(record.history[0].change_us))
+        if last := record.soaking or next(iter(record.history), None):
+            state.last_applied_time.CopyFrom(timestamp(last.change_us))
 
     async def run(
         self, stop: asyncio.Event, changed: Callable[[], None], ended: Callable[[str, Update], None]
@@ -291,6 +293,7 @@ class Components:
             (
                 record.measured and replace(record.measured, values={}),
                 record.update,
+                record.soaking and replace(record.soaking, soaked_s=0.0),
                 record.history,
                 record.verification,
             )
@@ -410,7 +413,7 @@ def _fill(component: node_pb2.ComponentState, record: Record) -> None:
             component.config_hash = sha256_digest(measured.config.encode())
     if record.verification is not None:
         component.verification.CopyFrom(verification_message(record.verification))
-    for update in (*filter(None, [record.update]), *record.history)[:MAX_REPORTED_UPDATES]:
+    for update in record.updates[:MAX_REPORTED_UPDATES]:
         component.updates.add(
             version=update.target.version,
             config_hash=update.target.config_hash,
@@ -419,6 +422,8 @@ def _fill(component: node_pb2.ComponentState, record: Record) -> None:
             start_time=timestamp(update.start_us),
             update_time=timestamp(update.change_us),
             previous_version=update.previous.version,
+            attempt=update.target.attempt,
+            soak_start_time=timestamp(update.soak_start_us) if update.soak_start_us else None,
         )
 
 

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from souverix.node.storage.node_secrets import NodeSecrets
+from souverix.node.updates.comparison import MAX_REPEATS
 from souverix.node.updates.component import (
     MAX_INTERRUPTIONS,
-    MAX_REPEATS,
     SHORT_TEMPFAIL_S,
     TEMPFAIL_PAUSE_S,
     Component,

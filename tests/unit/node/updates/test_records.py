@@ -46,6 +46,16 @@ def test_the_first_versions_see_only_the_fields_that_they_know() -> None:
     assert "release" not in seen["update"]["target"]
 
 
+def test_earlier_versions_see_neither_a_soak_nor_its_terms() -> None:
+    target = replace(PLAIN, attempt="a", soak_s=9.0, group=("x", "y"), no_way_back="it migrates")
+    soaking = Update(target=target, previous=PLAIN, state=State.SOAKING, soaked_s=1.5)
+    record = replace(_record(target, Measured()), soaking=soaking, compared_attempt="a")
+    assert parse_record(encode_record(record), Record, FILE) == record
+    assert json.loads(encode_record(record)) == json.loads(
+        encode_record(_record(PLAIN, Measured()))
+    )
+
+
 def test_a_field_of_a_later_version_is_ignored() -> None:
     target = replace(PLAIN, release=RELEASE)
     content = encode_record(target).replace(b'"release"', b'"colour": 1, "release"')

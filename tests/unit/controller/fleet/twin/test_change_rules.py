@@ -114,3 +114,6 @@ def test_the_usual_duration_is_that_of_successful_updates() -> None:
             update_time=timestamp(begin_ms + minutes * MINUTE_MS),
         )
     assert usual_update_s(report) == 5 * 60
+    for update in component.updates:
+        update.soak_start_time.seconds = update.start_time.seconds + 20
+    assert usual_update_s(report) == 20, "a soak needs no maintenance window"
