@@ -74,6 +74,7 @@ nav:
           - how-to/decommission-a-node.md
       - Software:
           - how-to/manage-components.md
+          - how-to/fall-back.md
           - how-to/write-an-updater.md
           - how-to/publish-artifacts.md
           - how-to/import-images.md

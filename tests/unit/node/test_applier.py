@@ -305,8 +305,9 @@ async def test_a_refused_version_is_reported_and_its_configuration_is_not_applie
 
 @pytest.mark.usefixtures("outside")
 async def test_a_command_with_terms_ends_when_its_group_soaks_and_the_process_takes_it_back(
-    tmp_path: Path,
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("souverix.node.work.components.POLL_S", 0.05)
     node, settings = Node(tmp_path, "modem"), tmp_path / "node.toml"
     for name in node.components.names:
         install_by_hand(tmp_path / name)

@@ -132,6 +132,7 @@ def soaking(tmp_path: Path) -> Node:
     node = Node(tmp_path)
     node.want(replace(node.release("2"), config='{"port":2}'))
     node.reach(State.SOAKING)
+    node.run_for(1)  # From now on, the inspections are those of the soak.
     return node
 
 
