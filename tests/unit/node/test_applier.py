@@ -37,7 +37,7 @@ from souverix.payloads.files import Piece, Pieces
 from souverix.v1 import command_pb2, node_pb2
 from tests.images import Blobs
 from tests.unit.node.made_up import NODE, SetClock, database
-from tests.unit.node.updates.test_way_back import ENVIRONMENT, install_by_hand, store_archive
+from tests.unit.node.updates.delivered import ENVIRONMENT, install_by_hand, store_archive
 from tools.lab.waiting import until
 
 SLOW, QUICK = (f"sha256:{letter * 64}" for letter in "ab")
@@ -343,3 +343,20 @@ async def test_a_command_with_terms_ends_when_its_group_soaks_and_the_process_ta
         await process
     restarts = (tmp_path / "restarts").read_text().splitlines()
     assert restarts == ["modem 2", "gateway 2", "gateway 2", "gateway 1", "modem 1"]
+
+
+def test_the_content_stays_to_which_a_soak_or_an_undo_goes_back(tmp_path: Path) -> None:
+    components = Node(tmp_path).components
+    payloads = components.payloads("gateway")
+    one, two, three, four, five = (
+        Target(version=name, payload=store_archive(payloads, name)) for name in "12345"
+    )
+    # Version 1 came back by its name alone.
+    steps = ((three, one), (Target(version="1"), two), (two, one), (one, Target()))
+    history = tuple(Update(target=new, previous=old, state=State.SUCCEEDED) for new, old in steps)
+    soaking = Update(target=four, previous=three, state=State.SOAKING)
+    write_record(payloads.parent, Record(soaking=soaking, history=history))
+    components.remove_old_payloads("gateway", Target())
+    kept = {f"sha256:{file.name}" for file in payloads.iterdir()}
+    assert five.payload not in kept
+    assert kept >= {one.payload, three.payload, four.payload}

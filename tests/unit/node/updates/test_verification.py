@@ -17,6 +17,7 @@ from souverix.node.updates.component import Component
 from souverix.node.updates.declaration import ComponentSettings
 from souverix.node.updates.pin_files import OFFERED_FILE, encode_successions
 from souverix.node.updates.records import (
+    RESTART,
     Grade,
     Record,
     Release,
@@ -124,6 +125,11 @@ class Node:
         while (pause_s := self._component.step()) < IDLE_S:
             self.now_s += pause_s
         return self.read("content")
+
+    def run_for(self, duration_s: int) -> None:
+        for _ in range(duration_s * 2):
+            self._component.step()
+            self.now_s += 0.5
 
     def run_until(self, target: Target, state: State) -> None:
         """Steps until the update to a target has reached a state."""
@@ -358,3 +364,18 @@ def test_the_updating_process_does_not_load_the_verifier() -> None:
     loaded = subprocess.check_output([sys.executable, "-c", program], text=True)
     assert "souverix.node.updates.verification" in loaded
     assert "souverix.trust.evidence" not in loaded
+
+
+def test_a_soak_keeps_its_way_back_through_a_restart_and_a_refusal(node: Node) -> None:
+    for target in (
+        replace(node.release("3", 3), attempt="a", soak_s=600.0),
+        Target(command=f"{RESTART}1"),
+        node.release("unsigned"),
+    ):
+        write_record(node.directory, target)
+        node.run_for(4)
+    states = [update.state for update in node.record.updates]
+    assert states == [State.SOAKING, State.FAILED, State.SUCCEEDED, State.SUCCEEDED]
+    (node.path / "state").write_text("version=bad")
+    assert node.run() == "2"
+    assert node.record.history[0].state is State.ROLLED_BACK

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
-import io
-import tarfile
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -15,38 +12,14 @@ from souverix.node.updates.component import MAX_TEMPFAIL_S, Component
 from souverix.node.updates.declaration import PAYLOADS_DIRECTORY, ComponentSettings
 from souverix.node.updates.records import RESTART, Record, Target, read_record, write_record
 from souverix.node.updates.states import State
+from tests.unit.node.updates.delivered import ENVIRONMENT, install_by_hand, store_archive
 
 pytestmark = pytest.mark.usefixtures("outside")
 
 SOAK_S = 40.0
 GROUP = ("modem", "app")
 
-#: Each restart is noted. A component fails with the file `bad` or a bad configuration, and is degraded with `worn`.
-ENVIRONMENT = {
-    "RESTART": 'echo "$SOUVERIX_COMPONENT $(basename "$(readlink current)")" >>../restarts',
-    "CHECK": "if [ -e current/bad ] || grep -qs bad config.json; then echo dead; exit 1; fi;"
-    " [ ! -e worn ] || exit 75",
-}
-
 HOOK = '#!/bin/sh\n[ ! -e "$DIRECTORY/busy" ] || { echo noise; echo "a call is on"; exit 75; }\n'
-
-
-def install_by_hand(place: Path) -> None:
-    (place / "releases/1").mkdir(parents=True)
-    (place / "releases/1/program").touch()
-    (place / "current").symlink_to("releases/1")
-
-
-def store_archive(directory: Path, *files: str) -> str:
-    """Stores an archive as the agent does with what it fetched. Returns its digest."""
-    content = io.BytesIO()
-    with tarfile.open(fileobj=content, mode="w") as tar:
-        for name in files:
-            tar.addfile(tarfile.TarInfo(name))
-    digest = hashlib.sha256(content.getvalue()).hexdigest()
-    directory.mkdir(parents=True, exist_ok=True)
-    (directory / digest).write_bytes(content.getvalue())
-    return f"sha256:{digest}"
 
 
 class Node:
