@@ -28,15 +28,17 @@ from federation.events.aspects import (
     ARTIFACT_VERDICT,
     AUTHORITY,
     DESIRED_STATE,
+    DESIRED_STATE_RANKS,
     DOMAIN_SPEC,
     EXISTENCE,
     INVENTORY,
     LIFECYCLE,
+    NODE_ATTEMPTS,
     NODE_SPEC,
     POLICY,
+    POLICY_RANKS,
     RELEASE_CLAIM,
     ROLLOUT,
-    ROLLOUT_ATTEMPT,
     ROLLOUT_ORDER,
     SUPPLY_POLICY,
 )
@@ -49,13 +51,13 @@ from souverix.v1 import command_pb2
 MAX_WAIT_S = 600.0
 
 #: Aspects of a node that affect what it is sent.
-_NODE_ASPECTS = (DESIRED_STATE, NODE_SPEC, LIFECYCLE, ROLLOUT_ATTEMPT)
+_NODE_ASPECTS = (DESIRED_STATE, NODE_SPEC, LIFECYCLE, NODE_ATTEMPTS, DESIRED_STATE_RANKS)
 
 #: Aspects that affect the nodes of a domain and of all domains below it. A timestamp cap can make
 #: another policy win.
 _DOMAIN_ASPECTS = (
     POLICY, DOMAIN_SPEC, SUPPLY_POLICY, ARTIFACT, ARTIFACT_VERDICT, ADMISSION,
-    AUTHORITY, ROLLOUT, ROLLOUT_ORDER, RELEASE_CLAIM,
+    AUTHORITY, ROLLOUT, ROLLOUT_ORDER, RELEASE_CLAIM, POLICY_RANKS,
 )  # fmt: skip
 
 #: Resources that have an effect until they are deleted.

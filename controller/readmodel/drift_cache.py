@@ -11,6 +11,7 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from controller.fleet.facts import Bodies, Facts
+from controller.fleet.layers.attempts import layers_of
 from controller.fleet.supply.admission_policy import AdmissionPolicy, main_component
 from controller.fleet.supply.installed import installed_in
 from controller.fleet.supply.trust import effective_policy, trust_digest
@@ -31,10 +32,13 @@ from federation.events.aspects import (
     ARTIFACT,
     ARTIFACT_VERDICT,
     DESIRED_STATE,
+    DESIRED_STATE_RANKS,
     DRIFT_WAIVER,
     EXISTENCE,
+    NODE_ATTEMPTS,
     NODE_SPEC,
     POLICY,
+    POLICY_RANKS,
     RELEASE_CLAIM,
 )
 from federation.events.identifiers import Aspect, Key
@@ -117,6 +121,12 @@ def inputs_of(bodies: Bodies) -> bytes:
         return UNSHARED
     desired, actual = bodies.get(DESIRED_STATE), bodies.get(ACTUAL_STATE)
     parts = [b"\0" if desired is None else desired.SerializeToString(deterministic=True)]
+    if (record := bodies.get(NODE_ATTEMPTS)) is not None:
+        for attempt in layers_of(record.attempts):
+            layer = attempt.layer.SerializeToString(deterministic=True)
+            parts += [b"\1", attempt.rollout.encode(), attempt.target.encode(), layer]
+        if (ranks := bodies.get(DESIRED_STATE_RANKS)) is not None:
+            parts.append(ranks.SerializeToString())
     if actual is not None:
         reported = (
             actual.reported_version,
@@ -243,6 +253,9 @@ class DomainInputsCache:
             for subject, write, spec in policies_of(self._state, domain):
                 stamp = self._state.effective_stamp(Key(domain, subject, POLICY), write)
                 parts += [write.raw, str(stamp).encode()]
+                parts += sorted(
+                    w.raw for w in self._state.siblings(Key(domain, subject, POLICY_RANKS))
+                )
                 tags.update(spec.tags)
             digest = _digest(parts) if len(parts) > 1 else b""
             entry = self._policies[domain] = (digest, frozenset(tags))

@@ -31,6 +31,8 @@ from controller.fleet.facts import (
     updated_ms,
     winners_of,
 )
+from controller.fleet.layers.attempts import layers_of
+from controller.fleet.rollout.history import attempts_of, outline_of
 from controller.fleet.supply.admission_policy import main_component
 from controller.fleet.supply.installed import Installed, installed_on
 from controller.fleet.twin.change_rules import DEFAULT_UPDATE_S, usual_update_s
@@ -69,12 +71,15 @@ from federation.events.aspects import (
     ACTUAL_STATE,
     ATTESTATION,
     DESIRED_STATE,
+    DESIRED_STATE_RANKS,
     DRIFT_WAIVER,
     DROPPED_REPORTS,
     EXISTENCE,
     LIFECYCLE,
     LINK_STATE,
+    NODE_ATTEMPTS,
     NODE_SPEC,
+    PLACEMENT,
     RETURN_INCIDENT,
 )
 from federation.events.codec import Write
@@ -84,7 +89,7 @@ from federation.state.state import State
 from souverix.v1 import node_pb2
 
 #: Increase this whenever the same facts lead to another summary, for instance after a change of the drift rules.
-SUMMARY_VERSION = 7
+SUMMARY_VERSION = 8
 
 #: Largest difference of a node's clock that is kept. It is 68 years, and far beyond any limit.
 MAX_AHEAD_S = 2**31 - 1
@@ -206,6 +211,10 @@ class NodeSummary(NamedTuple):
     main_component: str = ""
     #: What it reports of its components.
     installed: tuple[Installed, ...] = ()
+    #: From `outline_of`.
+    attempts: bytes = b""
+    #: It was moved, and its attempts have not arrived yet.
+    awaits_attempts: bool = False
 
 
 COLUMNS: Final = [column for column in columns_of(NodeSummary) if column.name != "valid_until_ms"]
@@ -243,6 +252,14 @@ def summarise(
     fields |= _copied(_STEADY_READERS, bodies) | _derived(bodies)
     if (desired := winners.get(DESIRED_STATE)) is not None:
         fields["desired_ms"] = effective_ms(facts, Key(domain, subject, DESIRED_STATE), desired)
+    record = attempts_of(facts, domain, subject)
+    if record.count:
+        fields["attempts"] = outline_of(record)
+        # A layer counts like the node's own desired state: drift from it begins no earlier.
+        laid_ms = (each.begin_time.ToMilliseconds() for each in layers_of(record.attempts))
+        fields["desired_ms"] = max([fields.get("desired_ms", NEVER), *laid_ms])
+    if node_at.home.epoch > 1:
+        fields["awaits_attempts"] = record.count < winners[PLACEMENT].body().attempt_count
     return NodeSummary(
         domain=domain,
         unconfirmed=any_unconfirmed(facts, domain, winners),
@@ -293,7 +310,9 @@ class Summariser:
 
         def compare(bodies: Bodies) -> tuple[Comparison, int]:
             nonlocal inputs
-            inputs = UNSHARED if domain_inputs.has_supply_policy else inputs_of(bodies)
+            layered = (Key(node_at.home.domain, node_at.subject, each) for each in _LAYERED)
+            is_joined = NODE_ATTEMPTS in bodies and any(len(facts.siblings(k)) > 1 for k in layered)
+            inputs = UNSHARED if domain_inputs.has_supply_policy or is_joined else inputs_of(bodies)
             spec = bodies.get(NODE_SPEC)
             cache_key = self.domain_inputs.cache_key(
                 domain_inputs, inputs, sorted(set(spec.tags)) if spec is not None else ()
@@ -319,10 +338,13 @@ OBSERVED_ASPECTS: Final[tuple[Aspect, ...]] = (ACTUAL_STATE, LINK_STATE)
 #: Observed fields that are the later of `report_ms` and a time that does not depend on the report.
 NOT_BEFORE_REPORT: Final = ("unchanged_until_ms", "update_ms")
 
+#: Aspects of which not only the winning value counts.
+_LAYERED = (NODE_ATTEMPTS, DESIRED_STATE_RANKS)
+
 _NODE_ASPECTS = frozenset(NODE_ASPECTS)
 _READ_ASPECTS = frozenset({
     EXISTENCE, NODE_SPEC, DESIRED_STATE, ACTUAL_STATE, LIFECYCLE,
-    DRIFT_WAIVER, RETURN_INCIDENT, ATTESTATION, DROPPED_REPORTS,
+    DRIFT_WAIVER, RETURN_INCIDENT, ATTESTATION, DROPPED_REPORTS, NODE_ATTEMPTS, DESIRED_STATE_RANKS,
 })  # fmt: skip
 
 

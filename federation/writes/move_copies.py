@@ -20,6 +20,7 @@ from federation.events.aspects import (
     EXISTENCE,
     LINK_STATE,
     PLACEMENT,
+    POLICY_RANKS,
     RELEASE_CLAIM,
     REVOCATION,
     ROLLOUT,
@@ -52,7 +53,15 @@ _DECLARATIONS: Final = [
 
 #: The aspects that are copied. Revocations and enrollments say which certificates of the source may be renewed.
 COPIED_ASPECTS: Final = frozenset(
-    {*_DECLARATIONS, EXISTENCE, ARTIFACT_VERDICT, RELEASE_CLAIM, REVOCATION, ENROLLMENT}
+    {
+        *_DECLARATIONS,
+        EXISTENCE,
+        ARTIFACT_VERDICT,
+        RELEASE_CLAIM,
+        REVOCATION,
+        ENROLLMENT,
+        POLICY_RANKS,
+    }
 )
 
 #: The kinds of subjects that have them.

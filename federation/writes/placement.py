@@ -25,7 +25,7 @@ from collections.abc import Iterator
 from google.protobuf.message import Message
 
 from federation.errors import NotFound, WrongState
-from federation.events.aspects import DECLARED, PLACEMENT
+from federation.events.aspects import DECLARED, NODE_ATTEMPTS, PLACEMENT
 from federation.events.causality import Context, join
 from federation.events.codec import Write, dot_to_message
 from federation.events.identifiers import Key, Lane, StreamId
@@ -107,6 +107,8 @@ def move_node(
         chain_id=chain_id_of(old_domain, present),
         reason=reason,
     )
+    attempts = proposal.siblings(Key(new_domain, subject, NODE_ATTEMPTS))
+    placement.attempt_count = max((each.body().count for each in attempts), default=0)
     placement.time.FromMilliseconds(proposal.wall_ms)
     for domain in (new_domain, old_domain):
         proposal.write(

@@ -9,8 +9,7 @@ from controller.fleet.command.delivery import TERMINAL, DeliveryState, Target
 from controller.fleet.command.messages import delivery_key, state_at
 from controller.fleet.facts import Facts, exists, some_of
 from controller.fleet.lifecycle.stages import Stage, stage_of
-from controller.fleet.rollout.attempts import IN_PROGRESS
-from controller.fleet.rollout.attempts import State as AttemptState
+from controller.fleet.rollout.history import attempts_of, in_progress
 from controller.fleet.trust import trust_along
 from controller.fleet.twin.domain import is_known
 from federation.events.aspects import (
@@ -18,11 +17,11 @@ from federation.events.aspects import (
     COMMAND,
     LIFECYCLE,
     PLACEMENT,
-    ROLLOUT_ATTEMPT,
     ROLLOUT_RUN,
 )
 from federation.state.data_policy import OBSERVATIONS, restricting_domain
 from federation.state.moves import moves_in, reply_to
+from federation.state.scan import Scan
 from federation.state.state import State
 from souverix.v1 import move_pb2, rollout_pb2
 
@@ -127,7 +126,11 @@ def _open_rollouts(state: State, source: str, ancestor: str) -> Iterator[str]:
 
 def _updating(state: State, domain: str) -> Iterator[str]:
     """Yields the rollouts that update a node now. One that was aborted still completes these updates."""
-    for subject in state.subjects_of(domain, "attempts"):
-        attempt = ROLLOUT_ATTEMPT.read(state, domain, subject)
-        if attempt is not None and AttemptState(attempt.state) in IN_PROGRESS:
+    has_rollouts = any(
+        state.subjects_of(each, "rollouts") for each in state.authority.path_of(domain) or ()
+    )
+    facts = Scan(state)
+    for subject in state.subjects_of(domain, "nodes") if has_rollouts else ():
+        attempt = in_progress(attempts_of(facts, domain, subject).attempts)
+        if attempt is not None and lives_in(facts, domain, subject):
             yield "/".join(islice(attempt.rollout.split("/"), 1, None, 2))

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from controller.auth.caller import Caller
 from controller.fleet.facts import Facts, timestamp
-from controller.fleet.rollout.attempts import IN_PROGRESS, State, attempt_key
+from controller.fleet.rollout.history import attempts_of, in_progress
 from controller.fleet.twin.connectivity import reported_until_ms
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.drift import DriftAnalyzer
@@ -304,8 +304,8 @@ def _check_not_updating(facts: Facts, node_at: NodeAt) -> None:
     """Refuses to move a node while a rollout updates it: its slot in the budget would be free too early. Raises
     `WrongState`.
     """
-    attempt = attempt_key(node_at.home.domain, node_at.subject).read(facts)
-    if attempt is not None and State(attempt.state) in IN_PROGRESS:
+    attempt = in_progress(attempts_of(facts, node_at.home.domain, node_at.subject).attempts)
+    if attempt is not None:
         raise WrongState(
             f"{attempt.rollout} updates {node_at.subject}: move it when the update has ended",
             subject=node_at.subject,

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from controller.features.rollouts.budget import Account, Ledger, settle
+from controller.fleet.rollout.demands import Declaration
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import rollout_pb2
 
@@ -19,6 +20,7 @@ DEFAULT_BUDGET: Final = rollout_pb2.RolloutTokens(unavailable=10, failures=10)
 #: The fields of `RolloutWaveCounts` that count nodes. Each node is in one of them.
 NODE_STATES: Final = (
     "ready", "deferred", "updating", "soaking", "succeeded", "failed", "silent", "stuck",
+    "skipped", "superseded",
 )  # fmt: skip
 
 _BUDGETS: Final = ("unavailable", "failures")
@@ -28,20 +30,20 @@ _BUDGETS: Final = ("unavailable", "failures")
 class Rollout:
     """A rollout as one domain sees it."""
 
-    spec: rollout_pb2.RolloutSpec
-    order: facts_pb2.RolloutOrder
+    declaration: Declaration
     #: The record of the domain that declares it. None: there is none yet, or it is this domain.
     top: facts_pb2.RolloutRun | None
     #: The record of the domain above. None: this domain declares the rollout.
     above: facts_pb2.RolloutRun | None
     #: The records of the domains below.
     below: Sequence[facts_pb2.RolloutRun]
-    #: Number of domains below, with or without a record.
-    domains_below: int
+    #: The domains directly below that have not reported on its target.
+    unheard: Sequence[str] = ()
     #: Why it must be approved before it goes on in this domain. Empty: it need not.
     missing_approval: str = ""
-    #: Why nodes of a domain below wait for an approval. Empty: none do, or this domain does not declare the rollout.
-    missing_approval_below: str = ""
+    #: Why nodes wait for a person: for a new revision, or for an approval that a domain below demands. Empty: none do,
+    #: or this domain does not declare the rollout.
+    obstacle: str = ""
     #: The retired domains. Their nodes count no more, so their slots are free.
     retired: Container[str] = ()
     #: True: its slots come from a controller that cannot see this domain, and can free them at any time.
@@ -80,7 +82,7 @@ def settle_slots(
 ) -> int:
     """Divides both budgets, and notes it in `run`. Returns the number of nodes that may begin."""
     _merge_neighbours(run, rollout)
-    budget, is_owner = budget_of(rollout.spec), rollout.above is None
+    budget, is_owner = budget_of(rollout.declaration.spec), rollout.above is None
     # A node needs a slot in both budgets. Failure slots are requested only for nodes that got an unavailability slot.
     # Otherwise two domains could deadlock, each holding one of the two.
     demand, granted = ready, dict[str, int]()

@@ -13,13 +13,17 @@ from controller.fleet.command.issuing import check_action
 from controller.fleet.facts import Facts
 from controller.fleet.resource import ResourceKind
 from controller.fleet.rollout.demands import declaration_of, demands_along, missing_approval
-from controller.fleet.rollout.orders import approved, declared
-from controller.fleet.twin.fields import accept_desired_state, check_size, check_text
+from controller.fleet.rollout.edits import order_after_action
+from controller.fleet.twin.fields import (
+    MAX_COMPONENTS,
+    accept_desired_state,
+    check_size,
+    check_text,
+)
 from controller.replica.writes import WriteContext
 from controller.rpc.resources import ResourceMethods
 from federation.errors import InvalidField
 from federation.events.aspects import ROLLOUT, ROLLOUT_ORDER, ROLLOUT_RUN
-from souverix.internal.v1 import facts_pb2
 from souverix.v1 import node_pb2, rollout_pb2
 
 #: Most waves of a rollout. People plan with fewer than ten.
@@ -54,8 +58,13 @@ class RolloutMethods(ResourceMethods[rollout_pb2.Rollout]):
             raise InvalidField("spec.target.constraints", "cannot be rolled out")
         if len(spec.waves) > MAX_WAVES:
             raise InvalidField("spec.waves", f"holds more than {MAX_WAVES} waves")
-        if any(wave.percent > 100 for wave in spec.waves):
-            raise InvalidField("spec.waves.percent", "must be at most 100")
+        for name in ("percent", "max_failed_percent"):
+            if any(getattr(wave, name) > 100 for wave in spec.waves):
+                raise InvalidField(f"spec.waves.{name}", "must be at most 100")
+        order = spec.component_order
+        if len(order) > MAX_COMPONENTS or len(set(order) - {""}) != len(order):
+            problem = f"must name at most {MAX_COMPONENTS} components, each once"
+            raise InvalidField("spec.component_order", problem)
         for name in ("soak_time", "node_timeout"):
             if getattr(spec, name).ToNanoseconds() < 0:
                 raise InvalidField(f"spec.{name}", "must not be negative")
@@ -66,12 +75,13 @@ class RolloutMethods(ResourceMethods[rollout_pb2.Rollout]):
         resource.budget.CopyFrom(budget_of(resource.spec))
         run = Run(resource.domain, resource.domain, subject).key_in(resource.domain).read(facts)
         rollout = declaration_of(facts, resource.domain, subject)
+        resource.contents.extend(rollout.order.contents)
         resource.approver = rollout.revision.approver
         resource.awaits_approval = any(
             missing_approval(facts, rollout, domain)
             for domain in (rollout.owner, *demands_along(facts, rollout.owner, rollout.spec))
         )
-        if run is None or run.target != declared(resource.spec, rollout.order):
+        if run is None or run.target != rollout.target:
             return
         resource.state, resource.reason = run.state, run.reason
         resource.released_waves = run.released_waves
@@ -84,28 +94,19 @@ class RolloutMethods(ResourceMethods[rollout_pb2.Rollout]):
     ) -> rollout_pb2.ControlRolloutResponse:
         """Notes what a person wants. The reconciler of the domain follows it.
 
-        Raises `InvalidField` without an action.
+        Raises `InvalidField` without an action, and `WrongState` if the rollout is aborted.
         """
         domain, subject = self.kind.named(request.name)
         check_text(request.reason, "reason")
-        if not request.action:
+        if not request.action or request.action not in rollout_pb2.RolloutAction.values():
             raise InvalidField("action", "is required")
 
         def decide(context: WriteContext) -> None:
             self._current_value(context.proposal, domain, subject, request.etag)
             declaration = declaration_of(context.proposal, domain, subject)
-            order = facts_pb2.RolloutOrder(
-                action=declaration.order.action,
-                reason=declaration.order.reason,
-                number=declaration.order.number,
-                target_time=declaration.order.target_time,
-                revision=declaration.revision,
+            order = order_after_action(
+                context.proposal, declaration, request.action, request.reason, caller.principal
             )
-            if request.action == rollout_pb2.ROLLOUT_ACTION_APPROVE:
-                order.revision.CopyFrom(approved(declaration.revision, caller.principal))
-            else:
-                order.action, order.reason = request.action, request.reason
-                order.number += 1
             context.write(domain, subject, ROLLOUT_ORDER, order)
 
         reply: rollout_pb2.ControlRolloutResponse = await self.write(

@@ -1,42 +1,35 @@
-"""Sorts the nodes of one domain into the waves of a rollout, by what has become of them."""
+"""Sorts the nodes of a rollout into its waves, by what has become of them. Each selected node is counted once.
+
+A large domain is counted twice a second. So this reads no node, only the columns, and each distinct outline of attempts
+(`controller/fleet/rollout/history.py`) once.
+"""
 
 from __future__ import annotations
 
 import zlib
-from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Final
+from collections.abc import Collection, Iterator, Sequence
+from typing import Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
 from controller.features.commands.targets import may_be_updated
-from controller.features.rollouts.run import OwnNodes
+from controller.features.rollouts.accounts import NODE_STATES
 from controller.fleet.connectivity.spectrum import Mode
+from controller.fleet.layers.attempts import belongs_to
 from controller.fleet.lifecycle.stages import COMMAND_ONLY_STAGES
-from controller.fleet.rollout.attempts import (
-    HOLDING_SLOT,
-    IN_PROGRESS,
-    MAY_FAIL,
-    UNAVAILABLE,
-    State,
-)
-from controller.fleet.rollout.orders import target_of
+from controller.fleet.rollout.attempts import IN_PROGRESS, UNAVAILABLE, State
+from controller.fleet.rollout.demands import Declaration
+from controller.fleet.rollout.history import in_progress, last_of, undone_by
+from controller.fleet.rollout.laying import is_due
 from controller.fleet.twin.change_rules import Level, check_levels
 from controller.readmodel.filter import Filter, all_of, compile_filter
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import rollout_pb2
 
-#: The field of `RolloutWaveCounts` for each state of an attempt.
-_COUNTED_AS: Final[Mapping[int, str]] = {
-    State.UPDATING: "updating",
-    State.SOAKING: "soaking",
-    State.SUCCEEDED: "succeeded",
-    State.FAILED: "failed",
-    State.SILENT: "silent",
-    State.STUCK: "stuck",
-}
+Rows = npt.NDArray[np.int64]
+Mask = npt.NDArray[np.bool_]
 
 #: Nodes whose updates are decided together. With fewer, each costs more time.
 MAX_BEGUN: Final = 128
@@ -44,194 +37,223 @@ MAX_BEGUN: Final = 128
 #: Modes in which a node gets an update: at once, or at its next visit.
 _REACHABLE: Final = (Mode.LIVE, Mode.DELAYED, Mode.EDGE_CACHED)
 
+_READY, _DEFERRED, _SUPERSEDED = map(NODE_STATES.index, ("ready", "deferred", "superseded"))
+
+#: Stand for a wave that follows from the node's id, and for one that the filters decide now.
+_BY_ID, _BY_FILTERS = -1, -2
+
+
+class OwnNodes(NamedTuple):
+    """The nodes of the own domain."""
+
+    waves: Sequence[rollout_pb2.RolloutWaveCounts]
+    #: Slots that they take.
+    used: rollout_pb2.RolloutTokens
+    #: For each wave, the ready nodes that need a slot.
+    needing_slots: Sequence[int]
+    #: The first of these, each with its wave, in order of the waves.
+    startable: Sequence[tuple[str, int]] = ()
+    #: Ready nodes that have a slot from an earlier attempt, each with its wave, and whether it is broken.
+    takeovers: Sequence[tuple[str, int, bool]] = ()
+
+
+class _Standing(NamedTuple):
+    """What the attempts of a node mean for one rollout."""
+
+    #: Index in `NODE_STATES`. `_READY`: it is still to get the target.
+    counted_as: int = _READY
+    wave: int = _BY_FILTERS
+    #: 1: it has begun, and counts whatever the filter says now. -1: an undo has nothing to undo there.
+    selection: int = 0
+    takes_slot: bool = False
+    #: It has a slot, and its attempt will not end by itself.
+    is_broken: bool = False
+    has_failed: bool = False
+    #: Another rollout updates it.
+    is_busy: bool = False
+    #: Bit n: the n-th later rollout has failed there, or has skipped it.
+    without_later: int = 0
+
+
+class Selection(NamedTuple):
+    """The selected nodes: their rows, and for each its wave, its index in `NODE_STATES`, and its standing."""
+
+    rows: Rows
+    waves: Rows
+    states: Rows
+    standing: _Standing
+
 
 class RolloutNodes:
-    """The nodes of one domain, as one rollout sees them. Raises `InvalidWrite` for a filter that cannot be read."""
+    """The nodes as one round of one rollout sees them. Raises `InvalidWrite` for a filter that cannot be read.
 
-    def __init__(self, domain: str, name: str, spec: rollout_pb2.RolloutSpec, target: str) -> None:
-        #: From `declared`.
-        self.target = target
-        self._digest = target_of(spec)
-        self._domain = domain
-        self._name = name
-        self.spec = spec
-        self._node_filter = _filter_of(spec.node_filter)
-        self._condition = _filter_of(spec.condition)
+    `later` are from `controller.fleet.rollout.overlap`: a node that one of them selects is left to it.
+    """
+
+    def __init__(self, rollout: Declaration, later: Sequence[Declaration] = ()) -> None:
+        spec = rollout.spec
+        self.rollout, self.later = rollout, list(later)
+        self._node_filter, self._condition = (
+            _filter_of(spec.node_filter),
+            _filter_of(spec.condition),
+        )
         self._waves = [_filter_of(wave.node_filter) for wave in spec.waves]
-        #: The attempts of this rollout, whatever their target: wave, state, and whether it is the present target.
-        self._attempts: dict[str, tuple[int, int, bool]] = {}
-        #: Number of attempts with each such tuple. A large domain is counted twice a second, so counting must not read
-        #: its nodes.
-        self._counts: Counter[tuple[int, int, bool]] = Counter()
-        #: Nodes that do not begin again: they got this target or a later one, or refuse it.
-        self._settled: set[str] = set()
-        #: Nodes that an earlier target of this rollout left unhealthy or silent.
-        self._holding_slot: set[str] = set()
-        #: Nodes whose last update is the one that this rollout undoes, or was made by it.
-        self._undone: set[str] = set()
-        #: Nodes that another rollout is updating.
-        self._busy: set[str] = set()
-        #: The last rows of `_percentiles`, and their numbers.
-        self._percentile_cache = np.empty(0, np.int64), np.empty(0, np.int64)
+        #: The standing for each code of the column `attempts`, one row each.
+        self._standings = np.empty((0, len(_Standing._fields)), np.int64)
+        #: For each row, a number from 0 to 99; -1 until it is needed.
+        self._percentiles = np.empty(0, np.int64)
 
-    def note(self, node_id: str, attempt: facts_pb2.RolloutAttempt) -> None:
-        """Notes the last attempt of a node, which may belong to another rollout."""
-        self.forget(node_id)
-        state, is_own = int(attempt.state), attempt.rollout == self._name
-        is_current = is_own and attempt.target == self.target
-        if is_own:
-            # There may be fewer waves now.
-            wave = min(attempt.wave, len(self._waves))
-            entry = self._attempts[node_id] = (wave, state, is_current)
-            self._counts[entry] += 1
-            if not is_current and state in HOLDING_SLOT:
-                self._holding_slot.add(node_id)
-        elif state in IN_PROGRESS:
-            self._busy.add(node_id)
-        if is_own or attempt.rollout == self.spec.undoes:
-            self._undone.add(node_id)
-        # The last declaration wins, or two rollouts would update the same nodes for ever.
-        is_alike = bool(attempt.command_id) == self.spec.HasField("action")
-        latest = attempt.target if is_alike else attempt.other_target
-        has_slot = is_own and state in UNAVAILABLE
-        if latest >= self.target or has_slot or self._digest in attempt.refused_targets:
-            self._settled.add(node_id)
-
-    def forget(self, node_id: str) -> None:
-        """Notes that a node has left the domain. It takes no slot any more."""
-        self._settled.discard(node_id)
-        self._undone.discard(node_id)
-        self._busy.discard(node_id)
-        self._holding_slot.discard(node_id)
-        entry = self._attempts.pop(node_id, None)
-        if entry is not None:
-            self._counts[entry] -= 1
-
-    def count(
-        self, snapshot: Snapshot, above: Sequence[Level], others: Iterable[str] = ()
-    ) -> OwnNodes:
-        """Returns how far the nodes are, and the first `MAX_BEGUN` that can begin now. `above` is from
-        `levels_for`. Nodes that match a filter in `others` are left out.
-        """
-        rows, waves = self._assign_waves(snapshot, others)
-        is_able = self._can_begin(snapshot, rows, above)
-        is_open = ~self._rows_of(snapshot, self._settled)[rows]
-        is_held = self._rows_of(snapshot, self._holding_slot)[rows]
-        size = len(self.spec.waves) + 1
-        ready, deferred, retried = (
-            np.bincount(waves[mask], minlength=size)
-            for mask in (is_open & is_able, (is_open | is_held) & ~is_able, is_held & is_able)
-        )
-        states: Counter[tuple[int, int]] = Counter()
-        for (wave, state, is_current), number in self._counts.items():
-            if is_current or state in IN_PROGRESS:
-                states[wave, state if is_current else State.UPDATING] += number
-        counts = []
-        for wave in range(size):
-            state_counts = {field: states[wave, state] for state, field in _COUNTED_AS.items()}
-            state_counts["updating"] += int(retried[wave])
-            counts.append(
-                rollout_pb2.RolloutWaveCounts(
-                    ready=int(ready[wave]),
-                    deferred=int(deferred[wave]),
-                    succeeded_domains=int(state_counts["succeeded"] > 0),
-                    **state_counts,
-                )
-            )
+    def count(self, snapshot: Snapshot, domain: str, above: Sequence[Level]) -> OwnNodes:
+        """Returns how far the nodes of a domain are, and the first that can begin now. `above` is from `levels_for`."""
+        rows, waves, states, standing = selection = self.select(snapshot, {domain}, above)
+        in_domain = self._standing(snapshot, np.flatnonzero(snapshot.columns.in_domains({domain})))
+        unavailable = int(np.sum(in_domain.takes_slot))
         used = rollout_pb2.RolloutTokens(
-            unavailable=sum(
-                number for (_, state, _), number in self._counts.items() if state in UNAVAILABLE
-            ),
-            failures=sum(
-                number
-                for (_, state, is_current), number in self._counts.items()
-                if state in (MAY_FAIL if is_current else UNAVAILABLE)
-            ),
+            unavailable=unavailable, failures=unavailable + int(np.sum(in_domain.has_failed))
         )
-        first = np.flatnonzero(is_open & is_able)
-        first = first[np.argsort(waves[first], kind="stable")]
-        able, takeovers = (
-            [
-                (snapshot.columns.ids.id_of(row), wave)
-                for row, wave in zip(
-                    rows[selection].tolist(), waves[selection].tolist(), strict=True
-                )
-            ]
-            for selection in (first[:MAX_BEGUN], np.flatnonzero(is_held & is_able)[:MAX_BEGUN])
+        is_ready, has_slot = states == _READY, np.asarray(standing.takes_slot, np.bool_)
+        first = np.flatnonzero(is_ready & ~has_slot)
+        needing = np.bincount(waves[first], minlength=len(self._waves) + 1).tolist()
+        first = first[np.argsort(waves[first], kind="stable")][:MAX_BEGUN]
+        held = np.flatnonzero(is_ready & has_slot)
+        is_broken = np.asarray(standing.is_broken, np.bool_)
+        held = held[np.lexsort((waves[held], ~is_broken[held]))][:MAX_BEGUN]
+        id_of = snapshot.columns.ids.id_of
+        return OwnNodes(
+            self.counts(selection),
+            used,
+            needing,
+            [(id_of(int(rows[n])), int(waves[n])) for n in first],
+            [(id_of(int(rows[n])), int(waves[n]), bool(is_broken[n])) for n in held],
         )
-        return OwnNodes(counts, used, able, takeovers)
 
-    def update_s(self, snapshot: Snapshot) -> list[float]:
-        """Returns for each wave how long the updates of its nodes take, one after the other."""
-        rows, waves = self._assign_waves(snapshot)
-        usual_s = snapshot.column("usual_update_s", rows)
-        totals_s: list[float] = np.bincount(
-            waves, weights=usual_s, minlength=len(self.spec.waves) + 1
-        ).tolist()
-        return totals_s
+    def counts(self, selection: Selection) -> list[rollout_pb2.RolloutWaveCounts]:
+        """Returns the counts of one domain by wave."""
+        width = len(NODE_STATES)
+        cells = selection.waves * width + selection.states
+        table = np.bincount(cells, minlength=(len(self._waves) + 1) * width).reshape(-1, width)
+        counts = [
+            rollout_pb2.RolloutWaveCounts(**dict(zip(NODE_STATES, row, strict=True)))
+            for row in table.tolist()
+        ]
+        for each in counts:
+            each.succeeded_domains = int(each.succeeded > 0)
+        return counts
+
+    def select(
+        self, snapshot: Snapshot, domains: Collection[str], above: Sequence[Level] | None
+    ) -> Selection:
+        """Returns the rollout's nodes in some domains. Without `above`, none of them is ready."""
+        rows = np.flatnonzero(snapshot.columns.in_domains(set(domains)))
+        selection = np.asarray(self._standing(snapshot, rows).selection)
+        matches = self._node_filter(snapshot, ALL_ROWS)[rows]
+        rows = rows[(selection > 0) | (matches & (selection == 0))]
+        standing = self._standing(snapshot, rows)
+        states = np.array(standing.counted_as)
+        due = np.flatnonzero(states == _READY)
+        for number, other in enumerate(self.later):
+            if len(due):
+                spec = other.spec
+                is_left = _filter_of(spec.node_filter)(snapshot, rows[due])
+                is_left = is_left & (np.asarray(standing.without_later)[due] >> number & 1 == 0)
+                if not spec.undoes:
+                    is_left &= _filter_of(spec.condition)(snapshot, rows[due])
+                states[due[is_left]] = _SUPERSEDED
+                due = due[~is_left]
+        if len(due):
+            is_able = np.asarray(standing.is_busy)[due] == 0
+            is_able &= above is not None and self._can_begin(snapshot, rows[due], above)
+            states[due[~is_able]] = _DEFERRED
+        return Selection(
+            rows, self._waves_of(snapshot, rows, np.asarray(standing.wave)), states, standing
+        )
 
     def not_updated(
-        self, snapshot: Snapshot, above: Sequence[Level]
+        self, snapshot: Snapshot, selection: Selection
     ) -> Iterator[tuple[str, int, str]]:
-        """Yields the nodes without an update that has ended well: id, wave and a field of `RolloutWaveCounts`.
+        """Yields the nodes that are not updated: id, wave and a field of `RolloutWaveCounts`."""
+        for number in np.flatnonzero(selection.states != NODE_STATES.index("succeeded")).tolist():
+            node_id = snapshot.columns.ids.id_of(int(selection.rows[number]))
+            yield node_id, int(selection.waves[number]), NODE_STATES[selection.states[number]]
 
-        `above` is as for `count`.
-        """
-        for node_id, (wave, state, is_current) in self._attempts.items():
-            if is_current and state != State.SUCCEEDED:
-                yield node_id, wave, _COUNTED_AS[state]
-        rows, waves = self._assign_waves(snapshot)
-        is_open = ~self._rows_of(snapshot, self._settled)[rows]
-        is_ready = self._can_begin(snapshot, rows, above)
-        for row, wave, ready in zip(
-            rows[is_open].tolist(), waves[is_open].tolist(), is_ready[is_open].tolist(), strict=True
-        ):
-            yield snapshot.columns.ids.id_of(row), wave, "ready" if ready else "deferred"
+    def _standing(self, snapshot: Snapshot, rows: Rows) -> _Standing:
+        """Returns the standings of some rows: an array for each field."""
+        if outlines := snapshot.columns.values["attempts"].values[len(self._standings) :]:
+            new = [self._standing_of(facts_pb2.NodeAttempts.FromString(each)) for each in outlines]
+            self._standings = np.concatenate([self._standings, np.array(new, np.int64)])
+        codes = snapshot.column("attempts", rows)
+        return _Standing(*(column[codes] for column in self._standings.T))
 
-    def _assign_waves(
-        self, snapshot: Snapshot, others: Iterable[str] = ()
-    ) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.int64]]:
-        """Returns the rows of the rollout's nodes, and the wave of each."""
-        mask = snapshot.columns.in_domains({self._domain}) & self._node_filter(snapshot, ALL_ROWS)
-        for text in others:
-            mask &= ~_filter_of(text)(snapshot, ALL_ROWS)
-        if self.spec.undoes:
-            mask &= self._rows_of(snapshot, self._undone)
-        rows = np.flatnonzero(mask)
+    def _standing_of(self, record: facts_pb2.NodeAttempts) -> _Standing:
+        rollout, attempts = self.rollout, record.attempts
+        last, undone = last_of(attempts, rollout), undone_by(attempts, rollout)
+        own = {e.state for e in attempts if belongs_to(e, rollout.name, rollout.order.first_rank)}
+        failed_there = (last_of(attempts, other) for other in self.later)
+        standing = _Standing(
+            takes_slot=not own.isdisjoint(UNAVAILABLE),
+            is_broken=not own.isdisjoint(UNAVAILABLE - IN_PROGRESS),
+            is_busy=in_progress(attempts) not in (None, last, undone),
+            without_later=sum(
+                1 << number
+                for number, each in enumerate(failed_there)
+                if each is not None and each.state in (State.FAILED, State.SKIPPED)
+            ),
+        )
+        if last is not None and last.target == rollout.target:
+            # There may be fewer waves now.
+            wave = _BY_ID if last.is_wave_by_id else min(last.wave, len(self._waves))
+            if not is_due(last, rollout):
+                name = (
+                    "failed"
+                    if last.state == State.DRIFTED.value
+                    else State(last.state).name.lower()
+                )
+                return standing._replace(
+                    counted_as=NODE_STATES.index(name),
+                    wave=wave,
+                    selection=1,
+                    has_failed=name == "failed",
+                )
+            if last.state in (State.STUCK, State.DRIFTED):
+                return standing._replace(wave=wave, selection=1)
+        if rollout.spec.undoes and undone is None:
+            return standing._replace(selection=-1)
+        is_command = rollout.spec.HasField("action")
+        forgotten = record.forgotten_command_rank if is_command else record.forgotten_target_rank
+        if last is None and 0 < rollout.rank <= forgotten:
+            return standing._replace(counted_as=_SUPERSEDED)
+        return standing
+
+    def _waves_of(self, snapshot: Snapshot, rows: Rows, recorded: Rows) -> Rows:
+        """Returns the wave of each node. One that has begun stays in its wave, whatever the filters say now."""
         waves = np.full(len(rows), len(self._waves))
         for number in reversed(range(len(self._waves))):
-            in_wave = self._waves[number](snapshot, rows)
-            percent = self.spec.waves[number].percent
-            if percent:
-                in_wave &= self._percentiles(snapshot, rows) < percent
+            wave = self.rollout.spec.waves[number]
+            in_wave = recorded < 0
+            if wave.node_filter:
+                in_wave = (recorded == _BY_FILTERS) & self._waves[number](snapshot, rows)
+            if wave.percent:
+                in_wave &= self._percentiles_of(snapshot, rows) < wave.percent
             waves[in_wave] = number
-        return rows, waves
+        return np.where(recorded < 0, waves, recorded)
 
-    def _rows_of(self, snapshot: Snapshot, nodes: set[str]) -> npt.NDArray[np.bool_]:
-        """Returns a mask of all rows that is true for some nodes."""
-        mask = np.zeros(len(snapshot.columns), np.bool_)
-        mask[snapshot.columns.ids.rows_of(nodes)] = True
-        return mask
-
-    def _percentiles(
-        self, snapshot: Snapshot, rows: npt.NDArray[np.int64]
-    ) -> npt.NDArray[np.int64]:
+    def _percentiles_of(self, snapshot: Snapshot, rows: Rows) -> Rows:
         """Returns a number from 0 to 99 for each node. It stays the same for the whole rollout, at every controller."""
-        if not np.array_equal(rows, self._percentile_cache[0]):
-            ids, name = snapshot.columns.ids.column(rows).tolist(), zlib.crc32(self._name.encode())
-            self._percentile_cache = (
-                rows,
-                np.array([zlib.crc32(node_id, name) % 100 for node_id in ids]),
+        added = np.full(len(snapshot.columns) - len(self._percentiles), -1)
+        self._percentiles = np.concatenate([self._percentiles, added])
+        if len(new := rows[self._percentiles[rows] < 0]):
+            ids, name = (
+                snapshot.columns.ids.column(new).tolist(),
+                zlib.crc32(self.rollout.name.encode()),
             )
-        return self._percentile_cache[1]
+            self._percentiles[new] = [zlib.crc32(node_id, name) % 100 for node_id in ids]
+        return self._percentiles[rows]
 
-    def _can_begin(
-        self, snapshot: Snapshot, rows: npt.NDArray[np.int64], above: Sequence[Level]
-    ) -> npt.NDArray[np.bool_]:
-        able: npt.NDArray[np.bool_] = np.isin(snapshot.column("mode", rows), _REACHABLE)
+    def _can_begin(self, snapshot: Snapshot, rows: Rows, above: Sequence[Level]) -> Mask:
+        able: Mask = np.isin(snapshot.column("mode", rows), _REACHABLE)
         able &= ~snapshot.in_stages(COMMAND_ONLY_STAGES, rows) & self._condition(snapshot, rows)
-        able &= ~self._rows_of(snapshot, self._busy)[rows]
-        if self.spec.override_constraints:
+        able &= ~snapshot.column("awaits_attempts", rows)
+        if self.rollout.spec.override_constraints:
             able &= not check_levels(above, snapshot.now_ms).reasons
         else:
             able &= may_be_updated(snapshot, rows, above)
@@ -240,7 +262,7 @@ class RolloutNodes:
 
 def check_filters(spec: rollout_pb2.RolloutSpec) -> None:
     """Raises `InvalidWrite` for a filter that cannot be read."""
-    RolloutNodes("", "", spec, "")
+    RolloutNodes(Declaration("", "", spec, facts_pb2.RolloutOrder()))
 
 
 def _filter_of(text: str) -> Filter:

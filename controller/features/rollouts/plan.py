@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from controller.features.rollouts.accounts import budget_of
-from controller.features.rollouts.progress import name_of, why_not_next
+from controller.features.rollouts.verdict import name_of, why_not_next
 from controller.fleet.rollout.attempts import limits_of
 from souverix.v1 import rollout_pb2
 

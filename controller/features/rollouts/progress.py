@@ -1,6 +1,5 @@
-"""The progress of a rollout: its states, and when the next wave begins. The domain that declares it decides this.
-
-Nodes that are away neither hold up a wave nor count in its favour.
+"""The progress of a rollout: its states, and when the next wave begins. The domain that declares it decides this,
+by the verdict in `verdict.py`.
 """
 
 from __future__ import annotations
@@ -10,10 +9,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from souverix.formatting import counted
-from souverix.internal.v1 import facts_pb2
+from controller.features.rollouts.verdict import name_of, others_in, why_not_next, why_unsafe
+from controller.fleet.rollout.demands import Declaration
 from souverix.state_machine import Transition, Transitions
-from souverix.v1 import advice_pb2, rollout_pb2
+from souverix.v1 import rollout_pb2
 
 _Action = rollout_pb2.RolloutAction
 
@@ -37,16 +36,18 @@ class Trigger(enum.Enum):
     PAUSED = "a person pauses it"
     RESUMED = "a person resumes it"
     ABORTED = "a person aborts it"
-    TOO_MANY_FAILURES = "as many updates as allowed have failed"
+    TOO_MANY_FAILURES = "the failures exceed a limit"
     HOLDER_CHANGED = "another controller decides, or its log was restored from an earlier copy"
     PRESENT_DONE = "no node can be updated at present"
-    ALL_DONE = "every node is updated, or has failed"
+    ALL_DONE = "every node is updated, has failed, or is left out"
     MORE_TO_DO = "there are other nodes"
+    WAVES_LEFT = "there are other nodes, and a wave before them has not passed in this round"
 
 
 _TO_PERSON = "a person must decide how to continue"
 _STOPPED = "nodes keep what they have"
 _NOT_APPROVED = "an approval covers only what was approved"
+_BY_WAVES = Transition(State.RUNNING, "they wait for the waves before them")
 
 TRANSITIONS: Final[Transitions[State, Trigger]] = {
     (State.WAITING, Trigger.APPROVED): Transition(State.RUNNING, "nothing else was missing"),
@@ -73,6 +74,9 @@ TRANSITIONS: Final[Transitions[State, Trigger]] = {
     (State.TAIL, Trigger.HOLDER_CHANGED): Transition(State.PAUSED, _TO_PERSON),
     (State.TAIL, Trigger.ALL_DONE): Transition(State.COMPLETED, "there is nothing left to do"),
     (State.TAIL, Trigger.ABORTED): Transition(State.ABORTED, _STOPPED),
+    (State.TAIL, Trigger.WAVES_LEFT): _BY_WAVES,
+    (State.COMPLETED, Trigger.WAVES_LEFT): _BY_WAVES,
+    (State.COMPLETED, Trigger.TOO_MANY_FAILURES): Transition(State.PAUSED, _TO_PERSON),
     (State.COMPLETED, Trigger.PAUSED): Transition(
         State.PAUSED, "nodes that come later wait as well"
     ),
@@ -135,81 +139,22 @@ def pause_after_change(progress: RolloutProgress) -> RolloutProgress:
 
 def advance(
     progress: RolloutProgress,
-    spec: rollout_pb2.RolloutSpec,
+    rollout: Declaration,
     waves: Sequence[rollout_pb2.RolloutWaveCounts],
-    max_failures: int,
     silent_domains: int,
 ) -> RolloutProgress:
     """Returns the progress that follows from what has become of the nodes. `waves` has one entry more than the spec.
 
     `silent_domains` is the number of domains below that have not reported on this target yet.
     """
-    failed = sum(each.failed + each.silent + each.stuck for each in waves)
-    if failed >= max_failures:
-        return _transition(
-            progress,
-            Trigger.TOO_MANY_FAILURES,
-            f"the update of {counted(failed, 'node')} failed, the limit is {max_failures}; "
-            "declare another target, or a larger max_failures and resume it",
-        )
-    if progress.state is State.RUNNING:
-        return _release(progress, spec, waves, silent_domains)
+    if unsafe := why_unsafe(rollout, waves):
+        return _transition(progress, Trigger.TOO_MANY_FAILURES, unsafe)
     has_more = silent_domains > 0 or any(map(_is_open, waves))
+    if has_more and progress.released_waves <= len(rollout.spec.waves):
+        progress = _transition(progress, Trigger.WAVES_LEFT, "")
+    if progress.state is State.RUNNING:
+        return _release(progress, rollout.spec, waves, silent_domains)
     return _transition(progress, Trigger.MORE_TO_DO if has_more else Trigger.ALL_DONE, "")
-
-
-def advise(
-    run: facts_pb2.RolloutRun, spec: rollout_pb2.RolloutSpec, unknown: Sequence[str]
-) -> tuple[advice_pb2.Advice, list[str]]:
-    """Tells whether it is safe to go on with a rollout, and why. `run` is the record of the domain that declares it.
-    `unknown` says why the present state of some domains below is not known.
-    """
-    problems = {
-        name: sum(getattr(wave, name) for wave in run.waves)
-        for name in ("failed", "stuck", "silent")
-    }
-    if any(problems.values()):
-        text = ", ".join(f"{count} {name}" for name, count in problems.items() if count)
-        return advice_pb2.ADVICE_UNSAFE, [f"nodes after their update: {text}"]
-    if run.reason:
-        return advice_pb2.ADVICE_WAIT, [run.reason]
-    if unknown:
-        return advice_pb2.ADVICE_UNKNOWN, list(unknown)
-    if run.silent_domains:
-        text = f"no report on this target yet from {counted(run.silent_domains, 'domain')}"
-        return advice_pb2.ADVICE_UNKNOWN, [text]
-    updated = sum(wave.succeeded for wave in run.waves)
-    if not updated:
-        return advice_pb2.ADVICE_WAIT, ["no node is updated yet"]
-    return advice_pb2.ADVICE_SAFE, [f"{counted(updated, 'node')} updated and healthy"]
-
-
-def why_not_next(
-    wave: rollout_pb2.RolloutWave, counts: rollout_pb2.RolloutWaveCounts, silent_domains: int = 0
-) -> str:
-    """Returns what is missing until the wave after this one may begin; empty if nothing is. `silent_domains` is as for
-    `advance`.
-    """
-    if wave.percent and not any(value for _, value in counts.ListFields()):
-        # Of a few nodes, a percentage can select none.
-        return f"no report yet from {counted(silent_domains, 'domain')}" if silent_domains else ""
-    if counts.succeeded < wave.min_succeeded:
-        return f"{counts.succeeded} of {counted(wave.min_succeeded, 'node')} updated"
-    if not wave.min_succeeded and (busy := counts.ready + counts.updating + counts.soaking):
-        return f"{counted(busy, 'node')} not updated yet"
-    if not counts.succeeded:
-        deferred_text = f"; {counts.deferred} cannot be updated now" if counts.deferred else ""
-        return f"no node is updated, so nothing shows that the target works{deferred_text}"
-    if counts.succeeded_domains < wave.min_domains:
-        return (
-            f"nodes updated in {counts.succeeded_domains} of {counted(wave.min_domains, 'domain')}"
-        )
-    return ""
-
-
-def name_of(wave: rollout_pb2.RolloutWave, number: int) -> str:
-    """Returns what people call a wave. `number` counts from 0."""
-    return wave.name or f"wave {number + 1}"
 
 
 def _release(
@@ -223,25 +168,26 @@ def _release(
     while released <= len(spec.waves):
         number = released - 1
         missing = why_not_next(spec.waves[number], waves[number], silent_domains)
-        if missing:
-            progress = replace(progress, released_waves=released)
-            name = name_of(spec.waves[number], number)
-            if _all_failed(waves[number]):
-                reason = f"{name}: all updates failed; declare another target"
-                return _transition(progress, Trigger.TOO_MANY_FAILURES, reason)
-            return replace(progress, reason=f"{name}: {missing}")
+        if missing and (
+            any(map(_is_open, waves)) or silent_domains or not any(map(_has_run, waves))
+        ):
+            reason = f"{name_of(spec.waves[number], number)}: {missing}"
+            return replace(progress, released_waves=released, reason=reason)
+        if (
+            missing
+        ):  # No node is left that this wave would hold up. One that comes later makes it run again.
+            return _transition(replace(progress, released_waves=released), Trigger.PRESENT_DONE, "")
         released += 1
     progress = replace(progress, released_waves=released, reason="")
     if any(each.ready or each.updating or each.soaking for each in waves):
         return progress
-    if not any(each.succeeded for each in waves):
-        return replace(progress, reason="no node can be updated at present")
+    if not any(map(_has_run, waves)):
+        return replace(progress, reason=f"no node can be updated at present{others_in(waves)}")
     return _transition(progress, Trigger.PRESENT_DONE, "")
 
 
-def _all_failed(counts: rollout_pb2.RolloutWaveCounts) -> bool:
-    may_succeed = counts.ready + counts.updating + counts.soaking + counts.succeeded
-    return not may_succeed and bool(counts.failed or counts.stuck)
+def _has_run(counts: rollout_pb2.RolloutWaveCounts) -> bool:
+    return bool(counts.succeeded or counts.superseded)
 
 
 def _is_open(counts: rollout_pb2.RolloutWaveCounts) -> bool:

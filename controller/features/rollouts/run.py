@@ -12,11 +12,11 @@ from typing import NamedTuple
 
 from controller.features.rollouts.accounts import (
     Rollout,
-    budget_of,
     free_written_off,
     settle_slots,
     write_off,
 )
+from controller.features.rollouts.nodes import OwnNodes
 from controller.features.rollouts.progress import (
     UPDATING,
     RolloutProgress,
@@ -26,6 +26,7 @@ from controller.features.rollouts.progress import (
     pause_after_change,
 )
 from controller.features.rollouts.progress import State as ProgressState
+from controller.features.rollouts.verdict import why_unsafe
 from controller.fleet.facts import exists
 from controller.fleet.rollout.demands import (
     Declaration,
@@ -33,13 +34,15 @@ from controller.fleet.rollout.demands import (
     demands_along,
     missing_approval,
 )
-from controller.fleet.rollout.orders import declared
+from controller.fleet.rollout.edits import why_waiting
 from federation.events.aspects import ROLLOUT, ROLLOUT_RUN
 from federation.events.identifiers import Key, Origin
 from federation.state.names import lost_in
 from federation.state.state import State
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import rollout_pb2
+
+_STOPPING = (rollout_pb2.ROLLOUT_ACTION_PAUSE, rollout_pb2.ROLLOUT_ACTION_ABORT)
 
 
 class Run(NamedTuple):
@@ -64,25 +67,14 @@ class Run(NamedTuple):
         return Key(domain, subject, ROLLOUT_RUN)
 
 
-class OwnNodes(NamedTuple):
-    """The nodes of the own domain."""
-
-    waves: Sequence[rollout_pb2.RolloutWaveCounts]
-    #: Slots that they take.
-    used: rollout_pb2.RolloutTokens
-    #: The nodes that can begin now, each with its wave, in order of the waves.
-    startable: Sequence[tuple[str, int]] = ()
-    #: Nodes that are held by an earlier target, each with its wave. They can begin without another slot.
-    takeovers: Sequence[tuple[str, int]] = ()
-
-
 class RunDecision(NamedTuple):
     """What to do."""
 
     run: facts_pb2.RolloutRun
-    #: Number of nodes that may begin now, and whether any may.
-    may_begin: int
-    is_active: bool
+    #: Number of nodes that may take a slot now.
+    slots: int
+    #: Number of waves whose nodes may begin. 0: none may.
+    released_waves: int
 
 
 def holder_of(before: facts_pb2.RolloutRun, state: State, domain: str, origin: Origin) -> str:
@@ -111,19 +103,21 @@ def rollout_in(state: State, run: Run, unreachable: Collection[str] = ()) -> Rol
     reported = {child: run.key_in(child).read(state) for child in children}
     is_owner = run.domain == run.owner
     above = None if is_owner else run.key_in(record.parent).read(state)
+    target = rollout.target
     return Rollout(
-        rollout.spec,
-        rollout.order,
+        rollout,
         top=None if is_owner else run.key_in(run.owner).read(state),
         above=None if is_owner else above or facts_pb2.RolloutRun(),
         below=[
-            _as_deferred(record) if child in unreachable else record
+            _as_counted(record, rollout, is_cut_off=child in unreachable)
             for child, record in reported.items()
             if record is not None
         ],
-        domains_below=len(children),
+        unheard=[
+            child for child, each in reported.items() if each is None or each.target != target
+        ],
         missing_approval=missing_approval(state, rollout, run.domain),
-        missing_approval_below=_missing_approval_below(state, run, rollout) if is_owner else "",
+        obstacle=_obstacle(state, run, rollout) if is_owner else "",
         retired=state.authority.retired,
         is_unseen=_is_unseen(state, run),
     )
@@ -146,22 +140,28 @@ def _is_unseen(state: State, run: Run) -> bool:
     )
 
 
-def _missing_approval_below(state: State, run: Run, rollout: Declaration) -> str:
-    """Returns why the nodes of a domain that demands approval wait; empty if no such domain has nodes that wait."""
+def _obstacle(state: State, run: Run, rollout: Declaration) -> str:
+    """Returns why nodes wait for a new revision, or those of a domain that demands approval for that; or nothing."""
     for domain in (
         () if rollout.revision.is_approved else demands_along(state, run.owner, rollout.spec)
     ):
         reported = run.key_in(domain).read(state)
         if reported is not None and any(wave.deferred for wave in reported.waves):
             return missing_approval(state, rollout, domain)
-    return ""
+    return why_waiting(state, rollout)
 
 
-def _as_deferred(record: facts_pb2.RolloutRun) -> facts_pb2.RolloutRun:
-    """Returns the record of a domain that is cut off: its nodes are away, so that no wave waits for them."""
+def _as_counted(
+    record: facts_pb2.RolloutRun, rollout: Declaration, *, is_cut_off: bool
+) -> facts_pb2.RolloutRun:
+    """Returns the record of a domain below as it counts now."""
     for wave in record.waves:
-        wave.deferred += wave.ready + wave.updating + wave.soaking
-        wave.ready = wave.updating = wave.soaking = 0
+        if record.round < rollout.order.retry_round:
+            wave.ready += wave.failed + wave.stuck
+            wave.failed = wave.stuck = 0
+        if is_cut_off:  # Its nodes are away, so that no wave waits for them.
+            wave.deferred += wave.ready + wave.updating + wave.soaking
+            wave.ready = wave.updating = wave.soaking = 0
     return record
 
 
@@ -169,22 +169,22 @@ def next_run(
     before: facts_pb2.RolloutRun, holder: str, rollout: Rollout, own: OwnNodes
 ) -> RunDecision:
     """Returns the next record of a domain. `holder` is from `holder_of`."""
-    target, above = declared(rollout.spec, rollout.order), rollout.above
+    declaration, above = rollout.declaration, rollout.above
+    target, order = declaration.target, declaration.order
     reported = [run for run in rollout.below if run.target == target]
-    run = facts_pb2.RolloutRun(holder=holder, target=target)
+    run = facts_pb2.RolloutRun(holder=holder, target=target, round=order.round)
     if before.holder == holder:
         # Another holder begins without slots: it may not know which ones are in use.
         for name in ("above", "below"):
             getattr(run, name).MergeFrom(getattr(before, name))
     run.waves.extend(added_up([own.waves, *(each.waves for each in reported)]))
-    run.silent_domains = (
-        rollout.domains_below - len(reported) + sum(r.silent_domains for r in reported)
-    )
+    run.silent_domains = len(rollout.unheard) + sum(each.silent_domains for each in reported)
     if above is None:
         progress = _progress(before, holder, rollout, run)
         run.state, run.reason = int(progress.state), progress.reason  # type: ignore[assignment]
-        run.released_waves = progress.released_waves
-        run.followed_order = rollout.order.number
+        run.released_waves, run.followed_order = progress.released_waves, order.number
+        has_ended = progress.state in (ProgressState.TAIL, ProgressState.COMPLETED)
+        run.reached_tail = has_ended or (before.reached_tail and before.target == target)
         if run.state == before.state:
             run.state_time.CopyFrom(before.state_time)
         owner_run = run
@@ -194,41 +194,41 @@ def next_run(
     if run.followed_order != before.followed_order:
         write_off(run, rollout)
     free_written_off(run, rollout)
-    # An edit can arrive before the record that says that the rollout waits for its approval.
+    # An edit or a stop can arrive before the record that follows from it. And a domain that is cut off stops by itself.
     is_active = (
-        owner_run.target == target
-        and ProgressState(owner_run.state) in UPDATING
-        and not rollout.missing_approval
-        and not rollout.is_unseen
+        (owner_run.target, owner_run.round) == (target, order.round)
+        and owner_run.state in UPDATING
+        and order.action not in _STOPPING
+        and not (rollout.missing_approval or rollout.is_unseen)
+        and not why_unsafe(declaration, run.waves, is_whole=False)
     )
+    released = owner_run.released_waves if is_active else 0
     # After the budget was reduced, the domains below give back what they have, and get less.
     is_reduced = above is not None and owner_run.uncovered.unavailable > 0
-    released = own.waves[: owner_run.released_waves] if is_active and not is_reduced else ()
-    ready = sum(wave.ready for wave in released)
-    return RunDecision(run, settle_slots(run, rollout, own.used, ready), is_active)
+    ready = 0 if is_reduced else sum(own.needing_slots[:released])
+    return RunDecision(run, settle_slots(run, rollout, own.used, ready), released)
 
 
 def _progress(
     before: facts_pb2.RolloutRun, holder: str, rollout: Rollout, run: facts_pb2.RolloutRun
 ) -> RolloutProgress:
     """Returns the progress of a rollout in the domain that declares it."""
-    spec, order = rollout.spec, rollout.order
+    order = rollout.declaration.order
+    progress = RolloutProgress(ProgressState.WAITING)
     if before.target == run.target:
-        progress = RolloutProgress(
-            ProgressState(before.state), before.released_waves, before.reason
-        )
-    else:
-        progress = RolloutProgress(ProgressState.WAITING)
+        # After an edit or a retry, waves that are good enough pass again at once.
+        released = before.released_waves if before.round == run.round else 1
+        progress = RolloutProgress(ProgressState(before.state), released, before.reason)
     progress = follow_approval(progress, rollout.missing_approval)
     if before.holder not in ("", holder):
         progress = pause_after_change(progress)
-    if order.number != before.followed_order:
+    if order.number != before.followed_order or order.action in _STOPPING:
         progress = act(progress, order.action, order.reason)
-    progress = advance(progress, spec, run.waves, budget_of(spec).failures, run.silent_domains)
+    progress = advance(progress, rollout.declaration, run.waves, run.silent_domains)
     if progress.state is ProgressState.TAIL or (
-        progress.state is ProgressState.RUNNING and rollout.missing_approval_below
+        progress.state is ProgressState.RUNNING and rollout.obstacle
     ):
-        progress = replace(progress, reason=rollout.missing_approval_below)
+        progress = replace(progress, reason=rollout.obstacle)
     # It may have been resumed, or have found further nodes.
     return follow_approval(progress, rollout.missing_approval)
 

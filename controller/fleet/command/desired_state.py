@@ -8,9 +8,11 @@ from typing import NamedTuple
 
 from controller.fleet.attestation.baseline import CONFIGURATION, configuration_value
 from controller.fleet.facts import Facts
+from controller.fleet.layers.attempts import Attempt, id_of
 from controller.fleet.lifecycle.transitions import takes_desired_state
-from controller.fleet.rollout.attempts import rollout_updating
+from controller.fleet.rollout.attempts import limits_of
 from controller.fleet.rollout.demands import emergency_of
+from controller.fleet.rollout.history import attempts_of, delivering, spec_of
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.admitted_content import (
     Part,
@@ -120,14 +122,14 @@ class DesiredStates:
         while the node must not be changed; the node still completes a change in progress.
         """
         subject = f"nodes/{node}"
-        rollout = rollout_updating(self._facts, domain, subject)
-        if rollout is None and not self._is_corrected(domain, subject):
+        attempt = self._attempt(domain, subject)
+        if attempt is None and not self._is_corrected(domain, subject):
             return MaintainedState(_NOTHING)
         effective = self._effective(domain, subject)
-        emergency = emergency_of(self._facts, rollout, domain) if rollout is not None else None
+        emergency = emergency_of(self._facts, attempt.rollout, domain) if attempt else None
         if emergency is None:
             verdict = self._check_change(
-                domain, subject, effective, now_ms, has_begun=rollout is not None
+                domain, subject, effective, now_ms, has_begun=attempt is not None
             )
         else:
             verdict = check_levels(emergency, now_ms)
@@ -137,7 +139,7 @@ class DesiredStates:
         # A version without its content would fail, and the first report is about to name the component.
         if awaits and not self._facts.siblings(Key(domain, subject, ACTUAL_STATE)):
             return MaintainedState(_NOTHING, awaits_report=True)
-        apply = self._apply(domain, subject, effective)
+        apply = self._apply(domain, subject, effective, attempt)
         # Only a release without a content for this node has both a digest and a refusal.
         is_unfit = any(p.release.digest and p.release.refusal for _, p in parts_of(apply, ""))
         if is_unfit and not platform_of(self._facts, domain, subject).architecture:
@@ -166,7 +168,11 @@ class DesiredStates:
     def of(self, domain: str, node: str) -> command_pb2.ApplyConfig:
         """Returns the effective desired state of a node and its components, with the content of each version."""
         subject = f"nodes/{node}"
-        return self._apply(domain, subject, self._effective(domain, subject))
+        attempt = self._attempt(domain, subject)
+        return self._apply(domain, subject, self._effective(domain, subject), attempt)
+
+    def _attempt(self, domain: str, subject: str) -> Attempt | None:
+        return delivering(attempts_of(self._facts, domain, subject).attempts)
 
     def _check_change(
         self,
@@ -185,7 +191,7 @@ class DesiredStates:
         )
 
     def _apply(
-        self, domain: str, subject: str, effective: EffectiveState
+        self, domain: str, subject: str, effective: EffectiveState, attempt: Attempt | None
     ) -> command_pb2.ApplyConfig:
         desired, policy = effective.desired, policy_to_follow(effective)
         apply = command_pb2.ApplyConfig()
@@ -194,8 +200,11 @@ class DesiredStates:
             _fill(apply.components[name], spec)
         self._add_releases(apply, domain, subject)
         # All documents of a policy are stored under one name. Only a node's own document may have its own name.
-        if effective.decided_by.get("configuration") == subject:
-            apply.config_name = desired.config_name
+        apply.config_name = effective.document_name
+        if attempt is not None and attempt.wanted:
+            apply.terms.attempt = id_of(attempt)
+            apply.terms.soak_time.FromMilliseconds(limits_of(spec_of(self._facts, attempt)).soak_ms)
+            apply.terms.components.extend(each.name for each in attempt.wanted)
         if policy is not None:
             apply.policy = policy.policy
             apply.policy_version = policy.spec.version

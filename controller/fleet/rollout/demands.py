@@ -1,4 +1,4 @@
-"""What domains demand of a rollout before it changes their nodes: an approval, and that they are not frozen.
+"""What domains demand of a rollout before it changes their nodes: an approval, no freeze, the tested content.
 
 Each domain checks this for its own nodes, by the facts that it has. So the order in which facts arrive does not matter.
 """
@@ -7,7 +7,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from controller.fleet.facts import Facts, authority_in
+from controller.fleet.facts import Facts, authority_in, resource_name
+from controller.fleet.rollout.contents import why_changed, why_missing
 from controller.fleet.rollout.orders import declared, revision_of, strictest_order
 from controller.fleet.supply.admitted_content import names_software
 from controller.fleet.twin.change_rules import Level, freezes_above, levels_above
@@ -33,6 +34,21 @@ class Declaration(NamedTuple):
     def revision(self) -> facts_pb2.RolloutRevision:
         """The revision of its spec, with authors and approval."""
         return revision_of(self.spec, self.order)
+
+    @property
+    def name(self) -> str:
+        """The resource name."""
+        return resource_name(self.owner, self.subject)
+
+    @property
+    def target(self) -> str:
+        """The id of its target, from `declared`."""
+        return declared(self.spec, self.order)
+
+    @property
+    def rank(self) -> int:
+        """The rank of its target."""
+        return self.order.target_time.ToMilliseconds()
 
 
 def declaration_of(facts: Facts, owner: str, subject: str) -> Declaration:
@@ -80,7 +96,21 @@ def levels_for(facts: Facts, rollout: Declaration, domain: str) -> list[Level]:
     missing = missing_approval(facts, rollout, domain)
     if missing and not missing_approval(facts, rollout, rollout.owner):
         levels.append(Level(f"domains/{domain}", node_pb2.Constraints(), obstacle=missing))
+    lacking = why_missing(facts, domain, rollout.spec, rollout.order.contents)
+    if obstacle := why_outdated(facts, rollout, domain) or lacking:
+        levels.append(Level(rollout.name, node_pb2.Constraints(), obstacle=obstacle))
     return levels
+
+
+def why_outdated(facts: Facts, rollout: Declaration, domain: str) -> str:
+    """Returns why further nodes would get something else than the first ones did, for people; empty if they would not.
+
+    Once all waves have ended, an edit of the policy is a later declaration like any other.
+    """
+    run = ROLLOUT_RUN.read(facts, rollout.owner, rollout.subject)
+    if run is not None and run.target == rollout.target and run.reached_tail:
+        return ""
+    return why_changed(facts, domain, rollout.spec, rollout.order.contents, rollout.owner)
 
 
 def emergency_of(facts: Facts, name: str, domain: str) -> list[Level] | None:

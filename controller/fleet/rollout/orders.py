@@ -19,8 +19,8 @@ MAX_AUTHORS: Final = 64
 
 
 def declared(spec: rollout_pb2.RolloutSpec, order: facts_pb2.RolloutOrder) -> str:
-    """Returns the id of a rollout's target: its declaration time and its digest, so that later ids sort higher. A new
-    id restarts the rollout.
+    """Returns the id of a rollout's target: its rank and its digest, so that later ids sort higher. Each node gets each
+    target once.
     """
     return f"{order.target_time.ToMilliseconds():013}-{target_of(spec)}"
 
@@ -37,10 +37,11 @@ def strictest_order(facts: Facts, key: Key) -> facts_pb2.RolloutOrder:
     """Returns the order in force for a rollout; empty if there is none. Among concurrent orders the strictest wins, so
     that a stop is never lost.
 
-    Its revision is that of the spec in force, also if a concurrent edit has won.
+    Its revision and its rank are those of the spec in force, also if a concurrent edit has won.
     """
     orders: list[facts_pb2.RolloutOrder] = [write.body() for write in facts.siblings(key)]
-    order = max(orders, key=lambda order: order.action, default=facts_pb2.RolloutOrder())
+    order = facts_pb2.RolloutOrder()
+    order.CopyFrom(max(orders, key=lambda each: (each.action, each.number), default=order))
     revisions = [each.revision for each in orders if each.HasField("revision")]
     spec_write = facts.winner(Key(key.domain, key.subject, ROLLOUT))
     if revisions and spec_write is not None:
@@ -51,6 +52,16 @@ def strictest_order(facts: Facts, key: Key) -> facts_pb2.RolloutOrder:
         )
         matching = (each for each in revisions if each.digest == digest)
         order.revision.CopyFrom(max(matching, key=lambda each: each.is_approved, default=unknown))
+    if len(orders) > 1:
+        rounds = max(each.round for each in orders), max(each.retry_round for each in orders)
+        order.round, order.retry_round = rounds
+        edits = [e for e in orders if e.first_rank and e.revision.digest == order.revision.digest]
+        if edits:
+            edit = max(edits, key=lambda each: each.target_time.ToMilliseconds())
+            order.target_time.CopyFrom(edit.target_time)
+            order.first_rank, contents = edit.first_rank, list(edit.contents)
+            del order.contents[:]
+            order.contents.extend(contents)
     return order
 
 

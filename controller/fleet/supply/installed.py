@@ -7,12 +7,12 @@ verified release.
 from __future__ import annotations
 
 import enum
+from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from controller.fleet.facts import Facts
 from controller.fleet.supply.admission_policy import AdmissionPolicy, main_component
 from controller.fleet.supply.platforms import contents_of, installed_digest
-from federation.events.aspects import NODE_SPEC
 from souverix.v1 import node_pb2, release_pb2, supply_chain_pb2
 from souverix.v1.supply_chain_pb2 import (
     COMPONENT_VERDICT_UNKNOWN,
@@ -134,22 +134,12 @@ def verdict_on(
 
 
 def has_other_content(
-    facts: Facts,
-    domain: str,
-    subject: str,
-    actual: node_pb2.ActualState,
-    wanted: node_pb2.DesiredState,
+    facts: Facts, domain: str, actual: node_pb2.ActualState, versions: Mapping[str, str]
 ) -> bool:
-    """Tells whether a node has a version that is wanted of it, but damaged or with another content."""
+    """Tells whether a node has one of some versions, but damaged or with another content. They are by component."""
     measured = [each for each in map(installed_in, actual.components) if each.digest]
     if not measured:
         return False
-    versions = {
-        main_component(NODE_SPEC.read(facts, domain, subject), actual): wanted.target_version
-    }
-    versions |= {
-        name: s.target_version for name, s in wanted.components.items() if s.target_version
-    }
     supply_policy = AdmissionPolicy(facts, 0)
     return any(
         compare_content(supply_policy, domain, each).match is Match.OTHER

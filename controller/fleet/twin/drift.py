@@ -363,7 +363,7 @@ class DriftAnalyzer:
         if limits:
             violated += [each for each in objects if isinstance(each.detail, drift_pb2.ValueDrift)]
         for name, source in effective.decided_by.items():
-            if not source.startswith("domains/") or name == "constraints" or name in unknown:
+            if "/policies/" not in source or name == "constraints" or name in unknown:
                 continue
             if name != CONFIGURATION_FIELD:
                 rules += 1

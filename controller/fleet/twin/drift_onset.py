@@ -16,7 +16,7 @@ class Onset(NamedTuple):
 
     #: When the last of the policies among them was written, or a measured date left its limit. None: there is none.
     policies_ms: int | None
-    #: Whether the node's own desired state is among them.
+    #: Whether the node's own desired state is among them, or one of its layers.
     is_own: bool
 
 
@@ -35,7 +35,7 @@ def onset_of(facts: Facts, subject: str, drift: NodeDrift) -> Onset:
         if policy.name in deciding and (write := facts.winner(policy.key)) is not None
     ]
     times_ms += [each.since_time.ToMilliseconds() for each in outside]
-    return Onset(max(times_ms, default=None), subject in deciding)
+    return Onset(max(times_ms, default=None), any("/policies/" not in each for each in deciding))
 
 
 def values_outside(drift: NodeDrift) -> list[drift_pb2.ValueDrift]:

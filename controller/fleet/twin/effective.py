@@ -1,31 +1,37 @@
-"""Computes the effective desired state of a node: its own declaration, merged with the policies of all domains on the
-path from the root to its domain.
+"""Computes the effective desired state of a node from the policies on its path, its own declaration, and the layers
+of the rollouts that have reached it (decision 143).
 
-Each field is decided separately, from the root down: version, configuration and constraints of the node itself, and
-version and configuration of each of its other components. The nearer level overrides the one above, unless the one
-above is `enforced`. The node's own declaration is the nearest level. Among the policies
-of one domain an enforced policy wins, then the higher priority, then the later write. "Later" is decided as for
-concurrent values, so that all controllers get the same result.
+Each field is decided separately: version, configuration and constraints of the node itself, and version and
+configuration of each of its other components. A configuration merges by key, or replaces. From the weakest to the
+strongest, the declarations are:
+
+1. The policies from the root down. Among those of one domain, the higher priority wins, then the later write. "Later"
+   is decided as for concurrent values, so that all controllers get the same result.
+2. The node's own declaration.
+3. The layers by rank. After each one comes again what 1 and 2 have written of its keys after seeing it.
+4. The enforced policies, from the node's domain up.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from types import MappingProxyType
 from typing import Any, NamedTuple
 
+from google.protobuf.struct_pb2 import Struct
+
 from controller.fleet.facts import Facts, exists, state_of
+from controller.fleet.layers.attempts import Attempt, attempts_in, layers_of, owner_of, rank_of
+from controller.fleet.layers.documents import Keys, is_within, leaves, merge, part_of
+from controller.fleet.layers.ranks import POLICY_PATH, Ranks, ranks_of, written_after
+from controller.fleet.layers.ranks import Level as Level
 from controller.fleet.supply.admission_policy import AdmissionPolicy, main_component
 from controller.fleet.twin.configuration_drift import configuration_hash, spell_path
-from controller.fleet.twin.drift_waivers import COMPONENTS_FIELD, VERSION_FIELD
+from controller.fleet.twin.drift_waivers import COMPONENTS_FIELD, CONFIGURATION_FIELD, VERSION_FIELD
 from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, NODE_SPEC, POLICY
 from federation.events.codec import Write
 from federation.events.identifiers import Key
 from souverix.v1 import artifact_pb2, node_pb2, policy_pb2
-
-#: What declares a part of the desired state: the node itself, or a policy.
-Level = node_pb2.DesiredState | policy_pb2.PolicySpec
 
 #: The names of the fields that are decided separately. Other components have the first two of them.
 GOVERNED_FIELDS = ("target_version", "configuration", "constraints")
@@ -60,8 +66,8 @@ class PolicyAt(NamedTuple):
     domain: str
     policy: str
     spec: policy_pb2.PolicySpec
-    #: Hash of the policy's configuration; empty if it has none.
-    config_hash: str
+    #: Which rollouts its writers had seen.
+    ranks: Ranks = ()
 
     @property
     def name(self) -> str:
@@ -74,16 +80,42 @@ class PolicyAt(NamedTuple):
         return Key(self.domain, f"policies/{self.policy}", POLICY)
 
 
+class Step(NamedTuple):
+    """What one declaration does to one field."""
+
+    #: Name of the node, the policy or the rollout.
+    source: str
+    #: The declaration.
+    level: Level
+    #: A version, a document or constraints.
+    value: Any
+    #: True: `value` is a patch of the document so far.
+    merges: bool = False
+    #: The attempt whose layer brings it. None: no layer does.
+    attempt: Attempt | None = None
+    #: The attempt whose layer it was written after. None: it has its usual place.
+    after: Attempt | None = None
+
+    def keys(self) -> list[Keys]:
+        """Returns what it sets: keys of a document, or the empty keys for the whole field."""
+        return list(leaves(self.value)) if self.merges else [()]
+
+
 @dataclass(frozen=True, slots=True)
 class EffectiveState:
     """The effective desired state of a node, and for the path of each governed field the resource that decided it."""
 
     desired: node_pb2.DesiredState
+    #: Of a merged configuration: the strongest resource.
     decided_by: dict[str, str] = field(default_factory=dict)
     #: The policies that apply, from the root down.
     policies: tuple[PolicyAt, ...] = ()
     #: The versions that have no effect, because no verified artifact exists for them.
     held_back: HeldBack = field(default_factory=dict)
+    #: For each field, its declarations from the weakest to the strongest.
+    steps: Mapping[GovernedField, Sequence[Step]] = field(default_factory=dict)
+    #: The name that the node or a rollout gives the node's own configuration. Empty: none does.
+    document_name: str = ""
 
 
 def policies_along(facts: Facts, domain: str) -> list[PolicyAt]:
@@ -91,9 +123,8 @@ def policies_along(facts: Facts, domain: str) -> list[PolicyAt]:
     policies = []
     for ancestor in state_of(facts).authority.path_of(domain) or (domain,):
         for subject, _, spec in policies_of(facts, ancestor):
-            has_document = spec.HasField("configuration")
-            digest = configuration_hash(spec.configuration) if has_document else ""
-            policies.append(PolicyAt(ancestor, subject.partition("/")[2], spec, digest))
+            ranks = ranks_of(facts, Key(ancestor, subject, POLICY), spec)
+            policies.append(PolicyAt(ancestor, subject.partition("/")[2], spec, ranks))
     return policies
 
 
@@ -106,19 +137,12 @@ def policies_of_node(
     the node has. Otherwise they are all policies whose tags the node has. `along` is the result of `policies_along` for
     the node's domain, if the caller already has it.
     """
-    spec = NODE_SPEC.read(facts, domain, subject)
-    tags = set(spec.tags) if spec is not None else set()
-    desired = DESIRED_STATE.read(facts, domain, subject)
-    bundle = desired.policy if desired is not None else ""
-    candidates = list(along) if along is not None else policies_along(facts, domain)
-    if bundle:
-        named = [policy for policy in candidates if policy.policy == bundle][-1:]
-        return [
-            policy
-            for policy in candidates
-            if policy in named or (policy.spec.enforced and tags >= set(policy.spec.tags))
-        ]
-    return [policy for policy in candidates if tags >= set(policy.spec.tags)]
+    return _Declarations(facts, domain, subject, along).policies
+
+
+def named_policy(facts: Facts, domain: str, subject: str) -> str:
+    """Returns the id of the policy that a node or one of its layers names; empty if none does."""
+    return _Declarations(facts, domain, subject, ()).bundle
 
 
 def effective_state(
@@ -127,36 +151,28 @@ def effective_state(
     subject: str,
     along: Iterable[PolicyAt] | None = None,
     supply_policy: AdmissionPolicy | None = None,
+    attempts: Sequence[Attempt] | None = None,
 ) -> EffectiveState:
-    """Merges the policies of a node with its own declaration.
+    """Merges the policies of a node with its own declaration and its layers.
 
     A version that the admission policy does not admit has no effect: the level that declares it is skipped. `along` is
     as for `policies_of_node`. Callers that already have an admission policy pass it as `supply_policy`; without it,
-    expired verdicts count until the artifact is verified again.
+    expired verdicts count until the artifact is verified again. `attempts` stand in for the recorded ones.
     """
-    own: node_pb2.DesiredState = (
-        DESIRED_STATE.read(facts, domain, subject) or node_pb2.DesiredState()
-    )
-    policies = policies_of_node(facts, domain, subject, along)
-    held_back: dict[tuple[str, GovernedField], str] = {}
+    declarations = _Declarations(facts, domain, subject, along, attempts)
     supply_policy = supply_policy or AdmissionPolicy(facts, 0)
     if supply_policy.mode(domain) == artifact_pb2.ENFORCEMENT_MODE_ENFORCE:
         own_type = component_type_of(facts, domain, subject)
-        levels: list[tuple[str, Level]] = [
-            (subject, own),
-            *((policy.name, policy.spec) for policy in policies),
-        ]
-        for source, level in levels:
+        for source, level in declarations.levels():
             for declared, version in versions_in(level).items():
                 if not supply_policy.admits(domain, version, declared.component or own_type):
-                    held_back[source, declared] = version
-    return _join(policies, own, subject, held_back)
+                    declarations.held_back[source, declared] = version
+    return declarations.joined()
 
 
 def declared_state(facts: Facts, domain: str, subject: str) -> node_pb2.DesiredState:
     """Returns the desired state that a node has once the admission policy admits all its versions."""
-    own = DESIRED_STATE.read(facts, domain, subject) or node_pb2.DesiredState()
-    return _join(policies_of_node(facts, domain, subject), own, subject).desired
+    return _Declarations(facts, domain, subject).joined().desired
 
 
 def policy_to_follow(effective: EffectiveState) -> PolicyAt | None:
@@ -178,7 +194,16 @@ def policy_to_follow(effective: EffectiveState) -> PolicyAt | None:
 
 def effective_state_of_all(along: Iterable[PolicyAt]) -> EffectiveState:
     """Returns the desired state that the policies on a domain's path require of all its nodes, whatever their tags."""
-    return _join([policy for policy in along if not policy.spec.tags], node_pb2.DesiredState(), "")
+    return effective_state_by([policy for policy in along if not policy.spec.tags])
+
+
+def effective_state_by(policies: Sequence[PolicyAt]) -> EffectiveState:
+    """Returns the desired state that some policies make alone. They are given from the root down."""
+    steps: _Steps = {}
+    for policy in (*_usual(policies), *_enforced(policies)):
+        for declared, step in _steps_of(policy.name, policy.spec):
+            steps.setdefault(declared, []).append(step)
+    return _applied(node_pb2.DesiredState(), steps, policies, {})
 
 
 def component_type_of(facts: Facts, domain: str, subject: str) -> str:
@@ -189,31 +214,172 @@ def component_type_of(facts: Facts, domain: str, subject: str) -> str:
     )
 
 
-def _join(
-    policies: Sequence[PolicyAt],
-    own: node_pb2.DesiredState,
-    subject: str,
-    held_back: HeldBack = MappingProxyType({}),
+_Steps = dict[GovernedField, list[Step]]
+
+
+class _Declarations:
+    """All that is declared for one node."""
+
+    def __init__(
+        self,
+        facts: Facts,
+        domain: str,
+        subject: str,
+        along: Iterable[PolicyAt] | None = None,
+        attempts: Sequence[Attempt] | None = None,
+    ) -> None:
+        self._facts, self._domain, self._subject = facts, domain, subject
+        key = Key(domain, subject, DESIRED_STATE)
+        self._own = key.read(facts) or node_pb2.DesiredState()
+        if attempts is None:
+            attempts = attempts_in(facts, domain, subject).attempts
+        self._layers = layers_of(attempts) if attempts else []
+        self._ranks = ranks_of(facts, key, self._own) if self._layers else ()
+        #: The id of the policy that the node follows by name, and the attempt that has named it.
+        self.bundle = self._own.policy
+        self._named_by: Attempt | None = None
+        for attempt in self._layers:
+            layer = attempt.layer
+            if (layer.state.policy or layer.clears_policy) and not self._later(
+                self._ranks, POLICY_PATH, attempt
+            ):
+                self.bundle, self._named_by = layer.state.policy, attempt
+        spec = NODE_SPEC.read(facts, domain, subject)
+        tags = set(spec.tags) if spec is not None else set()
+        candidates = list(along) if along is not None else policies_along(facts, domain)
+        self._named = [each for each in candidates if each.policy == self.bundle][-1:]
+        self.policies = [
+            policy
+            for policy in candidates
+            if policy in self._named
+            or ((policy.spec.enforced or not self.bundle) and tags >= set(policy.spec.tags))
+        ]
+        self.held_back: dict[tuple[str, GovernedField], str] = {}
+
+    def levels(self) -> Iterator[tuple[str, Level]]:
+        """Yields each declaration with the name of its resource."""
+        yield self._subject, self._own
+        yield from ((policy.name, policy.spec) for policy in self.policies)
+        yield from ((attempt.rollout, attempt.layer.state) for attempt in self._layers)
+
+    def joined(self) -> EffectiveState:
+        """Returns what follows from them."""
+        usual: list[tuple[str, Level, Ranks]]
+        usual = [(each.name, each.spec, each.ranks) for each in _usual(self.policies)]
+        usual.append((self._subject, self._own, self._ranks))
+        base = [(*each, ranks) for name, level, ranks in usual for each in self._steps(name, level)]
+        enforced = [s for p in _enforced(self.policies) for s in self._steps(p.name, p.spec)]
+        own_type = ""
+        if self._layers and any(level.components for _, level in self.levels()):
+            # A layer may name the node's own component where the others do not, or the reverse. For an agent, what is
+            # declared under that name replaces the node's fields.
+            own_type = component_type_of(self._facts, self._domain, self._subject)
+            if own_type and any(each[0].component == own_type for each in (*base, *enforced)):
+                base = [each for each in base if each[0] not in (_VERSION, _CONFIGURATION)]
+                enforced = [each for each in enforced if each[0] not in (_VERSION, _CONFIGURATION)]
+        laid = (each for attempt in self._layers for each in self._laid(attempt, base, own_type))
+        steps: _Steps = {}
+        for declared, step in (*(each[:2] for each in base), *laid, *enforced):
+            steps.setdefault(_unnamed(declared, own_type), []).append(step)
+        desired = node_pb2.DesiredState(policy=self.bundle, config_name=self._own.config_name)
+        return _applied(desired, steps, self.policies, self.held_back)
+
+    def _steps(self, source: str, level: Level) -> list[tuple[GovernedField, Step]]:
+        return [
+            each for each in _steps_of(source, level) if (source, each[0]) not in self.held_back
+        ]
+
+    def _laid(
+        self, attempt: Attempt, base: Sequence[tuple[GovernedField, Step, Ranks]], own_type: str
+    ) -> Iterator[tuple[GovernedField, Step]]:
+        """Yields the steps of a layer, and after each one what was written of its keys after seeing it."""
+        steps = self._steps(attempt.rollout, attempt.layer.state)
+        if attempt is self._named_by and not attempt.layer.restores:
+            # A rollout of a policy brings its content, and leaves the node's other values.
+            steps[:0] = [
+                (declared, step._replace(merges=declared.name == CONFIGURATION_FIELD))
+                for policy in self._named
+                for declared, step in self._steps(policy.name, policy.spec)
+                if declared != _CONSTRAINTS
+            ]
+        for declared, step in steps:
+            yield declared, step._replace(attempt=attempt)
+            for other, earlier, ranks in base:
+                if _unnamed(other, own_type) != _unnamed(declared, own_type):
+                    continue
+                later = self._later(ranks, (other.component, other.name), attempt)
+                if later and declared.name == VERSION_FIELD:
+                    yield other, earlier._replace(after=attempt)
+                elif later and (patch := part_of(earlier.value, _shared(later, step.keys()))):
+                    yield other, earlier._replace(value=patch, merges=True, after=attempt)
+
+    def _later(self, ranks: Ranks, path: Keys, attempt: Attempt) -> list[Keys]:
+        if not ranks:
+            return []
+        is_near = state_of(self._facts).authority.is_within(self._domain, owner_of(attempt.rollout))
+        return written_after(ranks, path, rank_of(attempt), by_time=not is_near)
+
+
+def _usual(policies: Sequence[PolicyAt]) -> list[PolicyAt]:
+    return [policy for policy in policies if not policy.spec.enforced]
+
+
+def _enforced(policies: Sequence[PolicyAt]) -> list[PolicyAt]:
+    """Returns the enforced policies, the strongest last."""
+    return [policy for policy in reversed(policies) if policy.spec.enforced]
+
+
+def _steps_of(source: str, level: Level) -> Iterator[tuple[GovernedField, Step]]:
+    merges = level.configuration_mode == node_pb2.CONFIGURATION_MODE_MERGE
+    for declared in declared_in(level):
+        value = getattr(declared.holder_in(level), declared.name)
+        yield declared, Step(source, level, value, merges and declared.name == CONFIGURATION_FIELD)
+
+
+def _unnamed(declared: GovernedField, own_type: str) -> GovernedField:
+    return GovernedField(declared.name) if own_type and declared.component == own_type else declared
+
+
+def _shared(ones: Sequence[Keys], others: Sequence[Keys]) -> Iterator[Keys]:
+    """Yields the parts of a document that are within both."""
+    for one in ones:
+        for other in others:
+            if is_within(one, other) or is_within(other, one):
+                yield max(one, other, key=len)
+
+
+def _applied(
+    desired: node_pb2.DesiredState, steps: _Steps, policies: Sequence[PolicyAt], held_back: HeldBack
 ) -> EffectiveState:
-    desired = node_pb2.DesiredState()
-    desired.CopyFrom(own)
-    for source, governed_field in held_back:
-        if source == subject:
-            governed_field.holder_in(desired).ClearField(governed_field.name)
-    decided_by = dict.fromkeys(map(str, declared_in(desired)), subject)
-    enforced: set[GovernedField] = set()
-    for policy in policies:
-        for declared in declared_in(policy.spec):
-            if declared in enforced or (policy.name, declared) in held_back:
-                continue
-            path = str(declared)
-            if policy.spec.enforced:
-                enforced.add(declared)
-            elif subject and decided_by.get(path) == subject:
-                continue
-            _copy_field(desired, policy, declared)
-            decided_by[path] = policy.name
-    return EffectiveState(desired, decided_by, tuple(policies), held_back)
+    """Carries out the steps of all fields."""
+    document_name = ""
+    for declared, field_steps in steps.items():
+        holder, last = declared.holder_in(desired), field_steps[-1]
+        if declared.name == VERSION_FIELD:
+            holder.target_version = last.value
+        elif declared == _CONSTRAINTS:
+            desired.constraints.CopyFrom(last.value)
+        else:
+            first = max((n for n, step in enumerate(field_steps) if not step.merges), default=0)
+            _fill(holder.configuration, field_steps[first:])
+            if declared == _CONFIGURATION:
+                levels = [step.level for step in field_steps[first:]]
+                names = [each.config_name for each in levels if isinstance(each, type(desired))]
+                document_name = next(filter(None, reversed(names)), "")
+                is_policy = isinstance(last.level, policy_pb2.PolicySpec)
+                desired.config_name = last.level.version if is_policy else document_name  # type: ignore[union-attr]
+                desired.config_hash = configuration_hash(desired.configuration)
+    decided_by = {str(declared): each[-1].source for declared, each in steps.items()}
+    return EffectiveState(desired, decided_by, tuple(policies), held_back, steps, document_name)
+
+
+def _fill(document: Struct, steps: Sequence[Step]) -> None:
+    document.SetInParent()
+    for step in steps:
+        if step.merges:
+            merge(document, step.value)
+        else:
+            document.CopyFrom(step.value)
 
 
 def policies_of(facts: Facts, domain: str) -> list[tuple[str, Write, policy_pb2.PolicySpec]]:
@@ -278,15 +444,3 @@ def _has_only_rules(spec: policy_pb2.PolicySpec) -> bool:
 
 
 _VERSION, _CONFIGURATION, _CONSTRAINTS = map(GovernedField, GOVERNED_FIELDS)
-
-
-def _copy_field(desired: node_pb2.DesiredState, policy: PolicyAt, declared: GovernedField) -> None:
-    """Sets a field of the desired state to the value that a policy declares."""
-    target, source = declared.holder_in(desired), declared.holder_in(policy.spec)
-    if declared.name == VERSION_FIELD:
-        target.target_version = source.target_version
-        return
-    getattr(target, declared.name).CopyFrom(getattr(source, declared.name))
-    if declared == _CONFIGURATION:
-        desired.config_name = policy.spec.version
-        desired.config_hash = policy.config_hash

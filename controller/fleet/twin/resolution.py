@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from controller.fleet.facts import exists
+from controller.fleet.layers.attempts import attempts_in, owner_of
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.platforms import (
     content_for,
@@ -70,15 +71,18 @@ def _declaring_domain(
     effective = effective_state(facts, domain, subject, supply_policy=supply_policy)
     named = GovernedField(VERSION_FIELD, component)
     field = named if named in versions_in(effective.desired) else GovernedField(VERSION_FIELD)
-    if versions_in(effective.desired).get(field) == version:
-        for policy in effective.policies:
-            if policy.name == effective.decided_by[str(field)]:
-                return policy.domain
-    attempt = ROLLOUT_ATTEMPT.read(facts, domain, f"attempts/{subject.partition('/')[2]}")
-    if attempt is not None:
-        _, owner, name = attempt.rollout.split("/", 2)
-        rollout = ROLLOUT.read(facts, owner, name)
-        if rollout is not None and exists(facts, owner, name):
+    source = effective.decided_by.get(str(field), subject)
+    if versions_in(effective.desired).get(field) == version and source != subject:
+        owner = owner_of(source)
+        return owner if owner in supply_policy.index.path(domain) else domain
+    # A command has no layer, and earlier releases wrote the node's own desired state.
+    earlier = ROLLOUT_ATTEMPT.read(facts, domain, f"attempts/{subject.partition('/')[2]}")
+    attempts = attempts_in(facts, domain, subject).attempts
+    names = [each.rollout for each in attempts if each.command_id or each.is_pinned]
+    for name in reversed([earlier.rollout, *names] if earlier is not None else names):
+        _, owner, rollout_subject = name.split("/", 2)
+        rollout = ROLLOUT.read(facts, owner, rollout_subject)
+        if rollout is not None and exists(facts, owner, rollout_subject):
             apply = rollout.action.apply_config
             sent = apply.components.get(component, apply)
             if version in (versions_in(rollout.target).get(field), sent.target_version):

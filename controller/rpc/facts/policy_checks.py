@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from controller.auth.roles import Role
 from controller.fleet.facts import Facts
-from controller.fleet.rollout.attempts import attempt_key
+from controller.fleet.rollout.history import attempts_of
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.release_index import covers
 from controller.fleet.twin.domain import live_subtree, nodes_in
@@ -25,13 +25,13 @@ from controller.fleet.twin.effective import (
     component_type_of,
     declared_in,
     effective_state,
+    named_policy,
     policies_along,
     policies_of_node,
     versions_in,
 )
 from controller.readmodel.node_samples import samples_for
 from controller.rpc.facts.change import FactChange
-from federation.events.aspects import DESIRED_STATE
 from federation.state.scan import Scan
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import artifact_pb2, command_pb2, node_pb2, policy_pb2, rollout_pb2
@@ -159,12 +159,13 @@ def _check_undoing(change: FactChange, rollout: str) -> None:
     }
     facts = Scan(change.after.state)
     for domain, subject in _nodes_below(change) if guarded else ():
-        attempt = attempt_key(domain, subject).read(facts)
-        desired = DESIRED_STATE.read(facts, domain, subject)
-        if attempt is None or attempt.rollout != rollout or desired is None:
-            continue
-        if desired.policy in guarded and desired.policy != attempt.before.policy:
-            _require_operator(change, guarded[desired.policy])
+        named = named_policy(facts, domain, subject)
+        for attempt in attempts_of(facts, domain, subject).attempts if named in guarded else ():
+            before = attempt.before
+            if attempt.rollout == rollout and (
+                before.clears_policy or before.state.policy not in ("", named)
+            ):
+                _require_operator(change, guarded[named])
 
 
 def _check_node(change: FactChange, source: str | None, target: str | None) -> None:
@@ -285,8 +286,9 @@ def _contradicts(apply: command_pb2.ApplyConfig, policy: PolicyAt, own_component
 def _is_named_below(change: FactChange, policy: PolicyAt) -> bool:
     """Tells whether a node in the domain of the change, or below, names a policy's id in its desired state."""
     facts = Scan(change.after.state)
-    declared = (DESIRED_STATE.read(facts, *node) for node in _samples_below(change, policy))
-    return any(each is not None and each.policy == policy.policy for each in declared)
+    return any(
+        named_policy(facts, *node) == policy.policy for node in _samples_below(change, policy)
+    )
 
 
 def _samples_below(change: FactChange, policy: PolicyAt) -> Iterator[_Node]:

@@ -3,9 +3,15 @@
 from __future__ import annotations
 
 from controller.errors.exceptions import AccessDenied
-from controller.fleet.facts import resource_name, timestamp
+from controller.fleet.facts import exists, resource_name
 from controller.fleet.rollout.demands import declaration_of
-from controller.fleet.rollout.orders import approved, next_revision, target_of
+from controller.fleet.rollout.edits import (
+    is_aborted,
+    order_after_action,
+    order_after_edit,
+    why_waiting,
+)
+from controller.fleet.rollout.orders import approved
 from controller.replica.writes import audit_override
 from controller.rpc.facts.change import FactChange
 from controller.rpc.facts.freeze_checks import OVERRIDING_ROLE, check_override
@@ -18,9 +24,10 @@ from souverix.v1 import rollout_pb2
 def check_edit(change: FactChange[rollout_pb2.RolloutSpec]) -> None:
     """Drafts the order with the new revision of a rollout. Raises `AccessDenied`, `WrongState`."""
     old, new, (domain, subject, _) = change.old, change.new, change.key
-    if new is None or new == old:
+    declared = declaration_of(change.before, domain, subject)
+    if new is None or (new == old and not why_waiting(change.before, declared)):
         return
-    name = resource_name(domain, subject)
+    name = declared.name
     if old is not None and old.needs_approval and not new.needs_approval:
         raise WrongState(
             f"{name} needs an approval, and that cannot be cleared; ask another person to approve it",
@@ -31,25 +38,42 @@ def check_edit(change: FactChange[rollout_pb2.RolloutSpec]) -> None:
         override_domain = change.authorizer.topmost(OVERRIDING_ROLE, change.caller, domain)
         check_override(change, override_domain)
         audit_override(change.context, domain, name, new.override_constraints)
-    declared = declaration_of(change.before, domain, subject)
-    earlier = declared.revision if old is not None else facts_pb2.RolloutRevision()
-    order = facts_pb2.RolloutOrder(
-        number=declared.order.number,
-        target_time=timestamp(change.after.wall_ms),
-        revision=next_revision(earlier, new, change.caller.principal, override_domain),
+    order = order_after_edit(
+        change.before,
+        declared,
+        new,
+        change.caller.principal,
+        change.after.wall_ms,
+        is_new=old is None,
+        override_domain=override_domain,
     )
-    if old is not None and target_of(old) == target_of(new):
-        order.action, order.reason = declared.order.action, declared.order.reason
-        order.target_time.CopyFrom(declared.order.target_time)
     change.context.write(domain, subject, ROLLOUT_ORDER, order)
 
 
 def check_undo(change: FactChange[rollout_pb2.RolloutSpec]) -> None:
-    """Refuses to undo a rollout of a command. Raises `InvalidField`."""
-    if change.new is not None and change.new.undoes:
-        _, owner, subject = change.new.undoes.split("/", 2)
-        if declaration_of(change.after, owner, subject).spec.HasField("action"):
-            raise InvalidField("spec.undoes", "is a rollout of a command, which cannot be undone")
+    """Refuses to undo a rollout of a command, and aborts one that is undone as a whole. Raises `InvalidField`.
+
+    One that is undone for some nodes leaves these to its undo (`controller/fleet/rollout/overlap.py`).
+    """
+    new, (domain, subject, _) = change.new, change.key
+    if new is None or not new.undoes:
+        return
+    undone = declaration_of(change.after, *new.undoes.split("/", 2)[1:])
+    if undone.spec.HasField("action"):
+        raise InvalidField("spec.undoes", "is a rollout of a command, which cannot be undone")
+    if (undone.owner, undone.subject) == (domain, subject):
+        raise InvalidField("spec.undoes", "is this rollout itself")
+    is_whole = undone.owner == domain and not new.node_filter
+    if (
+        is_whole
+        and exists(change.after, domain, undone.subject)
+        and not is_aborted(change.after, undone)
+    ):
+        reason = f"{resource_name(domain, subject)} undoes it"
+        order = order_after_action(
+            change.after, undone, rollout_pb2.ROLLOUT_ACTION_ABORT, reason, ""
+        )
+        change.context.write(domain, undone.subject, ROLLOUT_ORDER, order)
 
 
 def check_order(change: FactChange[facts_pb2.RolloutOrder]) -> None:
@@ -57,6 +81,10 @@ def check_order(change: FactChange[facts_pb2.RolloutOrder]) -> None:
     domain, subject, _ = change.key
     name, principal = resource_name(domain, subject), change.caller.principal
     declared = declaration_of(change.before, domain, subject)
+    if change.written.action != rollout_pb2.ROLLOUT_ACTION_ABORT and is_aborted(
+        change.before, declared
+    ):
+        raise WrongState(f"{name} is aborted, and that is final", subject=name)
     if change.written.revision == approved(declared.revision, principal):
         if principal in declared.revision.authors:
             raise AccessDenied(

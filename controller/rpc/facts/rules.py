@@ -27,6 +27,7 @@ from controller.rpc.facts import (
     autonomy_checks,
     freeze_checks,
     policy_checks,
+    rank_checks,
     release_checks,
     rollout_checks,
     supply_checks,
@@ -75,6 +76,7 @@ class FactRule(NamedTuple):
 CHECKS: Final[dict[Aspect, tuple[Check, ...]]] = {
     NODE_SPEC: (policy_checks.check_node_spec, approval_checks.check_node),
     DESIRED_STATE: (
+        rank_checks.note_ranks,
         supply_checks.check_desired_state,
         policy_checks.check_desired_state,
         approval_checks.check_node,
@@ -101,6 +103,7 @@ CHECKS: Final[dict[Aspect, tuple[Check, ...]]] = {
         release_checks.check_artifact,
     ),
     POLICY: (
+        rank_checks.note_ranks,
         supply_checks.check_policy,
         policy_checks.check_policy,
         approval_checks.check_policy,

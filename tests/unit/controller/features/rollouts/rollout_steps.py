@@ -9,9 +9,12 @@ from functools import partial
 from typing import Any
 
 from controller.fleet.facts import timestamp
-from controller.fleet.rollout.attempts import State, attempt_key
-from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, LINK_STATE
+from controller.fleet.rollout.attempts import State
+from controller.fleet.rollout.history import attempts_of
+from controller.fleet.twin.effective import effective_state
+from federation.events.aspects import ACTUAL_STATE, LINK_STATE
 from federation.writes.proposal import Proposal
+from souverix.internal.v1 import facts_pb2
 from souverix.v1 import connectivity_pb2, node_pb2, rollout_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.features.lifecycle.node_steps import create, submit
@@ -81,15 +84,24 @@ async def control(controller: Controller, action: Any) -> None:
 
 def updating(controller: Controller) -> list[str]:
     """The nodes that have version 2.0 as their desired state."""
-    state = controller.replica.state
-    nodes = sorted(state.subjects_of(ROOT, "nodes"))
-    desired = {node: DESIRED_STATE.read(state, ROOT, node) for node in nodes}
-    return [n.removeprefix("nodes/") for n, d in desired.items() if d and d.target_version == "2.0"]
+    nodes = sorted(
+        n.removeprefix("nodes/") for n in controller.replica.state.subjects_of(ROOT, "nodes")
+    )
+    return [node for node in nodes if desired(controller, node).target_version == "2.0"]
 
 
 def attempt(controller: Controller, node: str) -> State | None:
-    held = attempt_key(ROOT, f"nodes/{node}").read(controller.replica.state)
-    return State(held.state) if held is not None else None
+    held = attempts(controller, node)
+    return State(held[-1].state) if held else None
+
+
+def attempts(controller: Controller, node: str) -> list[facts_pb2.Attempt]:
+    return list(attempts_of(controller.replica.state, ROOT, f"nodes/{node}").attempts)
+
+
+def desired(controller: Controller, node: str) -> node_pb2.DesiredState:
+    """The effective desired state of a node."""
+    return effective_state(controller.replica.state, ROOT, f"nodes/{node}").desired
 
 
 async def until_shown(controller: Controller, state: Any, name: str = NAME) -> rollout_pb2.Rollout:

@@ -16,7 +16,7 @@ from controller.features.attention.fact_check import CheckContext
 from controller.features.rollouts.reconciler import RolloutReconciler
 from controller.features.rollouts.run import Run
 from controller.fleet.attention.rules import Limits
-from controller.fleet.rollout.attempts import State, attempt_key
+from controller.fleet.rollout.attempts import State
 from federation.events.aspects import DESIRED_STATE, EXISTENCE
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
@@ -31,7 +31,9 @@ from tests.unit.controller.features.rollouts.rollout_steps import (
     V2,
     add_nodes,
     attempt,
+    attempts,
     control,
+    desired,
     link,
     report,
     rollout,
@@ -131,8 +133,7 @@ async def test_a_failed_update_stops_the_rollout_until_there_is_a_better_target(
         rollout_pb2.UpdateRolloutRequest(rollout=rollout_pb2.Rollout(name=NAME, spec=spec))
     )
     await until(lambda: attempt(controller, first) is State.UPDATING)
-    desired = DESIRED_STATE.require(controller.replica.state, ROOT, f"nodes/{first}")
-    assert desired.target_version == "2.1"
+    assert desired(controller, first).target_version == "2.1"
 
 
 async def test_failures_count_also_when_their_wave_is_removed(controller: Controller) -> None:
@@ -151,16 +152,21 @@ async def test_failures_count_also_when_their_wave_is_removed(controller: Contro
     assert (await rollout(controller)).waves[0].failed == 1
 
 
-async def test_a_node_never_gets_again_what_it_refused(controller: Controller) -> None:
+async def test_a_node_gets_again_what_failed_only_when_a_person_asks(
+    controller: Controller,
+) -> None:
     await add_nodes(controller, "n1")
     await start(controller, target=V2)
     await until(lambda: bool(updating(controller)))
     await submit(controller, partial(report, node="n1", update=node_pb2.UPDATE_STATE_FAILED))
     await until(lambda: attempt(controller, "n1") is State.FAILED)
-    await start(controller, "r2", target=V2)
-    await add_nodes(controller, "n2")
-    await update(controller, "n2")
-    assert updating(controller) == ["n2"]
+    await until_shown(controller, rollout_pb2.ROLLOUT_STATE_PAUSED)
+    await control(controller, rollout_pb2.ROLLOUT_ACTION_RESUME)
+    await controller.clock.advance(seconds=10)
+    assert not updating(controller)
+    await control(controller, rollout_pb2.ROLLOUT_ACTION_RETRY)
+    await update(controller, "n1")
+    await until_shown(controller, rollout_pb2.ROLLOUT_STATE_COMPLETED)
 
 
 async def test_a_node_that_comes_late_is_updated(controller: Controller) -> None:
@@ -190,11 +196,11 @@ async def test_of_several_rollouts_a_late_node_gets_only_the_newest_target(
     await update(controller, "n1")
     await add_nodes(controller, "late")
     await update(controller, "late")
-    events = controller.replica.state.winner(Key(ROOT, "nodes/late", DESIRED_STATE))
-    assert events is not None
-    assert events.principal == f"domains/{ROOT}/rollouts/r2"
-    held = attempt_key(ROOT, "nodes/late").require(controller.replica.state)
-    assert held.before == node_pb2.DesiredState(), "it should not have got the older target first"
+    assert [each.rollout for each in attempts(controller, "late")] == [
+        f"domains/{ROOT}/rollouts/r2"
+    ]
+    shown = await until_shown(controller, rollout_pb2.ROLLOUT_STATE_COMPLETED)
+    assert (shown.waves[0].succeeded, shown.waves[0].superseded) == (0, 2)
 
 
 async def test_a_person_pauses_and_resumes(controller: Controller) -> None:
@@ -232,7 +238,7 @@ async def test_a_rollout_with_the_id_of_a_deleted_one_begins_at_the_beginning(
     await control(controller, rollout_pb2.ROLLOUT_ACTION_ABORT)
     await controller.stub.DeleteRollout(rollout_pb2.DeleteRolloutRequest(name=NAME))
     await start(controller, target=V2)
-    await until(lambda: attempt(controller, "n1") is State.UPDATING)
+    await until(lambda: len(attempts(controller, "n1")) == 2)
 
 
 async def test_a_rollout_is_undone_by_another_one(controller: Controller) -> None:
@@ -249,9 +255,11 @@ async def test_a_rollout_is_undone_by_another_one(controller: Controller) -> Non
     await add_nodes(controller, "n3", is_live=False)
     await start(controller, "back", undoes=NAME)
     await until(lambda: not updating(controller))
-    for node in ("nodes/n1", "nodes/n2"):
-        assert DESIRED_STATE.read(controller.replica.state, ROOT, node) == old
+    assert (await until_shown(controller, rollout_pb2.ROLLOUT_STATE_ABORTED)).reason.endswith(
+        "undoes it"
+    )
     for node in ("n1", "n2"):
+        assert desired(controller, node) == old
         await submit(controller, partial(report, node=node, version="1.0"))
     name = f"domains/{ROOT}/rollouts/back"
     await until_shown(controller, rollout_pb2.ROLLOUT_STATE_COMPLETED, name)
@@ -307,7 +315,7 @@ async def test_a_policy_reaches_nodes_like_a_version(controller: Controller) -> 
     await until(lambda: attempt(controller, "n1") is State.SUCCEEDED)
 
 
-async def test_a_policy_that_decides_otherwise_makes_the_update_fail(
+async def test_a_node_under_an_enforced_policy_is_skipped(
     controller: Controller,
 ) -> None:
     await add_nodes(controller, "n1")
@@ -315,9 +323,9 @@ async def test_a_policy_that_decides_otherwise_makes_the_update_fail(
     request = policy_pb2.CreatePolicyRequest(domain=ROOT, policy_id="held", spec=spec)
     await controller.stub.CreatePolicy(request)
     await start(controller, target=V2)
-    await until(lambda: attempt(controller, "n1") is State.FAILED)
-    held = attempt_key(ROOT, "nodes/n1").require(controller.replica.state)
-    assert held.reason == f"domains/{ROOT}/policies/held decides target_version"
+    await until(lambda: attempt(controller, "n1") is State.SKIPPED)
+    (held,) = attempts(controller, "n1")
+    assert held.reason == f"domains/{ROOT}/policies/held is enforced, and decides target_version"
 
 
 async def test_what_a_person_declares_for_a_node_during_its_update_stays(
@@ -329,13 +337,10 @@ async def test_what_a_person_declares_for_a_node_during_its_update_stays(
     (first,) = updating(controller)
     key = Key(ROOT, f"nodes/{first}", DESIRED_STATE)
     own = node_pb2.DesiredState(target_version="3.0")
-
-    def declare(proposal: Proposal) -> None:
-        proposal.write(*key, own, principal="user:alice")
-
-    await submit(controller, declare)
+    node = node_pb2.Node(name=f"nodes/{first}", desired_state=own)
+    await controller.stub.UpdateNode(node_pb2.UpdateNodeRequest(node=node))
     await submit(controller, partial(report, node=first, version="3.0"))
-    await until(lambda: attempt(controller, first) is State.FAILED)
+    await until(lambda: attempt(controller, first) is State.SUPERSEDED)
     assert key.read(controller.replica.state) == own
     await until(lambda: bool(updating(controller)))
 

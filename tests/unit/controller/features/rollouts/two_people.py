@@ -9,7 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from controller.config.sections import AccessSection
-from federation.events.aspects import DESIRED_STATE, LINK_STATE
+from controller.fleet.twin.effective import effective_state
+from federation.events.aspects import LINK_STATE
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.v1 import (
@@ -126,6 +127,5 @@ async def until_shown(served: Controller, holds: Any, name: str = NAME) -> rollo
 
 
 def version_of(served: Controller, node: str, domain: str = "zone") -> str:
-    """Returns the version in a node's own desired state."""
-    desired = DESIRED_STATE.read(served.replica.state, domain, f"nodes/{node}")
-    return desired.target_version if desired is not None else ""
+    """Returns the version in a node's effective desired state."""
+    return effective_state(served.replica.state, domain, f"nodes/{node}").desired.target_version

@@ -1,0 +1,89 @@
+"""The order of a rollout after a person has edited or steered it."""
+
+from __future__ import annotations
+
+from controller.fleet.facts import Facts, authority_in, exists, timestamp
+from controller.fleet.layers.ranks import reach_of, seen_rank
+from controller.fleet.rollout.contents import contents_of
+from controller.fleet.rollout.demands import Declaration, why_outdated
+from controller.fleet.rollout.orders import approved, next_revision, target_of
+from federation.errors import WrongState
+from federation.events.aspects import ROLLOUT_RUN
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import rollout_pb2
+
+
+def is_aborted(facts: Facts, rollout: Declaration) -> bool:
+    """Tells whether a rollout is aborted. Earlier releases let a later order follow that of the abort."""
+    if rollout.order.action == rollout_pb2.ROLLOUT_ACTION_ABORT:
+        return True
+    run = ROLLOUT_RUN.read(facts, rollout.owner, rollout.subject)
+    is_current = run is not None and run.target == rollout.target
+    return is_current and run is not None and run.state == rollout_pb2.ROLLOUT_STATE_ABORTED
+
+
+def why_waiting(facts: Facts, rollout: Declaration) -> str:
+    """Returns why a rollout waits for a new revision, in its own domain or in one below; empty if it does not."""
+    owner, subject = rollout.owner, f"policies/{rollout.spec.target.policy}"
+    below = authority_in(facts).subtree_of(owner) if rollout.spec.target.policy else ()
+    domains = [owner, *(each for each in below if exists(facts, each, subject))]
+    return next(filter(None, (why_outdated(facts, rollout, each) for each in domains)), "")
+
+
+def order_after_edit(
+    facts: Facts,
+    before: Declaration,
+    spec: rollout_pb2.RolloutSpec,
+    author: str,
+    now_ms: int,
+    *,
+    is_new: bool,
+    override_domain: str = "",
+) -> facts_pb2.RolloutOrder:
+    """Returns the order to write together with a spec. `facts` and `before` are as they were without that write.
+
+    Raises `WrongState` if the rollout is aborted.
+    """
+    order = facts_pb2.RolloutOrder(number=before.order.number)
+    if not is_new:
+        _check_not_aborted(facts, before)
+        order.CopyFrom(before.order)
+        order.round += 1
+    earlier = facts_pb2.RolloutRevision() if is_new else before.revision
+    order.revision.CopyFrom(next_revision(earlier, spec, author, override_domain))
+    if is_new or target_of(before.spec) != target_of(spec) or why_waiting(facts, before):
+        rank = max(now_ms, seen_rank(facts, reach_of(facts, before.owner)) + 1)
+        order.target_time.CopyFrom(timestamp(rank))
+        order.first_rank = rank if is_new else order.first_rank
+        for name in ("action", "reason", "contents"):
+            order.ClearField(name)
+        order.contents.extend(contents_of(facts, before.owner, spec))
+    return order
+
+
+def order_after_action(
+    facts: Facts, rollout: Declaration, action: rollout_pb2.RolloutAction, reason: str, person: str
+) -> facts_pb2.RolloutOrder:
+    """Returns the order with which a person steers a rollout. Raises `WrongState` if it is aborted."""
+    if action != rollout_pb2.ROLLOUT_ACTION_ABORT:
+        _check_not_aborted(facts, rollout)
+    order = facts_pb2.RolloutOrder()
+    order.CopyFrom(rollout.order)
+    order.revision.CopyFrom(rollout.revision)
+    if action == rollout_pb2.ROLLOUT_ACTION_APPROVE:
+        order.revision.CopyFrom(approved(rollout.revision, person))
+        return order
+    order.action, order.reason, order.number = action, reason, order.number + 1
+    if action == rollout_pb2.ROLLOUT_ACTION_RETRY:
+        # Among concurrent orders the highest action wins, and a retry must not beat a stop.
+        order.action = rollout_pb2.ROLLOUT_ACTION_RESUME
+        order.round = order.retry_round = order.round + 1
+    return order
+
+
+def _check_not_aborted(facts: Facts, rollout: Declaration) -> None:
+    if is_aborted(facts, rollout):
+        raise WrongState(
+            f"{rollout.name} is aborted, and that is final; create another rollout",
+            subject=rollout.name,
+        )

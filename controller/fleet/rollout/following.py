@@ -1,0 +1,219 @@
+"""Moves the attempts of a node on, by its newest report."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from controller.fleet.command.delivery import Target
+from controller.fleet.command.messages import delivery_to
+from controller.fleet.facts import Facts, set_time
+from controller.fleet.layers.attempts import Attempt, belongs_to
+from controller.fleet.rollout.attempts import (
+    IN_PROGRESS,
+    TRANSITIONS,
+    UNAVAILABLE,
+    UNSUCCESSFUL,
+    Observation,
+    State,
+    limits_of,
+)
+from controller.fleet.rollout.evidence import (
+    HEALTHS,
+    is_at_rest,
+    is_changing,
+    observe,
+    observe_command,
+    observe_visits,
+    reported_reason,
+)
+from controller.fleet.rollout.history import attempts_of, place_of, spec_of
+from controller.fleet.rollout.orders import strictest_order
+from controller.fleet.rollout.wanted import Report, is_declared, wanted_of
+from controller.fleet.supply.admission_policy import main_component
+from controller.fleet.supply.installed import has_other_content
+from controller.fleet.twin.effective import EffectiveState, effective_state
+from federation.events.aspects import ACTUAL_STATE, LINK_STATE, NODE_SPEC, ROLLOUT_ORDER
+from federation.events.identifiers import Key
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import connectivity_pb2, node_pb2
+
+#: Most characters of a node's own explanation in a reason. A node keeps many attempts in one event.
+MAX_DETAIL_LENGTH = 400
+
+#: Modes in which what a node reports is current.
+_LINKED = (connectivity_pb2.CONNECTIVITY_MODE_LIVE, connectivity_pb2.CONNECTIVITY_MODE_DELAYED)
+
+
+def report_of(facts: Facts, domain: str, subject: str) -> Report:
+    """Returns the newest report of a node ("nodes/{id}")."""
+    actual = ACTUAL_STATE.read(facts, domain, subject) or node_pb2.ActualState()
+    return Report(actual, main_component(NODE_SPEC.read(facts, domain, subject), actual))
+
+
+def follow(
+    facts: Facts, domain: str, subject: str, now_ms: int, was_just_heard: Callable[[], bool]
+) -> tuple[facts_pb2.NodeAttempts, bool]:
+    """Returns the attempts of a node after at most one transition of each, and whether they differ from the recorded
+    ones. `was_just_heard` tells whether a linked node has given a sign of life now.
+    """
+    record = attempts_of(facts, domain, subject)
+    if not record.attempts:
+        return record, False
+    node = _Node(facts, domain, subject, record, now_ms)
+    # The newest first: if it withdraws its layer, those before it decide again.
+    for number in reversed(range(len(record.attempts))):
+        attempt, later = record.attempts[number], record.attempts[number + 1 :]
+        if attempt.state in (State.FAILED.value, State.SKIPPED.value) or any(
+            belongs_to(attempt, each.rollout, each.first_rank) for each in _kept(later)
+        ):
+            continue
+        if attempt.has_succeeded:
+            node.move(attempt, node.observe_succeeded(attempt, later))
+        elif attempt.state in UNAVAILABLE:
+            node.move(attempt, node.observe_open(attempt, was_just_heard))
+        elif node.has_surfaced(attempt):
+            # No slot was taken for it, and no wave has counted it. Its rollout begins it like any other.
+            del record.attempts[number]
+            node.is_changed = True
+    return record, node.is_changed
+
+
+def _kept(attempts: Sequence[Attempt]) -> list[Attempt]:
+    return [each for each in attempts if each.state not in (State.FAILED, State.SKIPPED)]
+
+
+class _Node:
+    """What is known of one node now."""
+
+    def __init__(
+        self, facts: Facts, domain: str, subject: str, record: facts_pb2.NodeAttempts, now_ms: int
+    ) -> None:
+        self._facts, self._domain, self._subject = facts, domain, subject
+        self._record, self._now_ms = record, now_ms
+        self._report = report_of(facts, domain, subject)
+        self.is_changed = False
+
+    def move(self, attempt: Attempt, observation: Observation | None) -> None:
+        """Makes the transition that an observation causes, if any."""
+        transition = observation and TRANSITIONS.get((State(attempt.state), observation))
+        if not (observation and transition):
+            return
+        self.is_changed = True
+        attempt.state = transition.to.value  # type: ignore[assignment]
+        attempt.reason = observation.value
+        set_time(attempt.update_time, self._now_ms)
+        if transition.to in UNSUCCESSFUL:
+            order = strictest_order(self._facts, Key(*place_of(attempt), ROLLOUT_ORDER))
+            attempt.update_round = max(attempt.round, order.round)
+            if details := self._details(attempt, observation):
+                attempt.reason += f": {details[:MAX_DETAIL_LENGTH]}"
+        elif transition.to is State.SUCCEEDED:
+            attempt.has_succeeded = True
+            attempt.ClearField("reason")
+        if transition.to is State.FAILED:
+            attempt.ClearField("layer")
+            if attempt.is_pinned and attempt.HasField("before"):
+                attempt.layer.CopyFrom(attempt.before)
+            attempt.ClearField("before")
+
+    def observe_open(
+        self, attempt: Attempt, was_just_heard: Callable[[], bool]
+    ) -> Observation | None:
+        """Returns what is new about an attempt that has not succeeded yet."""
+        facts, report, now_ms = self._facts, self._report, self._now_ms
+        link = LINK_STATE.read(facts, self._domain, self._subject)
+        live_since_ms = link.since.ToMilliseconds() if link and link.mode in _LINKED else None
+        # Later declarations can change other keys of a document, and then the node is sent those too.
+        is_moot = not (attempt.command_id or self._has_target(attempt) or self._refresh(attempt))
+        if is_moot and is_at_rest(attempt, report, now_ms, live_since_ms):
+            return Observation.OVERRULED
+        limits, differs = limits_of(spec_of(facts, attempt)), self._has_other_content(attempt)
+        if link is not None and link.HasField("sync_interval"):
+            observed = observe_visits(
+                attempt, report, limits, now_ms, link, has_other_content=differs
+            )
+        else:
+            observed = observe(
+                attempt, report, limits, now_ms, live_since_ms, has_other_content=differs
+            )
+            if observed is Observation.SOAKED and not was_just_heard():
+                observed = None
+        if attempt.command_id:
+            target = Target(self._domain, attempt.command_id, self._subject.partition("/")[2])
+            is_live = live_since_ms is not None
+            return observe_command(attempt, delivery_to(facts, target), observed, is_live=is_live)
+        return observed
+
+    def observe_succeeded(self, attempt: Attempt, later: Sequence[Attempt]) -> Observation | None:
+        """Returns what is new about an attempt that has succeeded once. `later` are the attempts after it."""
+        is_disturbed = is_changing(self._report) or any(e.state in IN_PROGRESS for e in later)
+        if attempt.command_id:
+            if _kept(later):
+                return Observation.RECOVERED
+        elif not self._has_target(attempt):
+            if attempt.state == State.SUPERSEDED.value or not self._is_inspected(attempt):
+                return None
+            if attempt.is_pinned:
+                return Observation.OVERRULED
+            wanted, policy = wanted_of(self._effective(), attempt, self._report)
+            if not (wanted or policy):
+                return Observation.OVERRULED
+            if not self._report.has(wanted, policy):
+                return None if is_disturbed else Observation.TARGET_LOST
+            self._refresh(attempt)
+        if is_disturbed or attempt.is_pinned or not self._is_inspected(attempt):
+            return None
+        components = (self._report.component(each.name) for each in attempt.wanted)
+        healths = [each.health for each in components if each and each.health in HEALTHS]
+        # A lasting rollout outlives many passing troubles. So only a failure counts against it.
+        if node_pb2.RUNTIME_HEALTH_FAILED in (healths or [self._report.actual.runtime.health]):
+            return Observation.UNHEALTHY
+        return (
+            Observation.TARGET_LOST if self._has_other_content(attempt) else Observation.RECOVERED
+        )
+
+    def has_surfaced(self, attempt: Attempt) -> bool:
+        """Tells whether a layer decides something now that was covered from its beginning."""
+        if attempt.wanted or attempt.wanted_policy or not attempt.HasField("layer"):
+            return False
+        return any(wanted_of(self._effective(), attempt, self._report))
+
+    def _has_target(self, attempt: Attempt) -> bool:
+        return self._report.has(attempt.wanted, attempt.wanted_policy)
+
+    def _is_inspected(self, attempt: Attempt) -> bool:
+        components = [self._report.component(each.name) for each in attempt.wanted]
+        healths = [each.health for each in components if each] or [
+            self._report.actual.runtime.health
+        ]
+        return node_pb2.RUNTIME_HEALTH_UNKNOWN not in healths
+
+    def _refresh(self, attempt: Attempt) -> bool:
+        """Notes what the attempt wants by the present declarations. Returns False if that is nothing."""
+        if attempt.is_pinned:
+            return is_declared(self._effective(), attempt)
+        wanted, policy = wanted_of(self._effective(), attempt, self._report)
+        if (wanted or policy) and (wanted, policy) != (list(attempt.wanted), attempt.wanted_policy):
+            del attempt.wanted[:]
+            attempt.wanted.extend(wanted)
+            attempt.wanted_policy, self.is_changed = policy, True
+        return bool(wanted or policy)
+
+    def _effective(self) -> EffectiveState:
+        return effective_state(
+            self._facts, self._domain, self._subject, attempts=self._record.attempts
+        )
+
+    def _has_other_content(self, attempt: Attempt) -> bool:
+        own = self._report.own_component
+        versions = {each.name or own: each.version for each in attempt.wanted if each.version}
+        return has_other_content(self._facts, self._domain, self._report.actual, versions)
+
+    def _details(self, attempt: Attempt, observation: Observation) -> str:
+        if observation is not Observation.TARGET_LOST:
+            return reported_reason(attempt, self._report)
+        for each in attempt.wanted:
+            version, _ = self._report.release(each.name)
+            if each.version not in ("", version):
+                return f"{each.name or 'it'} runs {version or 'no version'}"
+        return "see its drift"

@@ -1,0 +1,140 @@
+"""The attempts of a node as rollouts read them, with the one that an earlier release may have recorded."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from controller.fleet.facts import Facts
+from controller.fleet.layers.attempts import (
+    Attempt,
+    attempts_in,
+    belongs_to,
+    owner_of,
+    rank_in,
+    rank_of,
+)
+from controller.fleet.rollout.attempts import IN_PROGRESS, UNAVAILABLE
+from controller.fleet.rollout.demands import Declaration
+from controller.fleet.twin.configuration_drift import configuration_hash
+from federation.events.aspects import ROLLOUT, ROLLOUT_ATTEMPT
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import rollout_pb2
+
+
+def attempts_of(facts: Facts, domain: str, subject: str) -> facts_pb2.NodeAttempts:
+    """Returns the attempts of a node ("nodes/{id}"). The caller may change them."""
+    record = attempts_in(facts, domain, subject)
+    if record.count:
+        return record
+    earlier = ROLLOUT_ATTEMPT.read(facts, domain, f"attempts/{subject.partition('/')[2]}")
+    return record if earlier is None else _converted(earlier)
+
+
+def place_of(attempt: Attempt) -> tuple[str, str]:
+    """Returns the domain and the subject of an attempt's rollout."""
+    return owner_of(attempt.rollout), f"rollouts/{attempt.rollout.rpartition('/')[2]}"
+
+
+def spec_of(facts: Facts, attempt: Attempt) -> rollout_pb2.RolloutSpec:
+    """Returns the rollout that made an attempt; an empty one if it is not known here."""
+    return ROLLOUT.read(facts, *place_of(attempt)) or rollout_pb2.RolloutSpec()
+
+
+def last_of(attempts: Sequence[Attempt], rollout: Declaration) -> Attempt | None:
+    """Returns a rollout's last attempt, whatever its target; None if it has none."""
+    name, first_rank = rollout.name, rollout.order.first_rank
+    return next((each for each in reversed(attempts) if belongs_to(each, name, first_rank)), None)
+
+
+def undone_by(attempts: Sequence[Attempt], undo: Declaration) -> Attempt | None:
+    """Returns the attempt that a rollout undoes; None if there is nothing to undo."""
+    for each in reversed(attempts):
+        if (
+            each.rollout == undo.spec.undoes
+            and each.HasField("before")
+            and rank_of(each) < undo.rank
+        ):
+            return each
+    return None
+
+
+def in_progress(attempts: Sequence[Attempt]) -> Attempt | None:
+    """Returns an attempt that may still end well, and needs the node for itself; None if there is none."""
+    return next((each for each in reversed(attempts) if each.state in IN_PROGRESS), None)
+
+
+def delivering(attempts: Sequence[Attempt]) -> Attempt | None:
+    """Returns the attempt for which a node is sent its desired state; None if there is none."""
+    for each in reversed(attempts):
+        if each.state in UNAVAILABLE and not (each.has_succeeded or each.command_id):
+            return each
+    return None
+
+
+def outline_of(record: facts_pb2.NodeAttempts) -> bytes:
+    """Returns what rollouts count of a node, as serialized `NodeAttempts`. Most nodes have it in common with many."""
+    outline = facts_pb2.NodeAttempts(
+        forgotten_target_rank=record.forgotten_target_rank,
+        forgotten_command_rank=record.forgotten_command_rank,
+    )
+    for each in record.attempts:
+        outline.attempts.add(
+            rollout=each.rollout,
+            target=each.target,
+            state=each.state,
+            wave=0 if each.is_wave_by_id else each.wave,
+            is_wave_by_id=each.is_wave_by_id,
+            update_round=each.update_round,
+            before=facts_pb2.Layer() if each.HasField("before") else None,
+        )
+    return outline.SerializeToString()
+
+
+def _converted(earlier: facts_pb2.RolloutAttempt) -> facts_pb2.NodeAttempts:
+    """Earlier releases kept one attempt, and began no rollout that was older than the last one of its kind."""
+    wanted = earlier.wanted
+    attempt = Attempt(
+        rollout=earlier.rollout,
+        target=earlier.target,
+        wave=earlier.wave,
+        state=earlier.state,
+        reason=earlier.reason,
+        begin_time=earlier.begin_time,
+        update_time=earlier.update_time,
+        known_report_time=earlier.known_report_time,
+        known_health=earlier.known_health,
+        command_id=earlier.command_id,
+        wanted_policy=wanted.policy,
+        has_succeeded=earlier.state == facts_pb2.ROLLOUT_ATTEMPT_STATE_SUCCEEDED,
+        is_pinned=True,
+    )
+    if wanted.target_version or wanted.config_hash:
+        attempt.wanted.add(version=wanted.target_version, config_hash=wanted.config_hash)
+    for name, spec in sorted(wanted.components.items()):
+        digest = configuration_hash(spec.configuration) if spec.HasField("configuration") else ""
+        attempt.wanted.add(name=name, version=spec.target_version, config_hash=digest)
+    if not earlier.command_id and earlier.state != facts_pb2.ROLLOUT_ATTEMPT_STATE_FAILED:
+        attempt.before.CopyFrom(_own_before(earlier))
+    ranks = rank_in(earlier.target), rank_in(earlier.other_target)
+    target_rank, command_rank = reversed(ranks) if earlier.command_id else ranks
+    return facts_pb2.NodeAttempts(
+        attempts=[attempt],
+        count=1,
+        forgotten_target_rank=target_rank,
+        forgotten_command_rank=command_rank,
+    )
+
+
+def _own_before(earlier: facts_pb2.RolloutAttempt) -> facts_pb2.Layer:
+    """Returns what the node itself had declared of the fields that an earlier release has overwritten."""
+    wanted, own = earlier.wanted, earlier.before
+    layer = facts_pb2.Layer(restores=True, clears_policy=bool(wanted.policy and not own.policy))
+    if wanted.policy:
+        layer.state.policy = own.policy
+    if wanted.target_version:
+        layer.state.target_version = own.target_version or earlier.known_version
+    if wanted.HasField("configuration") and own.HasField("configuration"):
+        layer.state.configuration.CopyFrom(own.configuration)
+    for name in set(wanted.components) & set(own.components):
+        layer.state.components[name].CopyFrom(own.components[name])
+    return layer

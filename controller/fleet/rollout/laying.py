@@ -1,0 +1,228 @@
+"""Begins the attempt of a rollout for one node: lays its layer, or says why the node is left out."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from controller.fleet.facts import Facts, set_time
+from controller.fleet.layers.attempts import Attempt, belongs_to, rank_of
+from controller.fleet.rollout.attempts import UNAVAILABLE, UNSUCCESSFUL, Observation, State
+from controller.fleet.rollout.demands import Declaration
+from controller.fleet.rollout.following import report_of
+from controller.fleet.rollout.history import attempts_of, in_progress, last_of, undone_by
+from controller.fleet.rollout.undoing import (
+    is_downgrade,
+    layer_before,
+    layer_undoing,
+    why_no_way_back,
+    with_earlier,
+)
+from controller.fleet.rollout.wanted import Report, Wanted, steps_of, wanted_of
+from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.twin.effective import (
+    EffectiveState,
+    effective_state,
+    policies_along,
+    versions_in,
+)
+from federation.events.aspects import ROLLOUT
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import node_pb2
+
+#: Attempts that a node keeps although they decide nothing. Each transition writes them all.
+MAX_ATTEMPTS: Final = 16
+
+#: Size of a node's attempts above which it keeps fewer, and above which it gets no further layer: they are one event.
+USUAL_BYTES: Final = 64 * 1024
+MAX_BYTES: Final = 224 * 1024
+
+
+class Laying:
+    """Begins the attempts of one rollout in one domain. It caches what the nodes share, so use it for one decision."""
+
+    def __init__(self, facts: Facts, domain: str, rollout: Declaration, now_ms: int) -> None:
+        self._facts, self._domain, self._rollout, self._now_ms = facts, domain, rollout, now_ms
+        self._target = rollout.target
+        self._policies = policies_along(facts, domain)
+        self._supply_policy = AdmissionPolicy(facts, 0)
+
+    def begin(self, subject: str, wave: int, command_id: str = "") -> facts_pb2.NodeAttempts | None:
+        """Returns the attempts of a node ("nodes/{id}") with the new one last; None if it cannot begin now.
+
+        The new one is UPDATING, SKIPPED or SUPERSEDED. A rollout of a command gives its `command_id`.
+        """
+        rollout = self._rollout
+        record = attempts_of(self._facts, self._domain, subject)
+        report = report_of(self._facts, self._domain, subject)
+        earlier, undone = last_of(record.attempts, rollout), undone_by(record.attempts, rollout)
+        if in_progress(record.attempts) not in (None, earlier, undone):
+            return None
+        if (rollout.spec.undoes and undone is None) or not is_due(earlier, rollout):
+            return None
+        waves = rollout.spec.waves
+        attempt = Attempt(
+            rollout=rollout.name,
+            target=self._target,
+            first_rank=rollout.order.first_rank,
+            round=rollout.order.round,
+            update_round=rollout.order.round,
+            wave=wave,
+            is_wave_by_id=wave == len(waves) or not waves[wave].node_filter,
+            state=facts_pb2.ROLLOUT_ATTEMPT_STATE_UPDATING,
+            known_health=report.actual.runtime.health,
+            command_id=command_id,
+        )
+        set_time(attempt.begin_time, self._now_ms)
+        set_time(attempt.update_time, self._now_ms)
+        replaced = [e for e in (earlier, undone) if e is not None and e.state in UNAVAILABLE]
+        old = self._effective(subject, record.attempts)
+        for each in replaced:
+            attempt.known_health = each.known_health
+            # A layer that the node never got is no state to fall back to.
+            if not (each.has_succeeded or report.has(each.wanted, each.wanted_policy)):
+                each.ClearField("layer")
+            each.state = facts_pb2.ROLLOUT_ATTEMPT_STATE_SUPERSEDED
+            each.reason = Observation.OVERRULED.value
+            set_time(each.update_time, self._now_ms)
+        if not command_id:
+            self._lay(attempt, subject, record, old, report)
+        if attempt.state == facts_pb2.ROLLOUT_ATTEMPT_STATE_SKIPPED:
+            # The node stays as it is, so nothing is replaced.
+            record = attempts_of(self._facts, self._domain, subject)
+        self._forget_oldest(subject, record)
+        record.attempts.append(attempt)
+        record.count += 1
+        return record
+
+    def _lay(
+        self,
+        attempt: Attempt,
+        subject: str,
+        record: facts_pb2.NodeAttempts,
+        old: EffectiveState,
+        report: Report,
+    ) -> None:
+        """Gives an attempt its layer, its way back, and what it wants of the node."""
+        rollout = self._rollout
+        if (undone := undone_by(record.attempts, rollout)) is not None:
+            attempt.layer.CopyFrom(layer_undoing(undone, old))
+        else:
+            attempt.layer.state.CopyFrom(rollout.spec.target)
+        new = self._effective(subject, [*record.attempts, attempt])
+        attempt.before.CopyFrom(layer_before(attempt, old, new, report))
+        own = (e for e in record.attempts if belongs_to(e, rollout.name, attempt.first_rank))
+        if first := next((each for each in own if each.HasField("before")), None):
+            with_earlier(attempt.before, first.before)
+        wanted, attempt.wanted_policy = wanted_of(new, attempt, report)
+        attempt.wanted.extend(self._in_order(wanted, report))
+        if reason := next(filter(None, self._obstacles(attempt, record, new, report)), ""):
+            for name in ("layer", "before", "wanted", "wanted_policy"):
+                attempt.ClearField(name)
+            attempt.state, attempt.reason = facts_pb2.ROLLOUT_ATTEMPT_STATE_SKIPPED, reason
+        elif not (wanted or attempt.wanted_policy):
+            # It is laid all the same: it ends older declarations, so that the later ones count.
+            attempt.ClearField("before")
+            attempt.state = facts_pb2.ROLLOUT_ATTEMPT_STATE_SUPERSEDED
+            deciding = sorted({new.steps[field][-1].source for field, _ in steps_of(new, attempt)})
+            attempt.reason = f"{', '.join(deciding) or subject} was written later, and decides"
+        elif old.desired != new.desired or not report.has(wanted, attempt.wanted_policy):
+            # Otherwise nothing changes, so the next report can take minutes.
+            attempt.known_report_time.SetInParent()
+            attempt.known_report_time.MergeFrom(report.actual.report_time)
+
+    def _obstacles(
+        self, attempt: Attempt, record: facts_pb2.NodeAttempts, new: EffectiveState, report: Report
+    ) -> Iterator[str]:
+        """Yields why a node is left out, for people. Empty texts are no reasons."""
+        spec, layer = self._rollout.spec, attempt.layer
+        for field, version in versions_in(layer.state).items():
+            if (attempt.rollout, field) in new.held_back:
+                yield f"domain {self._domain} admits no version without a verified artifact, and {version} has none"
+        steps = list(steps_of(new, attempt))
+        if not (attempt.wanted or attempt.wanted_policy or layer.clears_policy):
+            if not steps and layer.restores:
+                yield "it is not known what it had before"
+            for field, _ in steps:
+                if report.lacks(field.component):
+                    yield f"it has no component {field.component}"
+                if getattr((decider := new.steps[field][-1]).level, "enforced", False):
+                    yield f"{decider.source} is enforced, and decides {field}"
+        for part in (each for each in attempt.wanted if each.version):
+            running = report.release(part.name)[0]
+            is_earlier = is_downgrade(running, part.version)
+            if is_earlier or (layer.restores and running != part.version):
+                left = [running, *self._versions_since_undone(record, part.name)]
+                component = part.name or report.own_component
+                releases = ((component, each) for each in left if each != part.version)
+                yield why_no_way_back(self._supply_policy, self._domain, releases)
+            # What this rollout has brought is no reason against its next target.
+            had = _version_in(attempt.before.state, part.name)
+            may_go_back = spec.allow_downgrade or layer.restores or not attempt.first_rank
+            if is_earlier and is_downgrade(had, part.version) and not may_go_back:
+                yield f"{part.name or 'it'} runs the later version {running}, and the rollout allows no downgrade"
+        if record.ByteSize() + attempt.ByteSize() > MAX_BYTES:
+            yield f"the layers of its rollouts would be larger than {MAX_BYTES} bytes; declare the values in a policy"
+
+    def _versions_since_undone(self, record: facts_pb2.NodeAttempts, name: str) -> Iterator[str]:
+        """Yields the versions that a component has got by the rollout that is undone, and by later ones."""
+        is_since = False
+        for each in record.attempts:
+            is_since = is_since or each.rollout == self._rollout.spec.undoes
+            if is_since and each.has_succeeded:
+                yield from (part.version for part in each.wanted if part.name == name)
+
+    def _in_order(self, wanted: Wanted, report: Report) -> Wanted:
+        """Returns the components in the order in which they change, each with its present health."""
+        spec = self._rollout.spec
+        order = list(spec.component_order)
+        is_reversed = bool(spec.undoes) and not order
+        if is_reversed:
+            undone = ROLLOUT.read(self._facts, *spec.undoes.split("/", 2)[1:])
+            order = list(undone.component_order) if undone is not None else []
+
+        def place(part: facts_pb2.WantedComponent) -> tuple[int, str]:
+            name = part.name or report.own_component
+            return order.index(name) if name in order else len(order), part.name
+
+        for part in wanted:
+            part.known_health = (report.component(part.name) or node_pb2.ComponentState()).health
+        return sorted(wanted, key=place, reverse=is_reversed)
+
+    def _forget_oldest(self, subject: str, record: facts_pb2.NodeAttempts) -> None:
+        """Makes room for one more attempt. Those that take a slot or decide something stay."""
+        number = 0
+        while number < len(record.attempts) - 1 and (
+            len(record.attempts) >= MAX_ATTEMPTS or record.ByteSize() > USUAL_BYTES
+        ):
+            attempts = list(record.attempts)
+            oldest = attempts.pop(number)
+            if oldest.state in UNAVAILABLE or (
+                oldest.HasField("layer")
+                and self._effective(subject, attempts).desired
+                != self._effective(subject, record.attempts).desired
+            ):
+                number += 1
+                continue
+            kind = "forgotten_command_rank" if oldest.command_id else "forgotten_target_rank"
+            setattr(record, kind, max(getattr(record, kind), rank_of(oldest)))
+            del record.attempts[number]
+
+    def _effective(self, subject: str, attempts: Sequence[Attempt]) -> EffectiveState:
+        return effective_state(
+            self._facts, self._domain, subject, self._policies, self._supply_policy, attempts
+        )
+
+
+def is_due(last: Attempt | None, rollout: Declaration) -> bool:
+    """Tells whether a node is still to get the target of a rollout. `last` is from `last_of`."""
+    if last is None or last.target != rollout.target:
+        return True
+    if last.state == State.SKIPPED.value:
+        return last.update_round < rollout.order.round
+    return last.state in UNSUCCESSFUL and last.update_round < rollout.order.retry_round
+
+
+def _version_in(state: node_pb2.DesiredState, component: str) -> str:
+    holder = state.components.get(component, node_pb2.ComponentSpec()) if component else state
+    return holder.target_version

@@ -1,0 +1,125 @@
+"""The way back: what a node had before an attempt, and whether it can return there."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from google.protobuf.struct_pb2 import Struct
+
+from controller.fleet.layers.attempts import Attempt
+from controller.fleet.layers.documents import changes, merge, part_of
+from controller.fleet.rollout.wanted import Report, steps_of
+from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.twin.drift_waivers import VERSION_FIELD
+from controller.fleet.twin.effective import (
+    EffectiveState,
+    GovernedField,
+    declared_in,
+    effective_state_by,
+)
+from controller.fleet.twin.versions import read_version, version_difference
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import node_pb2
+
+
+def layer_before(
+    attempt: Attempt, old: EffectiveState, new: EffectiveState, report: Report
+) -> facts_pb2.Layer:
+    """Returns the layer that takes a node back from an attempt. `old` and `new` are without and with the attempt.
+
+    It has the versions that the node ran, whatever was declared. Its documents are patches, so they leave other keys.
+    """
+    layer = facts_pb2.Layer(restores=True)
+    layer.state.configuration_mode = node_pb2.CONFIGURATION_MODE_MERGE
+    if new.desired.policy != old.desired.policy:
+        layer.state.policy, layer.clears_policy = old.desired.policy, not old.desired.policy
+    keys = {field: step.keys() for field, step in steps_of(new, attempt)}
+    # Another policy, or the end of the rollout's earlier layer, can change more than the layer names.
+    for field in {*keys, *declared_in(new.desired)} - {GovernedField("constraints")}:
+        had, has = _value_in(old, field), _value_in(new, field)
+        if field not in keys and had == has:
+            continue
+        if field.name == VERSION_FIELD:
+            if version := report.release(field.component)[0] or had:
+                field.holder_in(layer.state).target_version = version
+        elif (
+            isinstance(has, Struct)
+            and (document := _document_before(field, had, report)) is not None
+        ):
+            named = [each for each in keys.get(field, ()) if each]
+            paths = [*named, *changes(document, has), *changes(has, document)]
+            patch = field.holder_in(layer.state).configuration
+            patch.SetInParent()
+            patch.CopyFrom(part_of(document, paths, removes=True))
+    return layer
+
+
+def with_earlier(before: facts_pb2.Layer, earlier: facts_pb2.Layer) -> None:
+    """Changes `before`, so that it leads back behind an earlier attempt of the same rollout too."""
+    if earlier.state.policy or earlier.clears_policy:
+        before.state.policy, before.clears_policy = earlier.state.policy, earlier.clears_policy
+    for field in declared_in(earlier.state):
+        holder, source = field.holder_in(before.state), field.holder_in(earlier.state)
+        if field.name == VERSION_FIELD:
+            holder.target_version = source.target_version
+        else:
+            holder.configuration.SetInParent()
+            merge(holder.configuration, source.configuration, keeps_nulls=True)
+
+
+def layer_undoing(undone: Attempt, effective: EffectiveState) -> facts_pb2.Layer:
+    """Returns the layer that undoes an attempt.
+
+    Earlier releases recorded only the node's own declaration. What that lacks, its policies had declared.
+    """
+    layer = facts_pb2.Layer()
+    layer.CopyFrom(undone.before)
+    if undone.is_pinned:
+        by_policies = effective_state_by(effective.policies).desired
+        for field in set(declared_in(by_policies)) - set(declared_in(layer.state)):
+            wanted = next((each for each in undone.wanted if each.name == field.component), None)
+            holder = field.holder_in(by_policies)
+            if wanted and wanted.version and field.name == VERSION_FIELD:
+                field.holder_in(layer.state).target_version = holder.target_version
+            elif wanted and wanted.config_hash and field.name == "configuration":
+                field.holder_in(layer.state).configuration.CopyFrom(holder.configuration)
+    return layer
+
+
+def why_no_way_back(
+    supply_policy: AdmissionPolicy, domain: str, releases: Iterable[tuple[str, str]]
+) -> str:
+    """Returns why a release has no way back, for people; empty if all have one. Each is component and version."""
+    for component, version in releases:
+        for artifact in supply_policy.index.artifacts(domain, version, component):
+            if reason := artifact.write.body().no_way_back:
+                return f"there is no way back from {artifact.claim.component} {version}: {reason}"
+    return ""
+
+
+def is_downgrade(running: str, wanted: str) -> bool:
+    """Tells whether a version is known to be earlier than the one that runs.
+
+    "7.2-1" may be a pre-release of 7.2, or a distribution's first revision of it. So it is not known to be earlier.
+    """
+    difference = version_difference(wanted, running)
+    old, new = read_version(running), read_version(wanted)
+    if not (difference and old and new) or difference.impact != "ahead_of_desired":
+        return False
+    return old.release != new.release or bool(old.prerelease) or not new.prerelease[:1].isdecimal()
+
+
+def _value_in(effective: EffectiveState, field: GovernedField) -> str | Struct | None:
+    if field not in effective.steps:
+        return None
+    value: str | Struct = getattr(field.holder_in(effective.desired), field.name)
+    return value
+
+
+def _document_before(field: GovernedField, declared: object, report: Report) -> Struct | None:
+    """Returns the configuration that a component had. None: it had one of its own, and nodes do not report those."""
+    if isinstance(declared, Struct):
+        return declared
+    if field.component in ("", report.own_component):
+        return report.actual.configuration
+    return None if report.release(field.component)[1] else Struct()
