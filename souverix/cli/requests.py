@@ -15,6 +15,7 @@ from souverix.cli.session import Session
 from souverix.client.client import Unary
 from souverix.client.errors import ETAG_MISMATCH, Refused
 from souverix.formatting import enum_name
+from souverix.v1.rollout_pb2 import RolloutSpec
 
 Reply = TypeVar("Reply")
 
@@ -84,6 +85,7 @@ def changes_parts(option_values: Mapping[str, Any]) -> bool:
 
 def copy_parts(current: Any, spec: Any) -> None:
     """Copies the fields of which options can change a part."""
+    current, spec = getattr(current, "target", current), getattr(spec, "target", spec)
     spec.configuration.CopyFrom(current.configuration)
     spec.ClearField("components")
     spec.components.MergeFrom(current.components)
@@ -93,9 +95,11 @@ def fill_spec(spec: Any, option_values: Mapping[str, Any]) -> list[str]:
     """Like `fill`, for a spec. Also applies `config_options` and `component_option`, if the command has them.
 
     `option_values["encrypt"]` encrypts secret values. If `changes_parts` is true, the spec must hold the current values
-    already (`copy_parts`).
+    already (`copy_parts`). In a rollout, the options of a desired state fill its target.
     """
     paths = fill(spec, option_values)
+    if isinstance(spec, RolloutSpec):
+        return [*paths, *(f"target.{path}" for path in fill_spec(spec.target, option_values))]
     if option_values.get("component_versions"):
         for assignment in option_values["component_versions"]:
             name, version = split_assignment(assignment)

@@ -1,4 +1,4 @@
-"""Rollouts: create, follow, approve, pause, resume, abort and undo them. A rollout is named DOMAIN/ID."""
+"""Rollouts: create, follow, approve, pause, resume, retry, abort and undo them. A rollout is named DOMAIN/ID."""
 
 from __future__ import annotations
 
@@ -28,18 +28,37 @@ from souverix.cli.session import Session, Verbs
 from souverix.cli.waiting import add_wait
 from souverix.client.errors import BadInput
 from souverix.settings.options import option
-from souverix.v1 import command_pb2, rollout_pb2
+from souverix.v1 import command_pb2, node_pb2, rollout_pb2
 
 #: A wave as users write it: a name, a share and a filter, of which at least one of the last two is given.
 _WAVE = re.compile(r"(?:(?P<name>[\w-]+): +)?(?:(?P<percent>[1-9]\d{0,2})%)? *(?P<filter>.*)")
 
+#: A threshold at the end of a wave.
+_THRESHOLD = re.compile(r"(?P<wave>.*); *(?P<name>[a-z-]+) *= *(?P<number>\d{1,9})(?P<unit>%?)")
+
+#: The field of a wave for each threshold and unit.
+_THRESHOLDS = {
+    ("max-failed", ""): "max_failed",
+    ("max-failed", "%"): "max_failed_percent",
+    ("min-succeeded", ""): "min_succeeded",
+    ("min-domains", ""): "min_domains",
+}
 
 #: The states of a rollout that has ended. Only a person, or a node that joins later, changes them.
 ENDED = (rollout_pb2.ROLLOUT_STATE_COMPLETED, rollout_pb2.ROLLOUT_STATE_ABORTED)
 
 
 def read_wave(text: str) -> rollout_pb2.RolloutWave:
-    """Parses a wave such as "canary: tags:lab", "10%" or "10% region = north". Raises BadInput."""
+    """Parses a wave such as "canary: tags:lab", "10% region = north" or "10%; max-failed=2". Raises BadInput."""
+    if threshold := _THRESHOLD.fullmatch(text.strip()):
+        if (field := _THRESHOLDS.get((threshold["name"], threshold["unit"]))) is None:
+            raise BadInput(
+                f"{text.rpartition(';')[2].strip()!r} is no threshold of a wave",
+                "write max-failed=N, max-failed=N%, min-succeeded=N or min-domains=N",
+            )
+        wave = read_wave(threshold["wave"])
+        setattr(wave, field, int(threshold["number"]))
+        return wave
     match = _WAVE.fullmatch(text.strip())
     if match is None or not (match["percent"] or match["filter"]):
         raise BadInput(
@@ -88,8 +107,26 @@ ROLLOUTS = Resource(
     },
     spec_options=(
         option("--display-name NAME", "Name shown to people."),
-        option("--target-version VERSION", "Version that nodes get.", "target__target_version"),
-        option("--policy ID", "Policy that nodes get.", "target__policy"),
+        option("--target-version VERSION", "Version that nodes get."),
+        options.component_option,
+        option(
+            "--component-order NAME",
+            "Components in the order in which a node changes them. Repeatable. Default: its own, then by name.",
+            multiple=True,
+        ),
+        option(
+            "--allow-downgrade/--no-allow-downgrade",
+            "Whether nodes that run a later version get the target too. Default: they are skipped.",
+            default=None,
+        ),
+        options.config_options,
+        option(
+            "--config-mode MODE",
+            "merge: other keys stay, and null removes a key. replace: it is the whole document. Default: merge.",
+            "configuration_mode",
+            type=options.EnumChoice(node_pb2.ConfigurationMode),
+        ),
+        option("--policy ID", "Policy that nodes get."),
         option(
             "--action ACTION",
             "Instead of a version or a policy: what each node does once. restart (the agent), 'restart COMPONENT', or"
@@ -100,7 +137,8 @@ ROLLOUTS = Resource(
         option(
             "--wave WAVE",
             "Nodes that come first: a filter, a percentage, or both, perhaps with a name. Repeatable, in order. All"
-            " others are the last wave. Default: one wave.",
+            " others are the last wave. Default: one wave. Thresholds follow semicolons, as in '10%; max-failed=5%':"
+            " max-failed (a number or a share; by default 0 in the first wave), min-succeeded, min-domains.",
             "waves",
             multiple=True,
             type=read_wave,
@@ -254,6 +292,12 @@ _add_action(
     rollout_pb2.ROLLOUT_ACTION_PAUSE,
 )
 _add_action("resume", "resumed", "Continue a paused rollout.", rollout_pb2.ROLLOUT_ACTION_RESUME)
+_add_action(
+    "retry",
+    "is tried again",
+    "Try the nodes again that failed, are stuck or were skipped. It continues from the first wave.",
+    rollout_pb2.ROLLOUT_ACTION_RETRY,
+)
 _add_action(
     "abort",
     "aborted",
