@@ -42,6 +42,7 @@ from federation.state.state import State
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import rollout_pb2
 
+_ENDED = (ProgressState.TAIL, ProgressState.COMPLETED)
 _STOPPING = (rollout_pb2.ROLLOUT_ACTION_PAUSE, rollout_pb2.ROLLOUT_ACTION_ABORT)
 
 
@@ -183,7 +184,7 @@ def next_run(
         progress = _progress(before, holder, rollout, run)
         run.state, run.reason = int(progress.state), progress.reason  # type: ignore[assignment]
         run.released_waves, run.followed_order = progress.released_waves, order.number
-        has_ended = progress.state in (ProgressState.TAIL, ProgressState.COMPLETED)
+        has_ended = progress.state in _ENDED and not rollout.obstacle
         run.reached_tail = has_ended or (before.reached_tail and before.target == target)
         if run.state == before.state:
             run.state_time.CopyFrom(before.state_time)

@@ -17,6 +17,7 @@ from controller.fleet.connectivity.spectrum import VISIT_COMPLETE
 from controller.fleet.layers.attempts import Attempt, id_of
 from controller.fleet.rollout.attempts import Limits, Observation, State
 from controller.fleet.rollout.wanted import Report, fits
+from controller.fleet.twin.updates import is_replaced_soak
 from souverix.v1 import command_pb2, connectivity_pb2, node_pb2
 
 #: Time after which a linked node has received its desired state, and has reported that it begins to change, if it does.
@@ -56,7 +57,7 @@ def observe(
     """Returns what the last report of a node shows about its attempt, or None if it shows nothing new. `live_since_ms`
     is since when the node is linked; None: it is not. `has_other_content`: a wanted version is not its release there.
     """
-    states = {update.state for _, update in updates_for(attempt, report)}
+    states = {u.state for _, u in updates_for(attempt, report) if not is_replaced_soak(u)}
     if states.isdisjoint(CHANGING) and (
         states or _is_fresh(attempt, report, now_ms, live_since_ms)
     ):

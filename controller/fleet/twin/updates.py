@@ -19,6 +19,11 @@ UNSUCCESSFUL_STATES: Final = {
 }
 
 
+def is_replaced_soak(update: node_pb2.ComponentUpdate) -> bool:
+    """Tells whether an update has ended only because another one began in its soak time. That is no fault."""
+    return update.state == node_pb2.UPDATE_STATE_UNDONE and update.HasField("soak_start_time")
+
+
 def is_installation(event: observation_pb2.LocalEvent) -> bool:
     """Tells whether an event says that another version was installed, and stays."""
     if event.program != AGENT or event.type not in ("component_updated", "firmware_updated"):

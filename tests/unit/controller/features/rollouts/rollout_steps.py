@@ -77,8 +77,8 @@ async def rollout(controller: Controller, name: str = NAME) -> rollout_pb2.Rollo
     return found
 
 
-async def control(controller: Controller, action: Any) -> None:
-    request = rollout_pb2.ControlRolloutRequest(name=NAME, action=action)
+async def control(controller: Controller, action: Any, name: str = NAME) -> None:
+    request = rollout_pb2.ControlRolloutRequest(name=name, action=action)
     await controller.stub.ControlRollout(request)
 
 

@@ -106,7 +106,7 @@ async def test_no_write_of_a_node_gives_it_another_version(served: Controller) -
     batch = node_pb2.BatchUpdateNodesRequest(items=[update(desired_state=V2)])
     [result] = (await served.stub.BatchUpdateNodes(batch, **ALICE)).results
     assert "demands approval" in result.status.message
-    assert not version_of(served, "n1")
+    assert version_of(served, "n1") == "1.0"
 
 
 async def test_no_version_comes_back_from_a_conflict(tmp_path: Path) -> None:

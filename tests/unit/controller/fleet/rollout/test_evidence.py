@@ -5,14 +5,10 @@ from __future__ import annotations
 import pytest
 
 from controller.fleet.facts import timestamp
-from controller.fleet.rollout.attempts import (
-    REACTION_MS,
-    TRANSITIONS,
-    Limits,
-    Observation,
-    State,
-    observe,
-)
+from controller.fleet.layers.attempts import id_of
+from controller.fleet.rollout.attempts import TRANSITIONS, Limits, Observation, State
+from controller.fleet.rollout.evidence import REACTION_MS, observe
+from controller.fleet.rollout.wanted import Report
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import node_pb2
 
@@ -26,15 +22,15 @@ UNKNOWN = node_pb2.RUNTIME_HEALTH_UNSPECIFIED
 
 def attempt(
     state: State = State.UPDATING, since_ms: int = 0, known: node_pb2.RuntimeHealth = OK
-) -> facts_pb2.RolloutAttempt:
+) -> facts_pb2.Attempt:
     """An attempt to bring version 2.0 to a node. It has been in its state since `since_ms` after it began."""
-    return facts_pb2.RolloutAttempt(
+    return facts_pb2.Attempt(
         state=state.value,  # type: ignore[arg-type]
         begin_time=timestamp(BEGAN_MS),
         update_time=timestamp(BEGAN_MS + since_ms),
         known_report_time=timestamp(BEGAN_MS - 1),
         known_health=known,
-        wanted=node_pb2.DesiredState(target_version="2.0"),
+        wanted=[facts_pb2.WantedComponent(version="2.0")],
     )
 
 
@@ -58,14 +54,20 @@ def report(
 
 
 def seen(
-    attempt: facts_pb2.RolloutAttempt,
+    attempt: facts_pb2.Attempt,
     report: node_pb2.ActualState,
     after_ms: int = 1000,
     *,
     is_live: bool = True,
 ) -> Observation | None:
     live_since_ms = BEGAN_MS - 60_000 if is_live else None
-    return observe(attempt, report, Limits(SOAK_MS, TIMEOUT_MS), BEGAN_MS + after_ms, live_since_ms)
+    return observe(
+        attempt,
+        Report(report, "gateway"),
+        Limits(SOAK_MS, TIMEOUT_MS),
+        BEGAN_MS + after_ms,
+        live_since_ms,
+    )
 
 
 @pytest.mark.parametrize(
@@ -124,7 +126,10 @@ def test_a_node_that_has_just_come_back_gets_time_to_report() -> None:
         (REACTION_MS - 1, None),
         (REACTION_MS, Observation.TARGET_IN_FORCE),
     ):
-        assert observe(attempt(), report(-10), limits, now_ms, now_ms - linked_ms) is expected
+        assert (
+            observe(attempt(), Report(report(-10), ""), limits, now_ms, now_ms - linked_ms)
+            is expected
+        )
 
 
 def test_an_earlier_update_to_the_target_that_failed_says_nothing_about_this_one() -> None:
@@ -138,5 +143,35 @@ def test_a_node_that_is_silent_until_the_deadline_is_overdue() -> None:
     assert (away, unchanged) == (Observation.OVERDUE, Observation.OVERDUE)
 
 
-def test_final_states_are_final() -> None:
-    assert not {state for state, _ in TRANSITIONS} & {State.SUCCEEDED, State.FAILED}
+def test_a_failure_is_final() -> None:
+    assert not {state for state, _ in TRANSITIONS} & {State.FAILED, State.SKIPPED}
+
+
+def test_an_update_counts_by_its_attempt_also_when_the_clock_of_the_node_was_set_back() -> None:
+    told = report(-10, version="1.0", update=node_pb2.UPDATE_STATE_ROLLED_BACK)
+    told.components[0].updates[0].attempt = id_of(attempt())
+    assert seen(attempt(), told) is Observation.FELL_BACK
+    later = report(10, version="1.0", update=node_pb2.UPDATE_STATE_ROLLED_BACK)
+    later.components[0].updates[0].attempt = "another"
+    assert seen(attempt(), later) is None
+
+
+def test_a_node_that_watches_its_update_is_not_updated_yet() -> None:
+    watching = report(10, update=node_pb2.UPDATE_STATE_SOAKING)
+    assert seen(attempt(), watching) is Observation.TARGET_IN_FORCE
+    assert seen(attempt(State.SOAKING), watching, 2 * SOAK_MS) is None
+
+
+def test_one_failed_component_fails_the_attempt_when_all_have_gone_back() -> None:
+    both, told = attempt(), report(10, version="1.0", update=node_pb2.UPDATE_STATE_ROLLED_BACK)
+    both.wanted.add(name="db", version="2.1")
+    of_db = told.components.add(name="db").updates.add(version="2.1", attempt=id_of(both))
+    of_db.state = node_pb2.UPDATE_STATE_ROLLING_BACK
+    assert seen(both, told) is None
+    of_db.state = node_pb2.UPDATE_STATE_ROLLED_BACK
+    assert seen(both, told) is Observation.FELL_BACK
+
+
+def test_a_node_that_had_failed_before_must_not_stay_so() -> None:
+    failed = node_pb2.RUNTIME_HEALTH_FAILED
+    assert seen(attempt(known=failed), report(10, health=failed)) is Observation.UNHEALTHY

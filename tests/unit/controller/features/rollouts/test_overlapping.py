@@ -1,0 +1,314 @@
+"""Several rollouts, components and targets on the same nodes: each count is true, and each way back leads back."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import AsyncIterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+from google.protobuf.json_format import MessageToDict
+
+from controller.fleet.command.desired_state import DesiredStates
+from controller.fleet.facts import timestamp
+from controller.fleet.rollout.attempts import State
+from controller.fleet.rollout.laying import MAX_ATTEMPTS
+from controller.fleet.twin.configuration_drift import configuration_hash
+from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, ROLLOUT_ATTEMPT
+from federation.writes.proposal import Proposal
+from souverix.internal.v1 import facts_pb2
+from souverix.trust.documents import struct_of
+from souverix.v1 import advice_pb2, domain_pb2, node_pb2, policy_pb2, rollout_pb2
+from tests.federation_fixture import ROOT
+from tests.unit.controller.features.lifecycle.node_steps import submit
+from tests.unit.controller.features.rollouts.rollout_steps import (
+    FAILED,
+    NAME,
+    OK,
+    V2,
+    add_nodes,
+    attempt,
+    attempts,
+    control,
+    desired,
+    link,
+    report,
+    rollout,
+    start,
+    until_shown,
+    update,
+)
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import refusal, root_served
+from tools.lab.waiting import until
+
+COMPLETED, PAUSED = rollout_pb2.ROLLOUT_STATE_COMPLETED, rollout_pb2.ROLLOUT_STATE_PAUSED
+MODEM = node_pb2.DesiredState(components={"modem": {"target_version": "3.1"}})
+
+
+@pytest.fixture
+async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
+    async with root_served(tmp_path) as served:
+        yield served
+
+
+def named(rollout_id: str) -> str:
+    return f"domains/{ROOT}/rollouts/{rollout_id}"
+
+
+def values(**document: Any) -> node_pb2.DesiredState:
+    merge = node_pb2.CONFIGURATION_MODE_MERGE
+    return node_pb2.DesiredState(configuration=struct_of(document), configuration_mode=merge)
+
+
+def obey(proposal: Proposal, node: str, modem_health: Any = OK) -> None:
+    """A node with the components `app` and `modem` reports what it is sent."""
+    subject, sent = f"nodes/{node}", DesiredStates(proposal).of(ROOT, node)
+    state = ACTUAL_STATE.require(proposal, ROOT, subject)
+    modem = state.components[1].version if state.components else "1.1"
+    state.reported_version = sent.target_version or state.reported_version
+    state.main_component, state.policy, state.runtime.health = "app", sent.policy, modem_health
+    state.report_time.CopyFrom(timestamp(time.time_ns() // 1_000_000))
+    if sent.HasField("document"):
+        state.configuration.CopyFrom(sent.document)
+        state.config_hash = configuration_hash(sent.document)
+    del state.components[:]
+    state.components.add(name="app", version=state.reported_version, health=OK)
+    modem = sent.components["modem"].target_version or modem
+    state.components.add(name="modem", version=modem, health=modem_health)
+    proposal.write(ROOT, subject, ACTUAL_STATE, state, principal=f"node:{node}")
+
+
+async def carry_out(controller: Controller, rollout_id: str, *nodes: str) -> None:
+    """Lets nodes obey the next attempt of a rollout, and waits until it has succeeded."""
+
+    def is_in(node: str, state: State) -> bool:
+        last = attempts(controller, node)[-1:]
+        return [(each.rollout, each.state) for each in last] == [(named(rollout_id), state)]
+
+    for node in nodes:
+        await until(partial(is_in, node, State.UPDATING))
+        await controller.clock.advance(seconds=0.01)
+        await submit(controller, partial(obey, node=node))
+        await until(partial(is_in, node, State.SUCCEEDED))
+
+
+async def edit(controller: Controller, **spec: Any) -> None:
+    changed = rollout_pb2.Rollout(name=NAME, spec=spec)
+    await controller.stub.UpdateRollout(rollout_pb2.UpdateRolloutRequest(rollout=changed))
+
+
+async def declare(controller: Controller, node: str, state: node_pb2.DesiredState) -> None:
+    changed = node_pb2.Node(name=f"nodes/{node}", desired_state=state)
+    await controller.stub.UpdateNode(node_pb2.UpdateNodeRequest(node=changed))
+
+
+async def explained(controller: Controller) -> rollout_pb2.ExplainRolloutResponse:
+    request = rollout_pb2.ExplainRolloutRequest(name=NAME)
+    reply: rollout_pb2.ExplainRolloutResponse = await controller.stub.ExplainRollout(request)
+    return reply
+
+
+async def test_an_absent_node_gets_the_rollouts_of_both_components(controller: Controller) -> None:
+    await add_nodes(controller, "late", is_live=False)
+    await start(controller, target=V2)
+    await start(controller, "modem", target=MODEM)
+    await submit(controller, partial(link, node="late"))
+    for number in (1, 2):
+        await until(lambda n=number: len(attempts(controller, "late")) == n)  # type: ignore[misc]
+        await carry_out(controller, attempts(controller, "late")[-1].rollout.split("/")[-1], "late")
+    for name in (NAME, named("modem")):
+        assert (await until_shown(controller, COMPLETED, name)).waves[0].succeeded == 1
+
+
+async def test_a_late_failure_counts_against_the_rollout_of_its_component(
+    controller: Controller,
+) -> None:
+    await add_nodes(controller, "n1")
+    await start(controller, target=V2)
+    await carry_out(controller, "r1", "n1")
+    await start(controller, "modem", target=MODEM)
+    await carry_out(controller, "modem", "n1")
+    await submit(controller, partial(obey, node="n1", modem_health=FAILED))
+    assert (await until_shown(controller, PAUSED, named("modem"))).waves[0].stuck == 1
+    assert (await explained(controller)).advice == advice_pb2.ADVICE_SAFE
+
+
+async def test_a_canary_that_dies_after_its_soak_time_stops_the_others(
+    controller: Controller,
+) -> None:
+    await add_nodes(controller, "canary")
+    await add_nodes(controller, "n1", is_live=False)
+    await start(controller, target=V2, waves=[{"node_filter": "id = canary"}])
+    await update(controller, "canary")
+    await until_shown(controller, rollout_pb2.ROLLOUT_STATE_TAIL)
+    await submit(controller, partial(report, node="canary", version="2.0", health=FAILED))
+    await until_shown(controller, PAUSED)
+    await submit(controller, partial(link, node="n1"))
+    await controller.clock.advance(seconds=10)
+    assert not attempts(controller, "n1")
+    assert (await explained(controller)).advice == advice_pb2.ADVICE_UNSAFE
+
+
+async def test_a_node_that_loses_the_target_is_not_counted_as_updated(
+    controller: Controller,
+) -> None:
+    await add_nodes(controller, "n1")
+    await start(controller, target=V2)
+    await update(controller, "n1")
+    await submit(controller, partial(report, node="n1", version="1.5"))
+    await until_shown(controller, PAUSED)
+    (node,) = (await explained(controller)).nodes
+    assert (node.state, node.reason.endswith("it runs 1.5")) == ("failed", True)
+
+
+async def test_an_undo_leads_behind_all_targets_and_leaves_other_values(
+    controller: Controller,
+) -> None:
+    await add_nodes(controller, "n1")
+    await declare(controller, "n1", values(site="lisbon", log={"level": "notice"}))
+    first = values(log={"level": "warning"}, cache={"size": 1})
+    first.target_version = "2.0"
+    await start(controller, target=first)
+    await carry_out(controller, "r1", "n1")
+    await edit(controller, target={"target_version": "2.1"})
+    await carry_out(controller, "r1", "n1")
+    later = values(port=80)
+    later.target_version = "3.0"
+    await start(controller, "later", target=later)
+    await carry_out(controller, "later", "n1")
+    await start(controller, "back", undoes=NAME)
+    await carry_out(controller, "back", "n1")
+    state = desired(controller, "n1")
+    expected = {"site": "lisbon", "log": {"level": "notice"}, "port": 80}
+    assert (state.target_version, MessageToDict(state.configuration)) == ("1.0", expected)
+
+
+async def test_an_undo_for_some_nodes_leaves_the_others_to_the_rollout(
+    controller: Controller,
+) -> None:
+    await add_nodes(controller, "a1")
+    await add_nodes(controller, "a2", "b1", is_live=False)
+    await start(controller, target=V2)
+    await carry_out(controller, "r1", "a1")
+    await start(controller, "back", undoes=NAME, node_filter="id = a*")
+    await carry_out(controller, "back", "a1")
+    await submit(controller, partial(link, node="a2"), partial(link, node="b1"))
+    await carry_out(controller, "r1", "b1")
+    (counts,) = (await until_shown(controller, COMPLETED)).waves
+    assert (counts.succeeded, counts.superseded, attempts(controller, "a2")) == (1, 2, [])
+
+
+async def test_an_undo_does_not_wait_for_the_update_that_it_undoes(controller: Controller) -> None:
+    await add_nodes(controller, "n1")
+    await start(controller, target=V2)
+    await until(lambda: attempt(controller, "n1") is State.UPDATING)
+    await start(controller, "back", undoes=NAME)
+    await carry_out(controller, "back", "n1")
+    assert desired(controller, "n1").target_version == "1.0"
+
+
+async def test_a_later_version_stays_unless_a_downgrade_is_allowed(controller: Controller) -> None:
+    await add_nodes(controller, "n1", "n2")
+    await submit(controller, partial(report, node="n2", version="3.0"))
+    await start(controller, target=V2, max_unavailable=1)
+    await carry_out(controller, "r1", "n1")
+    assert (await until_shown(controller, COMPLETED)).waves[0].skipped == 1
+    assert "allows no downgrade" in (await explained(controller)).nodes[0].reason
+    await edit(controller, allow_downgrade=True)
+    await carry_out(controller, "r1", "n2")
+    assert len(attempts(controller, "n1")) == 1
+
+
+async def test_an_abort_is_final(controller: Controller) -> None:
+    await start(controller, target=V2)
+    await control(controller, rollout_pb2.ROLLOUT_ACTION_ABORT)
+    for call in (
+        control(controller, rollout_pb2.ROLLOUT_ACTION_RESUME),
+        control(controller, rollout_pb2.ROLLOUT_ACTION_RETRY),
+        edit(controller, target={"target_version": "2.1"}),
+    ):
+        code, _, message = await refusal(call)
+        assert (code, "final" in message) == (grpc.StatusCode.FAILED_PRECONDITION, True)
+    await until_shown(controller, rollout_pb2.ROLLOUT_STATE_ABORTED)
+
+
+async def test_the_last_wave_gets_no_policy_that_the_canary_has_not_tested(
+    controller: Controller,
+) -> None:
+    await add_nodes(controller, "canary", "n1")
+    spec = policy_pb2.PolicySpec(target_version="2.0", tags=["none"])
+    await controller.stub.CreatePolicy(
+        policy_pb2.CreatePolicyRequest(domain=ROOT, policy_id="p", spec=spec)
+    )
+    await start(controller, target={"policy": "p"}, waves=[{"node_filter": "id = canary"}])
+    await until(lambda: attempt(controller, "canary") is State.UPDATING)
+    changed = policy_pb2.Policy(name=f"domains/{ROOT}/policies/p", spec={"target_version": "2.1"})
+    await controller.stub.UpdatePolicy(policy_pb2.UpdatePolicyRequest(policy=changed))
+    await carry_out(controller, "r1", "canary")
+    await controller.clock.advance(seconds=10)
+    assert not attempts(controller, "n1")
+    assert "policy p has changed" in (await rollout(controller)).reason
+    await edit(controller, target={"policy": "p"})
+    await until(lambda: len(attempts(controller, "canary")) == 2)
+    await until(lambda: attempt(controller, "n1") is State.UPDATING)
+
+
+async def test_attempts_and_layers_move_with_their_node(controller: Controller) -> None:
+    child = domain_pb2.CreateDomainRequest(domain_id="shop", spec={"parent": ROOT})
+    await controller.stub.CreateDomain(child)
+    await add_nodes(controller, "n1")
+    await start(controller, target=V2)
+    await update(controller, "n1")
+    await controller.stub.MoveNode(node_pb2.MoveNodeRequest(name="nodes/n1", domain="shop"))
+    await controller.clock.advance(seconds=10)
+    assert (await until_shown(controller, COMPLETED)).waves[0].succeeded == 1
+    assert DesiredStates(controller.replica.state).of("shop", "n1").target_version == "2.0"
+
+
+async def test_a_node_forgets_only_attempts_that_decide_nothing(controller: Controller) -> None:
+    await add_nodes(controller, "n1")
+    await start(controller, target=V2)
+    await carry_out(controller, "r1", "n1")
+    for number in range(MAX_ATTEMPTS + 2):
+        await start(controller, f"v{number}", target=values(level=number))
+        await carry_out(controller, f"v{number}", "n1")
+    kept = attempts(controller, "n1")
+    assert (len(kept), kept[0].rollout) == (MAX_ATTEMPTS, NAME)
+    await controller.stub.DeleteRollout(rollout_pb2.DeleteRolloutRequest(name=named("v1")))
+    assert (await until_shown(controller, COMPLETED, named("v0"))).waves[0].superseded == 1
+
+
+@pytest.mark.parametrize("has_succeeded", [True, False])
+async def test_the_pin_of_an_earlier_release_can_be_taken_back(
+    controller: Controller, has_succeeded: bool
+) -> None:
+    await add_nodes(controller, "n1")
+    earlier = facts_pb2.RolloutAttempt(
+        rollout=named("old"),
+        target="0000000001000-ab",
+        state="ROLLOUT_ATTEMPT_STATE_SUCCEEDED"
+        if has_succeeded
+        else "ROLLOUT_ATTEMPT_STATE_UPDATING",
+        begin_time=timestamp(time.time_ns() // 1_000_000),
+        wanted=V2,
+        known_version="1.0",
+    )
+
+    def pin(proposal: Proposal) -> None:
+        proposal.write(ROOT, "nodes/n1", DESIRED_STATE, V2, principal=earlier.rollout)
+        proposal.write(ROOT, "attempts/n1", ROLLOUT_ATTEMPT, earlier, principal="controller:old")
+
+    await submit(controller, pin)
+    await controller.replica.nodes.caught_up()
+    if has_succeeded:
+        await submit(controller, partial(report, node="n1", version="2.0"))
+        await start(controller, "back", undoes=earlier.rollout)
+    else:
+        await submit(
+            controller, partial(report, node="n1", update=node_pb2.UPDATE_STATE_ROLLED_BACK)
+        )
+    await until(lambda: desired(controller, "n1").target_version == "1.0")
