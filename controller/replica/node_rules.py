@@ -12,6 +12,7 @@ from google.protobuf.field_mask_pb2 import FieldMask
 
 from controller.auth.caller import Caller
 from controller.fleet.facts import Facts, forwarded_from, home_of, is_retired, timestamp
+from controller.fleet.layers.modes import with_mode
 from controller.fleet.twin.field_masks import apply_update_mask, changes_field
 from controller.fleet.twin.fields import check_size
 from controller.fleet.twin.freshness import Freshness
@@ -192,7 +193,7 @@ def declare_desired(
 ) -> None:
     """Drafts a change of a node's desired state. Raises `InvalidWrite`."""
     current = DESIRED_STATE.read(context.proposal, domain, subject) or node_pb2.DesiredState()
-    desired = apply_update_mask(mask, current, change)
+    desired = with_mode(apply_update_mask(mask, current, change), current)
     # The hash always belongs to its configuration, whatever the mask says.
     hashed = change if changes_field(mask, change, "configuration") else current
     desired.config_hash = hashed.config_hash
@@ -231,7 +232,7 @@ def draft_node(
     )
     context.write(domain, subject, NODE_SPEC, spec)
     if desired is not None:
-        context.write(domain, subject, DESIRED_STATE, desired)
+        context.write(domain, subject, DESIRED_STATE, with_mode(desired, node_pb2.DesiredState()))
     context.write(
         domain,
         subject,

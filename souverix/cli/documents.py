@@ -49,19 +49,22 @@ def read_configuration(
     present: Struct | None = None,
     secrets: Sequence[tuple[str, str]] = (),
     encrypt: Encrypt = refuse_secret,
+    unset_keys: Sequence[str] = (),
 ) -> Struct | None:
-    """Returns the document from the file, or else a copy of the present one, with the assignments applied and the
-    secret values encrypted.
+    """Returns the document from the file, or else a copy of the present one, without `unset_keys`, with the
+    assignments applied and the secret values encrypted.
 
     Returns None if none of these options was given. Raises BadInput and FilesUnusable.
     """
-    if config_file is None and not assignments and not secrets:
+    if config_file is None and not (assignments or secrets or unset_keys):
         return None
     struct = Struct()
     if config_file is not None:
         parse_into(read_document(config_file, encrypt), struct, config_file)
     elif present is not None:
         struct.CopyFrom(present)
+    for key in unset_keys:
+        _unset(struct, key.split("."))
     values: list[tuple[str, Any]] = []
     for assignment in assignments:
         key, text = split_assignment(assignment)
@@ -79,6 +82,21 @@ def read_configuration(
             parent_struct = parent_struct.get_or_create_struct(parent)
         parse_into({last: value}, parent_struct, f"the value of {key}", merge=True)
     return struct
+
+
+def _unset(document: Struct, names: Sequence[str]) -> None:
+    """Takes a field out of a document, with the objects that this leaves empty. A field that is absent is no error."""
+    first, *rest = names
+    if first not in document.fields:
+        return
+    if rest:
+        inner = document.fields[first].struct_value
+        if not inner.fields:
+            return
+        _unset(inner, rest)
+        if inner.fields:
+            return
+    del document.fields[first]
 
 
 def read_document(path: str, encrypt: Encrypt = refuse_secret) -> dict[str, Any]:

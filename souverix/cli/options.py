@@ -142,6 +142,24 @@ config_options = combined(
         multiple=True,
     ),
 )
+#: For `requests.fill_spec`: the configuration of a declaration.
+declared_config_options = combined(
+    config_options,
+    option(
+        "--unset-config KEY",
+        "Take one field out of this document, so that weaker declarations decide it again. To remove what they"
+        " declare, give --config KEY=null. Repeatable.",
+        "unset_keys",
+        multiple=True,
+    ),
+    option(
+        "--config-mode",
+        "Whether the document merges by key with those of weaker declarations, or replaces them. Default: the present"
+        " mode; merge for a first document.",
+        "configuration_mode",
+        type=click.Choice(["merge", "replace"]),
+    ),
+)
 #: For `requests.fill_spec`.
 component_option = option(
     "--target-component NAME=VERSION",

@@ -77,7 +77,7 @@ def fill(message: Any, option_values: Mapping[str, Any]) -> list[str]:
 
 def changes_parts(option_values: Mapping[str, Any]) -> bool:
     """Returns whether options of a verb change only parts of a configuration, or only some components."""
-    assigned = option_values.get("assignments") or option_values.get("secrets")
+    assigned = any(map(option_values.get, ("assignments", "secrets", "unset_keys")))
     return bool(
         option_values.get("component_versions") or (assigned and not option_values["config_file"])
     )
@@ -92,7 +92,7 @@ def copy_parts(current: Any, spec: Any) -> None:
 
 
 def fill_spec(spec: Any, option_values: Mapping[str, Any]) -> list[str]:
-    """Like `fill`, for a spec. Also applies `config_options` and `component_option`, if the command has them.
+    """Like `fill`, for a spec. Also applies `declared_config_options` and `component_option`, if the command has them.
 
     `option_values["encrypt"]` encrypts secret values. If `changes_parts` is true, the spec must hold the current values
     already (`copy_parts`). In a rollout, the options of a desired state fill its target.
@@ -115,6 +115,7 @@ def fill_spec(spec: Any, option_values: Mapping[str, Any]) -> list[str]:
             current,
             option_values.get("secrets", ()),
             option_values.get("encrypt", refuse_secret),
+            option_values.get("unset_keys", ()),
         )
         if document is not None:
             spec.configuration.CopyFrom(document)

@@ -7,6 +7,7 @@ from typing import Any
 from controller.auth.caller import Caller
 from controller.features.nodes.reads import snapshot_of
 from controller.features.policies.advice import advise
+from controller.fleet.layers.modes import with_mode
 from controller.fleet.resource import POLICY
 from controller.fleet.twin.effective import policies_of
 from controller.fleet.twin.fields import check_policy_spec
@@ -22,6 +23,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
 
     kind = POLICY
     check = staticmethod(check_policy_spec)
+    with_defaults = staticmethod(with_mode)
 
     async def list(self, request: Any, caller: Caller) -> Any:
         """Returns a page of policies, and the domains above from which others are inherited."""

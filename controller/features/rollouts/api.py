@@ -11,6 +11,7 @@ from controller.features.rollouts.nodes import check_filters
 from controller.features.rollouts.run import Run
 from controller.fleet.command.issuing import check_action
 from controller.fleet.facts import Facts
+from controller.fleet.layers.modes import with_target_mode
 from controller.fleet.resource import ResourceKind
 from controller.fleet.rollout.demands import declaration_of, demands_along, missing_approval
 from controller.fleet.rollout.edits import order_after_action
@@ -34,6 +35,7 @@ class RolloutMethods(ResourceMethods[rollout_pb2.Rollout]):
     """The rollouts of one replica."""
 
     kind = ResourceKind(rollout_pb2.Rollout, "rollouts", ROLLOUT, ROLLOUT_RUN)
+    with_defaults = staticmethod(with_target_mode)
 
     def check(self, spec: rollout_pb2.RolloutSpec) -> None:
         """Checks a rollout, and sets the hash of its configuration. Raises `InvalidWrite`, which names the field."""
@@ -41,7 +43,7 @@ class RolloutMethods(ResourceMethods[rollout_pb2.Rollout]):
         check_text(spec.display_name, "spec.display_name")
         check_text(spec.override_constraints, "spec.override_constraints")
         payloads = (
-            spec.target != node_pb2.DesiredState(),
+            spec.target != node_pb2.DesiredState(configuration_mode=spec.target.configuration_mode),
             bool(spec.undoes),
             spec.HasField("action"),
         )

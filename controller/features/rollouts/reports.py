@@ -15,7 +15,8 @@ from controller.features.rollouts.plan import obstacles, shortest_time_s
 from controller.features.rollouts.run import Run, added_up
 from controller.features.rollouts.verdict import advise
 from controller.fleet.command.desired_state import DesiredStates
-from controller.fleet.facts import timestamp
+from controller.fleet.facts import exists, timestamp
+from controller.fleet.layers.modes import with_target_mode
 from controller.fleet.layers.ranks import reach_of, seen_rank
 from controller.fleet.rollout.demands import Declaration, declaration_of, demands_along, levels_for
 from controller.fleet.rollout.evidence import reported_reason
@@ -29,6 +30,7 @@ from controller.replica.node_rules import freshness_of
 from controller.replica.replica import Replica
 from controller.rpc.facts.freeze_checks import OVERRIDING_ROLE
 from controller.rpc.paging import size_of
+from controller.rpc.request_fields import check_enums
 from controller.rpc.services import Part
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import rollout_pb2
@@ -55,6 +57,11 @@ class RolloutReports(Part):
         check_domain(self._state, owner)
         self._rollouts.check(spec)
         subject = self._rollouts.kind.subject(check_id(request.rollout_id or "new", "rollout_id"))
+        check_enums(request)
+        present = declaration_of(self._state, owner, subject).spec
+        spec = with_target_mode(
+            spec, present if exists(self._state, owner, subject) else rollout_pb2.RolloutSpec()
+        )
         subtree = self._state.authority.subtree_of(owner)
         await self._replica.nodes.caught_up()
         freshness = freshness_of(self._replica)

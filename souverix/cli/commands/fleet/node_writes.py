@@ -76,7 +76,7 @@ def move_node(session: Session, **given: Any) -> None:
     "Policy bundle that the node should follow. It is looked up in the node's domain, then in the domains above.",
 )
 @options.component_option
-@options.config_options
+@options.declared_config_options
 @options.secret_option
 @option("--config-name NAME", "Name of the configuration, for people.")
 @options.constraint_options

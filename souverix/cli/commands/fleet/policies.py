@@ -43,7 +43,7 @@ POLICIES = Resource(
             "--target-version VERSION", "Software version that nodes should run, such as 2.1.0."
         ),
         options.component_option,
-        options.config_options,
+        options.declared_config_options,
         option(
             "--priority N",
             "Of several policies of this domain, the one with the highest priority decides, then the newest."
