@@ -39,6 +39,11 @@ _REACHABLE: Final = (Mode.LIVE, Mode.DELAYED, Mode.EDGE_CACHED)
 
 _READY, _DEFERRED, _SUPERSEDED = map(NODE_STATES.index, ("ready", "deferred", "superseded"))
 
+#: The field of `RolloutWaveCounts` for each state of an attempt. Nothing is known of a node in any other state.
+_COUNTED_AS: Final = {
+    int(each): "failed" if each is State.DRIFTED else each.name.lower() for each in State
+}
+
 #: Stand for a wave that follows from the node's id, and for one that the filters decide now.
 _BY_ID, _BY_FILTERS = -1, -2
 
@@ -182,7 +187,7 @@ class RolloutNodes:
             new = [self._standing_of(facts_pb2.NodeAttempts.FromString(each)) for each in outlines]
             self._standings = np.concatenate([self._standings, np.array(new, np.int64)])
         codes = snapshot.column("attempts", rows)
-        return _Standing(*(column[codes] for column in self._standings.T))
+        return _Standing._make(column[codes] for column in self._standings.T)
 
     def _standing_of(self, record: facts_pb2.NodeAttempts) -> _Standing:
         rollout, attempts = self.rollout, record.attempts
@@ -196,7 +201,7 @@ class RolloutNodes:
             without_later=sum(
                 1 << number
                 for number, each in enumerate(failed_there)
-                if each is not None and each.state in (State.FAILED, State.SKIPPED)
+                if each is not None and int(each.state) in (State.FAILED, State.SKIPPED)
             ),
         )
         if last is not None and last.target == rollout.target:
@@ -214,7 +219,7 @@ class RolloutNodes:
                     selection=1,
                     has_failed=name == "failed",
                 )
-            if last.state in (State.STUCK, State.DRIFTED):
+            if int(last.state) in (State.STUCK, State.DRIFTED):
                 return standing._replace(wave=wave, selection=1)
         if rollout.spec.undoes and undone is None:
             return standing._replace(selection=-1)

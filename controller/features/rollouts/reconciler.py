@@ -1,7 +1,7 @@
 """Carries out rollouts in the domains of which this controller is master-of-record.
 
 Each domain updates its own nodes. It needs no other controller for this, as long as it has slots in the budget.
-`engine.py` decides what a domain does next, `controller/fleet/rollout/following.py` when a node is updated.
+`engine.py` decides what a domain does next, `following.py` when a node is updated.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from functools import partial
 import numpy as np
 
 from controller.features.rollouts.engine import Engine, Step
+from controller.features.rollouts.following import follow
 from controller.features.rollouts.run import Run
 from controller.fleet.connectivity.timing import LATE_INTERVALS
 from controller.fleet.facts import Facts
 from controller.fleet.rollout.attempts import UNAVAILABLE
-from controller.fleet.rollout.following import follow
 from controller.fleet.twin.node import find_node
 from controller.readmodel.snapshot import Snapshot
 from controller.replica.node_rules import freshness_of
@@ -189,4 +189,6 @@ class RolloutReconciler(Reconciler[Run | str]):
 
 
 def _is_open(record: facts_pb2.NodeAttempts) -> bool:
-    return any(each.state in UNAVAILABLE and not each.has_succeeded for each in record.attempts)
+    return any(
+        int(each.state) in UNAVAILABLE and not each.has_succeeded for each in record.attempts
+    )

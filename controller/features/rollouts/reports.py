@@ -20,9 +20,9 @@ from controller.fleet.layers.modes import with_target_mode
 from controller.fleet.layers.ranks import reach_of, seen_rank
 from controller.fleet.rollout.demands import Declaration, declaration_of, demands_along, levels_for
 from controller.fleet.rollout.evidence import reported_reason
-from controller.fleet.rollout.following import report_of
 from controller.fleet.rollout.history import attempts_of, in_progress, last_of
 from controller.fleet.rollout.overlap import later_than, rollouts_reaching
+from controller.fleet.rollout.wanted import report_of
 from controller.fleet.twin.change_rules import check_levels
 from controller.fleet.twin.domain import check_domain, is_known
 from controller.fleet.twin.fields import check_id

@@ -198,7 +198,7 @@ def next_run(
     # An edit or a stop can arrive before the record that follows from it. And a domain that is cut off stops by itself.
     is_active = (
         (owner_run.target, owner_run.round) == (target, order.round)
-        and owner_run.state in UPDATING
+        and int(owner_run.state) in UPDATING
         and order.action not in _STOPPING
         and not (rollout.missing_approval or rollout.is_unseen)
         and not why_unsafe(declaration, run.waves, is_whole=False)

@@ -50,8 +50,9 @@ def attempts_in(facts: Facts, domain: str, subject: str) -> facts_pb2.NodeAttemp
     all_attempts = [attempt for record in records for attempt in record.attempts]
     all_attempts.sort(key=lambda each: each.update_time.ToMilliseconds())
     newest = {id_of(each): each for each in all_attempts}
+    attempts = sorted(newest.values(), key=lambda each: each.begin_time.ToMilliseconds())
     return facts_pb2.NodeAttempts(
-        attempts=sorted(newest.values(), key=lambda each: each.begin_time.ToMilliseconds()),
+        attempts=attempts,
         count=max(each.count for each in records),
         forgotten_target_rank=max(each.forgotten_target_rank for each in records),
         forgotten_command_rank=max(each.forgotten_command_rank for each in records),

@@ -60,13 +60,13 @@ def undone_by(attempts: Sequence[Attempt], undo: Declaration) -> Attempt | None:
 
 def in_progress(attempts: Sequence[Attempt]) -> Attempt | None:
     """Returns an attempt that may still end well, and needs the node for itself; None if there is none."""
-    return next((each for each in reversed(attempts) if each.state in IN_PROGRESS), None)
+    return next((each for each in reversed(attempts) if int(each.state) in IN_PROGRESS), None)
 
 
 def delivering(attempts: Sequence[Attempt]) -> Attempt | None:
     """Returns the attempt for which a node is sent its desired state; None if there is none."""
     for each in reversed(attempts):
-        if each.state in UNAVAILABLE and not (each.has_succeeded or each.command_id):
+        if int(each.state) in UNAVAILABLE and not (each.has_succeeded or each.command_id):
             return each
     return None
 

@@ -9,7 +9,6 @@ from controller.fleet.facts import Facts, set_time
 from controller.fleet.layers.attempts import Attempt, belongs_to, rank_of
 from controller.fleet.rollout.attempts import UNAVAILABLE, UNSUCCESSFUL, Observation, State
 from controller.fleet.rollout.demands import Declaration
-from controller.fleet.rollout.following import report_of
 from controller.fleet.rollout.history import attempts_of, in_progress, last_of, undone_by
 from controller.fleet.rollout.undoing import (
     is_downgrade,
@@ -18,7 +17,7 @@ from controller.fleet.rollout.undoing import (
     why_no_way_back,
     with_earlier,
 )
-from controller.fleet.rollout.wanted import Report, Wanted, steps_of, wanted_of
+from controller.fleet.rollout.wanted import Report, Wanted, report_of, steps_of, wanted_of
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.effective import (
     EffectiveState,
@@ -75,7 +74,7 @@ class Laying:
         )
         set_time(attempt.begin_time, self._now_ms)
         set_time(attempt.update_time, self._now_ms)
-        replaced = [e for e in (earlier, undone) if e is not None and e.state in UNAVAILABLE]
+        replaced = [e for e in (earlier, undone) if e is not None and int(e.state) in UNAVAILABLE]
         old = self._effective(subject, record.attempts)
         for each in replaced:
             attempt.known_health = each.known_health
@@ -197,7 +196,7 @@ class Laying:
         ):
             attempts = list(record.attempts)
             oldest = attempts.pop(number)
-            if oldest.state in UNAVAILABLE or (
+            if int(oldest.state) in UNAVAILABLE or (
                 oldest.HasField("layer")
                 and self._effective(subject, attempts).desired
                 != self._effective(subject, record.attempts).desired
@@ -220,7 +219,7 @@ def is_due(last: Attempt | None, rollout: Declaration) -> bool:
         return True
     if last.state == State.SKIPPED.value:
         return last.update_round < rollout.order.round
-    return last.state in UNSUCCESSFUL and last.update_round < rollout.order.retry_round
+    return int(last.state) in UNSUCCESSFUL and last.update_round < rollout.order.retry_round
 
 
 def _version_in(state: node_pb2.DesiredState, component: str) -> str:

@@ -5,11 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+from controller.fleet.facts import Facts
 from controller.fleet.layers.attempts import Attempt, id_of
 from controller.fleet.layers.documents import value_at
+from controller.fleet.supply.admission_policy import main_component
 from controller.fleet.twin.configuration_drift import configuration_hash
 from controller.fleet.twin.drift_waivers import VERSION_FIELD
 from controller.fleet.twin.effective import EffectiveState, GovernedField, Step
+from federation.events.aspects import ACTUAL_STATE, NODE_SPEC
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import node_pb2
 
@@ -44,6 +47,12 @@ class Report(NamedTuple):
         return policy in ("", self.actual.policy) and all(
             fits(each, *self.release(each.name)) for each in wanted
         )
+
+
+def report_of(facts: Facts, domain: str, subject: str) -> Report:
+    """Returns the newest report of a node ("nodes/{id}")."""
+    actual = ACTUAL_STATE.read(facts, domain, subject) or node_pb2.ActualState()
+    return Report(actual, main_component(NODE_SPEC.read(facts, domain, subject), actual))
 
 
 def fits(wanted: facts_pb2.WantedComponent, version: str, config_hash: str) -> bool:

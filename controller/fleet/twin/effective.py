@@ -274,7 +274,9 @@ class _Declarations:
             # A layer may name the node's own component where the others do not, or the reverse. For an agent, what is
             # declared under that name replaces the node's fields.
             own_type = component_type_of(self._facts, self._domain, self._subject)
-            if own_type and any(each[0].component == own_type for each in (*base, *enforced)):
+            if own_type and own_type in [each[0].component for each in base] + [
+                e[0].component for e in enforced
+            ]:
                 base = [each for each in base if each[0] not in (_VERSION, _CONFIGURATION)]
                 enforced = [each for each in enforced if each[0] not in (_VERSION, _CONFIGURATION)]
         laid = (each for attempt in self._layers for each in self._laid(attempt, base, own_type))

@@ -28,11 +28,10 @@ from controller.fleet.rollout.evidence import (
 )
 from controller.fleet.rollout.history import attempts_of, place_of, spec_of
 from controller.fleet.rollout.orders import strictest_order
-from controller.fleet.rollout.wanted import Report, is_declared, wanted_of
-from controller.fleet.supply.admission_policy import main_component
+from controller.fleet.rollout.wanted import is_declared, report_of, wanted_of
 from controller.fleet.supply.installed import has_other_content
 from controller.fleet.twin.effective import EffectiveState, effective_state
-from federation.events.aspects import ACTUAL_STATE, LINK_STATE, NODE_SPEC, ROLLOUT_ORDER
+from federation.events.aspects import LINK_STATE, ROLLOUT_ORDER
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import connectivity_pb2, node_pb2
@@ -42,12 +41,6 @@ MAX_DETAIL_LENGTH = 400
 
 #: Modes in which what a node reports is current.
 _LINKED = (connectivity_pb2.CONNECTIVITY_MODE_LIVE, connectivity_pb2.CONNECTIVITY_MODE_DELAYED)
-
-
-def report_of(facts: Facts, domain: str, subject: str) -> Report:
-    """Returns the newest report of a node ("nodes/{id}")."""
-    actual = ACTUAL_STATE.read(facts, domain, subject) or node_pb2.ActualState()
-    return Report(actual, main_component(NODE_SPEC.read(facts, domain, subject), actual))
 
 
 def follow(
@@ -63,13 +56,13 @@ def follow(
     # The newest first: if it withdraws its layer, those before it decide again.
     for number in reversed(range(len(record.attempts))):
         attempt, later = record.attempts[number], record.attempts[number + 1 :]
-        if attempt.state in (State.FAILED.value, State.SKIPPED.value) or any(
+        if int(attempt.state) in (State.FAILED, State.SKIPPED) or any(
             belongs_to(attempt, each.rollout, each.first_rank) for each in _kept(later)
         ):
             continue
         if attempt.has_succeeded:
             node.move(attempt, node.observe_succeeded(attempt, later))
-        elif attempt.state in UNAVAILABLE:
+        elif int(attempt.state) in UNAVAILABLE:
             node.move(attempt, node.observe_open(attempt, was_just_heard))
         elif node.has_surfaced(attempt):
             # No slot was taken for it, and no wave has counted it. Its rollout begins it like any other.
@@ -79,7 +72,7 @@ def follow(
 
 
 def _kept(attempts: Sequence[Attempt]) -> list[Attempt]:
-    return [each for each in attempts if each.state not in (State.FAILED, State.SKIPPED)]
+    return [each for each in attempts if int(each.state) not in (State.FAILED, State.SKIPPED)]
 
 
 class _Node:
@@ -146,7 +139,7 @@ class _Node:
 
     def observe_succeeded(self, attempt: Attempt, later: Sequence[Attempt]) -> Observation | None:
         """Returns what is new about an attempt that has succeeded once. `later` are the attempts after it."""
-        is_disturbed = is_changing(self._report) or any(e.state in IN_PROGRESS for e in later)
+        is_disturbed = is_changing(self._report) or any(int(e.state) in IN_PROGRESS for e in later)
         if attempt.command_id:
             if _kept(later):
                 return Observation.RECOVERED
