@@ -58,7 +58,8 @@ def machine(shared: Path) -> Iterator[Machine]:
 
 @pytest.fixture
 def place(shared: Path, machine: Machine, request: pytest.FixtureRequest) -> Path:
-    machine.run("dpkg", "--purge", "gateway")
+    machine.run("dpkg", "--purge", "--force-hold", "gateway", "common", "library", "plugin")
+    shutil.rmtree(shared / "repository", ignore_errors=True)
     path = shared / str(request.node.name)
     path.mkdir()
     return path
@@ -72,7 +73,7 @@ def package(
     for name_in_package, text in {
         "DEBIAN/control": CONTROL.format(name=name, version=version) + control,
         "DEBIAN/conffiles": f"/etc/{name}.conf\n",
-        f"etc/{name}.conf": "",
+        f"etc/{name}.conf": version,
         "DEBIAN/postinst": f"#!/bin/sh\n{postinst.format(place=place)}\n",
         f"opt/{name}/version": version,
     }.items():
@@ -101,6 +102,112 @@ def updater(machine: Machine, shared: Path, place: Path, old: Target) -> Updater
 
 def running(place: Path) -> str:
     return place.joinpath("running").read_text()
+
+
+def publish(shared: Path, *targets: Target) -> None:
+    """Makes these packages the only ones in the machine's source."""
+    repository = shared / "repository"
+    shutil.rmtree(repository, ignore_errors=True)
+    repository.mkdir()
+    for number, target in enumerate(targets):
+        shutil.copy(str(target.payload), repository / f"{number}.deb")
+    listed = subprocess.run(
+        ["dpkg-scanpackages", "--multiversion", "."],
+        cwd=repository,
+        check=True,
+        capture_output=True,
+    )
+    repository.joinpath("Packages").write_bytes(listed.stdout)
+
+
+def pair(place: Path, version: str, more: str = "", postinst: str = ":") -> tuple[Target, Target]:
+    """Makes `gateway`, and the version of `common` that it needs."""
+    control = f"Depends: common (= {version}){more}\n"
+    return package(place, version, postinst, control=control), package(
+        place, version, ":", "common"
+    )
+
+
+def versions(machine: Machine) -> str:
+    """The packages of these tests whose files are installed."""
+    return " ".join(machine.run("sh", "-c", "cd /opt && grep '' */version").split()).replace(
+        "/version", ""
+    )
+
+
+@pytest.fixture
+def preinstalled(machine: Machine, shared: Path, place: Path) -> Updater:
+    """The updater of a pair that came with the machine, and is in no source."""
+    machine.run("dpkg", "--install", *(str(each.payload) for each in pair(place, "1")))
+    machine.run("apt-mark", "auto", "common")
+    return Updater(shared / "updaters" / "apt", place, {"PACKAGE": "gateway"}, machine)
+
+
+def test_all_packages_of_an_update_are_taken_back_despite_a_hold(
+    preinstalled: Updater, machine: Machine, place: Path, shared: Path
+) -> None:
+    library = package(place, "1", ":", "library", "Breaks: gateway (<< 2)\n")
+    publish(shared, *pair(place, "2", ", library"), *pair(place, "3"), library)
+    machine.write("/etc/gateway.conf", "mine")
+    machine.run("dpkg-divert", "--rename", "--divert", "/opt/diverted", "/opt/common/version")
+    machine.run("apt-mark", "hold", "common")
+    code, output = preinstalled.call("stage", Target("2"))
+    assert (code, output.splitlines()[-1]) == (NOT_NOW, "the package common is held")
+    machine.run("apt-mark", "unhold", "common")
+    preinstalled.do("stage", "apply", target=Target("2", config=library.config))
+    machine.run("dpkg-divert", "--rename", "--remove", "/opt/common/version")
+    assert versions(machine) == "common:2 gateway:2 library:1"
+    machine.run("apt-mark", "hold", "gateway")
+
+    code, output = preinstalled.call("rollback", Target("1"), SOUVERIX_REMOVE_CONFIG="1")
+
+    assert code == DONE, output
+    assert versions(machine) == "common:1 gateway:1"
+    assert preinstalled.inspect() == {"version": "1", "digest": "unknown", "health": "ok"}
+    assert machine.run("cat", "/etc/gateway.conf", "/etc/common.conf") == "mine1"
+    assert machine.run("apt-mark", "showhold", "gateway", "common") == "gateway\n"
+    assert machine.run("apt-mark", "showauto", "gateway", "common") == "common\n"
+    machine.run("apt-mark", "unhold", "gateway")
+    preinstalled.do("stage", "apply", target=Target("3"))
+    assert machine.run("cat", "/etc/gateway.conf", "/etc/common.conf") == "mine3"
+
+
+def test_the_previous_packages_stay_and_so_do_those_that_came_with_the_machine(
+    preinstalled: Updater, machine: Machine, place: Path, shared: Path
+) -> None:
+    library = package(place, "1", ":", "library")
+    third = pair(place, "3", ", library")
+    for targets in (pair(place, "2"), third, pair(place, "4", ", library")):
+        publish(shared, *targets, library)
+        preinstalled.do("stage", "apply", "commit", target=targets[0])
+    publish(shared, *pair(place, "5", postinst=FAILS))
+    preinstalled.do("stage", target=Target("5"))
+    assert preinstalled.call("apply", Target("5"))[0] != DONE
+    preinstalled.do("rollback", target=Target("4"))
+    assert preinstalled.call("stage", Target("2"))[0] == NOT_NOW
+
+    preinstalled.do("stage", "apply", target=third[0])
+    assert versions(machine) == "common:3 gateway:3 library:1"
+    preinstalled.do("stage", "apply", target=Target("1"))
+    assert versions(machine) == "common:1 gateway:1"
+
+    # What another package needs by now is not removed.
+    preinstalled.do("stage", "apply", target=Target("3"))
+    plugin = package(place, "1", ":", "plugin", "Depends: library\n")
+    machine.run("dpkg", "--install", str(plugin.payload))
+    preinstalled.do("rollback", target=Target("1"))
+    assert versions(machine) == "common:1 gateway:1 library:1 plugin:1"
+
+
+def test_without_a_way_back_nothing_is_staged(
+    preinstalled: Updater, machine: Machine, place: Path
+) -> None:
+    machine.run("dd", "if=/dev/zero", "of=/opt/gateway/version", "bs=1M", "count=2")
+    machine.run("mkdir", place / "packages")
+    machine.run("mount", "-t", "tmpfs", "-o", "size=1M", "tmpfs", place / "packages")
+    code, output = preinstalled.call("stage", package(place, "2"))
+    assert (code, "there would be no way back" in output) == (NOT_NOW, True)
+    assert preinstalled.inspect()["version"] == "1"
 
 
 def test_an_update_and_the_way_back(updater: Updater, place: Path, old: Target) -> None:
@@ -218,17 +325,10 @@ def test_a_package_that_others_installed_is_compared_with_the_content(
 def test_versions_from_a_repository(
     updater: Updater, machine: Machine, place: Path, shared: Path, old: Target
 ) -> None:
-    repository = shared / "repository"
-    repository.mkdir()
     new = package(place, "2.0")
     assert updater.call("stage", Target("2.0"))[0] == NOT_NOW
     assert new.payload is not None
-    shutil.copy(new.payload, repository / "gateway.deb")
-    shutil.copy(str(package(place, "1.0", ":", "library").payload), repository / "library.deb")
-    listed = subprocess.run(
-        ["dpkg-scanpackages", "."], cwd=repository, check=True, capture_output=True
-    )
-    repository.joinpath("Packages").write_bytes(listed.stdout)
+    publish(shared, new, package(place, "1.0", ":", "library"))
     updater.do("stage", "apply", target=Target("2.0"))
     assert (updater.measure().version, updater.measure().digest) == ("2.0", new.digest)
     updater.do("rollback", target=Target(old.version))
@@ -242,8 +342,7 @@ def test_versions_from_a_repository(
     assert (code, "library" in output) == (NOT_NOW, True)
     machine.run("dpkg", "--install", new.payload)
     updater.do("stage", "apply", target=package(place, "4.0"))
-    assert updater.call("rollback", Target("2.0"))[0] != DONE
-    updater.do("rollback", target=new)
-    assert updater.measure().digest == new.digest
+    updater.do("rollback", target=Target("2.0"))
+    assert (updater.measure().version, updater.measure().digest) == ("2.0", "")
     del updater.environment["SOUVERIX_CONTENT_REQUIRED"]
     updater.do("stage", target=dependent)

@@ -112,6 +112,41 @@ def test_an_update_and_the_way_back(
     assert machine.run("podman", "images", "--format={{.Tag}}", IMAGE) == "1.0\n"
 
 
+def test_the_previous_image_stays_and_so_does_the_one_that_came_with_the_machine(
+    machine: Machine, shared: Path, place: Path, old: Target
+) -> None:
+    image, options = "localhost/by-hand", f"{OPTIONS} --volume={place}:/data"
+    settings = {"NAME": place.name, "IMAGE": image, "OPTIONS": options, "DIRECTORY": str(place)}
+    updater = Updater(shared / "updaters" / "podman", place, settings, machine)
+
+    def images() -> set[str]:
+        return set(machine.run("podman", "images", "--quiet").split())
+
+    before = images()
+    machine.run("podman", "load", "--input", str(old.payload))
+    machine.run("podman", "tag", "made:1.0", f"{image}:1.0")
+    machine.run("podman", "rmi", "made:1.0")
+    machine.run("podman", "run", "-d", f"--name={place.name}", *options.split(), f"{image}:1.0")
+    original = image_of(machine, place)
+    assert updater.inspect()["version"] == "1.0"
+    first, second, third, bad = (release(machine, place, f"2.{minor}") for minor in range(4))
+
+    updater.do("stage", "apply", target=first)
+    assert updater.call("rollback", Target("1.0"), SOUVERIX_REMOVE_CONFIG="1")[0] == DONE
+    assert (image_of(machine, place), "config_file" in updater.inspect()) == (original, False)
+
+    for good in (first, second, third):
+        updater.do("stage", "apply", "commit", target=good)
+    assert len(images() - before) == 3
+    updater.do("stage", "apply", target=bad)
+    updater.do("rollback", target=third)
+    updater.do("stage", "apply", "commit", target=Target(second.version))
+    assert updater.inspect()["digest"] == second.digest
+    updater.do("stage", "apply", "commit", target=Target("1.0"))
+    assert (image_of(machine, place), updater.inspect()["version"]) == (original, "1.0")
+    assert len(images() - before) == 2
+
+
 def test_only_the_configuration_changes(updater: Updater, place: Path) -> None:
     updater.do("stage", "apply", target=Target(config=write_config(place / "x.json", level=2)))
     running = place / "running"

@@ -113,6 +113,16 @@ def test_updates_end_as_they_should(tmp_path: Path) -> None:
     assert gateway.state == ("releases/2.0", '{"port":2}')
 
 
+def test_the_release_that_came_with_the_machine_needs_no_content(tmp_path: Path) -> None:
+    gateway = Gateway(tmp_path)
+    gateway.place.joinpath("releases/1.0").mkdir(parents=True)
+    gateway.place.joinpath("current").symlink_to("releases/1.0")
+    for version in ("2.0", "2.1"):
+        assert gateway.set_target(version, gateway.store(version), "{}")[0] == State.SUCCEEDED
+    assert gateway.set_target("1.0", "", "{}")[0] == State.SUCCEEDED
+    assert gateway.state == ("releases/1.0", "{}")
+
+
 def test_a_component_restarts_once_for_each_command(tmp_path: Path) -> None:
     gateway = Gateway(tmp_path)
     gateway.set_target("1.0", gateway.store("program"), '{"port":1}')
