@@ -75,6 +75,8 @@ class DriftCorrector:
         self._desired = DesiredStates(replica.state)
         #: Domains in which something changed for all nodes below, until the links are searched for these.
         self._changed: set[str] = set()
+        #: The content of the desired states that wait only for a window, by node. Its reader removes unlinked nodes.
+        self.withheld: dict[str, bytes] = {}
 
     def link_opened(self, link: Link) -> None:
         """Notes that a node is linked or was unlocked. Ignores a node that is still locked or isolated."""
@@ -85,6 +87,7 @@ class DriftCorrector:
     async def run(self, journal: Journal) -> None:
         """Sends desired states until cancelled."""
         self._nodes.clear()
+        self.withheld.clear()
         # A controller whose log was set back would send what was desired then. The links do not tell when this is over.
         while not self._replica.steady_clock.has_recovered():  # noqa: ASYNC110
             await asyncio.sleep(POLL_INTERVAL_S)
@@ -108,6 +111,9 @@ class DriftCorrector:
                                 )
                             to_send.append((node_link, apply))
                             node_link.awaits_report = target.awaits_report
+                            self.withheld.pop(node, None)
+                            if target.upcoming:
+                                self.withheld[node] = target.upcoming
                             if target.until_ms is not None:
                                 after_s = min(MAX_WAIT_S, (target.until_ms - now_ms) / 1000)
                         self._nodes.done(node, after_s)

@@ -135,6 +135,8 @@ class Link:
         self.desired_state: bytes | None = b""
         #: Digest of the successions of pins that the agent holds. None: it takes none.
         self.pin_successions: bytes | None = None
+        #: The `upcoming` that the agent was told last, serialized. None: it takes none.
+        self.upcoming: bytes | None = None
         #: The content of the desired version depends on the component or the platform in the node's next report.
         self.awaits_report = False
         #: As in the agent's hello: a command need not be repeated over this link.
@@ -213,6 +215,7 @@ class Link:
         self.held_commands = frozenset(each[:MAX_ID_LENGTH] for each in held)
         digest = hello.desired_state_digest[:MAX_ID_LENGTH]
         self.desired_state = (digest or None) if hello.has_desired_state else b""
+        self.upcoming = b"" if hello.takes_upcoming else None
         if hello.HasField("pin_successions_digest"):
             self.pin_successions = hello.pin_successions_digest[:MAX_ID_LENGTH]
 

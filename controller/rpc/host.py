@@ -32,6 +32,7 @@ from controller.rpc.calls import RefusalAudit
 from controller.rpc.listeners import Listeners
 from controller.rpc.services import LocalCalls, Part
 from controller.scheduling.tasks import cancel_and_wait
+from controller.sync.bundle.needed import payloads_for_undo
 from controller.sync.kept_payloads import KeptPayloads
 from controller.sync.links import Links
 from controller.sync.payload_rights import PayloadRights
@@ -240,4 +241,5 @@ def _payloads_of(
         return other_releases(state, state.authority.subtree_of(config.controller.domain), digest)
 
     payloads = KeptPayloads(store, source, data_dir / "payload-changes", find_delta, bases_of)
+    payloads.ways_back = lambda: payloads_for_undo(replica.state, config.controller.domain)
     return payloads, PayloadRights(replica, blobs.owners.uploaded, ask_parent)

@@ -53,6 +53,7 @@ from souverix.node.work.local_events import INFO, WARNING
 from souverix.node.work.pins import OfferedSuccessions
 from souverix.node.work.reporter import Reporter
 from souverix.node.work.scripts import Scripts
+from souverix.node.work.upcoming import UpcomingContent
 from souverix.payloads.download import download
 from souverix.telemetry.port import OFF, Telemetry
 from souverix.trust.agent_proofs import (
@@ -179,7 +180,9 @@ class Agent:
         self._fetch_payload = fetch_payload or partial(
             payloads.fetch, source=partial(download, settings.controllers, lambda: None)
         )
-        self._applier = Applier(self._reporter, self._components, self._fetch, self._is_linked)
+        self._upcoming = UpcomingContent(self._components, self._fetch, self._is_working)
+        fetch_now = self._upcoming.fetch_now
+        self._applier = Applier(self._reporter, self._components, fetch_now, self._is_linked)
         programs = DecommissionHooks(settings.decommissioning, state_dir, node)
         scripts = Scripts(settings.scripts, state_dir)
         workers = Workers(self._applier, programs, scripts, logs, self._restart)
@@ -196,12 +199,8 @@ class Agent:
 
     def _is_working(self) -> bool:
         workers = (self._applier, self._attestations, self._reporter)
-        has_commands = self._ledger.open_commands() > 0
-        return (
-            has_commands
-            or any(each.is_working for each in workers)
-            or self._components.is_updating()
-        )
+        is_busy = self._ledger.open_commands() > 0 or any(each.is_working for each in workers)
+        return is_busy or self._components.is_updating()
 
     def _has_unconfirmed(self) -> bool:
         # An isolated node must keep its backlog.
@@ -228,6 +227,7 @@ class Agent:
             tasks.create_task(self._visits.run(stop, renew))
             tasks.create_task(self._commands.run(stop))
             tasks.create_task(self._applier.run(stop))
+            tasks.create_task(self._upcoming.run(stop))
             tasks.create_task(self._components.run(stop, self._report_change, self._report_update))
             tasks.create_task(self._attestations.run(stop))
             tasks.create_task(self._reporter.run(stop, self._settings.report_interval_s))
@@ -302,6 +302,7 @@ class Agent:
         match frame.WhichOneof("kind"):
             case "welcome":
                 self._on_welcome(frame.welcome)
+                self._upcoming.receive()
                 if self._learn is not None and frame.welcome.HasField("replicas"):
                     self._learn(frame.welcome.replicas)
             case "replicas" if self._learn is not None:
@@ -332,6 +333,8 @@ class Agent:
                 self._commands.receive(frame.command, delay_s)
             case "desired_state":
                 self._applier.receive(frame.desired_state)
+            case "upcoming":
+                self._upcoming.receive(frame.upcoming)
             case "pin_successions":
                 self._try_write(lambda: self._successions.store(frame.pin_successions))
             case "cancel":
@@ -438,6 +441,7 @@ class Agent:
             resumption=self._link.resumption,
             takes_heartbeat_timing=True,
             takes_releases=True,
+            takes_upcoming=bool(self._components.names) and not self._settings.connect_interval_s,
             pin_successions_digest=self._successions.digest() if self._components.names else None,
             takes_replicas=self._learn is not None,
             handshake_timeout=duration(HANDSHAKE_TIMEOUT_S),

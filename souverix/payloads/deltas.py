@@ -157,9 +157,7 @@ class DeltaPayloads(Payloads):
             try:
                 delta.payload_size_bytes = (await on_disk(payload.stat)).st_size
                 # Room for the largest delta, twice: it is named, and so stored, only when it is complete.
-                room = self.store.make_room
-                in_use = {delta.base_digest, *self._transfers, *self._readers, delta.payload_digest}
-                await on_disk(room, 2 * delta.payload_size_bytes, in_use)
+                await self._make_room(2 * delta.payload_size_bytes, _key(delta))
                 with tempfile.TemporaryFile(dir=self.store.directory) as file:
                     async with aclosing(run_codec("make", base, payload)) as output:
                         async for data in output:

@@ -224,16 +224,20 @@ class PayloadStore:
                 if damaged is None or os.path.samestat(path.stat(), os.fstat(damaged.fileno())):
                     path.unlink()
 
+    def excess_bytes(self, size_bytes: int) -> int:
+        """Returns how much must be removed so that so many bytes fit. Not positive: nothing."""
+        _make_directory(self.directory)
+        held_bytes = sum(path.stat().st_size for path in self.directory.glob("*/*"))
+        room_bytes = min(self._max_bytes - held_bytes, _free_bytes(self.directory) - RESERVED_BYTES)
+        return size_bytes - room_bytes
+
     def make_room(self, size_bytes: int, in_use: Container[str]) -> None:
         """Removes payloads until so many bytes fit: the least recently used first, none that are kept or in use.
 
         Raises `NoRoom`.
         """
-        _make_directory(self.directory)
+        excess_bytes, free_bytes = self.excess_bytes(size_bytes), _free_bytes(self.directory)
         files = [(path, path.stat()) for path in self.directory.glob("*/*")]
-        excess_bytes = sum(status.st_size for _, status in files) + size_bytes - self._max_bytes
-        free_bytes = _free_bytes(self.directory)
-        excess_bytes = max(excess_bytes, size_bytes + RESERVED_BYTES - free_bytes)
         removable = sorted(
             (status.st_mtime_ns, path, status.st_size)
             for path, status in files

@@ -9,13 +9,19 @@ import os
 import sys
 import time
 from collections import Counter, OrderedDict
-from collections.abc import AsyncGenerator, Collection
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Mapping
 from contextlib import aclosing, closing
 from itertools import islice
 from typing import Any, BinaryIO, NamedTuple
 
 from souverix.payloads.download import Source
-from souverix.payloads.errors import PayloadAbsent, PayloadDamaged, PayloadError, PayloadUnavailable
+from souverix.payloads.errors import (
+    NoRoom,
+    PayloadAbsent,
+    PayloadDamaged,
+    PayloadError,
+    PayloadUnavailable,
+)
 from souverix.payloads.files import (
     ARRIVING,
     CACHED,
@@ -116,6 +122,8 @@ class Payloads:
     def __init__(self, store: PayloadStore, source: Source | None) -> None:
         self.store = store
         self._source = source
+        #: Returns the payloads whose copies do not make room for others, each with the rollout that keeps it.
+        self.ways_back: Callable[[], Awaitable[Mapping[str, str]]] | None = None
         #: The payloads that are arriving or being looked up.
         self._transfers: dict[str, _Transfer] = {}
         self._readers: Counter[str] = Counter()
@@ -134,6 +142,11 @@ class Payloads:
         for fetch in self._fetches.values():
             fetch.cancel()
         await asyncio.gather(*self._fetches.values(), return_exceptions=True)
+
+    @property
+    def downloads(self) -> int:
+        """How many payloads are being sent."""
+        return self._readers.total()
 
     @property
     def missing(self) -> list[payload_pb2.Payload]:
@@ -190,11 +203,24 @@ class Payloads:
 
         Raises `NoRoom`, `OSError`.
         """
-        in_use = {*self._transfers, *self._readers, *(payload.digest for payload in coming)}
         remaining_bytes = sum(payload.size_bytes - payload.held_bytes for payload in coming)
         remaining_bytes += sum(self._remaining_bytes.values())
         if remaining_bytes:
-            await on_disk(self.store.make_room, remaining_bytes, in_use)
+            await self._make_room(remaining_bytes, [payload.digest for payload in coming])
+
+    async def _make_room(self, size_bytes: int, needed: Collection[str]) -> None:
+        ways_back: Mapping[str, str] = {}
+        # To find them reads every node, so only when something has to go.
+        if self.ways_back is not None and await on_disk(self.store.excess_bytes, size_bytes) > 0:
+            ways_back = await self.ways_back()
+        in_use = {*self._transfers, *self._readers, *needed, *ways_back}
+        try:
+            await on_disk(self.store.make_room, size_bytes, in_use)
+        except NoRoom as error:
+            if rollouts := sorted({ways_back[e] for e in await self.complete() if e in ways_back}):
+                named = ", ".join(rollouts[:MAX_MISSING])
+                raise NoRoom(f"{error}; some stay for an undo, until you delete {named}") from error
+            raise
 
     async def fetch(self, digest: str) -> None:
         """Returns once a payload is stored here. `read` can end before that. Raises `PayloadError`."""
@@ -206,7 +232,7 @@ class Payloads:
         The last piece is sent only after the whole content was verified: nobody gets damaged content without an error.
         `piece_bytes` is as in the request for a download.
         """
-        if self._readers.total() >= MAX_READERS:
+        if self.downloads >= MAX_READERS:
             raise PayloadUnavailable(f"{MAX_READERS} payloads are being sent, as many as possible")
         self._readers[digest] += 1
         try:

@@ -20,6 +20,7 @@ from controller.fleet.twin.change_rules import (
     freezes_above,
     levels_above,
     required_battery_pct,
+    without_windows,
 )
 from controller.readmodel.filter import compile_filter
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
@@ -62,7 +63,11 @@ def forecast(
 
 
 def may_be_updated(
-    snapshot: Snapshot, rows: npt.NDArray[np.int64], above: Sequence[Level]
+    snapshot: Snapshot,
+    rows: npt.NDArray[np.int64],
+    above: Sequence[Level],
+    *,
+    obeys_windows: bool = True,
 ) -> npt.NDArray[np.bool_]:
     """Tells for each node whether its constraints, and its domains, allow that an update begins now."""
     codes, code_index = np.unique(snapshot.column("constraints", rows), return_inverse=True)
@@ -71,6 +76,7 @@ def may_be_updated(
     for number, code in enumerate(codes.tolist()):
         own = snapshot.columns.values["constraints"].values[code]
         levels = [*above, Level("", node_pb2.Constraints.FromString(own))]
+        levels = levels if obeys_windows else without_windows(levels)
         span = allowed_span(levels, snapshot.now_ms)
         if span is not None and span.begin_ms <= snapshot.now_ms:
             remaining_s[number] = (span.end_ms - snapshot.now_ms) / 1000

@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from controller.features.rollouts.api import RolloutMethods
+from controller.features.rollouts.content import ContentAhead
 from controller.features.rollouts.gauges import rollout_gauges
 from controller.features.rollouts.reconciler import RolloutReconciler
 from controller.features.rollouts.reports import RolloutReports
@@ -17,4 +18,5 @@ def install(host: Host) -> None:
     replica = host.replica
     host.serve(rollout_pb2, RolloutMethods(replica), RolloutReports(replica))
     host.run_on_master(RolloutReconciler(replica))
+    host.run_on_master(ContentAhead(replica, host.node_links.link_manager, host.payloads))
     host.add_gauges(partial(rollout_gauges, replica.state))

@@ -92,10 +92,14 @@ class Selection(NamedTuple):
 class RolloutNodes:
     """The nodes as one round of one rollout sees them. Raises `InvalidWrite` for a filter that cannot be read.
 
-    `later` are from `controller.fleet.rollout.overlap`: a node that one of them selects is left to it.
+    `later` are from `controller.fleet.rollout.overlap`: a node that one of them selects is left to it. Without
+    `obeys_windows`, a node is ready although its maintenance window is closed.
     """
 
-    def __init__(self, rollout: Declaration, later: Sequence[Declaration] = ()) -> None:
+    def __init__(
+        self, rollout: Declaration, later: Sequence[Declaration] = (), *, obeys_windows: bool = True
+    ) -> None:
+        self._obeys_windows = obeys_windows
         spec = rollout.spec
         self.rollout, self.later = rollout, list(later)
         self._node_filter, self._condition = (
@@ -261,7 +265,7 @@ class RolloutNodes:
         if self.rollout.spec.override_constraints:
             able &= not check_levels(above, snapshot.now_ms).reasons
         else:
-            able &= may_be_updated(snapshot, rows, above)
+            able &= may_be_updated(snapshot, rows, above, obeys_windows=self._obeys_windows)
         return able
 
 

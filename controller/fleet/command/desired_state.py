@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from functools import partial
 from typing import NamedTuple
 
 from controller.fleet.attestation.baseline import CONFIGURATION, configuration_value
@@ -38,6 +39,7 @@ from controller.fleet.twin.effective import (
     effective_state,
     policies_along,
     policy_to_follow,
+    versions_in,
 )
 from controller.fleet.twin.resolution import resolved_release
 from federation.errors import InvalidWrite
@@ -63,6 +65,8 @@ class MaintainedState(NamedTuple):
     until_ms: int | None = None
     #: The node's component or platform is not known, and so neither is its content. Ask again after each report.
     awaits_report: bool = False
+    #: What the node can fetch while it waits only for its window, from `DesiredStates.upcoming`.
+    upcoming: bytes = b""
 
 
 class DesiredStates:
@@ -78,6 +82,7 @@ class DesiredStates:
         self._policies: dict[str, list[PolicyAt]] = {}
         self._corrects: dict[str, bool] = {}
         self._levels: dict[str, list[Level]] = {}
+        self._upcoming: dict[bytes, bytes] = {}
 
     def action_for(self, domain: str, node: str, action: command_pb2.Action) -> command_pb2.Action:
         """Returns the action to send to the node, with the release of each version.
@@ -134,7 +139,8 @@ class DesiredStates:
         else:
             verdict = check_levels(emergency, now_ms)
         if verdict.reasons:
-            return MaintainedState(_NOTHING, verdict.until_ms or now_ms + RECHECK_MS)
+            waiting = MaintainedState(_NOTHING, verdict.until_ms or now_ms + RECHECK_MS)
+            return self._with_upcoming(waiting, domain, node, effective, now_ms)
         awaits = self._awaits_component(domain, subject, effective.desired.target_version)
         # A version without its content would fail, and the first report is about to name the component.
         if awaits and not self._facts.siblings(Key(domain, subject, ACTUAL_STATE)):
@@ -145,6 +151,47 @@ class DesiredStates:
         if is_unfit and not platform_of(self._facts, domain, subject).architecture:
             return MaintainedState(_NOTHING, awaits_report=True)
         return MaintainedState(apply, verdict.until_ms, awaits or is_unfit)
+
+    def upcoming(self, domain: str, node: str, versions: Mapping[str, str]) -> bytes:
+        """Returns the frame `upcoming` for some versions by component, serialized: those with a content that the node
+        does not run. Empty: there is none. Equal results are one object, because many nodes wait for the same.
+        """
+        subject, upcoming = f"nodes/{node}", command_pb2.ApplyConfig()
+        report = ACTUAL_STATE.read(self._facts, domain, subject) or node_pb2.ActualState()
+        running = {"": report.reported_version} | {e.name: e.version for e in report.components}
+        for name, version in versions.items():
+            if version in ("", running.get(name)):
+                continue
+            component = name or component_type_of(self._facts, domain, subject)
+            release = resolved_release(self._supply_policy, domain, subject, component, version)
+            is_admitted = self._supply_policy.admits(domain, version, component)
+            if release and release.content and release.content.digest and is_admitted:
+                part = upcoming.components[name]
+                part.target_version, part.payload_digest = version, release.content.digest
+                part.release.content.CopyFrom(release.content)
+                part.release.content.ClearField("sbom")
+        serialized = upcoming.SerializeToString(deterministic=True)
+        return self._upcoming.setdefault(serialized, serialized)
+
+    def _with_upcoming(
+        self,
+        waiting: MaintainedState,
+        domain: str,
+        node: str,
+        effective: EffectiveState,
+        now_ms: int,
+    ) -> MaintainedState:
+        facts, subject = self._facts, f"nodes/{node}"
+        versions = {field.component: v for field, v in versions_in(effective.desired).items()}
+        if not any(self._supply_policy.digests(domain, v, name) for name, v in versions.items()):
+            return waiting
+        has_report = facts.siblings(Key(domain, subject, ACTUAL_STATE))
+        is_known = has_report and platform_of(facts, domain, subject).architecture
+        upcoming = self.upcoming(domain, node, versions) if has_report else b""
+        check = partial(check_change_allowed, facts, domain, subject, obeys_windows=False)
+        if upcoming and check(effective, now_ms).reasons:
+            return waiting
+        return waiting._replace(upcoming=upcoming, awaits_report=not (upcoming or is_known))
 
     def _awaits_component(self, domain: str, subject: str, version: str) -> bool:
         """Tells whether the node would get a content for its version, if its component were known."""

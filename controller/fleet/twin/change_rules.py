@@ -90,6 +90,11 @@ def freezes_above(facts: Facts, domain: str, override_domain: str | None = None)
     return levels
 
 
+def without_windows(levels: Iterable[Level]) -> list[Level]:
+    """Returns what some levels demand besides their maintenance windows. Content is fetched when that is met."""
+    return [level._replace(constraints=_without_window(level.constraints)) for level in levels]
+
+
 def check_levels(levels: Iterable[Level], now_ms: int) -> Verdict:
     """Returns whether some levels allow changes at this moment, whatever the node and however long they take."""
     spans = [each for level in levels for each in _spans(level, now_ms)]
@@ -108,6 +113,7 @@ def check_change_allowed(
     above: Iterable[Level] | None = None,
     *,
     has_begun: bool = False,
+    obeys_windows: bool = True,
 ) -> Verdict:
     """Returns whether a change of a node may begin. `above` is the result of `levels_above`, if the caller has it.
 
@@ -115,6 +121,7 @@ def check_change_allowed(
     """
     own = Level(effective.decided_by.get("constraints", ""), effective.desired.constraints)
     levels = [*(levels_above(facts, domain) if above is None else above), own]
+    levels = levels if obeys_windows else without_windows(levels)
     report = ACTUAL_STATE.read(facts, domain, subject) or node_pb2.ActualState()
     update_s = 1 if has_begun else usual_update_s(report)
     reasons = [
@@ -170,6 +177,13 @@ def usual_update_s(report: node_pb2.ActualState) -> int:
     ]
     plausible_s = [seconds for seconds in durations_s if 0 <= seconds <= MAX_UPDATE_S]
     return max(1, statistics.median_high(plausible_s)) if plausible_s else DEFAULT_UPDATE_S
+
+
+def _without_window(constraints: node_pb2.Constraints) -> node_pb2.Constraints:
+    rest = node_pb2.Constraints()
+    rest.CopyFrom(constraints)
+    rest.ClearField("maintenance_window")
+    return rest
 
 
 def _spans(level: Level, at_ms: int) -> Iterator[tuple[Span, str]]:

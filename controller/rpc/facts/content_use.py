@@ -3,13 +3,28 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import chain
 
 from controller.fleet.facts import exists, resource_name
+from controller.fleet.rollout.ways_back import undoable_in, ways_back
 from controller.fleet.supply.platforms import contents_of, payloads_of
 from controller.fleet.supply.release_index import Claim, ReleaseIndex, covers
 from controller.fleet.twin.domain import live_subtree, nodes_in
-from controller.fleet.twin.effective import Level, component_type_of, policies_of, versions_in
-from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, ROLLOUT, ROLLOUT_RUN
+from controller.fleet.twin.effective import (
+    Level,
+    component_type_of,
+    declared_state,
+    policies_of,
+    versions_in,
+)
+from federation.events.aspects import (
+    ACTUAL_STATE,
+    DESIRED_STATE,
+    NODE_ATTEMPTS,
+    ROLLOUT,
+    ROLLOUT_ATTEMPT,
+    ROLLOUT_RUN,
+)
 from federation.events.identifiers import Key
 from federation.state.scan import Scan
 from federation.state.state import State
@@ -19,11 +34,12 @@ _ENDED = (rollout_pb2.ROLLOUT_STATE_COMPLETED, rollout_pb2.ROLLOUT_STATE_ABORTED
 
 
 def use_of_release(state: State, release: Claim) -> str:
-    """Describes one thing in the release's domain or below that declares or runs its version; empty if none does."""
+    """Describes one thing in the release's domain or below that declares or runs its version, or whose undo would
+    lead to it; empty if there is none.
+    """
     domains = live_subtree(state, release.domain)
-    return next(_declarations(state, domains, release), "") or next(
-        _nodes(state, domains, release), ""
-    )
+    uses = (find(state, domains, release) for find in (_declarations, _nodes, _attempts))
+    return next(chain.from_iterable(uses), "")
 
 
 def use_of_payload(state: State, own_domain: str, digest: str) -> str:
@@ -92,6 +108,26 @@ def _nodes(state: State, domains: list[str], release: Claim) -> Iterator[str]:
                     yield f"{node.subject} runs version {release.version}"
             if desired is not None and _names(desired.body(), release, own):
                 yield f"{node.subject} is to run version {release.version}"
+
+
+def _attempts(state: State, domains: list[str], release: Claim) -> Iterator[str]:
+    facts, needle = Scan(state), release.version.encode()
+    for domain in domains:
+        undoable = undoable_in(state, domain)
+        for subject in (node.subject for node in nodes_in(facts, domain)):
+            earlier = Key(domain, f"attempts/{subject.partition('/')[2]}", ROLLOUT_ATTEMPT)
+            records = [each.raw for each in facts.siblings(Key(domain, subject, NODE_ATTEMPTS))]
+            if not any(
+                needle in raw for raw in records or [e.raw for e in facts.siblings(earlier)]
+            ):
+                continue
+            own = component_type_of(facts, domain, subject)
+            # A layer stays after its rollout is deleted. So it counts only while nothing later overrides it.
+            if _names(declared_state(facts, domain, subject), release, own):
+                yield f"{subject} is to run version {release.version}"
+            for rollout, component, version in ways_back(facts, domain, subject, undoable):
+                if covers(release, version, component):
+                    yield f"an undo would take {subject} back to version {release.version}, until you delete {rollout}"
 
 
 def _names(level: Level, release: Claim, own_component: str = "") -> bool:

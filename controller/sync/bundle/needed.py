@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Collection, Iterator
+from collections.abc import AsyncIterator, Collection, Iterator
 from typing import NamedTuple
 
 from controller.fleet.facts import exists
+from controller.fleet.rollout.wanted import report_of
+from controller.fleet.rollout.ways_back import undoable_in, ways_back
 from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.fleet.supply.platforms import content_for, contents_of, platform_of
+from controller.fleet.supply.platforms import content_for, contents_of, payloads_of, platform_of
 from controller.fleet.twin.domain import nodes_in
 from controller.fleet.twin.effective import (
     Level,
@@ -59,36 +61,61 @@ class _Wanted(NamedTuple):
 async def needed_in(state: State, root_domain: str) -> list[Content]:
     """Returns the contents of the versions that are desired in a domain and below.
 
-    These are the versions of the nodes known here, and those that policies and rollouts may bring to any node. A zone
-    without a link may have nodes that are not known here yet: if none is, it gets all platforms.
+    These are the versions of the nodes known here, and those that policies and rollouts may bring to any node, and
+    those to which an undo would lead. A zone without a link may have nodes that are not known here yet: if none
+    is, it gets all platforms.
     """
     if next(iter(state.subjects_everywhere("artifacts")), None) is None:
         return []
-    supply_policy, facts = AdmissionPolicy(state, 0), Scan(state)
+    supply_policy = AdmissionPolicy(state, 0)
     domains = list(state.authority.subtree_of(root_domain))
     wanted, machines = set[_Wanted](), defaultdict[str, set[_Machine]](set)
     for domain in domains:
         along, own = policies_along(state, domain), set[_Machine]()
-        for number, subject in enumerate([each.subject for each in nodes_in(state, domain)]):
-            if not number % NODES_PER_SLICE:
-                await asyncio.sleep(0)
-                facts = Scan(state)
-            platform = platform_of(facts, domain, subject)
-            own.add(machine := _Machine(platform.architecture, platform.hardware_model))
+        undoable = undoable_in(state, domain)
+        changing = {f.component for each in _targets(state, domain) for f in versions_in(each)}
+        async for facts, subject, machine in _nodes(state, domain):
+            own.add(machine)
             desired = effective_state(facts, domain, subject, along, supply_policy).desired
             main = component_type_of(facts, domain, subject)
             for declared, version in versions_in(desired).items():
                 wanted.add(_Wanted(domain, declared.component or main, version, machine))
+            for _, component, version in ways_back(facts, domain, subject, undoable):
+                wanted.add(_Wanted(domain, component, version, machine))
+            # Without a link, an attempt is heard of too late. Its way back will be what the node runs now.
+            for name in changing:
+                if running := report_of(facts, domain, subject).release(name)[0]:
+                    wanted.add(_Wanted(domain, name or main, running, machine))
         for ancestor in state.authority.path_of(domain) or (domain,):
             machines[ancestor] |= own
     wanted |= {
         _Wanted(domain, declared.component, version, machine)
         for domain in domains
-        for level in _levels_of_any_node(state, domain)
+        for level in (
+            effective_state_of_all(policies_along(state, domain)).desired,
+            *_targets(state, domain),
+        )
         for declared, version in versions_in(level).items()
         for machine in machines[domain] or [_Machine()]
     }
     return _distinct(content for each in wanted for content in _contents(supply_policy, each))
+
+
+async def payloads_for_undo(state: State, root_domain: str) -> dict[str, str]:
+    """Returns the payloads that undos would need in a domain and below, each with a rollout that keeps it."""
+    wanted: dict[_Wanted, str] = {}
+    for domain in list(state.authority.subtree_of(root_domain)):
+        if undoable := undoable_in(state, domain):
+            async for facts, subject, machine in _nodes(state, domain):
+                for rollout, component, version in ways_back(facts, domain, subject, undoable):
+                    wanted[_Wanted(domain, component, version, machine)] = rollout
+    supply_policy = AdmissionPolicy(state, 0)
+    return {
+        digest: rollout
+        for each, rollout in wanted.items()
+        for content in _contents(supply_policy, each)
+        for digest in payloads_of(content.of_platform)
+    }
 
 
 def declared_with(state: State, digests: Collection[str]) -> list[Content]:
@@ -102,10 +129,19 @@ def declared_with(state: State, digests: Collection[str]) -> list[Content]:
     return _distinct(content for content in contents if content.is_among(digests))
 
 
-def _levels_of_any_node(state: State, domain: str) -> Iterator[Level]:
-    """Yields what policies require of all nodes of a domain, and what rollouts may still bring to them."""
+async def _nodes(state: State, domain: str) -> AsyncIterator[tuple[Scan, str, _Machine]]:
+    """Yields the subject and the platform of each node of a domain, with the facts to read it from."""
+    for number, subject in enumerate([each.subject for each in nodes_in(state, domain)]):
+        if not number % NODES_PER_SLICE:
+            await asyncio.sleep(0)
+            facts = Scan(state)
+        platform = platform_of(facts, domain, subject)
+        yield facts, subject, _Machine(platform.architecture, platform.hardware_model)
+
+
+def _targets(state: State, domain: str) -> Iterator[Level]:
+    """Yields what rollouts may still bring to the nodes of a domain."""
     along = policies_along(state, domain)
-    yield effective_state_of_all(along).desired
     for ancestor in state.authority.path_of(domain) or (domain,):
         for subject in state.subjects_of(ancestor, "rollouts"):
             spec = ROLLOUT.read(state, ancestor, subject)

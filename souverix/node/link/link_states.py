@@ -139,6 +139,7 @@ ALLOWED_FRAMES: dict[LinkState, frozenset[str | None]] = {
         "attestation_challenge",
         "desired_state",
         "pin_successions",
+        "upcoming",
         "leave_answer",
         None,
     },

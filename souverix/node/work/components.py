@@ -96,6 +96,8 @@ class Components:
         self.main = main if main in declared else ""
         #: For each component, the update for which the content is not here yet.
         self.fetching: dict[str, Update] = {}
+        #: For each component, the version whose content is fetched ahead (`souverix.node.work.upcoming`).
+        self.upcoming: dict[str, Target] = {}
         self._log = EventLog()
 
     def target(self, name: str) -> Target:
@@ -160,6 +162,7 @@ class Components:
         """
         record = self._record(name)
         needed = [next_target, self.target(name), *last_releases(record.history)]
+        needed.append(self.upcoming.get(name, next_target))
         # An undo by the name of a version has no payload of its own, but the update after it knows that one.
         installed = [each for each in record.history if each.has_come_up and each.changes_release]
         for update in filter(None, (record.update, record.soaking, *installed[:1])):

@@ -160,6 +160,21 @@ async def test_uploads_stay_and_the_least_recently_used_of_the_others_make_room(
         await payloads.take(sha256_digest(too_large.content), too_large.send)
 
 
+async def test_a_copy_that_an_undo_needs_makes_no_room(tmp_path: Path) -> None:
+    old, other, new = (Parent(bytes([n]) * 1000) for n in range(3))
+    digests = [sha256_digest(each.content) for each in (old, other, new)]
+    for digest, parent in zip(digests[:2], (old, other), strict=True):
+        await read(payloads_in(tmp_path, parent), digest)
+    os.utime(tmp_path / "cached" / name_of(digests[0]), (1, 1))
+    payloads = payloads_in(tmp_path, new, 2000)
+    payloads.ways_back = lambda: asyncio.sleep(0, {digests[0]: "domains/a/rollouts/r1"})
+    await read(payloads, digests[2])
+    assert await payloads.complete() == sorted(digests[::2])
+    too_large = Parent(bytes(1001))
+    with pytest.raises(NoRoom, match="until you delete domains/a/rollouts/r1"):
+        await payloads.take(sha256_digest(too_large.content), too_large.send)
+
+
 async def test_a_payload_does_not_take_the_last_space_of_the_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

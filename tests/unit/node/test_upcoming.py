@@ -1,0 +1,59 @@
+"""A node fetches upcoming content only while no change needs the link, and keeps one such version."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+from souverix.node.updates.declaration import ComponentSettings
+from souverix.node.updates.records import Target
+from souverix.node.work.components import Components
+from souverix.node.work.upcoming import UpcomingContent
+from souverix.payloads.files import name_of
+from souverix.v1 import command_pb2
+from tools.lab.waiting import until
+
+
+def digest(version: int) -> str:
+    return f"sha256:{version:064x}"
+
+
+def frame(version: int, name: str = "") -> command_pb2.ApplyConfig:
+    part = command_pb2.ApplyComponent(target_version=str(version), payload_digest=digest(version))
+    return command_pb2.ApplyConfig(components={name: part})
+
+
+async def test_a_change_takes_over_and_one_version_is_kept(tmp_path: Path) -> None:
+    components = Components(tmp_path, {"app": ComponentSettings(updater="files")}, "")
+    directory, stop, arrived = components.payloads("app"), asyncio.Event(), asyncio.Event()
+    directory.mkdir(parents=True)
+    running: list[str] = []
+
+    async def fetch(wanted: str, into: Path) -> None:
+        assert not running
+        running.append(wanted)
+        try:
+            await arrived.wait()
+            (into / name_of(wanted)).touch()
+        finally:
+            running.clear()
+
+    def held() -> set[int]:
+        return {int(file.name, 16) for file in directory.iterdir()}
+
+    change: asyncio.Task[object] | None = None
+    upcoming = UpcomingContent(components, fetch, lambda: bool(change and not change.done()))
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(upcoming.run(stop))
+        upcoming.receive(frame(2))
+        await until(lambda: running == [digest(2)])
+        change = tasks.create_task(upcoming.fetch_now(digest(1), directory))
+        await until(lambda: running == [digest(1)])
+        components.set_target("app", Target(version="1", payload=digest(1)))
+        arrived.set()
+        await until(lambda: held() == {1, 2})
+        components.remove_old_payloads("app", components.target("app"))
+        assert held() == {1, 2}
+        upcoming.receive(frame(3, "app"))
+        await until(lambda: held() == {1, 3})
+        stop.set()
