@@ -5,7 +5,7 @@ from __future__ import annotations
 from controller.fleet.facts import Facts, authority_in, exists, timestamp
 from controller.fleet.layers.ranks import reach_of, seen_rank
 from controller.fleet.rollout.contents import contents_of
-from controller.fleet.rollout.demands import Declaration, why_outdated
+from controller.fleet.rollout.demands import Declaration, declaration_of, why_outdated
 from controller.fleet.rollout.orders import approved, next_revision, target_of
 from federation.errors import WrongState
 from federation.events.aspects import ROLLOUT_RUN
@@ -28,6 +28,13 @@ def why_waiting(facts: Facts, rollout: Declaration) -> str:
     below = authority_in(facts).subtree_of(owner) if rollout.spec.target.policy else ()
     domains = [owner, *(each for each in below if exists(facts, each, subject))]
     return next(filter(None, (why_outdated(facts, rollout, each) for each in domains)), "")
+
+
+def undone_first_rank(facts: Facts, spec: rollout_pb2.RolloutSpec) -> int:
+    """Returns what tells the rollout that a spec undoes from a deleted one of the same name; 0 if it undoes none."""
+    if not spec.undoes:
+        return 0
+    return declaration_of(facts, *spec.undoes.split("/", 2)[1:]).order.first_rank
 
 
 def order_after_edit(
@@ -58,6 +65,7 @@ def order_after_edit(
         for name in ("action", "reason", "contents"):
             order.ClearField(name)
         order.contents.extend(contents_of(facts, before.owner, spec))
+        order.undone_first_rank = undone_first_rank(facts, spec)
     return order
 
 

@@ -48,9 +48,10 @@ def last_of(attempts: Sequence[Attempt], rollout: Declaration) -> Attempt | None
 
 def undone_by(attempts: Sequence[Attempt], undo: Declaration) -> Attempt | None:
     """Returns the attempt that a rollout undoes; None if there is nothing to undo."""
-    for each in reversed(attempts):
+    name, first_rank = undo.spec.undoes, undo.order.undone_first_rank
+    for each in reversed(attempts) if name else ():
         if (
-            each.rollout == undo.spec.undoes
+            belongs_to(each, name, first_rank)
             and each.HasField("before")
             and rank_of(each) < undo.rank
         ):

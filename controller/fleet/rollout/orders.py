@@ -60,6 +60,7 @@ def strictest_order(facts: Facts, key: Key) -> facts_pb2.RolloutOrder:
             edit = max(edits, key=lambda each: each.target_time.ToMilliseconds())
             order.target_time.CopyFrom(edit.target_time)
             order.first_rank, contents = edit.first_rank, list(edit.contents)
+            order.undone_first_rank = edit.undone_first_rank
             del order.contents[:]
             order.contents.extend(contents)
     return order

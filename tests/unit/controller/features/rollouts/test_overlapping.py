@@ -202,6 +202,21 @@ async def test_an_undo_for_some_nodes_leaves_the_others_to_the_rollout(
     assert (counts.succeeded, counts.superseded, attempts(controller, "a2")) == (1, 2, [])
 
 
+async def test_an_undo_leaves_the_nodes_of_a_deleted_rollout_of_the_same_name(
+    controller: Controller,
+) -> None:
+    await add_nodes(controller, "n1", "n2")
+    await start(controller, target=V2, node_filter="id = n1")
+    await carry_out(controller, "r1", "n1")
+    await controller.stub.DeleteRollout(rollout_pb2.DeleteRolloutRequest(name=NAME))
+    await start(controller, target=V2, node_filter="id = n2")
+    await carry_out(controller, "r1", "n2")
+    await start(controller, "back", undoes=NAME)
+    await carry_out(controller, "back", "n2")
+    await until_shown(controller, COMPLETED, named("back"))
+    assert desired(controller, "n1").target_version == "2.0"
+
+
 async def test_an_undo_does_not_wait_for_the_update_that_it_undoes(controller: Controller) -> None:
     await add_nodes(controller, "n1")
     await start(controller, target=V2)
