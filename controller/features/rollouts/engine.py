@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Sequence
 from typing import Final, NamedTuple
 
 from controller.features.rollouts.nodes import MAX_BEGUN, RolloutNodes
@@ -62,13 +62,15 @@ class Engine:
         self._nodes: dict[Run, RolloutNodes] = {}
         self._reaching: dict[str, list[Declaration]] = {}
 
-    def runs(self) -> Iterator[Run]:
-        """Yields all rollouts that affect a domain of this controller."""
+    def runs(self) -> list[Run]:
+        """Returns all rollouts that affect a domain of this controller. Later commits do not change the list."""
         tree = self._state.authority
-        for domain in filter(self._decides, tree.records):
-            for owner in tree.path_of(domain) or ():
-                for subject in self._state.subjects_of(owner, "rollouts"):
-                    yield Run(domain, owner, subject)
+        return [
+            Run(domain, owner, subject)
+            for domain in filter(self._decides, tree.records)
+            for owner in tree.path_of(domain) or ()
+            for subject in self._state.subjects_of(owner, "rollouts")
+        ]
 
     def runs_in(self, domain: str) -> list[Run]:
         """Returns the rollouts for which a domain has decided."""

@@ -13,6 +13,7 @@ import pytest
 
 from controller.features.attention.checks.rollouts import ROLLOUT_HELD, check_rollout
 from controller.features.attention.fact_check import CheckContext
+from controller.features.rollouts.engine import Engine
 from controller.features.rollouts.reconciler import RolloutReconciler
 from controller.features.rollouts.run import Run
 from controller.fleet.attention.rules import Limits
@@ -277,6 +278,16 @@ async def test_a_deleted_node_takes_no_place(controller: Controller) -> None:
 
     await submit(controller, delete)
     await until(lambda: len(updating(controller)) == 2)
+
+
+async def test_a_scan_of_the_rollouts_outlasts_a_new_domain(controller: Controller) -> None:
+    await start(controller, target=V2)
+    replica = controller.replica
+    scan = iter(Engine(replica.state, replica.config.controller.id).runs())
+    assert next(scan).name == NAME
+    child = domain_pb2.CreateDomainRequest(domain_id="edge-a2", spec={"parent": ROOT})
+    await controller.stub.CreateDomain(child)
+    assert not list(scan)
 
 
 async def test_a_node_is_not_moved_during_its_update(controller: Controller) -> None:
