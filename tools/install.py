@@ -16,6 +16,7 @@ import os
 import platform
 import re
 import shutil
+import string
 import subprocess
 import sys
 import tempfile
@@ -36,8 +37,14 @@ ETCD_GO_VERSION = "v3.5.35"
 ETCD_WHEEL_VERSION = "3.5.1"
 NEWEST_ETCD_VERSION = "v3.7.4"
 
-#: Programs from conda-forge: the name in `.tools/bin`, and the package, which is named like its program.
-CONDA_PACKAGES = {"cosign2": "cosign=2.6", "cosign3": "cosign=3.0", "syft": "syft=1.44"}
+#: Programs from conda-forge: the name in `.tools/bin`, which is the program's with perhaps a number, and the package.
+CONDA_PACKAGES = {
+    "cosign2": "cosign=2.6",
+    "cosign3": "cosign=3.0",
+    "redis-cli": "redis-server=8.8",
+    "redis-server": "redis-server=8.8",
+    "syft": "syft=1.44",
+}
 
 ETCD_PROGRAMS = ("etcd", "etcdctl")
 ETCD_PACKAGES = ("etcd-server", "etcd-client")
@@ -252,7 +259,7 @@ def from_conda_forge(name: str) -> None:
     with tempfile.TemporaryDirectory(dir=TOOLS) as scratch:
         prefix = Path(scratch) / "environment"
         run("micromamba", "create", "--yes", f"--prefix={prefix}", "--channel=conda-forge", package)
-        place(prefix / "bin" / package.partition("=")[0], name)
+        place(prefix / "bin" / name.rstrip(string.digits), name)
 
 
 Source = tuple[str, Callable[[], None]]

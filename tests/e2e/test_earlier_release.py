@@ -14,6 +14,7 @@ from tests import earlier_release
 from tests.e2e.consoles import showing
 from tests.e2e.ctl import Ctl
 from tests.e2e.earlier_fleet import TOP, ZONE, linked_nodes, ping
+from tests.e2e.updated_nodes import Site
 from tests.earlier_release import MixedFederation
 from tools.lab.clients import PRINCIPAL, STEADY_LEASE_TTL_S, Clients
 from tools.lab.layout import DomainPlan
@@ -129,6 +130,41 @@ def test_controllers_are_upgraded_from_either_end_and_go_back(
             restart(federation, "zone", earlier=False)
             check("both-new-again")
             assert zone.stub.GetRollout(query, timeout=DEADLINE_S).rollout.spec == spec
+
+
+def test_rollouts_of_the_last_release_keep_their_nodes_go_on_and_can_be_undone(
+    release: Path, tmp_path: Path
+) -> None:
+    with MixedFederation(
+        tmp_path, [TOP], lease_ttl_s=STEADY_LEASE_TTL_S, release=release
+    ) as federation:
+        federation.earlier = {"global/r1", "agent/global-1", "agent/global-3"}
+        federation.start_all()
+        site = Site(federation, "global", Ctl(federation.server("global")))
+        alone, first, last = site.add_node(), site.add_node(), site.add_node()
+        for version in ("1.0", "2.0", "3.0"):
+            site.offer(version)
+        site.ctl("set", "domain", "global", "--drift-correction", "correct")
+        site.ctl("set", "node", last.id, "--label", "door=shut")
+        site.await_reports()
+        ended = site.roll_out("ended", "--target-version", "2.0", "--filter", f"id = {alone.id}")
+        others = ("--filter", f"id != {alone.id}", "--condition", "labels.door != shut")
+        begun = site.roll_out("begun", "--target-version", "3.0", *others)
+        ended.reaches("COMPLETED", succeeded=1)
+        begun.reaches("TAIL", succeeded=1, deferred=1)
+
+        restart(federation, "global", earlier=False)
+        site.await_nodes("mode = LIVE", *site.nodes)
+        ended.reaches("COMPLETED", succeeded=1)
+        begun.reaches("TAIL", succeeded=1, deferred=1)
+
+        site.ctl("set", "node", last.id, "--label", "door=open")
+        begun.reaches("COMPLETED", succeeded=2)
+        assert [node.starts() for node in site.nodes] == [["app 2.0"], ["app 3.0"], ["app 3.0"]]
+        ended.undo().reaches("COMPLETED", succeeded=1)
+        assert [node.runs() for node in (alone, first, last)] == ["app 1.0", "app 3.0", "app 3.0"]
+        begun.undo().reaches("COMPLETED", succeeded=2)
+        assert [node.starts()[1:] for node in site.nodes] == [["app 1.0"]] * 3
 
 
 @pytest.mark.parametrize("earlier", ["global", "zone"])
