@@ -76,6 +76,8 @@ class Resource:
     node_impact: NodeImpact | None = None
     #: Takes the written resource and the options. Returns a warning, or "".
     warning: Callable[[Any, Mapping[str, Any]], str] = lambda resource, given: ""
+    #: Tells people what a resource would do. It is called before one is created, and before a change of its nodes.
+    preview: Callable[[Session, Any], None] | None = None
 
     @property
     def with_article(self) -> str:
@@ -173,6 +175,8 @@ class Resource:
         impact = self.node_impact
         # The path "spec" has no field after it, and replaces all of them.
         if impact and any([*path.split("."), ""][1] in ("", *impact.fields) for path in mask.paths):
+            if self.preview:
+                self.preview(session, versions()[1])
             self._confirm(session, request, changed.name, versions, option_values)
         return send(session, request, option_values)
 
@@ -293,6 +297,8 @@ class Resource:
         def run(session: Session, **given: Any) -> None:
             resource = self.draft(given)
             request = self.creation(resource)
+            if self.preview:
+                self.preview(session, resource)
             if self.confirmation_options("Create"):
                 self._confirm(session, request, resource.name, lambda: (None, resource), given)
             reply = send(session, request, given)

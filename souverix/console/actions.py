@@ -7,6 +7,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple
 
 from souverix.client import AsyncClient
+from souverix.client.rollouts import undo_of
 from souverix.v1 import (
     access_pb2,
     attention_pb2,
@@ -92,16 +93,10 @@ def _approval(form: Form) -> rollout_pb2.ControlRolloutRequest:
 
 
 async def _undo(client: AsyncClient, form: Form) -> Sequence[Any]:
-    """Makes a rollout that undoes another one, with the same waves and limits."""
+    """Makes a rollout that undoes another one."""
     undone = (await client.call(rollout_pb2.GetRolloutRequest(name=form["name"]))).rollout
-    request = rollout_pb2.CreateRolloutRequest(
-        domain=undone.domain, rollout_id=f"{undone.id}-undone", spec=undone.spec
-    )
-    # The nodes follow from their updates. A filter such as "version < 2.0" would not match them any more.
-    for field in ("target", "node_filter", "override_constraints"):
-        request.spec.ClearField(field)
-    request.spec.undoes = undone.name
-    return [request]
+    others = await client.fetch_all(rollout_pb2.ListRolloutsRequest(domain=undone.domain))
+    return [undo_of(undone, others.rollouts)]
 
 
 def _command(make: Callable[[Form], command_pb2.Action]) -> WriteBuilder:
@@ -207,6 +202,11 @@ ACTIONS = {
         "It continues where it was.",
         _control_rollout(rollout_pb2.ROLLOUT_ACTION_RESUME),
     ),
+    "retry-rollout": Action(
+        "Retry rollout",
+        "Nodes that failed, are stuck or were skipped are tried again. It continues from the first wave.",
+        _control_rollout(rollout_pb2.ROLLOUT_ACTION_RETRY),
+    ),
     "abort-rollout": Action(
         "Abort rollout",
         "It ends for good. Nodes keep what they have.",
@@ -214,7 +214,8 @@ ACTIONS = {
     ),
     "undo-rollout": Action(
         "Undo rollout",
-        "Another rollout gives its nodes back what they had before, in the same waves and with the same limits.",
+        "It is aborted. Another rollout gives its nodes back what they had before, with the same budget and times, but"
+        " without waves and without a condition.",
         _undo,
     ),
     "restore-value": Action(

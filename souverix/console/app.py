@@ -17,6 +17,7 @@ from starlette.responses import HTMLResponse, RedirectResponse, Response
 from starlette.routing import Match, Route
 
 from souverix.client import AsyncClient, BadInput, ClientError, Refused, StatusCode
+from souverix.client.rollouts import nodes_in, not_updated_in
 from souverix.console import display
 from souverix.console.actions import ACTIONS
 from souverix.console.execution import execute
@@ -106,6 +107,8 @@ class Renderer:
             undefined=jinja2.StrictUndefined,
         )
         self._templates.globals |= {
+            "nodes_in": nodes_in,
+            "not_updated_in": not_updated_in,
             "STYLE": STYLE,
             "MODES": display.MODES,
             "ACTIONS": ACTIONS,

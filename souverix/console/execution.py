@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from souverix.client import AsyncClient, Refused
+from souverix.client.rollouts import action_warnings, plan_of
 from souverix.console.actions import Action, Form
 from souverix.v1 import command_pb2, conflict_pb2, node_pb2, rollout_pb2
 
@@ -23,6 +24,8 @@ class Outcome(NamedTuple):
     #: Ids of the nodes for which the others were refused, by reason.
     refused: dict[str, list[str]]
     is_done: bool
+    #: What people should know before they confirm it.
+    warnings: Sequence[str] = ()
 
     @property
     def node_count(self) -> int:
@@ -81,8 +84,18 @@ async def execute(
     expected = await _send_writes(client, writes, "not confirmed yet", dry_run=True)
     count = str(expected.node_count)
     if not is_confirmed or form.get("node_count", count) != count:
-        return expected
+        return expected._replace(warnings=await _warnings(client, writes[0]))
     return await _send_writes(client, writes, form.get("reason", ""), dry_run=False)
+
+
+async def _warnings(client: AsyncClient, write: Any) -> Sequence[str]:
+    """Returns where the write of a rollout would not have the effect that people expect. Raises `ClientError`."""
+    if isinstance(write, rollout_pb2.CreateRolloutRequest):
+        return (await client.call(plan_of(write))).warnings
+    if isinstance(write, rollout_pb2.ControlRolloutRequest):
+        request = rollout_pb2.ExplainRolloutRequest(name=write.name, page_size=1)
+        return action_warnings(write.action, await client.call(request))
+    return ()
 
 
 async def _send_writes(

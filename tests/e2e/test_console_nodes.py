@@ -157,10 +157,11 @@ def test_who_may_not_act_reads_why(running: Running) -> None:
 def test_a_rollout_is_undone_by_another_one(running: Running) -> None:
     page = f"/domains/{TOP}/rollouts/next"
     running.ctl("create", "rollout", f"{TOP}/next", "--target-version", "3.0")
-    running.waits_for(page, "Undo rollout: not while it is running")
+    running.waits_for(page, "Resume rollout: not while it is running")
     running.operator.do("abort-rollout", name=page.removeprefix("/"))
     running.waits_for(page, "Abort rollout: not while it is aborted")
-    assert "next-undone" in running.operator.do("undo-rollout", name=page.removeprefix("/"))
+    for undo in ("next-undone", "next-undone-2"):
+        assert undo in running.operator.do("undo-rollout", name=page.removeprefix("/"))
 
 
 def test_an_approval_is_for_the_content_that_the_page_showed(running: Running) -> None:

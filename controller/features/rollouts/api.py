@@ -25,6 +25,7 @@ from controller.replica.writes import WriteContext
 from controller.rpc.resources import ResourceMethods
 from federation.errors import InvalidField
 from federation.events.aspects import ROLLOUT, ROLLOUT_ORDER, ROLLOUT_RUN
+from souverix.internal.v1 import facts_pb2
 from souverix.v1 import node_pb2, rollout_pb2
 
 #: Most waves of a rollout. People plan with fewer than ten.
@@ -85,7 +86,10 @@ class RolloutMethods(ResourceMethods[rollout_pb2.Rollout]):
         )
         if run is None or run.target != rollout.target:
             return
-        resource.state, resource.reason = run.state, run.reason
+        if _may_go_on(run, rollout.order):
+            resource.reason = "its controller has not followed the last change yet"
+        else:
+            resource.state, resource.reason = run.state, run.reason
         resource.released_waves = run.released_waves
         resource.state_time.CopyFrom(run.state_time)
         resource.waves.extend(run.waves)
@@ -115,3 +119,12 @@ class RolloutMethods(ResourceMethods[rollout_pb2.Rollout]):
             request, caller, domain, subject, decide
         )
         return reply
+
+
+def _may_go_on(run: facts_pb2.RolloutRun, order: facts_pb2.RolloutOrder) -> bool:
+    """Tells whether a run has stopped, but before an order that may end this. Who waits for the end must not see it."""
+    if run.state == rollout_pb2.ROLLOUT_STATE_COMPLETED:
+        return run.round < order.round
+    is_resumed = order.action == rollout_pb2.ROLLOUT_ACTION_RESUME
+    is_paused = run.state == rollout_pb2.ROLLOUT_STATE_PAUSED
+    return is_paused and is_resumed and run.followed_order < order.number

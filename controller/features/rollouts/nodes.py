@@ -7,7 +7,7 @@ A large domain is counted twice a second. So this reads no node, only the column
 from __future__ import annotations
 
 import zlib
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Sequence
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -176,14 +176,6 @@ class RolloutNodes:
         return Selection(
             rows, self._waves_of(snapshot, rows, np.asarray(standing.wave)), states, standing
         )
-
-    def not_updated(
-        self, snapshot: Snapshot, selection: Selection
-    ) -> Iterator[tuple[str, int, str]]:
-        """Yields the nodes that are not updated: id, wave and a field of `RolloutWaveCounts`."""
-        for number in np.flatnonzero(selection.states != NODE_STATES.index("succeeded")).tolist():
-            node_id = snapshot.columns.ids.id_of(int(selection.rows[number]))
-            yield node_id, int(selection.waves[number]), NODE_STATES[selection.states[number]]
 
     def _standing(self, snapshot: Snapshot, rows: Rows) -> _Standing:
         """Returns the standings of some rows: an array for each field."""

@@ -16,8 +16,9 @@ def obstacles(
     """Returns what would stop a rollout. `domains` has the nodes of each domain, by wave."""
     messages = []
     for number, wave in enumerate(spec.waves):
-        nodes = [waves[number].ready + waves[number].deferred for waves in domains]
-        if sum(nodes) and not any(waves[number].ready for waves in domains):
+        counts = [waves[number] for waves in domains]
+        nodes = [_may_succeed(each) for each in counts]
+        if sum(nodes) and sum(nodes) == sum(each.deferred for each in counts):
             missing = f"none of its {sum(nodes)} nodes can be updated now"
         else:
             # With all of its nodes, a wave is as good as it can be.
@@ -27,7 +28,7 @@ def obstacles(
             missing = why_not_next(wave, best)
         if missing:
             messages.append(f"{name_of(wave, number)}: {missing}")
-    if not any(each.ready or each.deferred for waves in domains for each in waves):
+    if not any(each.ByteSize() for waves in domains for each in waves):
         messages.append("no node matches")
     return messages
 
@@ -49,3 +50,7 @@ def shortest_time_s(
         if nodes:
             total_s += (updates_s + nodes * soak_s) / min(slots, nodes)
     return round(total_s)
+
+
+def _may_succeed(counts: rollout_pb2.RolloutWaveCounts) -> int:
+    return counts.ready + counts.deferred + counts.updating + counts.soaking + counts.succeeded

@@ -8,17 +8,18 @@ import numpy as np
 
 from controller.auth.caller import Caller
 from controller.features.nodes.reads import snapshot_of
-from controller.features.rollouts.accounts import added, budget_of, slots_taken
+from controller.features.rollouts.accounts import NODE_STATES, added, budget_of, slots_taken
 from controller.features.rollouts.api import RolloutMethods
-from controller.features.rollouts.nodes import RolloutNodes
+from controller.features.rollouts.forecast import Forecast
+from controller.features.rollouts.nodes import RolloutNodes, Selection
 from controller.features.rollouts.plan import obstacles, shortest_time_s
 from controller.features.rollouts.run import Run, added_up
-from controller.features.rollouts.verdict import advise
+from controller.features.rollouts.verdict import advise, why_unsafe
 from controller.fleet.command.desired_state import DesiredStates
-from controller.fleet.facts import exists, timestamp
+from controller.fleet.facts import exists
 from controller.fleet.layers.modes import with_target_mode
-from controller.fleet.layers.ranks import reach_of, seen_rank
 from controller.fleet.rollout.demands import Declaration, declaration_of, demands_along, levels_for
+from controller.fleet.rollout.edits import order_after_edit
 from controller.fleet.rollout.evidence import reported_reason
 from controller.fleet.rollout.history import attempts_of, in_progress, last_of
 from controller.fleet.rollout.overlap import later_than, rollouts_reaching
@@ -26,6 +27,7 @@ from controller.fleet.rollout.wanted import report_of
 from controller.fleet.twin.change_rules import check_levels
 from controller.fleet.twin.domain import check_domain, is_known
 from controller.fleet.twin.fields import check_id
+from controller.readmodel.snapshot import Snapshot
 from controller.replica.node_rules import freshness_of
 from controller.replica.replica import Replica
 from controller.rpc.facts.freeze_checks import OVERRIDING_ROLE
@@ -41,6 +43,15 @@ _PROBLEMS_FIRST = (
     "skipped", "superseded",
 )  # fmt: skip
 
+#: For each of `NODE_STATES`: its place in this order, or -1. In a domain that is cut off, no update is known to go on.
+_PLACES = np.array([_PROBLEMS_FIRST.index(e) if e in _PROBLEMS_FIRST else -1 for e in NODE_STATES])
+_PLACES_IF_CUT_OFF = np.where(
+    np.isin(NODE_STATES, ("updating", "soaking")), _PROBLEMS_FIRST.index("deferred"), _PLACES
+)
+
+#: For each of `NODE_STATES`: whether such a node is still to get the target.
+_IS_DUE = np.isin(NODE_STATES, ("ready", "deferred"))
+
 
 class RolloutReports(Part):
     """What this replica knows about the progress of rollouts."""
@@ -52,54 +63,45 @@ class RolloutReports(Part):
     async def plan_rollout(
         self, request: rollout_pb2.PlanRolloutRequest, caller: Caller
     ) -> rollout_pb2.PlanRolloutResponse:
-        """Says which nodes a rollout would update."""
+        """Says which nodes a rollout would update, and what may not work.
+
+        If the rollout exists, this is the plan of an edit. Raises `WrongState` if it is aborted.
+        """
         owner, spec = check_id(request.domain, "domain"), request.spec
         check_domain(self._state, owner)
         self._rollouts.check(spec)
-        subject = self._rollouts.kind.subject(check_id(request.rollout_id or "new", "rollout_id"))
         check_enums(request)
-        present = declaration_of(self._state, owner, subject).spec
-        spec = with_target_mode(
-            spec, present if exists(self._state, owner, subject) else rollout_pb2.RolloutSpec()
-        )
         subtree = self._state.authority.subtree_of(owner)
         await self._replica.nodes.caught_up()
         freshness = freshness_of(self._replica)
-        # The plan is for the time after the approval.
-        revision = facts_pb2.RolloutRevision(
-            is_approved=True,
-            override_domain=self._replica.authorizer.topmost(OVERRIDING_ROLE, caller, owner),
-        )
-        rank = max(freshness.now_ms, seen_rank(self._state, reach_of(self._state, owner)) + 1)
-        order = facts_pb2.RolloutOrder(
-            target_time=timestamp(rank), first_rank=rank, revision=revision
-        )
-        planned = Declaration(owner, subject, spec, order)
-        nodes = RolloutNodes(planned)
+        planned, is_edit = self._planned(request, caller, freshness.now_ms)
         snapshot = snapshot_of(self._replica, freshness, subtree)
         reply = rollout_pb2.PlanRolloutResponse()
         waves_by_domain: list[Sequence[rollout_pb2.RolloutWaveCounts]] = []
-        update_s: list[list[float]] = []
-        for domain in subtree:
-            selection = nodes.select(snapshot, {domain}, levels_for(self._state, planned, domain))
+        update_s = np.zeros(len(spec.waves) + 1)
+        due_rows = []
+        for domain, nodes, selection in self._selected(planned, snapshot, is_newest=not is_edit):
             waves = nodes.counts(selection)
-            ready, deferred = (
-                sum(getattr(w, name) for w in waves) for name in ("ready", "deferred")
-            )
+            ready, deferred = sum(w.ready for w in waves), sum(w.deferred for w in waves)
             if ready or deferred:
                 reply.domains.add(domain=domain, ready=ready, deferred=deferred)
             waves_by_domain.append(waves)
-            usual_s = snapshot.column("usual_update_s", selection.rows)
-            update_s.append(np.bincount(selection.waves, usual_s, len(waves)).tolist())
+            is_due = _IS_DUE[selection.states]
+            due_rows.append(selection.rows[is_due])
+            usual_s = snapshot.column("usual_update_s", due_rows[-1])
+            update_s += np.bincount(selection.waves[is_due], usual_s, len(waves))
         reply.waves.extend(added_up(waves_by_domain))
         reply.obstacles.extend(obstacles(spec, waves_by_domain))
+        if unsafe := why_unsafe(planned, reply.waves):
+            reply.obstacles.append(unsafe)
         reply.obstacles.extend(
             f"domains/{each} demands that another person approves it"
             for each in demands_along(self._state, owner, spec)
         )
-        reply.shortest_time.FromSeconds(
-            shortest_time_s(spec, reply.waves, [sum(each) for each in zip(*update_s, strict=True)])
-        )
+        reply.shortest_time.FromSeconds(shortest_time_s(spec, reply.waves, update_s.tolist()))
+        sees = self._replica.authorizer.sees(caller)
+        forecast = Forecast(self._state, planned, freshness.now_ms, sees)
+        reply.warnings.extend(forecast.warnings(snapshot, np.concatenate(due_rows)))
         return reply
 
     async def explain_rollout(
@@ -122,25 +124,19 @@ class RolloutReports(Part):
         reply.advice, reasons = advise(rollout, run, freshness.why_unknown(subtree))
         reply.reasons.extend(reasons)
         snapshot = snapshot_of(self._replica, freshness, subtree)
-        pending: list[tuple[int, int, str, str]] = []
-        nodes = RolloutNodes(rollout)
-        for domain in subtree:
-            reply.domains.extend(
-                self._domain(rollout, run, domain, unreachable=domain in unreachable)
-            )
-            if (
-                later := later_than(rollout, rollouts_reaching(self._state, domain))
-            ) != nodes.later:
-                nodes = RolloutNodes(rollout, later)
-            selection = nodes.select(snapshot, {domain}, levels_for(self._state, rollout, domain))
-            for node, wave, state in nodes.not_updated(snapshot, selection):
-                is_old = domain in unreachable and state in ("updating", "soaking")
-                pending.append(
-                    (_PROBLEMS_FIRST.index("deferred" if is_old else state), wave, node, domain)
-                )
-        reply.node_count = len(pending)
+        pending = []
+        for domain, _, (rows, waves, states, _) in self._selected(rollout, snapshot):
+            is_cut_off = domain in unreachable
+            reply.domains.extend(self._domain(rollout, run, domain, unreachable=is_cut_off))
+            places = (_PLACES_IF_CUT_OFF if is_cut_off else _PLACES)[states]
+            pending.append(np.stack([places, waves, rows])[:, places >= 0])
+        places, waves, rows = table = np.concatenate(pending, axis=1)
+        reply.node_count, columns = len(rows), snapshot.columns
+        first = np.lexsort((columns.ids.column(rows), waves, places))[: size_of(request)]
         desired = DesiredStates(self._state)
-        for place, wave, node, domain in sorted(pending)[: size_of(request)]:
+        for place, wave, row in table[:, first].T.tolist():
+            node = columns.ids.id_of(row)
+            domain = columns.values["domain"].values[columns.column("domain")[row]]
             shown = reply.nodes.add(
                 node=node, domain=domain, wave=wave + 1, state=_PROBLEMS_FIRST[place]
             )
@@ -151,6 +147,39 @@ class RolloutReports(Part):
             elif shown.state != "ready":
                 shown.reason = self._reason(rollout, shown)
         return reply
+
+    def _planned(
+        self, request: rollout_pb2.PlanRolloutRequest, caller: Caller, now_ms: int
+    ) -> tuple[Declaration, bool]:
+        """Returns a rollout as it would be once it is written and approved, and whether that is an edit."""
+        owner = request.domain
+        subject = self._rollouts.kind.subject(check_id(request.rollout_id or "new", "rollout_id"))
+        before = declaration_of(self._state, owner, subject)
+        is_edit = bool(request.rollout_id) and exists(self._state, owner, subject)
+        spec = with_target_mode(request.spec, before.spec if is_edit else rollout_pb2.RolloutSpec())
+        order = order_after_edit(
+            self._state,
+            before,
+            spec,
+            caller.principal,
+            now_ms,
+            is_new=not is_edit,
+            override_domain=self._replica.authorizer.topmost(OVERRIDING_ROLE, caller, owner),
+        )
+        order.revision.is_approved = True
+        return Declaration(owner, subject, spec, order), is_edit
+
+    def _selected(
+        self, rollout: Declaration, snapshot: Snapshot, *, is_newest: bool = False
+    ) -> Iterator[tuple[str, RolloutNodes, Selection]]:
+        """Yields the nodes of a rollout in each domain, parents first."""
+        nodes = RolloutNodes(rollout)
+        for domain in self._state.authority.subtree_of(rollout.owner):
+            later = [] if is_newest else later_than(rollout, rollouts_reaching(self._state, domain))
+            if later != nodes.later:
+                nodes = RolloutNodes(rollout, later)
+            levels = levels_for(self._state, rollout, domain)
+            yield domain, nodes, nodes.select(snapshot, {domain}, levels)
 
     def _why_deferred(
         self,

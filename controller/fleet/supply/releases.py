@@ -86,7 +86,9 @@ def release_message(
     )
     message.content.ClearField("sbom")
     copies = supply_policy.release_artifacts(domain, spec.version, spec.component)
-    documents = {document for each in copies for document in _signatures_in(each.write.body())}
+    specs = [each.write.body() for each in copies]
+    message.no_way_back = next(filter(None, (each.no_way_back for each in specs)), "")
+    documents = {document for each in specs for document in _signatures_in(each)}
     room_bytes = MAX_SIGNATURES_BYTES
     for document in sorted(documents, key=lambda each: (len(each), each)):
         if (room_bytes := room_bytes - len(document)) >= 0:

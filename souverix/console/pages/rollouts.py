@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 
 from google.protobuf.json_format import MessageToDict
 
 from souverix.client import AsyncClient
+from souverix.client.rollouts import cut_off_notes, describe_content, without_pending
 from souverix.console.actions import Offer, denial_reason
 from souverix.console.display import label
 from souverix.console.view import View
@@ -25,8 +26,9 @@ ACTION_STATES = {
     "approve-rollout": ("waiting", "running", "paused", "tail", "completed"),
     "pause-rollout": ("running", "tail"),
     "resume-rollout": ("paused",),
-    "abort-rollout": ("new", "waiting", "running", "paused", "tail"),
-    "undo-rollout": FINISHED,
+    "retry-rollout": ("running", "paused", "tail", "completed"),
+    "abort-rollout": ("new", "waiting", "running", "paused", "tail", "completed"),
+    "undo-rollout": ("running", "paused", "tail", *FINISHED),
 }
 
 
@@ -54,20 +56,11 @@ async def show_rollout(
             sort_keys=True,
         ),
         "offers": offers,
-        "unreachable_slots": free_slots_of_unreachable(report.domains),
+        "contents": list(map(describe_content, found.rollout.contents)),
+        "cut_off": cut_off_notes(report.domains),
+        "without_pending": without_pending(report),
     }
     return View("rollout", f"Rollout {path['rollout']}", values, (path["domain"],))
-
-
-def free_slots_of_unreachable(domains: Iterable[rollout_pb2.RolloutDomain]) -> int:
-    """Returns how many nodes may still begin in domains that are unreachable, also after the rollout was stopped."""
-    unreachable = {each.domain: each for each in domains if each.unreachable}
-    return sum(
-        max(0, each.granted.unavailable - each.returned.unavailable - each.used.unavailable)
-        for each in unreachable.values()
-        # The numbers of a domain include those below.
-        if each.parent not in unreachable
-    )
 
 
 def _inapplicable_reason(action: str, rollout: rollout_pb2.Rollout) -> str:
@@ -76,5 +69,9 @@ def _inapplicable_reason(action: str, rollout: rollout_pb2.Rollout) -> str:
         return "what its nodes did cannot be undone"
     if action == "approve-rollout" and not rollout.awaits_approval:
         return "it awaits no approval"
+    if action == "retry-rollout" and not any(
+        w.failed or w.stuck or w.skipped for w in rollout.waves
+    ):
+        return "no node has failed, is stuck or was skipped"
     state = label(rollout, "state") or "new"
     return "" if state in ACTION_STATES[action] else f"not while it is {state}"

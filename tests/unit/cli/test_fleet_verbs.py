@@ -12,12 +12,11 @@ import pytest
 from google.protobuf.json_format import MessageToDict
 
 from souverix.cli import requests
-from souverix.cli.commands.fleet.rollouts import read_wave
 from souverix.cli.exit_codes import ExitCode
 from souverix.cli.output.times import format_time
 from souverix.cli.program import program
 from souverix.cli.session import Verb
-from souverix.v1 import domain_pb2, history_pb2, node_pb2, rollout_pb2
+from souverix.v1 import domain_pb2, history_pb2, node_pb2
 from souverix.v1.receipt_pb2 import WriteReceipt
 from tests.unit.cli.conftest import Serve
 from tests.unit.cli.scripted import Fail, ScriptedController, ctl, verbs_of
@@ -198,30 +197,6 @@ async def test_set_domain_names_the_fields_it_changes(
     ]
     assert rules.domain.spec.drift_correction == domain_pb2.DRIFT_CORRECTION_CORRECT
     assert rules.domain.spec.quarantine.failed_after.seconds == 1800
-
-
-async def test_the_undoing_of_an_emergency_is_none_by_itself(
-    serve: Serve, controller: ScriptedController
-) -> None:
-    spec = rollout_pb2.RolloutSpec(
-        override_constraints="CVE-2026-1", max_failures=3, node_filter="version < 2.0"
-    )
-    held = rollout_pb2.Rollout(name="domains/a/rollouts/r", id="r", domain="a", spec=spec)
-    controller.on(rollout_pb2.GetRolloutRequest, rollout_pb2.GetRolloutResponse(rollout=held))
-    made = rollout_pb2.CreateRolloutResponse(rollout=held, receipt=RECEIPT)
-    controller.on(rollout_pb2.CreateRolloutRequest, made)
-    address = await serve(controller)
-    await ctl("rollout", "undo", "a/r", "--server", address)
-    await ctl("rollout", "undo", "a/r", "--override-constraints", "it is bad", "--server", address)
-    sent = [each.spec for each in controller.requests(rollout_pb2.CreateRolloutRequest)]
-    assert [each.override_constraints for each in sent] == ["", "it is bad"]
-    assert {(each.undoes, each.max_failures) for each in sent} == {(held.name, 3)}
-    assert not any(each.node_filter for each in sent), "updated nodes do not match it any more"
-
-
-def test_a_wave_of_no_percent_is_not_a_wave_of_all_nodes() -> None:
-    assert read_wave("10%") == rollout_pb2.RolloutWave(percent=10)
-    assert read_wave("0%") == rollout_pb2.RolloutWave(node_filter="0%"), "the controller refuses it"
 
 
 async def test_domains_get_and_lose_windows_freezes_and_demands(

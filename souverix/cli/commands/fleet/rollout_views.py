@@ -7,6 +7,13 @@ from collections.abc import Iterable, Iterator, Sequence
 from souverix.cli.output.times import seconds_of
 from souverix.cli.results import Columns, cells, scoped_id, show_table, word
 from souverix.cli.session import Session
+from souverix.client.rollouts import (
+    cut_off_notes,
+    describe_content,
+    nodes_in,
+    not_updated_in,
+    without_pending,
+)
 from souverix.formatting import counted, format_duration
 from souverix.v1 import rollout_pb2
 
@@ -26,6 +33,10 @@ WAVES = {
     "STUCK": "stuck",
     "AWAY": "deferred",
 }
+
+#: Further columns, which are shown if they have nodes.
+LEFT_OUT = {"SKIPPED": "skipped", "SUPERSEDED": "superseded"}
+_ALL = {"UPDATED": "succeeded", **WAVES, **LEFT_OUT}
 
 #: The budget for unavailable nodes, by domain.
 DOMAIN_COLUMNS: Columns = {
@@ -51,12 +62,15 @@ def show_plan(
     session: Session, spec: rollout_pb2.RolloutSpec, plan: rollout_pb2.PlanRolloutResponse
 ) -> None:
     """Prints which nodes a rollout would update, and what would stop it."""
+    shown = ["READY", "AWAY"]
+    shown += [h for h, f in _ALL.items() if h not in shown and _has_nodes(plan.waves, f)]
     rows = [
-        (name, str(counts.ready), str(counts.deferred)) for name, counts in _named(spec, plan.waves)
+        (name, *(str(getattr(counts, _ALL[heading])) for heading in shown))
+        for name, counts in _named(spec, plan.waves)
     ]
-    session.output.table(("WAVE", "READY", "AWAY"), rows, "")
+    session.output.table(("WAVE", *shown), rows, "")
     session.output.line()
-    show_table(session, PLANNED, plan.domains, "no node matches")
+    show_table(session, PLANNED, plan.domains, "no node is to be updated")
     nodes = sum(domain.ready + domain.deferred for domain in plan.domains)
     time = format_duration(seconds_of(plan.shortest_time))
     session.output.note(
@@ -64,15 +78,27 @@ def show_plan(
     )
     for obstacle in plan.obstacles:
         session.output.warn(f"it would stop: {obstacle}")
+    show_warnings(session, plan.warnings)
+
+
+def show_warnings(session: Session, warnings: Iterable[str]) -> None:
+    """Prints important notes."""
+    for warning in warnings:
+        session.output.warn(warning)
+
+
+def _has_nodes(waves: Iterable[rollout_pb2.RolloutWaveCounts], field: str) -> bool:
+    return any(getattr(counts, field) for counts in waves)
 
 
 def show_reasons(session: Session, reply: rollout_pb2.ExplainRolloutResponse) -> None:
     """Prints whether it is safe to go on with a rollout, and why nodes are not updated."""
     session.output.line(word(reply, "advice"), "; ".join(reply.reasons))
     _show_domains(session, reply.domains)
-    show_table(session, NODE_COLUMNS, reply.nodes, "all nodes are updated")
+    show_table(session, NODE_COLUMNS, reply.nodes, without_pending(reply))
     if reply.node_count > len(reply.nodes):
         session.output.note(f"{reply.node_count - len(reply.nodes)} more nodes are not updated")
+    show_warnings(session, cut_off_notes(reply.domains))
 
 
 def _named(
@@ -94,11 +120,18 @@ def show_rollout(session: Session, rollout: rollout_pb2.Rollout) -> None:
         output.note(f"it awaits the approval of a person who has not written it: {command}")
     elif rollout.approver:
         output.note(f"approved by {rollout.approver}")
+    for content in rollout.contents:
+        output.note(describe_content(content))
+    columns = WAVES | {
+        h: field for h, field in LEFT_OUT.items() if _has_nodes(rollout.waves, field)
+    }
     rows: list[tuple[str, ...]] = []
     for wave, counts in _named(rollout.spec, rollout.waves):
-        numbers = [str(getattr(counts, field) or "") for field in WAVES.values()]
+        numbers = [str(getattr(counts, field) or "") for field in columns.values()]
         rows.append((wave, _bar(counts), *numbers))
-    output.table(("WAVE", "UPDATED", *WAVES), rows, "no node was counted yet")
+    output.table(("WAVE", "UPDATED", *columns), rows, "no node was counted yet")
+    if others := not_updated_in(rollout.waves):
+        output.note(f"updated: {updated_share(rollout)}; {others}")
     used, budget = rollout.used, rollout.budget
     output.note(
         f"unavailable: {used.unavailable} of {budget.unavailable}; failed, or may fail: {used.failures} of"
@@ -121,6 +154,7 @@ def show_details(session: Session, reply: rollout_pb2.ExplainRolloutResponse) ->
     }
     if more := [counted(number, f"more {noun}") for noun, number in omitted.items() if number]:
         session.output.note(f"{', '.join(more)}: see `rollout explain`")
+    show_warnings(session, cut_off_notes(reply.domains))
 
 
 def _show_domains(session: Session, domains: Sequence[rollout_pb2.RolloutDomain]) -> None:
@@ -141,9 +175,10 @@ def _depth(domain: rollout_pb2.RolloutDomain, domains: Sequence[rollout_pb2.Roll
     return depth
 
 
-def nodes_in(counts: rollout_pb2.RolloutWaveCounts) -> int:
-    """Returns the number of nodes in a wave."""
-    return sum(value for field, value in counts.ListFields() if field.name != "succeeded_domains")
+def updated_share(rollout: rollout_pb2.Rollout) -> str:
+    """Returns how many of a rollout's nodes are updated, such as "3/5"; empty if none is counted."""
+    nodes = nodes_in(*rollout.waves)
+    return f"{sum(wave.succeeded for wave in rollout.waves)}/{nodes}" if nodes else ""
 
 
 def _bar(counts: rollout_pb2.RolloutWaveCounts) -> str:

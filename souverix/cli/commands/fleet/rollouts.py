@@ -3,30 +3,34 @@
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
 import click
+import grpc
 
 from souverix.cli import options
 from souverix.cli.commands.fleet.rollout_views import (
     FEW,
-    nodes_in,
     show_details,
     show_plan,
     show_reasons,
     show_rollout,
+    show_warnings,
+    updated_share,
 )
 from souverix.cli.confirmation import confirm, yes_option
 from souverix.cli.editing import add_edit, add_label
 from souverix.cli.output.table import Minor, Wide
 from souverix.cli.output.times import parse_duration
-from souverix.cli.requests import send
+from souverix.cli.requests import fill, fill_spec, send
 from souverix.cli.resources import NodeImpact, Resource
 from souverix.cli.results import labels, present, present_write, scoped_id
 from souverix.cli.session import Session, Verbs
 from souverix.cli.waiting import add_wait
-from souverix.client.errors import BadInput
+from souverix.client.errors import BadInput, Refused
+from souverix.client.rollouts import action_warnings, nodes_in, not_updated_in, plan_of, undo_of
 from souverix.settings.options import option
 from souverix.v1 import command_pb2, node_pb2, rollout_pb2
 
@@ -46,6 +50,9 @@ _THRESHOLDS = {
 
 #: The states of a rollout that has ended. Only a person, or a node that joins later, changes them.
 ENDED = (rollout_pb2.ROLLOUT_STATE_COMPLETED, rollout_pb2.ROLLOUT_STATE_ABORTED)
+
+#: A watch ends in these states. A paused rollout goes on only when a person says so.
+_AT_REST = (*ENDED, rollout_pb2.ROLLOUT_STATE_PAUSED)
 
 
 def read_wave(text: str) -> rollout_pb2.RolloutWave:
@@ -84,9 +91,13 @@ def read_action(text: str) -> command_pb2.Action:
     )
 
 
-def _updated(rollout: rollout_pb2.Rollout) -> str:
-    nodes = sum(map(nodes_in, rollout.waves))
-    return f"{sum(wave.succeeded for wave in rollout.waves)}/{nodes}" if nodes else ""
+def _warn_of_plan(session: Session, rollout: rollout_pb2.Rollout) -> None:
+    """Prints what may not work in a rollout that is about to be written."""
+    _, domain, _, id = rollout.name.split("/")
+    request = rollout_pb2.PlanRolloutRequest(domain=domain, rollout_id=id, spec=rollout.spec)
+    # The write itself says best why it is refused.
+    with suppress(Refused):
+        show_warnings(session, session.connection.call(request).warnings)
 
 
 ROLLOUTS = Resource(
@@ -98,7 +109,8 @@ ROLLOUTS = Resource(
     columns={
         "ROLLOUT": scoped_id,
         "STATE": "state",
-        "UPDATED": _updated,
+        "UPDATED": updated_share,
+        "OTHERS": lambda rollout: not_updated_in(rollout.waves),
         "VERSION": "spec.target.target_version",
         Minor("WRITTEN BY"): "update_principal",
         Minor("AGE"): "update_time",
@@ -179,11 +191,16 @@ ROLLOUTS = Resource(
         fields=("target", "action", "undoes", "node_filter"),
         node_filter=lambda spec: spec.node_filter,
     ),
+    preview=_warn_of_plan,
 )
 ROLLOUTS.add_get()
 ROLLOUTS.add_describe()
 ROLLOUTS.add_create("--target-version 2.0 --wave 'canary: tags:lab' --wave 10%")
-ROLLOUTS.add_set("--max-failures 20")
+ROLLOUTS.add_set(
+    "--max-failures 20",
+    "\n\nEach change begins with the first wave again. If a release or the policy of the target has changed, give the"
+    " same target again.",
+)
 ROLLOUTS.add_delete("Nodes keep what they have.")
 add_edit(ROLLOUTS)
 add_label(ROLLOUTS)
@@ -191,7 +208,7 @@ add_wait(ROLLOUTS, "state=COMPLETED")
 
 group = Verbs(
     "rollout",
-    help="Plan, follow, approve, pause and undo rollouts.\n\n"
+    help="Plan, follow, approve, pause, retry and undo rollouts.\n\n"
     "A rollout brings a new version to many nodes, wave by wave. `create rollout` starts one, and"
     " `get rollouts` lists them. "
     "Each domain updates its own nodes, also while it is cut off. Nodes that are away are updated when they return. If"
@@ -204,44 +221,60 @@ group = Verbs(
 @group.command("plan")
 @ROLLOUTS.draft_options
 def plan(session: Session, **given: Any) -> None:
-    """Say which nodes a rollout would update, and what would stop it. Nothing is written.
+    """Say which nodes a rollout would update, what would stop it, and what may not work. Nothing is written.
 
-    It takes the same options as `create rollout`.
+    It takes the same options as `create rollout`. If the rollout exists, they change it as in `set rollout`.
 
     \b
     souverixctl rollout plan global/gateway-2 --target-version 2.0 --wave 'canary: tags:lab' --wave 10%
     """
+    has_file = given["file"] is not None
     draft = ROLLOUTS.creation(ROLLOUTS.draft(given))
-    send(session, draft, {"validate_only": True})
-    request = rollout_pb2.PlanRolloutRequest(
-        domain=draft.domain, rollout_id=draft.rollout_id, spec=draft.spec
-    )
-    reply = session.connection.call(request)
+    try:
+        _, edited = ROLLOUTS.fetch(session, f"domains/{draft.domain}/rollouts/{draft.rollout_id}")
+    except Refused as error:
+        if error.code != grpc.StatusCode.NOT_FOUND:
+            raise
+        send(session, draft, {"validate_only": True})
+    else:
+        if not has_file:
+            draft.spec.CopyFrom(edited.spec)
+            fill_spec(draft.spec, given)
+        session.output.note(f"{scoped_id(edited)} exists: this is the plan for `set rollout`")
+    reply = session.connection.call(plan_of(draft))
 
     present(session, reply, partial(show_plan, session, draft.spec, reply))
 
 
 @group.command("status")
 @ROLLOUTS.argument
-@option("-w --watch", "Show every change, until it has ended.")
+@option("-w --watch", "Show every change, until it is completed, aborted, paused or deleted.")
 def status(session: Session, name: str, watch: bool) -> None:
-    """Show how far a rollout is, and what it waits for. With --watch, it ends when the rollout has ended.
+    """Show how far a rollout is, and what it waits for.
 
     \b
     souverixctl rollout status global/gateway-2 --watch
     """
+
+    def show_nodes() -> None:
+        if session.output.is_table:
+            details = rollout_pb2.ExplainRolloutRequest(name=name, page_size=FEW)
+            show_details(session, session.connection.call(details))
+
     reply, rollout = ROLLOUTS.fetch(session, name)
     present(session, reply, partial(show_rollout, session, rollout))
-    if session.output.is_table:
-        details = rollout_pb2.ExplainRolloutRequest(name=name, page_size=FEW)
-        show_details(session, session.connection.call(details))
-    if watch:
-        request = rollout_pb2.WatchRolloutsRequest(domain=rollout.domain)
-        for step in session.connection.watch(request):
-            if step.changed.name == name and step.changed != rollout:
-                rollout = step.changed
-                present(session, step, partial(show_rollout, session, rollout))
-            if rollout.state in ENDED:
+    show_nodes()
+    if not watch or rollout.state in _AT_REST:
+        return
+    for step in session.connection.watch(rollout_pb2.WatchRolloutsRequest(domain=rollout.domain)):
+        if step.deleted == name:
+            session.output.warn(f"{scoped_id(rollout)} was deleted")
+            return
+        if step.changed.name == name and step.changed != rollout:
+            rollout = step.changed
+            present(session, step, partial(show_rollout, session, rollout))
+            if rollout.state in _AT_REST:
+                show_nodes()
                 return
 
 
@@ -276,6 +309,10 @@ def _add_action(name: str, done: str, about: str, action: rollout_pb2.RolloutAct
     def run(session: Session, **given: Any) -> None:
         reply = send(session, rollout_pb2.ControlRolloutRequest(action=action), given)
         present_write(session, reply, f"rollout {options.short_name(given['name'])} {done}")
+        # The order is written, whether or not it can be explained.
+        with suppress(Refused):
+            request = rollout_pb2.ExplainRolloutRequest(name=given["name"], page_size=1)
+            show_warnings(session, action_warnings(action, session.connection.call(request)))
 
 
 _add_action(
@@ -288,10 +325,15 @@ _add_action(
 _add_action(
     "pause",
     "paused",
-    "Update no further node. Updates that have begun are completed.",
+    "Update no further node. Updates that have begun are completed. It says which cut-off domains go on.",
     rollout_pb2.ROLLOUT_ACTION_PAUSE,
 )
-_add_action("resume", "resumed", "Continue a paused rollout.", rollout_pb2.ROLLOUT_ACTION_RESUME)
+_add_action(
+    "resume",
+    "resumed",
+    "Continue a paused rollout. While its failures exceed a limit, it stays paused.",
+    rollout_pb2.ROLLOUT_ACTION_RESUME,
+)
 _add_action(
     "retry",
     "is tried again",
@@ -308,28 +350,33 @@ _add_action(
 
 @group.command("undo")
 @ROLLOUTS.argument
-@option("--id ID", "Id of the new rollout. Default: the id of the old one with '-undone'.")
+@option(
+    "--id ID",
+    "Id of the new rollout. Default: the id of the old one with '-undone', and a number if that is in use.",
+)
 @option("--override-constraints REASON", options.ABOUT_OVERRIDE, "spec__override_constraints")
 @yes_option
 @options.write_options
 def undo(session: Session, name: str, id: str | None, **given: Any) -> None:
-    """Give nodes back the desired state that they had before a rollout, by another rollout.
+    """Give nodes back the releases and values that they had before a rollout, by another rollout.
 
-    It has the same waves and limits. Abort the old one first, if it still runs.
+    This aborts the old one. The new one has the same budget and times, but no waves and no condition.
 
     \b
     souverixctl rollout undo global/gateway-2
     """
     _, undone = ROLLOUTS.fetch(session, name)
-    request = rollout_pb2.CreateRolloutRequest(
-        domain=undone.domain, rollout_id=id or f"{undone.id}-undone", spec=undone.spec
-    )
-    # The nodes follow from their updates. A filter such as "version < 2.0" would not match them any more.
-    for field in ("target", "action", "node_filter", "override_constraints"):
-        request.spec.ClearField(field)
-    request.spec.undoes = name
-    confirm(session, sum(map(nodes_in, undone.waves)), given)
+    others = session.connection.fetch_all(rollout_pb2.ListRolloutsRequest(domain=undone.domain))
+    request = undo_of(undone, others.rollouts)
+    fill(request, {**given, "rollout_id": id})
+    with suppress(Refused):  # The write itself says best why it is refused.
+        planned = session.connection.call(plan_of(request))
+        show_warnings(session, planned.warnings)
+        if not nodes_in(*planned.waves):
+            session.output.warn("no node is known that has something to undo")
+    confirm(session, nodes_in(*undone.waves), given)
 
-    reply = send(session, request, given)
-    created = f"{request.domain}/{request.rollout_id}"
-    present_write(session, reply, f"rollout {created} undoes {options.short_name(name)}")
+    reply = session.connection.call(request)
+    present_write(
+        session, reply, f"rollout {scoped_id(reply.rollout)} undoes {options.short_name(name)}"
+    )

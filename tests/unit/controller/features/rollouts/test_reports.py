@@ -9,16 +9,22 @@ from pathlib import Path
 import grpc
 import pytest
 
+from controller.features.attention.checks.rollouts import check_rollout
+from controller.features.attention.fact_check import CheckContext
 from controller.features.rollouts.run import Run
+from controller.fleet.attention.rules import Limits
 from souverix.v1 import domain_pb2, rollout_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.features.lifecycle.node_steps import create, submit
 from tests.unit.controller.features.rollouts.rollout_steps import (
+    FAILED,
     NAME,
     V2,
     add_nodes,
+    report,
     start,
     until_shown,
+    update,
     updating,
 )
 from tests.unit.controller.harness import Controller
@@ -90,3 +96,41 @@ async def test_a_negative_number_of_nodes_is_refused(controller: Controller) -> 
     request = rollout_pb2.ExplainRolloutRequest(name=NAME, page_size=-1)
     code, info, _ = await refusal(controller.stub.ExplainRollout(request))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "page_size")
+
+
+async def test_an_explanation_shows_problems_first_and_counts_the_rest(
+    controller: Controller,
+) -> None:
+    await add_nodes(controller, "b-away", "a-away", "c-away", is_live=False)
+    await add_nodes(controller, "done", "slow")
+    await start(controller, target=V2)
+    await update(controller, "done")
+    request = rollout_pb2.ExplainRolloutRequest(name=NAME, page_size=2)
+    told = await controller.stub.ExplainRollout(request)
+    shown = [(each.node, each.domain, each.state) for each in told.nodes]
+    assert shown == [("slow", ROOT, "updating"), ("a-away", ROOT, "deferred")]
+    assert told.node_count == 4
+
+
+async def test_a_late_failure_needs_attention_until_the_rollout_is_undone(
+    controller: Controller,
+) -> None:
+    def conditions() -> list[str]:
+        context = CheckContext(controller.replica.state, Limits(), ROOT, 0)
+        return [c.cause for c in check_rollout.evaluate(context, ROOT, "rollouts/r1").conditions]
+
+    await add_nodes(controller, "n1")
+    await start(controller, target=V2)
+    await update(controller, "n1")
+    await until_shown(controller, rollout_pb2.ROLLOUT_STATE_COMPLETED)
+    retry = rollout_pb2.ControlRolloutRequest(
+        name=NAME, action=rollout_pb2.ROLLOUT_ACTION_RETRY, validate_only=True
+    )
+    assert not (await controller.stub.ControlRollout(retry)).rollout.state, "a watch would end"
+    await submit(controller, partial(report, node="n1", version="2.0", health=FAILED))
+    await until_shown(controller, rollout_pb2.ROLLOUT_STATE_PAUSED)
+    (cause,) = conditions()
+    assert "had passed all waves" in cause
+    await start(controller, "back", undoes=NAME)
+    assert (await until_shown(controller, rollout_pb2.ROLLOUT_STATE_ABORTED)).reason
+    assert not conditions()
