@@ -81,6 +81,7 @@ nav:
           - how-to/limit-downloads.md
           - how-to/use-a-proxy.md
           - how-to/roll-out-a-version.md
+          - how-to/undo-a-rollout.md
           - how-to/set-maintenance-windows.md
           - how-to/require-approval.md
           - how-to/use-secrets.md
@@ -144,6 +145,7 @@ nav:
       - concepts/promises.md
       - concepts/performance.md
       - concepts/sizing.md
+      - concepts/rollout-promises.md
       - concepts/rollout-comparison.md
   - Reference:
       - Commands:

@@ -148,14 +148,15 @@ def machines() -> list[Machine]:
         Machine(
             "Rollout",
             "controller/features/rollouts/progress.py",
-            "A rollout, in the domain that declares it. A change of the target begins it again.",
+            "A rollout, in the domain that declares it. A change of the target begins it again. Any other edit, and a"
+            " retry, goes through its waves again.",
             progress.State.WAITING,
             progress.TRANSITIONS,
         ),
         Machine(
             "Update of a node by a rollout",
             "controller/fleet/rollout/attempts.py",
-            "What has become of one node, as its controller sees it.",
+            "What has become of one node, as its controller sees it, also after a success.",
             attempts.State.UPDATING,
             attempts.TRANSITIONS,
         ),

@@ -73,8 +73,8 @@ class Forecast:
                     numbers[text] += number
                     examples.setdefault(text, node)
         warnings = [
-            f"{number} nodes, such as {examples[text]}: {text}"
-            if number > 1
+            f"{'at least ' * bool(unexamined)}{counted(number, 'node')}, such as {examples[text]}: {text}"
+            if number > 1 or unexamined
             else f"node {examples[text]}: {text}"
             for text, number in numbers.most_common(MAX_WARNINGS)
         ]
@@ -91,7 +91,7 @@ class Forecast:
         """Yields the warnings for a node whose last attempt is the one on trial."""
         attempt, facts = record.attempts[-1], self._facts
         if attempt.state != State.UPDATING.value:
-            outcome = "cannot go back" if self._rollout.spec.undoes else "will be left out"
+            outcome = "cannot go back" if self._rollout.spec.undoes else "will not be updated"
             yield f"{outcome}: {attempt.reason}"
             return
         report = report_of(facts, domain, subject)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Collection, Sequence
+from itertools import repeat
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -240,14 +241,12 @@ class RolloutNodes:
 
     def _percentiles_of(self, snapshot: Snapshot, rows: Rows) -> Rows:
         """Returns a number from 0 to 99 for each node. It stays the same for the whole rollout, at every controller."""
-        added = np.full(len(snapshot.columns) - len(self._percentiles), -1)
-        self._percentiles = np.concatenate([self._percentiles, added])
+        if added := len(snapshot.columns) - len(self._percentiles):
+            self._percentiles = np.concatenate([self._percentiles, np.full(added, -1)])
         if len(new := rows[self._percentiles[rows] < 0]):
-            ids, name = (
-                snapshot.columns.ids.column(new).tolist(),
-                zlib.crc32(self.rollout.name.encode()),
-            )
-            self._percentiles[new] = [zlib.crc32(node_id, name) % 100 for node_id in ids]
+            ids, name = snapshot.columns.ids.column(new), zlib.crc32(self.rollout.name.encode())
+            hashes = map(zlib.crc32, ids.tolist(), repeat(name))
+            self._percentiles[new] = np.fromiter(hashes, np.int64, len(new)) % 100
         return self._percentiles[rows]
 
     def _can_begin(self, snapshot: Snapshot, rows: Rows, above: Sequence[Level]) -> Mask:

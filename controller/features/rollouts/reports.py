@@ -167,6 +167,8 @@ class RolloutReports(Part):
             override_domain=self._replica.authorizer.topmost(OVERRIDING_ROLE, caller, owner),
         )
         order.revision.is_approved = True
+        # They are those of now. To compare them in each domain would read all artifacts again and again.
+        order.ClearField("contents")
         return Declaration(owner, subject, spec, order), is_edit
 
     def _selected(

@@ -208,7 +208,7 @@ add_wait(ROLLOUTS, "state=COMPLETED")
 
 group = Verbs(
     "rollout",
-    help="Plan, follow, approve, pause, retry and undo rollouts.\n\n"
+    help="Plan, follow, approve, pause and undo rollouts.\n\n"
     "A rollout brings a new version to many nodes, wave by wave. `create rollout` starts one, and"
     " `get rollouts` lists them. "
     "Each domain updates its own nodes, also while it is cut off. Nodes that are away are updated when they return. If"

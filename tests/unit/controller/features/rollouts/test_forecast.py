@@ -31,7 +31,7 @@ from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import refusal, root_served
 
 MERGE, REPLACE = node_pb2.CONFIGURATION_MODE_MERGE, node_pb2.CONFIGURATION_MODE_REPLACE
-LATER = "will be left out: it runs the later version 3.0, and the rollout allows no downgrade"
+LATER = "will not be updated: it runs the later version 3.0, and the rollout allows no downgrade"
 
 
 @pytest.fixture
@@ -110,7 +110,7 @@ async def test_nodes_that_are_left_out_or_have_no_way_back_are_named(
     }
     lacking = {"components": {"radio": {"target_version": "1"}}}
     assert await warnings(controller, target=lacking) == {
-        "3 nodes, such as ahead: will be left out: it has no component radio"
+        "3 nodes, such as ahead: will not be updated: it has no component radio"
     }
 
 
@@ -171,7 +171,7 @@ async def test_one_node_stands_for_equal_ones_and_a_rare_version_is_examined(
     for number in range(3):
         await submit(controller, partial(declares, node=f"n{number}", values={"own": number}))
     first, bound = (await plan(controller, target=V2)).warnings
-    assert first == later
+    assert first == f"at least {later}"
     assert bound.startswith("2 of 5 nodes not examined")
 
 

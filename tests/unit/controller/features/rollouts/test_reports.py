@@ -117,7 +117,7 @@ async def test_a_late_failure_needs_attention_until_the_rollout_is_undone(
 ) -> None:
     def conditions() -> list[str]:
         context = CheckContext(controller.replica.state, Limits(), ROOT, 0)
-        return [c.cause for c in check_rollout.evaluate(context, ROOT, "rollouts/r1").conditions]
+        return [c.message for c in check_rollout.evaluate(context, ROOT, "rollouts/r1").conditions]
 
     await add_nodes(controller, "n1")
     await start(controller, target=V2)
