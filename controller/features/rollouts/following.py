@@ -32,6 +32,7 @@ from controller.fleet.rollout.wanted import is_declared, report_of, wanted_of
 from controller.fleet.supply.installed import has_other_content
 from controller.fleet.twin.effective import EffectiveState, effective_state
 from federation.events.aspects import LINK_STATE, ROLLOUT_ORDER
+from federation.events.clock import MAX_AHEAD_MS
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import connectivity_pb2, node_pb2
@@ -41,6 +42,9 @@ MAX_DETAIL_LENGTH = 400
 
 #: Modes in which what a node reports is current.
 _LINKED = (connectivity_pb2.CONNECTIVITY_MODE_LIVE, connectivity_pb2.CONNECTIVITY_MODE_DELAYED)
+
+#: Observations with which a soak time begins.
+_PROMISING = (Observation.TARGET_IN_FORCE, Observation.DONE)
 
 
 def follow(
@@ -114,6 +118,11 @@ class _Node:
     ) -> Observation | None:
         """Returns what is new about an attempt that has not succeeded yet."""
         facts, report, now_ms = self._facts, self._report, self._now_ms
+        for time in (attempt.begin_time, attempt.update_time):
+            # A clock was ahead. The attempt would neither soak nor time out until that time has come.
+            if time.ToMilliseconds() > now_ms + MAX_AHEAD_MS:
+                set_time(time, now_ms)
+                self.is_changed = True
         link = LINK_STATE.read(facts, self._domain, self._subject)
         live_since_ms = link.since.ToMilliseconds() if link and link.mode in _LINKED else None
         # Later declarations can change other keys of a document, and then the node is sent those too.
@@ -131,10 +140,15 @@ class _Node:
             )
             if observed is Observation.SOAKED and not was_just_heard():
                 observed = None
+        is_live = live_since_ms is not None
         if attempt.command_id:
             target = Target(self._domain, attempt.command_id, self._subject.partition("/")[2])
-            is_live = live_since_ms is not None
-            return observe_command(attempt, delivery_to(facts, target), observed, is_live=is_live)
+            delivery = delivery_to(facts, target)
+            observed = observe_command(attempt, delivery, observed, is_live=is_live)
+        if attempt.state == State.SILENT.value and observed in _PROMISING and not is_live:
+            # What was known when it fell silent does not show that it is back.
+            seen_ms = link.last_seen_time.ToMilliseconds() if link else 0
+            return observed if seen_ms > attempt.update_time.ToMilliseconds() else None
         return observed
 
     def observe_succeeded(self, attempt: Attempt, later: Sequence[Attempt]) -> Observation | None:

@@ -80,7 +80,7 @@ def observe(
                     return Observation.SOAKED
                 return None
     if now_ms - attempt.begin_time.ToMilliseconds() >= limits.timeout_ms + limits.soak_ms:
-        is_soaking = attempt.state == State.SOAKING.value and live_since_ms is not None
+        is_soaking = attempt.state == State.SOAKING.value
         since_ms = now_ms - attempt.update_time.ToMilliseconds()
         if not (is_soaking and since_ms < limits.timeout_ms + limits.soak_ms):
             return Observation.OVERDUE
