@@ -10,9 +10,10 @@ import traceback
 from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, field
+from functools import partial
 
 from tests.simulation.history import Figures
-from tests.simulation.run import simulate
+from tests.simulation.run import has_rollouts, simulate
 
 #: Maximum number of worker processes. The smallest machine has two cores.
 MAX_WORKERS = 2
@@ -66,14 +67,16 @@ class Summary:
             f"expulsions={figures.expulsions} forgeries={figures.forgeries} restores={figures.restores} "
             f"dropped={figures.dropped} removed={figures.removed} "
             f"clashes={figures.clashes} retirements={figures.retirements} "
-            f"moves={figures.moves} failures={len(self.failures)}"
+            f"moves={figures.moves} rollouts={figures.rollouts} failures={len(self.failures)}"
         )
 
 
-def run_range(start: int, seeds: int) -> Summary:
-    """Simulates consecutive seeds in this process."""
+def run_range(start: int, seeds: int, *, only_rollouts: bool = False) -> Summary:
+    """Simulates consecutive seeds in this process; with `only_rollouts`, those of them whose fleets have rollouts."""
     summary = Summary(seeds=seeds)
     for seed in range(start, start + seeds):
+        if only_rollouts and not has_rollouts(seed):
+            continue
         try:
             summary.figures.add(simulate(seed))
         except Exception as error:  # noqa: BLE001 whatever a seed brings up is a finding of that seed
@@ -81,7 +84,7 @@ def run_range(start: int, seeds: int) -> Summary:
     return summary
 
 
-def run_campaign(start: int, seeds: int) -> Summary:
+def run_campaign(start: int, seeds: int, *, only_rollouts: bool = False) -> Summary:
     """Simulates consecutive seeds on up to `MAX_WORKERS` processes. Long runs print their progress to stderr."""
     began = time.monotonic()
     total = Summary()
@@ -89,7 +92,9 @@ def run_campaign(start: int, seeds: int) -> Summary:
     parts = list(_parts(start, seeds, workers))
     # Not forked: a copy of a process that has used gRPC can wait for ever for a thread that it does not have.
     with ProcessPoolExecutor(workers, multiprocessing.get_context("spawn")) as pool:
-        for part in pool.map(run_range, *zip(*parts, strict=True)):
+        for part in pool.map(
+            partial(run_range, only_rollouts=only_rollouts), *zip(*parts, strict=True)
+        ):
             total.add(part)
             if total.seeds % SEEDS_A_LINE == 0:
                 print(f"{total.seeds} of {seeds}, {len(total.failures)} failed", file=sys.stderr)

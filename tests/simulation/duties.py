@@ -60,7 +60,8 @@ def perform(replica: Replica, applied: Applied | None) -> None:
         replica.submit(give_up, _ignore)
     if clashes_due(state, "nodes/twin"):
         replica.submit(partial(record_clashes, subject="nodes/twin"), _ignore)
-    replica.controller.fleet.rollouts.perform(replica, applied)
+    if replica.controller.fleet.rollouts is not None:
+        replica.controller.fleet.rollouts.perform(replica, applied)
     if replica.controller.fleet.moving is not None:
         replica.controller.fleet.moving.perform(replica)
 

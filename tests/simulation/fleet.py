@@ -26,7 +26,7 @@ from tests.simulation.keys import ROOT, KeyedHashSigner, signer_of
 from tests.simulation.moving import Moving
 from tests.simulation.network import SLOW_MS, Connection, Link, Network
 from tests.simulation.replica import Replica
-from tests.simulation.rollouts import Rollouts
+from tests.simulation.rollouts.play import Rollouts, draw_terms
 from tests.simulation.simulated_log import SimulatedLog
 from tests.simulation.world import World
 
@@ -276,7 +276,9 @@ class Fleet:
         self.network = Network(world, links, parents)
         #: The restores of backups; None if there are none.
         self.backups: Backups | None = None
-        self.rollouts = Rollouts(self)
+        self.rollout_terms = draw_terms(world, len(parents))
+        #: The rollouts and their nodes; None if there are none.
+        self.rollouts: Rollouts | None = None
         #: The move of a site; None if there is none.
         self.moving: Moving | None = None
         #: How many events a child may send. 0: no limit.
@@ -390,6 +392,8 @@ class Fleet:
                 for endpoint in list(replica.endpoints):
                     replica.when_awake(endpoint.tick)
                 replica.when_awake(duties.look_at_clocks, replica)
+        if self.rollouts is not None:
+            self.rollouts.tick()
 
 
 def _random_tree(world: World) -> list[int]:

@@ -60,6 +60,7 @@ class Figures:
     clashes: int = 0
     retirements: int = 0
     moves: int = 0
+    rollouts: int = 0
 
     def add(self, other: Figures) -> None:
         """Adds the numbers of another simulation."""

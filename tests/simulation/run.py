@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+from functools import partial
 
 from tests.simulation import invariants
 from tests.simulation.backups import Backups
@@ -15,6 +16,7 @@ from tests.simulation.moving import Moving, choices
 from tests.simulation.namesakes import Namesakes
 from tests.simulation.retention import Retention
 from tests.simulation.retiring import Retiring
+from tests.simulation.rollouts.play import Rollouts
 from tests.simulation.world import InvariantViolated, World
 
 #: Simulated time for writes and faults.
@@ -62,6 +64,11 @@ def simulate(seed: int, *, verbose: bool = False) -> Figures:
     return play(seed, verbose=verbose).history.figures
 
 
+def has_rollouts(seed: int) -> bool:
+    """Tells whether the fleet of a seed has rollouts."""
+    return Fleet(World(seed)).rollout_terms.is_on
+
+
 def play(seed: int, *, verbose: bool = False) -> Fleet:
     """Simulates the fleet of one seed, checks all invariants, and returns it. Raises `InvariantViolated`."""
     gc.disable()
@@ -77,6 +84,9 @@ def _play(world: World) -> Fleet:
     clients = Clients(fleet)
     fleet.start()
     _plan(world, clients, faults)
+    if fleet.rollout_terms.is_on:
+        fleet.rollouts = Rollouts(fleet, partial(come_to_rest, world, fleet))
+        fleet.rollouts.plan(FAULTY_MS - 200)
     for _ in range(world.between(1, 4) if world.happens(LIMITED) else 0):
         world.after(world.between(0, FAULTY_MS), fleet.change_child_limit)
     namesakes = Namesakes(fleet)
@@ -101,14 +111,14 @@ def _play(world: World) -> Fleet:
     world.trace("the fleet is at rest")
     if fleet.backups is not None and fleet.backups.transfer_again():
         come_to_rest(world, fleet)
-    fleet.rollouts.finish()
+    if fleet.rollouts is not None:
+        fleet.rollouts.finish()
     come_to_rest(world, fleet)
-    fleet.rollouts.check()
     invariants.check(fleet)
     namesakes.check()
     if world.happens(RETIRING):
         _play_retirements(world, fleet, clients, faults)
-    elif world.happens(MOVING) and not (fleet.backups or has_namesakes or fleet.rollouts.is_on):
+    elif world.happens(MOVING) and not (fleet.backups or has_namesakes or fleet.rollouts):
         _play_move(world, fleet, faults)
     fleet.history.figures.events = world.events
     return fleet
@@ -119,7 +129,9 @@ def _play_retirements(world: World, fleet: Fleet, clients: Clients, faults: Faul
     world.renew_events()
     fleet.go_on()
     # A transfer pauses a rollout until a person resumes it, which would also free the slots of retired domains.
-    transfers = 0 if fleet.rollouts.begin_another() else 2
+    transfers = 0 if fleet.rollouts else 2
+    if fleet.rollouts is not None:
+        fleet.rollouts.begin_last()
     steps = {
         retiring.retire: 3,
         faults.strike: 3,
@@ -133,8 +145,9 @@ def _play_retirements(world: World, fleet: Fleet, clients: Clients, faults: Faul
     world.run_until(world.now_ms + RETIRING_MS)
     faults.heal()
     come_to_rest(world, fleet)
+    if fleet.rollouts is not None:
+        fleet.rollouts.check_last()
     retiring.check()
-    fleet.rollouts.check()
     invariants.check_remaining(fleet)
 
 

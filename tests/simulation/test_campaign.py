@@ -42,7 +42,7 @@ AFTER_A_RESTORE = {"not-reappended", "old-versions-return", "versions-refused"}
 ROOT = Path(__file__).resolve().parents[2]
 
 #: The invariants that this simulation checks. Other tests check the rest.
-INVARIANTS = {f"I{number}" for number in (*range(1, 8), *range(9, 13), *range(15, 24))}
+INVARIANTS = {f"I{number}" for number in (*range(1, 8), *range(9, 13), *range(15, 30))}
 
 
 def check(summary: Summary, seeds: int) -> None:
@@ -63,6 +63,7 @@ def check(summary: Summary, seeds: int) -> None:
     assert summary.figures.clashes > seeds / 8
     assert summary.figures.retirements > seeds / 8
     assert summary.figures.moves > seeds / 16
+    assert summary.figures.rollouts > seeds / 8
     assert summary.figures.removed > seeds / 2
 
 
@@ -111,11 +112,11 @@ def test_a_planted_bug_is_found_by_the_check_of_its_invariant(
         monkeypatch.setattr("tests.simulation.run.RESTORED", 0.0)
     if name.startswith("retired-"):
         monkeypatch.setattr("tests.simulation.run.RETIRING", 1.0)
-        monkeypatch.setattr("tests.simulation.rollouts.SHARE", 1.0)
+        monkeypatch.setattr("tests.simulation.rollouts.play.SHARE", 1.0)
     if PLANTED[name].invariant == "I23":
         for share, value in {"MOVING": 1, "RETIRING": 0, "RESTORED": 0, "NAMESAKES": 0}.items():
             monkeypatch.setattr(f"tests.simulation.run.{share}", value)
-        monkeypatch.setattr("tests.simulation.rollouts.SHARE", 0.0)
+        monkeypatch.setattr("tests.simulation.rollouts.play.SHARE", 0.0)
     first = FIRST_SEEDS.get(name, 0)
     with planted(name) as bug:
         for seed in range(first, first + SEEDS_A_BUG):
