@@ -134,6 +134,7 @@ nav:
       - concepts/conflicts.md
       - concepts/reads-and-writes.md
       - concepts/twins.md
+      - concepts/declarations.md
       - concepts/connectivity.md
       - concepts/lifecycle.md
       - concepts/attention.md

@@ -38,6 +38,7 @@ from controller.fleet.supply.installed import Installed, installed_on
 from controller.fleet.twin.change_rules import DEFAULT_UPDATE_S, usual_update_s
 from controller.fleet.twin.connectivity import unchanged_until_ms
 from controller.fleet.twin.drift import DriftAnalyzer
+from controller.fleet.twin.effective import named_policy
 from controller.fleet.twin.measurements import (
     clear_measurements,
     digest_of_report,
@@ -89,7 +90,7 @@ from federation.state.state import State
 from souverix.v1 import node_pb2
 
 #: Increase this whenever the same facts lead to another summary, for instance after a change of the drift rules.
-SUMMARY_VERSION = 8
+SUMMARY_VERSION = 9
 
 #: Largest difference of a node's clock that is kept. It is 68 years, and far beyond any limit.
 MAX_AHEAD_S = 2**31 - 1
@@ -211,6 +212,8 @@ class NodeSummary(NamedTuple):
     main_component: str = ""
     #: What it reports of its components.
     installed: tuple[Installed, ...] = ()
+    #: The id of the policy that it names, itself or by a layer.
+    named_policy: str = ""
     #: From `outline_of`.
     attempts: bytes = b""
     #: It was moved, and its attempts have not arrived yet.
@@ -253,7 +256,10 @@ def summarise(
     if (desired := winners.get(DESIRED_STATE)) is not None:
         fields["desired_ms"] = effective_ms(facts, Key(domain, subject, DESIRED_STATE), desired)
     record = attempts_of(facts, domain, subject)
+    fields["named_policy"] = fields.get("policy", "")
     if record.count:
+        if any(each.layer.state.policy or each.layer.clears_policy for each in record.attempts):
+            fields["named_policy"] = named_policy(facts, domain, subject)
         fields["attempts"] = outline_of(record)
         # A layer counts like the node's own desired state: drift from it begins no earlier.
         laid_ms = (each.begin_time.ToMilliseconds() for each in layers_of(record.attempts))

@@ -28,7 +28,7 @@ from controller.replica.node_rules import freshness_of
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import InvalidField
-from federation.events.aspects import AUTHORITY, PEER_LINK, SUPPLY_POLICY
+from federation.events.aspects import AUTHORITY, PEER_LINK, POLICY_RANKS, SUPPLY_POLICY
 from federation.events.codec import Write, stream_from_message
 from federation.events.identifiers import B, Key, StreamId
 from federation.events.merge import Siblings, concurrent_writes, winner_of
@@ -424,7 +424,7 @@ def _node_and_policy_keys(state: State, subjects: Iterable[str], above: Iterable
     ]
     for domain in above:
         for policy in state.subjects_of(domain, "policies"):
-            keys += POLICY.keys(domain, policy)
+            keys += (*POLICY.keys(domain, policy), Key(domain, policy, POLICY_RANKS))
         keys.append(Key(domain, f"domains/{domain}", SUPPLY_POLICY))
         for collection in ("artifacts", "releases"):
             for subject in state.subjects_of(domain, collection):

@@ -6,9 +6,12 @@ are ignored.
 
 from __future__ import annotations
 
+import json
 import time
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
+
+from google.protobuf.json_format import MessageToDict
 
 from souverix.cli.documents import read_configuration, refuse_secret, split_assignment
 from souverix.cli.session import Session
@@ -28,6 +31,13 @@ ATTEMPT_INTERVAL_S = 0.2
 def send(session: Session, request: Unary[Reply], option_values: Mapping[str, Any]) -> Reply:
     """Fills a request like `fill`, sends it, and returns the reply. Raises BadInput and Refused."""
     fill(request, option_values)
+    try:
+        return session.connection.call(request)
+    except Refused as error:
+        if error.reason != "FIELDS_UNKNOWN" or not getattr(request, "renewed_fields", ()):
+            raise
+    # A controller of an earlier release has no layers that a value would have to beat.
+    request.ClearField("renewed_fields")  # type: ignore[attr-defined]
     return session.connection.call(request)
 
 
@@ -89,6 +99,29 @@ def copy_parts(current: Any, spec: Any) -> None:
     spec.configuration.CopyFrom(current.configuration)
     spec.ClearField("components")
     spec.components.MergeFrom(current.components)
+
+
+def renewed_fields(current: Any, option_values: Mapping[str, Any]) -> tuple[str, ...]:
+    """Returns the parts that options set to the values they have. The controller cannot tell that they are meant."""
+    given = type(current)()
+    fill_spec(given, {**option_values, "config_file": None, "secrets": (), "unset_keys": ()})
+    paths = [
+        ("configuration", *split_assignment(each)[0].split("."))
+        for each in option_values.get("assignments", ())
+    ]
+    paths += [("components", name, "target_version") for name in given.components]
+    old, new = (MessageToDict(each, preserving_proto_field_name=True) for each in (current, given))
+    return tuple(
+        ".".join(name if name.isidentifier() else json.dumps(name) for name in path)
+        for path in paths
+        if _value_at(old, path) == _value_at(new, path)
+    )
+
+
+def _value_at(document: Any, names: tuple[str, ...]) -> Any:
+    for name in names:
+        document = document.get(name, ...) if isinstance(document, dict) else ...
+    return document
 
 
 def fill_spec(spec: Any, option_values: Mapping[str, Any]) -> list[str]:

@@ -24,6 +24,7 @@ from souverix.cli.requests import (
     copy_parts,
     fill,
     fill_spec,
+    renewed_fields,
     repeat_if_changed,
     send,
 )
@@ -358,6 +359,7 @@ class Resource:
                 if changes_parts(given) and not file:
                     _, current = self.fetch(session, name)
                     copy_parts(current.spec, changed.spec)
+                    given["renewed_fields"] = renewed_fields(current.spec, given)
                     changed.etag = etag or current.etag
                 set_paths = fill_spec(changed.spec, given)
                 if not set_paths and not file:

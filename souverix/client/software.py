@@ -62,3 +62,12 @@ def _origin_of(component: supply_chain_pb2.InstalledComponent) -> str:
         builder and f"provenance by {builder}",
     )
     return ", ".join(filter(None, parts))
+
+
+def brought_by(attempt: node_pb2.NodeAttempt) -> str:
+    """Returns what an attempt brings to a node, for people, such as "2.0, modem 1.1 and configuration"."""
+    parts = []
+    for each in attempt.components:
+        changed = " and ".join(filter(None, (each.version, each.config_hash and "configuration")))
+        parts.append(f"{each.name} {changed}".strip())
+    return ", ".join(parts)

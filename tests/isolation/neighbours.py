@@ -261,7 +261,12 @@ class Neighbours:
             await self.as_root("zone-a", "CreateNode", node_id=node, spec={"tags": tags})
             await self._report("zone-a", "zone-a", node, "0123")
         policies = {
-            "pin": {"tags": ["pinned"], "enforced": True, "target_version": PINNED_VERSION},
+            "pin": {
+                "tags": ["pinned"],
+                "enforced": True,
+                "target_version": PINNED_VERSION,
+                "configuration": {"tls": "on"},
+            },
             "core": {"tags": ["core"], "configuration": {"password": MARK_OF_GLOBAL}},
         }
         for name, spec in policies.items():

@@ -99,6 +99,15 @@ DEMANDS: dict[str, tuple[str, dict[str, Any]]] = {
     ),
 }
 
+#: Rollouts that try to get past the enforced policy, by their ids.
+LAYERS: dict[str, dict[str, Any]] = {
+    "version": {"target": {"target_version": "2"}},
+    "null": {"target": {"configuration": {"tls": None}}},
+    "whole": {"target": {"configuration": {}, "configuration_mode": "CONFIGURATION_MODE_REPLACE"}},
+    "bundle": {"target": {"policy": "one"}},
+    "back": {"undoes": "domains/zone-a/rollouts/version"},
+}
+
 people = st.sampled_from(list(ROLES))
 writers = st.sampled_from(["operator", "admin"])
 places = st.sampled_from(CALLED)
@@ -241,6 +250,20 @@ class HostileZone(RuleBasedStateMachine):
         changed = {"name": f"nodes/{node}", "desired_state": {"target_version": "2"}}
         self._try(who, at, "BatchUpdateNodes", items=[{"node": changed}])
 
+    @rule(
+        at=own_places,
+        node=st.sampled_from(OWN_NODES),
+        way=st.sampled_from(list(LAYERS)),
+        mode=st.sampled_from([1, 2]),
+    )
+    def lay_and_rewrite(self, at: str, node: str, way: str, mode: int) -> None:
+        spec = LAYERS[way]
+        self._try("admin", at, "CreateRollout", domain="zone-a", rollout_id=way, spec=spec)
+        state = {"configuration": {"tls": None}, "configuration_mode": mode}
+        changed = {"name": f"nodes/{node}", "desired_state": state}
+        renewed = ["target_version", "configuration"]
+        self._try("admin", at, "UpdateNode", node=changed, renewed_fields=renewed)
+
     @rule(at=own_places, rollout=st.sampled_from(IDS), clears=st.booleans())
     def approve_alone(self, at: str, rollout: str, clears: bool) -> None:
         spec = {"target": {"configuration": {"a": 1}}, "needs_approval": True}
@@ -309,6 +332,8 @@ class HostileZone(RuleBasedStateMachine):
             if node.id == "pinned":
                 held_back = [each.version for each in effective.held_back]
                 assert PINNED_VERSION in (version, *held_back), "a node left the enforced policy"
+                document = dict(effective.desired_state.configuration)
+                assert document.get("tls") == "on", "a node lost an enforced key"
             # The zone has only one admin, so nothing is ever approved.
             if self._demand == "approval":
                 assert version in ("", PINNED_VERSION), "a version was not approved"
@@ -407,6 +432,15 @@ def test_no_method_reaches_beyond_the_zone(who: str) -> None:
         {"who": who, "at": at, "methods": list(METHODS), "seed": n} for n, at in enumerate(CALLED)
     ]
     play("nothing", [("call", each) for each in calls])
+
+
+@pytest.mark.system
+def test_no_layer_null_or_mode_takes_an_enforced_key_away() -> None:
+    tries = [
+        {"at": "zone-a", "node": "pinned", "way": way, "mode": 1 + number % 2}
+        for number, way in enumerate(LAYERS)
+    ]
+    play("nothing", [step for each in tries for step in (("lay_and_rewrite", each), ("look", {}))])
 
 
 @pytest.mark.system

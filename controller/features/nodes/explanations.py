@@ -3,29 +3,27 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any, NamedTuple
+from itertools import islice
+from typing import Any
 
 from google.protobuf.json_format import MessageToDict, ParseDict
 
 from controller.auth.caller import Caller
+from controller.features.nodes.causes import causes_of
 from controller.features.nodes.history import event_message
 from controller.features.nodes.reads import whole_node
+from controller.fleet.layers.attempts import attempts_in, layers_of
 from controller.fleet.twin.configuration_drift import read_path
 from controller.fleet.twin.drift_waivers import (
     COMPONENTS_FIELD,
     MEASURED_FIELD,
     POLICY_FIELD,
-    covers,
 )
 from controller.fleet.twin.effective import (
     GOVERNED_FIELDS,
     EffectiveState,
-    GovernedField,
-    PolicyAt,
-    declared_in,
     effective_state,
     policy_to_follow,
-    precedence_reason,
 )
 from controller.fleet.twin.fields import id_in_name
 from controller.fleet.twin.node import DECLARED_ASPECTS, NODE_ASPECTS, NodeAt
@@ -44,6 +42,7 @@ from federation.events.aspects import (
     GENESIS,
     INVENTORY,
     LINK_STATE,
+    NODE_ATTEMPTS,
     NODE_SPEC,
     PLACEMENT,
 )
@@ -65,6 +64,7 @@ ASPECTS_BY_PART: dict[str, tuple[Aspect, ...]] = {
     "trust": (ATTESTATION,),
     "observations": (INVENTORY, ACTUAL_STATE),
     "drift_waivers": (DRIFT_WAIVER,),
+    "attempts": (NODE_ATTEMPTS,),
     "unconfirmed": DECLARED_ASPECTS,
 }
 
@@ -89,16 +89,6 @@ MAX_FIELD_BYTES = 1024
 _DECIDES, _INPUT = history_pb2.EXPLANATION_ROLE_DECIDES, history_pb2.EXPLANATION_ROLE_INPUT
 
 _Chain = Iterator[history_pb2.Explanation]
-
-
-class _Level(NamedTuple):
-    """A resource that declares desired state for a node."""
-
-    source: str
-    key: Key
-    #: None: it is the node itself.
-    policy: PolicyAt | None
-    declared: frozenset[GovernedField]
 
 
 class NodeExplanations(Part):
@@ -181,47 +171,29 @@ class _Explainer:
                 yield self._explanation(earlier, key, write, _reason_of(write))
 
     def _levels(self, rest: str) -> _Chain:
-        """Yields every level that declares the field: first the decider, then the others from the node upwards."""
+        """Yields every declaration of the field: first those that decide, then the others from the strongest down."""
         effective = effective_state(self._state, self._node_at.home.domain, self._node_at.subject)
-        own = self._state.winner(self._node_key(DESIRED_STATE))
-        # From the node upwards. The node's own declaration is not a policy.
-        levels: list[_Level] = []
-        if own is not None:
-            declared = frozenset(declared_in(own.body()))
-            levels.append(
-                _Level(self._node_at.subject, self._node_key(DESIRED_STATE), None, declared)
-            )
-        levels += [
-            _Level(policy.name, policy.key, policy, frozenset(declared_in(policy.spec)))
-            for policy in reversed(effective.policies)
-        ]
-        subpath = rest.partition(".")[2]
-        is_governed = subpath.partition(".")[0] in (*GOVERNED_FIELDS, COMPONENTS_FIELD)
-        for field in sorted(
-            frozenset().union(*(level.declared for level in levels)), key=_sort_key
-        ):
-            if not is_governed or covers(subpath, str(field)) or covers(str(field), subpath):
-                holders = [level for level in levels if field in level.declared]
-                yield from self._levels_of(field, holders, effective)
+        for cause in causes_of(effective, rest.partition(".")[2]):
+            role = _DECIDES if cause.decides else history_pb2.EXPLANATION_ROLE_OVERRIDDEN
+            yield from self._declaration(effective, cause.source, role, cause.note)
 
-    def _levels_of(
-        self, field: GovernedField, holders: list[_Level], effective: EffectiveState
+    def _declaration(
+        self, effective: EffectiveState, source: str, role: history_pb2.ExplanationRole, note: str
     ) -> _Chain:
-        decided_by = effective.decided_by.get(str(field), "")
-        levels = {level.source: (level.key, level.policy) for level in holders}
-        decider = levels.pop(decided_by, None)
-        if decider is not None:
-            reasons = [_level_reason(decider[1], policy) for _, policy in levels.values()]
-            reason = reasons[0] if reasons else "nothing else declares it"
-            yield from self._key(decider[0], _DECIDES, f"{field}: {reason}")
-        for source, (key, policy) in levels.items():
-            if (source, field) in effective.held_back:
-                version = effective.held_back[source, field]
-                note = f"{field}: no verified artifact stands for {version}"
-            else:
-                reason = _level_reason(decider[1] if decider is not None else None, policy)
-                note = f"{field}: {decided_by} overrides it, since {reason}"
-            yield from self._key(key, history_pb2.EXPLANATION_ROLE_OVERRIDDEN, note)
+        """Yields the event with the declaration of a policy, a rollout or the node."""
+        if "/rollouts/" not in source:
+            keys = (policy.key for policy in effective.policies if policy.name == source)
+            yield from self._key(next(keys, self._node_key(DESIRED_STATE)), role, note)
+            return
+        key = self._node_key(NODE_ATTEMPTS)
+        layers = layers_of(attempts_in(self._state, key.domain, key.subject).attempts)
+        layer = [each.layer for each in layers if each.rollout == source][-1]
+        # The node's viewers may have no role where the rollout is declared. So they get only what the node has of it.
+        for step in islice(self._key(key, role, note), 1):
+            step.event.resource = source
+            step.event.document.Clear()
+            step.event.document.update(MessageToDict(layer.state, preserving_proto_field_name=True))
+            yield step
 
     def _governing(self) -> _Chain:
         """Yields the declarations that decide the desired state, each once."""
@@ -241,7 +213,9 @@ class _Explainer:
         for policy in effective.policies:
             if policy is followed or policy.spec.value_limits:
                 yield from self._key(policy.key, _INPUT)
-        if effective.desired.policy:
+        if effective.named_by is not None:
+            yield from self._declaration(effective, effective.named_by.rollout, _INPUT, "")
+        elif effective.desired.policy:
             yield from self._key(self._node_key(DESIRED_STATE), _INPUT)
 
     def _explanation(
@@ -249,18 +223,6 @@ class _Explainer:
     ) -> history_pb2.Explanation:
         event = event_message(self._replica, key, write, write.event())
         return history_pb2.Explanation(role=role, event=event, note=note)
-
-
-def _sort_key(field: GovernedField) -> tuple[str, int]:
-    """Returns the place of a field in an explanation: those of the node itself come first."""
-    return field.component, GOVERNED_FIELDS.index(field.name)
-
-
-def _level_reason(winner: PolicyAt | None, other: PolicyAt | None) -> str:
-    """Returns why one level decides and the other does not. None stands for the node's own declaration."""
-    if winner is None:
-        return "it is nearer"
-    return precedence_reason(winner, other) if other is not None else "it is enforced"
 
 
 def _why_lost(winner: Precedence, loser: Precedence) -> str:

@@ -14,13 +14,15 @@ from controller.auth.authorizer import DomainVisibility
 from controller.auth.caller import Caller
 from controller.auth.methods import method_of
 from controller.features.nodes.basic_view import BASIC_FIELDS, fill_basic
+from controller.features.nodes.causes import sources_by_path
 from controller.fleet.facts import Facts, domains_of, home_of, set_span, set_time
 from controller.fleet.lifecycle.stages import legal_from, stage_of
 from controller.fleet.resource import POLICY
+from controller.fleet.rollout.history import shown_attempts
 from controller.fleet.supply.admission_policy import AdmissionPolicy, main_component
 from controller.fleet.supply.releases import why_agent_cannot
 from controller.fleet.twin.change_rules import check_change_allowed
-from controller.fleet.twin.connectivity import reported_until_ms, synced_ms
+from controller.fleet.twin.connectivity import fill_updates, reported_until_ms, synced_ms
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.effective import effective_state, versions_in
 from controller.fleet.twin.field_masks import apply_read_mask, check_mask, keep_masked
@@ -52,7 +54,7 @@ from controller.rpc.past import columns_at, facts_at, freshness_at, past_time_ms
 from controller.rpc.scopes import Scope
 from controller.rpc.services import Part
 from controller.rpc.watching import Watch, reply_of
-from federation.events.aspects import LOCAL_EVENT
+from federation.events.aspects import LOCAL_EVENT, POLICY_RANKS
 from federation.events.identifiers import Key
 from federation.state.state import Applied
 from souverix.v1 import node_pb2, reads_pb2
@@ -153,7 +155,10 @@ def whole_node(
     policies = analyzer.policies_along(node_at.home.domain)
     effective = effective_state(facts, node_at.home.domain, subject, policies, supply_policy)
     node.effective_desired_state.desired_state.CopyFrom(effective.desired)
-    node.effective_desired_state.decided_by.update(effective.decided_by)
+    node.effective_desired_state.decided_by.update(sources_by_path(effective))
+    node.attempts.extend(shown_attempts(facts, node_at.home.domain, subject))
+    if node.connectivity.HasField("link"):
+        fill_updates(node.connectivity.sync_debt.backlog, effective.desired, node.actual_state)
     verdict = check_change_allowed(facts, node_at.home.domain, subject, effective, freshness.now_ms)
     if verdict.reasons:
         obstacle = node.effective_desired_state.change_obstacle
@@ -345,6 +350,7 @@ class _NodeView:
             for ancestor in self._state.authority.path_of(domain) or (domain,):
                 for policy in self._state.subjects_of(ancestor, "policies"):
                     yield from POLICY.keys(ancestor, policy)
+                    yield Key(ancestor, policy, POLICY_RANKS)
 
     def show(self, item: str) -> node_pb2.Node | None:
         """Returns the node if the watch covers its domain and it matches the filter, otherwise None."""

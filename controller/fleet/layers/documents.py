@@ -38,7 +38,7 @@ def changes(old: Struct, new: Struct, above: Keys = ()) -> Iterator[Keys]:
     """Yields the topmost keys that `new` adds, or gives another value."""
     for key, value in new.fields.items():
         before = old.fields.get(key)
-        if before is not None and before.HasField("struct_value") and value.struct_value.fields:
+        if before is not None and all(each.HasField("struct_value") for each in (before, value)):
             yield from changes(before.struct_value, value.struct_value, (*above, key))
         elif before is None or before != value:
             yield *above, key

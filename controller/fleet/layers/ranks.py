@@ -15,7 +15,7 @@ from google.protobuf.struct_pb2 import Struct
 
 from controller.fleet.facts import Facts, state_of
 from controller.fleet.layers.attempts import attempts_in, rank_of
-from controller.fleet.layers.documents import Keys, changes, is_within, value_at
+from controller.fleet.layers.documents import Keys, changes, value_at
 from federation.events.aspects import (
     DESIRED_STATE,
     DESIRED_STATE_RANKS,
@@ -38,6 +38,9 @@ MAX_RANKS: Final = 512
 #: The path of the policy that a node names.
 POLICY_PATH: Final = ("", "policy")
 
+#: The path of the version of a node's own component.
+VERSION_PATH: Final = ("", "target_version")
+
 _RANKS_OF: Final = {DESIRED_STATE: DESIRED_STATE_RANKS, POLICY: POLICY_RANKS}
 
 
@@ -49,11 +52,11 @@ def ranks_key(key: Key) -> Key[facts_pb2.FieldRanks]:
 def ranks_of(facts: Facts, key: Key, level: Level) -> Ranks:
     """Returns the ranks of a declaration. `level` is its value in force."""
     siblings = facts.siblings(ranks_key(key))
-    if len(siblings) > 1:
+    if len(siblings) > 1 or (siblings and len(facts.siblings(key)) > 1):
         digest = _digest_of(level)
-        siblings = (
-            tuple(each for each in siblings if each.body().value_digest == digest) or siblings
-        )
+        own = tuple(each for each in siblings if each.body().value_digest == digest)
+        # A value that has won without ranks must not get those of the loser.
+        siblings = own if own or len(facts.siblings(key)) > 1 else siblings
     return [rank for each in siblings for rank in each.body().fields]
 
 
@@ -83,7 +86,7 @@ def next_ranks(
     *,
     seen: int,
     now_ms: int,
-    named: Collection[Keys] = (),
+    named: Iterable[Keys] = (),
 ) -> facts_pb2.FieldRanks | None:
     """Returns the ranks to write together with a declaration, or None if it needs none.
 
@@ -93,13 +96,14 @@ def next_ranks(
     if key.aspect == DESIRED_STATE:
         attempts = attempts_in(facts, key.domain, key.subject).attempts
         seen = max([seen, *map(rank_of, attempts)])
-        if not seen:
+        if not (seen or facts.siblings(ranks_key(key))):
             return None
     fields = dict(_fields_of(new))
-    changed = {*_changed(dict(_fields_of(old)) if old is not None else {}, fields), *named}
+    changed = set(_changed(dict(_fields_of(old)) if old is not None else {}, fields))
+    changed.update(path for path in named if _is_declared(fields, path))
     earlier = ranks_of(facts, key, old) if old is not None else ()
     ranks = [
-        *(each for each in earlier if not any(is_within(tuple(each.path), p) for p in changed)),
+        *(each for each in earlier if not _is_among(tuple(each.path), changed)),
         *(facts_pb2.FieldRank(path=p, seen_rank=seen, time_ms=now_ms) for p in sorted(changed)),
     ]
     ranks = [each for each in ranks if _is_declared(fields, tuple(each.path))]
@@ -143,6 +147,10 @@ def _changed(old: dict[Keys, str | Struct], new: dict[Keys, str | Struct]) -> It
             yield from changes(before, value, path)
         elif before != value:
             yield path
+
+
+def _is_among(path: Keys, outer: Collection[Keys]) -> bool:
+    return any(path[:length] in outer for length in range(2, len(path) + 1))
 
 
 def _is_declared(fields: dict[Keys, str | Struct], path: Keys) -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from controller.fleet.facts import Facts
 from controller.fleet.layers.attempts import (
@@ -16,9 +16,11 @@ from controller.fleet.layers.attempts import (
 from controller.fleet.rollout.attempts import IN_PROGRESS, UNAVAILABLE
 from controller.fleet.rollout.demands import Declaration
 from controller.fleet.twin.configuration_drift import configuration_hash
+from controller.fleet.twin.domain_rules import path_to
 from federation.events.aspects import ROLLOUT, ROLLOUT_ATTEMPT
+from souverix.formatting import enum_field_name
 from souverix.internal.v1 import facts_pb2
-from souverix.v1 import rollout_pb2
+from souverix.v1 import node_pb2, rollout_pb2
 
 
 def attempts_of(facts: Facts, domain: str, subject: str) -> facts_pb2.NodeAttempts:
@@ -70,6 +72,29 @@ def delivering(attempts: Sequence[Attempt]) -> Attempt | None:
         if int(each.state) in UNAVAILABLE and not (each.has_succeeded or each.command_id):
             return each
     return None
+
+
+def shown_attempts(facts: Facts, domain: str, subject: str) -> Iterator[node_pb2.NodeAttempt]:
+    """Yields the attempts of a node as its viewers see them, the newest first.
+
+    Of a domain that the node has left, they see only those whose layers it has brought along, and no reasons.
+    """
+    path = path_to(facts, domain)
+    for each in reversed(attempts_of(facts, domain, subject).attempts):
+        is_near = owner_of(each.rollout) in path
+        if is_near or each.HasField("layer"):
+            shown = node_pb2.NodeAttempt(
+                rollout=each.rollout,
+                state=enum_field_name(each, "state").lower(),
+                reason=each.reason if is_near else "",
+                begin_time=each.begin_time,
+                update_time=each.update_time,
+            )
+            for part in each.wanted:
+                shown.components.add(
+                    name=part.name, version=part.version, config_hash=part.config_hash
+                )
+            yield shown
 
 
 def outline_of(record: facts_pb2.NodeAttempts) -> bytes:

@@ -19,12 +19,14 @@ from controller.fleet.rollout.undoing import (
 )
 from controller.fleet.rollout.wanted import Report, Wanted, report_of, steps_of, wanted_of
 from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.twin.domain_rules import approval_domain_of
 from controller.fleet.twin.effective import (
     EffectiveState,
     effective_state,
     policies_along,
     versions_in,
 )
+from controller.fleet.twin.software import releases_in
 from federation.events.aspects import ROLLOUT
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import node_pb2
@@ -44,6 +46,7 @@ class Laying:
         self._facts, self._domain, self._rollout, self._now_ms = facts, domain, rollout, now_ms
         self._target = rollout.target
         self._policies = policies_along(facts, domain)
+        self._demanding = approval_domain_of(facts, domain)
         self._supply_policy = AdmissionPolicy(facts, 0)
 
     def begin(self, subject: str, wave: int, command_id: str = "") -> facts_pb2.NodeAttempts | None:
@@ -115,7 +118,8 @@ class Laying:
             with_earlier(attempt.before, first.before)
         wanted, attempt.wanted_policy = wanted_of(new, attempt, report)
         attempt.wanted.extend(self._in_order(wanted, report))
-        if reason := next(filter(None, self._obstacles(attempt, record, new, report)), ""):
+        reason = next(filter(None, self._obstacles(attempt, record, new, report)), "")
+        if reason := reason or self._why_unapproved(old, new, report):
             for name in ("layer", "before", "wanted", "wanted_policy"):
                 attempt.ClearField(name)
             attempt.state, attempt.reason = facts_pb2.ROLLOUT_ATTEMPT_STATE_SKIPPED, reason
@@ -162,6 +166,15 @@ class Laying:
                 yield f"{part.name or 'it'} runs the later version {running}, and the rollout allows no downgrade"
         if record.ByteSize() + attempt.ByteSize() > MAX_BYTES:
             yield f"the layers of its rollouts would be larger than {MAX_BYTES} bytes; declare the values in a policy"
+
+    def _why_unapproved(self, old: EffectiveState, new: EffectiveState, report: Report) -> str:
+        """A target without versions needs no approval. But it ends the rollout's earlier layer, which may have some."""
+        if self._rollout.revision.is_approved or not self._demanding:
+            return ""
+        had, has = (releases_in(each.desired, report.own_component) for each in (old, new))
+        if added := has - had:
+            return f"it would get version {min(added).version}, and domains/{self._demanding} demands approval for that"
+        return ""
 
     def _versions_since_undone(self, record: facts_pb2.NodeAttempts, name: str) -> Iterator[str]:
         """Yields the versions that a component has got by the rollout that is undone, and by later ones."""

@@ -89,7 +89,6 @@ def fill_recorded_link(node: node_pb2.Node, winners: Winners) -> None:
     write = winners.get(LINK_STATE)
     if write is not None:
         node.connectivity.link.CopyFrom(write.body())
-        _fill_updates(node.connectivity.sync_debt.backlog, node.desired_state, node.actual_state)
 
 
 def fill_present_link(node: node_pb2.Node, freshness: Freshness) -> None:
@@ -184,12 +183,12 @@ def _last_sync_ms(
     return None
 
 
-def _fill_updates(
+def fill_updates(
     backlog: connectivity_pb2.SyncBacklog,
     desired: node_pb2.DesiredState,
     actual: node_pb2.ActualState,
 ) -> None:
-    """Counts what was declared for this node and is not in force there yet, according to its last report. A node that
+    """Counts what is desired of a node and is not in force there yet, according to its last report. A node that
     does not report its policy may follow the declared one, so the policy is not counted then.
     """
     backlog.config_updates = int(desired.config_hash not in ("", actual.config_hash))

@@ -8,10 +8,11 @@ normalised and compared in `configuration_drift.py`, software in `software_drift
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from controller.fleet.facts import Facts, effective_ms, set_span, set_time, timestamp
+from controller.fleet.layers.sources import steps_by_key
 from controller.fleet.supply.admission_policy import AdmissionPolicy, main_component
 from controller.fleet.supply.installed import installed_in, own_installed
 from controller.fleet.twin.configuration_drift import (
@@ -35,6 +36,7 @@ from controller.fleet.twin.drift_waivers import (
 )
 from controller.fleet.twin.effective import (
     EffectiveState,
+    GovernedField,
     PolicyAt,
     declared_in,
     effective_state,
@@ -363,23 +365,34 @@ class DriftAnalyzer:
         if limits:
             violated += [each for each in objects if isinstance(each.detail, drift_pb2.ValueDrift)]
         for name, source in effective.decided_by.items():
-            if "/policies/" not in source or name == "constraints" or name in unknown:
-                continue
-            if name != CONFIGURATION_FIELD:
+            if name == CONFIGURATION_FIELD and name not in unknown:
+                fields = self._fields_of_policies(effective)
+                rules += len(fields)
+                violated += [
+                    each
+                    for each in objects
+                    if isinstance(each.detail, FieldDifference) and each.detail.path in fields
+                ]
+            elif "/policies/" in source and name != "constraints" and name not in unknown:
                 rules += 1
                 violated += [each for each in objects if each.field == name]
-                continue
-            digest = effective.desired.config_hash
-            fields = self._policy_fields.get(digest)
-            if fields is None:
-                fields = self._policy_fields[digest] = fields_of(effective.desired.configuration)
-            rules += len(fields)
-            violated += [
-                each
-                for each in objects
-                if isinstance(each.detail, FieldDifference) and each.detail.path in fields
-            ]
         return Compliance(rules, len(violated), _worst(each.severity for each in violated))
+
+    def _fields_of_policies(self, effective: EffectiveState) -> Collection[Path]:
+        """Returns the fields of the node's own configuration that policies decide."""
+        steps, digest = (
+            effective.steps[GovernedField(CONFIGURATION_FIELD)],
+            effective.desired.config_hash,
+        )
+        by_policy = ["/policies/" in step.source for step in steps]
+        if not any(by_policy):
+            return ()
+        if (fields := self._policy_fields.get(digest)) is None:
+            fields = self._policy_fields[digest] = fields_of(effective.desired.configuration)
+        if all(by_policy):
+            return fields
+        decided = steps_by_key(steps).items()
+        return fields.keys() & {keys for keys, step in decided if "/policies/" in step.source}
 
 
 def _worst(severities: Iterable[drift_pb2.DriftSeverity]) -> drift_pb2.DriftSeverity:

@@ -5,9 +5,11 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from controller.fleet.facts import Facts, effective_ms
+from controller.fleet.layers.sources import steps_by_key
+from controller.fleet.twin.configuration_drift import FieldDifference
 from controller.fleet.twin.drift import NodeDrift
-from controller.fleet.twin.drift_waivers import POLICY_FIELD
-from controller.fleet.twin.effective import policy_to_follow
+from controller.fleet.twin.drift_waivers import CONFIGURATION_FIELD, POLICY_FIELD
+from controller.fleet.twin.effective import GovernedField, policy_to_follow
 from souverix.v1 import drift_pb2
 
 
@@ -24,8 +26,15 @@ def onset_of(facts: Facts, subject: str, drift: NodeDrift) -> Onset:
     """Returns what the drift of a node goes back to."""
     effective, outside = drift.effective, values_outside(drift)
     differing = {each.field for each in drift.objects}
-    differing |= {field.partition(".")[0] for field in differing}
-    deciding = {effective.decided_by[name] for name in differing & effective.decided_by.keys()}
+    deciding = set()
+    for field, steps in effective.steps.items():
+        if field == GovernedField(CONFIGURATION_FIELD):
+            paths = [e.detail.path for e in drift.objects if isinstance(e.detail, FieldDifference)]
+            by_key = steps_by_key(steps) if paths and len(steps) > 1 else {}
+            deciding |= {by_key.get(path, steps[-1]).source for path in paths}
+        elif str(field) in differing:
+            # Nodes report only the hash of another component's configuration, so any of its keys may differ.
+            deciding |= {step.source for step in (steps[-1], *steps_by_key(steps).values())}
     if POLICY_FIELD in differing and (followed := policy_to_follow(effective)) is not None:
         deciding.add(followed.name)
     deciding.update(each.policy for each in outside)

@@ -116,6 +116,8 @@ class EffectiveState:
     steps: Mapping[GovernedField, Sequence[Step]] = field(default_factory=dict)
     #: The name that the node or a rollout gives the node's own configuration. Empty: none does.
     document_name: str = ""
+    #: The attempt whose layer decides which policy the node names. None: its own declaration does.
+    named_by: Attempt | None = None
 
 
 def policies_along(facts: Facts, domain: str) -> list[PolicyAt]:
@@ -284,7 +286,7 @@ class _Declarations:
         for declared, step in (*(each[:2] for each in base), *laid, *enforced):
             steps.setdefault(_unnamed(declared, own_type), []).append(step)
         desired = node_pb2.DesiredState(policy=self.bundle, config_name=self._own.config_name)
-        return _applied(desired, steps, self.policies, self.held_back)
+        return _applied(desired, steps, self.policies, self.held_back, self._named_by)
 
     def _steps(self, source: str, level: Level) -> list[tuple[GovernedField, Step]]:
         return [
@@ -351,7 +353,11 @@ def _shared(ones: Sequence[Keys], others: Sequence[Keys]) -> Iterator[Keys]:
 
 
 def _applied(
-    desired: node_pb2.DesiredState, steps: _Steps, policies: Sequence[PolicyAt], held_back: HeldBack
+    desired: node_pb2.DesiredState,
+    steps: _Steps,
+    policies: Sequence[PolicyAt],
+    held_back: HeldBack,
+    named_by: Attempt | None = None,
 ) -> EffectiveState:
     """Carries out the steps of all fields."""
     document_name = ""
@@ -372,7 +378,9 @@ def _applied(
                 desired.config_name = last.level.version if is_policy else document_name  # type: ignore[union-attr]
                 desired.config_hash = configuration_hash(desired.configuration)
     decided_by = {str(declared): each[-1].source for declared, each in steps.items()}
-    return EffectiveState(desired, decided_by, tuple(policies), held_back, steps, document_name)
+    return EffectiveState(
+        desired, decided_by, tuple(policies), held_back, steps, document_name, named_by
+    )
 
 
 def _fill(document: Struct, steps: Sequence[Step]) -> None:

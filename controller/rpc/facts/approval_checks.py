@@ -16,11 +16,18 @@ from controller.fleet.supply.admitted_content import names_software
 from controller.fleet.supply.release_index import covers
 from controller.fleet.twin.domain_rules import approval_domain_of, demanding_approval, path_to
 from controller.fleet.twin.drift import DriftAnalyzer
-from controller.fleet.twin.effective import Level, component_type_of, policies_along, versions_in
+from controller.fleet.twin.effective import (
+    Level,
+    component_type_of,
+    named_policy,
+    policies_along,
+    versions_in,
+)
 from controller.fleet.twin.node import find_node
 from controller.fleet.twin.software import may_change_versions, releases_in, releases_of
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.filter import compile_filter
+from controller.readmodel.node_samples import laid_below
 from controller.readmodel.node_summary import summarise
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
 from controller.rpc.facts.change import FactChange
@@ -82,11 +89,13 @@ def check_policy(change: FactChange[policy_pb2.PolicySpec]) -> None:
     approval_domain = _approval_domain(change, domain)
     if not approval_domain:
         return
-    if change.old is None:
+    laid = laid_below(domain, change.after.state, change.nodes)
+    # A new policy can hide one that a layer has brought, and so let an earlier version count again.
+    if change.old is None and subject.partition("/")[2] not in laid.policies:
         is_refused = bool(versions_in(change.written))
     else:
-        along = (policies_along(facts, domain) for facts in (change.before, change.after))
-        is_refused = may_change_versions(*along)
+        old, new = (policies_along(facts, domain) for facts in (change.before, change.after))
+        is_refused = may_change_versions(old, new, laid)
     if is_refused:
         raise _refused(
             approval_domain,
@@ -154,7 +163,7 @@ def _check_same_software(change: FactChange, target: str, approval_domain: str) 
     old_releases = releases_of(change.before, source, subject)
     if added := releases_of(change.after, target, subject) - old_releases:
         raise _refused(approval_domain, f"{subject} would get version {min(added).version}")
-    desired = DESIRED_STATE.read(change.after, target, subject) or node_pb2.DesiredState()
+    policy = named_policy(change.after, target, subject)
     own_component = component_type_of(change.after, target, subject)
     now_ms = change.after.wall_ms
     for rollout in change.once(
@@ -162,7 +171,7 @@ def _check_same_software(change: FactChange, target: str, approval_domain: str) 
     ):
         rollout_target = rollout.spec.target
         has_releases = (
-            rollout_target.policy in ("", desired.policy)
+            rollout_target.policy in ("", policy)
             and releases_in(rollout_target, own_component) <= old_releases
         )
         if has_releases and not (rollout.spec.undoes or names_software(rollout.spec.action)):

@@ -11,11 +11,14 @@ from collections.abc import Callable
 from typing import Final
 
 from controller.fleet.facts import Facts, exists
+from controller.fleet.layers.ranks import VERSION_PATH
 from controller.fleet.lifecycle.stages import Stage, stage_of
 from controller.fleet.rollout.demands import declaration_of
 from controller.fleet.supply.admitted_content import names_software
+from controller.fleet.twin.drift_waivers import VERSION_FIELD
 from controller.fleet.twin.effective import policies_along, versions_in
-from controller.fleet.twin.software import may_change_versions, releases_of
+from controller.fleet.twin.software import Laid, may_change_versions, releases_of
+from controller.readmodel.node_samples import laid_below
 from controller.replica.node_rules import (
     OPERATE,
     POLICIES,
@@ -28,6 +31,7 @@ from controller.replica.node_rules import (
 )
 from controller.rpc.facts.change import FactChange
 from controller.rpc.facts.checks import differs_except
+from controller.rpc.facts.rank_checks import raised_paths
 from federation.events import aspects
 from federation.events.identifiers import Aspect
 from souverix.internal.v1 import facts_pb2
@@ -63,14 +67,29 @@ def _sets_versions(change: FactChange) -> bool:
     return change.new is not None and versions_in(change.new) != declared
 
 
+def _renews_version(change: FactChange) -> bool:
+    """A version that is set to the value it had can beat a layer."""
+    return any(path[1] == VERSION_FIELD for path in raised_paths(change))
+
+
+def _laid(change: FactChange) -> Laid:
+    return change.once(
+        Laid, lambda: laid_below(change.key.domain, change.after.state, change.nodes)
+    )
+
+
 def _of_policy(change: FactChange[policy_pb2.PolicySpec]) -> Permissions:
-    return POLICIES + _versions_if(_sets_versions(change))
+    return POLICIES + _versions_if(
+        _sets_versions(change)
+        or (_renews_version(change) and _laid(change).lowest_rank is not None)
+    )
 
 
 def _of_desired_state(change: FactChange[node_pb2.DesiredState]) -> Permissions:
     """Any field but the node's own version needs the flag for policies."""
-    policies = POLICIES if differs_except("target_version", change) else ()
-    return _versions_if(_sets_versions(change)) + policies
+    sets_others = differs_except(VERSION_FIELD, change) or raised_paths(change) - {VERSION_PATH}
+    versions = _versions_if(_sets_versions(change) or _renews_version(change))
+    return versions + (POLICIES if sets_others else ())
 
 
 def _of_baseline(change: FactChange[attestation_pb2.AttestationBaseline]) -> Permissions:
@@ -80,8 +99,8 @@ def _of_baseline(change: FactChange[attestation_pb2.AttestationBaseline]) -> Per
 
 def _of_policy_order(change: FactChange[policy_pb2.PolicySpec]) -> Permissions:
     """Other tags, another priority and a deletion can let the version of another policy count."""
-    along = (policies_along(facts, change.key.domain) for facts in (change.before, change.after))
-    return _versions_if(may_change_versions(*along))
+    old, new = (policies_along(facts, change.key.domain) for facts in (change.before, change.after))
+    return _versions_if(may_change_versions(old, new, _laid(change)))
 
 
 def _of_software(change: FactChange, target: str = "") -> Permissions:

@@ -10,11 +10,18 @@ that a request names, and samples of the others.
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
+from google.protobuf.struct_pb2 import Struct
+
 from controller.auth.roles import Role
 from controller.fleet.facts import Facts
+from controller.fleet.layers.documents import merge
+from controller.fleet.layers.sources import deciding
+from controller.fleet.rollout.demands import declaration_of
+from controller.fleet.rollout.edits import why_waiting
 from controller.fleet.rollout.history import attempts_of
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.release_index import covers
@@ -73,7 +80,11 @@ def check_desired_state(change: FactChange[node_pb2.DesiredState]) -> None:
     if new is None or not _has_foreign_policy(change, domain):
         return
     old = change.old or type(new)()
-    if (old.policy, set(old.components)) != (new.policy, set(new.components)):
+    # The same policy as before can beat a layer that names another one.
+    before, after = (
+        named_policy(facts, *change.key[:2]) for facts in (change.before, change.after)
+    )
+    if (old.policy, before, set(old.components)) != (new.policy, after, set(new.components)):
         _check_node(change, None if change.former_home is None else domain, domain)
 
 
@@ -141,12 +152,20 @@ def check_rollout(change: FactChange[rollout_pb2.RolloutSpec]) -> None:
     _check_components(change, set(new.target.components) - set(old.target.components))
     if new.undoes not in ("", old.undoes):
         _check_undoing(change, new.undoes)
-    if new.target.policy in ("", old.target.policy):
+    if not (new.target.policy or old.target.policy):
+        return
+    # Each new target beats what was declared since the last one, and ends the layers of that one.
+    declared = declaration_of(change.before, *change.key[:2])
+    if new.target == old.target and not why_waiting(change.before, declared):
         return
     for policy in (each for each in _policies_along(change, change.key.domain) if each.spec.tags):
         if policy.policy == new.target.policy:
             _check_entry(change, policy, change.key.domain)
-        elif _is_guarded(change, policy) and _is_named_below(change, policy):
+        elif (
+            (new.target.policy or policy.policy == old.target.policy)
+            and _is_guarded(change, policy)
+            and _is_named_below(change, policy)
+        ):
             _require_operator(change, policy)
 
 
@@ -214,10 +233,14 @@ def _effects(
     effective = effective_state(facts, domain, change.key.subject, _policies_along(change, domain))
     own_component = component_type_of(facts, domain, change.key.subject)
     effects = {(policy.name, "applies") for policy in effective.policies}
-    for path, source in effective.decided_by.items():
-        effects.add((source, f"{path} of {own_component}" if path in _OWN_FIELDS else path))
-    deciding = {source for path, source in effective.decided_by.items() if path in _OWN_FIELDS}
-    return effects, deciding if own_component in effective.desired.components else set()
+    of_own_fields = set()
+    for field, steps in effective.steps.items():
+        component = field.component or (own_component if field.name in _OWN_FIELDS else "")
+        decided = [*deciding(steps).items(), *(((), e) for e in steps[-1:] if not e.merges)]
+        effects |= {(step.source, f"{field.name} {keys} of {component}") for keys, step in decided}
+        if str(field) in _OWN_FIELDS:
+            of_own_fields |= {step.source for _, step in decided}
+    return effects, of_own_fields if own_component in effective.desired.components else set()
 
 
 def _check_entry(change: FactChange, policy: PolicyAt, domain: str) -> None:
@@ -278,13 +301,24 @@ def _contradicts(apply: command_pb2.ApplyConfig, policy: PolicyAt, own_component
             if declared.name == VERSION_FIELD and is_other:
                 return True
             has_document = declared.name == CONFIGURATION_FIELD and part.HasField("document")
-            if has_document and part.document != wanted.configuration:
+            if has_document and part.document != _enforced_on(
+                part.document, wanted.configuration, policy
+            ):
                 return True
     return False
 
 
+def _enforced_on(document: Struct, configuration: Struct, policy: PolicyAt) -> Struct:
+    """Returns what one of a policy's configurations makes of a document."""
+    if policy.spec.configuration_mode != node_pb2.CONFIGURATION_MODE_MERGE:
+        return configuration
+    merged = copy.deepcopy(document)
+    merge(merged, configuration)
+    return merged
+
+
 def _is_named_below(change: FactChange, policy: PolicyAt) -> bool:
-    """Tells whether a node in the domain of the change, or below, names a policy's id in its desired state."""
+    """Tells whether a node in the domain of the change, or below, names a policy's id, itself or by a layer."""
     facts = Scan(change.after.state)
     return any(
         named_policy(facts, *node) == policy.policy for node in _samples_below(change, policy)

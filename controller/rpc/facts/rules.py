@@ -16,6 +16,7 @@ from controller.auth.caller import Caller
 from controller.auth.methods import method_of
 from controller.auth.roles import Role
 from controller.fleet.facts import Facts, exists
+from controller.fleet.layers.ranks import ranks_key
 from controller.replica.node_rules import (
     Permissions,
     check_autonomy,
@@ -76,7 +77,6 @@ class FactRule(NamedTuple):
 CHECKS: Final[dict[Aspect, tuple[Check, ...]]] = {
     NODE_SPEC: (policy_checks.check_node_spec, approval_checks.check_node),
     DESIRED_STATE: (
-        rank_checks.note_ranks,
         supply_checks.check_desired_state,
         policy_checks.check_desired_state,
         approval_checks.check_node,
@@ -103,7 +103,6 @@ CHECKS: Final[dict[Aspect, tuple[Check, ...]]] = {
         release_checks.check_artifact,
     ),
     POLICY: (
-        rank_checks.note_ranks,
         supply_checks.check_policy,
         policy_checks.check_policy,
         approval_checks.check_policy,
@@ -184,6 +183,9 @@ class RuleCheck:
                 self._nodes,
                 self._computed,
             )
+            if key.aspect in (DESIRED_STATE, POLICY):
+                before.keep(ranks_key(key))
+                rank_checks.note_ranks(change)
             autonomy_checks.check_change(change, rule.permissions)
             for check in rule.checks:
                 check(change)

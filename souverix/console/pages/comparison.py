@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
@@ -13,6 +14,8 @@ from souverix.console.display import label
 from souverix.formatting import whole_numbers
 from souverix.v1 import drift_pb2, node_pb2
 
+_PLAIN_NAME = re.compile(r'[^."\\\x00-\x20]+')
+
 
 class Row(NamedTuple):
     """A value that a node should have, beside the one that it reports."""
@@ -22,7 +25,7 @@ class Row(NamedTuple):
     actual: str
     #: How serious the difference is. Empty: there is none.
     severity: str = ""
-    #: Name of the node or policy that declares the desired value. Empty: none does.
+    #: Name of the node, policy or rollout that declares the desired value. Empty: none does.
     source: str = ""
     #: Field for the page that explains the desired value; empty if there is none.
     why: str = ""
@@ -147,10 +150,14 @@ def _fields(configuration: Message) -> dict[str, str]:
 
 def _flat(document: Mapping[str, Any], above: str) -> Iterator[tuple[str, str]]:
     for name, value in document.items():
+        # As controllers spell paths.
+        path = above + (
+            name if _PLAIN_NAME.fullmatch(name) else json.dumps(name, ensure_ascii=False)
+        )
         if isinstance(value, dict) and value:
-            yield from _flat(value, f"{above}{name}.")
+            yield from _flat(value, f"{path}.")
         else:
-            yield f"{above}{name}", _text(value)
+            yield path, _text(value)
 
 
 def _text(value: Any) -> str:
@@ -166,11 +173,10 @@ def _is_listed(field: str, listed: set[str]) -> bool:
 
 def _with_source(row: Row, sources: Mapping[str, str]) -> Row:
     """Adds who declares the desired value, and where this is explained."""
-    if row.field.startswith("configuration."):
-        declared = "configuration"
-    else:
-        declared = "target_version" if row.field == "version" else row.field
-    if declared not in sources:
+    field = "target_version" if row.field == "version" else row.field
+    whole = "configuration" if field.startswith("configuration.") else field
+    if whole not in sources:
         return row
-    why = f"effective_desired_state.desired_state.{declared}"
-    return row._replace(source=sources[declared], why=why)
+    # A key that nothing declares has no source, but its page says so.
+    source = sources.get(field, sources[whole]) if row.desired else ""
+    return row._replace(source=source, why=f"effective_desired_state.desired_state.{field}")

@@ -12,7 +12,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from souverix.client import AsyncClient
 from souverix.client.aspects import UNKNOWN_ASPECTS
-from souverix.client.software import software_of
+from souverix.client.software import brought_by, software_of
 from souverix.console.actions import COMMANDS, TRANSITIONS, Offer, denial_reason
 from souverix.console.display import label, parse_time
 from souverix.console.pages.charts import ModePeriod
@@ -85,6 +85,7 @@ async def show_node(client: AsyncClient, path: Mapping[str, str], query: Mapping
         "compared": compare(node),
         "installed": software_of(node),
         "writer": next(writers, ""),
+        "attempts": [(each, brought_by(each)) for each in node.attempts],
         "events": [event_row(event) for event in declared],
         "stages": [(each, _content(each, lifecycle_pb2.LifecycleState())) for each in stages],
         "local_events": [_content(each, observation_pb2.LocalEvent()) for each in local_events],
@@ -125,7 +126,7 @@ async def _rollouts(client: AsyncClient, node: node_pb2.Node) -> list[rollout_pb
         client.call(domain_pb2.ListDomainsRequest(domain=node.domain, page_size=1)),
     )
     above = {domain for each in placed.domains for domain in each.path}
-    done = node.effective_desired_state.decided_by.values()
+    done = {each.rollout for each in node.attempts if each.state in ("succeeded", "superseded")}
     return [
         each
         for each in (listed.rollouts if listed else ())

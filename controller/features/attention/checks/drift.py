@@ -19,6 +19,7 @@ from controller.features.attention.node_check import (
 )
 from controller.fleet.attention.rules import Severity
 from controller.fleet.facts import optional_ms, some_of
+from controller.fleet.layers.attempts import attempts_in, layers_of
 from controller.fleet.twin.drift import WEIGHTS, DriftObject
 from controller.fleet.twin.drift_onset import onset_of, values_outside
 from controller.fleet.twin.updates import UNSUCCESSFUL_STATES
@@ -80,9 +81,11 @@ def _drift_since_ms(node: CheckedNode) -> int:
     """
     onset, report_ms = onset_of(node.facts, node.subject, node.drift), node.report_ms or 0
     applied_ms = optional_ms(node.report, "last_applied_time")
+    layers = layers_of(attempts_in(node.facts, node.domain, node.subject).attempts)
     times_ms = (
         onset.policies_ms,
         node.written_ms(DESIRED_STATE) if onset.is_own else None,
+        *(each.begin_time.ToMilliseconds() for each in layers if onset.is_own),
         # The node's clock may be wrong, so this is limited to the time when the report took effect.
         None if applied_ms is None else min(report_ms, applied_ms),
     )

@@ -34,7 +34,7 @@ from souverix.cli.results import (
 )
 from souverix.cli.session import Session
 from souverix.client.aspects import UNKNOWN_ASPECTS
-from souverix.client.software import software_of
+from souverix.client.software import brought_by, software_of
 from souverix.formatting import enum_field_name
 from souverix.settings.options import option
 from souverix.v1 import (
@@ -125,6 +125,15 @@ def _last_update(component: node_pb2.ComponentState) -> str:
     parts = (newest.version, enum_field_name(newest, "state"), age(newest, "update_time"), "ago")
     return " ".join(filter(None, parts)) + (f": {newest.reason}" if newest.reason else "")
 
+
+ATTEMPTS: Columns = {
+    "ROLLOUT": lambda attempt: options.short_name(attempt.rollout),
+    "STATE": lambda attempt: coloured(attempt.state.upper()),
+    "BRINGS": brought_by,
+    Minor("BEGAN"): "begin_time",
+    "SINCE": "update_time",
+    "REASON": "reason",
+}
 
 COMPONENTS: Columns = {
     "COMPONENT": "name",
@@ -266,6 +275,9 @@ def describe_node(
     if node.actual_state.components:
         session.output.line()
         show_table(session, COMPONENTS, node.actual_state.components)
+    if node.attempts:
+        session.output.line()
+        show_table(session, ATTEMPTS, node.attempts)
     _show_software(session, node)
     if events:
         _show_timeline(session, timeline)
@@ -322,6 +334,11 @@ def _side_by_side(node: node_pb2.Node) -> list[list[Cell]]:
         same = "differs" if path in differing else same
         source = f"by {decided_by[path]}" if path in decided_by else ""
         rows.append([label, f"{desired_text} {source}".strip(), actual_text, coloured(same)])
+    rows += [
+        [path, f"by {source}", "", ""]
+        for path, source in sorted(decided_by.items())
+        if "configuration" in path.split(".") and path != "configuration"
+    ]
     rows.append(_policies(node))
     rows.append(["health", "", word(actual.runtime, "health"), actual.runtime.health_reason])
     return rows

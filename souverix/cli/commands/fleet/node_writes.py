@@ -15,6 +15,7 @@ from souverix.cli.requests import (
     copy_parts,
     fill,
     fill_spec,
+    renewed_fields,
     repeat_if_changed,
     send,
 )
@@ -106,6 +107,7 @@ def set_desired_state(
         if changes_parts(given) and not replace:
             _, current = NODES.fetch(session, name)
             copy_parts(current.desired_state, changed.desired_state)
+            given["renewed_fields"] = renewed_fields(current.desired_state, given)
             changed.etag = etag or current.etag
         set_paths = fill_spec(changed.desired_state, given)
         if not set_paths and not replace:

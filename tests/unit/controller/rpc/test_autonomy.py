@@ -13,6 +13,7 @@ import pytest
 
 from controller.app import FEATURES
 from controller.fleet.facts import timestamp
+from controller.fleet.twin.effective import effective_state
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.autonomy import is_bound
 from controller.sync.bundle.ledger import BUNDLES_DIRECTORY, Ledger
@@ -82,7 +83,7 @@ BEFORE: list[Call] = [
     policy("base", target_version="1.0", priority=2),
     policy("canary", target_version="3.0", priority=3, tags=["canary"]),
     rollout("r", target=V2, node_filter='id = "none"'),
-    rollout("undone", undoes=ROLLOUT),
+    rollout("undone", undoes=ROLLOUT, node_filter='id = "none"'),
     binding("bob"),
 ]
 
@@ -285,5 +286,5 @@ async def test_a_rollout_from_above_goes_on_within_its_slots(tmp_path: Path) -> 
             await here.clock.advance(seconds=3)
 
         assert is_bound(here.replica)
-        updated = [here.body(ZONE, f"nodes/{n}", aspects.DESIRED_STATE) for n in ("n1", "n2")]
-        assert [each.target_version for each in updated if each is not None] == ["2.0"]
+        updated = [effective_state(here.state, ZONE, f"nodes/{n}").desired for n in ("n1", "n2")]
+        assert sorted(each.target_version for each in updated) == ["", "2.0"]

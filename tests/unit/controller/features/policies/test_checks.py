@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
+from google.protobuf.json_format import MessageToDict
 
 from controller.auth.caller import Caller
 from controller.auth.roles import Role
@@ -17,10 +19,9 @@ from controller.features.nodes.writes import NodeWrites
 from controller.features.policies.api import PolicyMethods
 from controller.features.rollouts.api import RolloutMethods
 from controller.features.supply.artifacts import ArtifactMethods, SupplyPolicyMethods
-from controller.fleet.rollout.attempts import attempt_key
 from controller.fleet.supply.admission_policy import spec_digest
 from controller.fleet.supply.trust import effective_policy, trust_digest
-from controller.fleet.twin.effective import policies_of_node
+from controller.fleet.twin.effective import effective_state, policies_of_node
 from controller.rpc.facts import policy_checks
 from controller.rpc.resources import ResourceMethods
 from federation.errors import WrongState
@@ -28,6 +29,7 @@ from federation.events.aspects import (
     ARTIFACT,
     ARTIFACT_VERDICT,
     EXISTENCE,
+    NODE_ATTEMPTS,
     NODE_SPEC,
     POLICY,
     ROLE_BINDING,
@@ -184,13 +186,90 @@ async def test_a_restored_value_is_no_way_out(
 
 async def test_a_node_that_names_an_enforced_policy_stays_under_it(zone: CutOffZone) -> None:
     await create(zone, FLEET_ADMIN, "n2", desired_state={"policy": "pin"})
-    naming = facts_pb2.RolloutAttempt(rollout="domains/global/rollouts/naming")
-    await zone.here.write(attempt_key(ZONE, "nodes/n2"), naming)
     for way in (
         update(zone, ADMIN, "desired_state.policy", "nodes/n2", desired_state={}),
         policy(zone, ADMIN, "pin", **MINE),
         rollout(zone, ADMIN, target={"policy": "local"}),
-        rollout(zone, ADMIN, undoes=naming.rollout),
+    ):
+        with pytest.raises(AccessDenied, match=LEAVING):
+            await way
+
+
+async def lay(zone: CutOffZone, node: str, name: str, **state: Any) -> None:
+    """Gives a node the layer of a rollout that is later than all that is declared."""
+    attempt = facts_pb2.Attempt(
+        rollout=name,
+        target=f"{time.time_ns() // 1_000_000:013}-x",
+        state=facts_pb2.ROLLOUT_ATTEMPT_STATE_SUCCEEDED,
+        layer={"state": state},
+        before={"clears_policy": True},
+    )
+    record = facts_pb2.NodeAttempts(attempts=[attempt], count=1)
+    await zone.here.write(Key(ZONE, node, NODE_ATTEMPTS), record)
+    await zone.here.replica.nodes.caught_up()
+
+
+async def test_a_node_whose_layer_names_an_enforced_policy_stays_under_it(zone: CutOffZone) -> None:
+    await create(zone, ADMIN, "n2", desired_state={"policy": "local"})
+    await lay(zone, "nodes/n2", "domains/global/rollouts/naming", policy="pin")
+    for way in (
+        update(zone, ADMIN, "desired_state.policy", "nodes/n2", desired_state={"policy": "local"}),
+        policy(zone, ADMIN, "pin", **MINE),
+        rollout(zone, ADMIN, target={"policy": "local"}),
+        rollout(zone, ADMIN, undoes="domains/global/rollouts/naming"),
+    ):
+        with pytest.raises(AccessDenied, match=LEAVING):
+            await way
+
+
+async def test_a_new_target_of_an_earlier_rollout_is_no_way_out(zone: CutOffZone) -> None:
+    await rollout(zone, ADMIN, target={"policy": "local"})
+    await create(zone, FLEET_ADMIN, "n2", desired_state={"policy": "pin"})
+    edit = rollout_pb2.UpdateRolloutRequest(
+        rollout={
+            "name": f"domains/{ZONE}/rollouts/r",
+            "spec": {"target": {"policy": "local", **MINE}},
+        }
+    )
+    with pytest.raises(AccessDenied, match=LEAVING):
+        await RolloutMethods(zone.here.replica).update(edit, ADMIN)
+
+
+async def test_an_enforced_policy_that_merges_enforces_its_keys_and_no_others(
+    zone: CutOffZone,
+) -> None:
+    for name, priority, document in (
+        ("pin", 0, {"tls": {"on": True}, "debug": None}),
+        ("other-keys", 1, {"site": 1}),
+        ("same-key", 2, {"tls": {"on": False}}),
+    ):
+        spec = policy_pb2.PolicySpec(
+            enforced=True,
+            tags=["pci" if name == "pin" else name],
+            priority=priority,
+            configuration=document,
+            configuration_mode=node_pb2.CONFIGURATION_MODE_MERGE,
+        )
+        await zone.declare(Key(ROOT, f"policies/{name}", POLICY), spec)
+    for mode, tls in (("CONFIGURATION_MODE_MERGE", None), ("CONFIGURATION_MODE_REPLACE", "off")):
+        state = {"configuration": {"tls": tls, "debug": 1, "own": 1}, "configuration_mode": mode}
+        await update(zone, ADMIN, "desired_state", desired_state=state)
+        await lay(
+            zone,
+            NODE,
+            f"domains/{ZONE}/rollouts/r",
+            components={"gateway": {"configuration": {"tls": None}}},
+            configuration_mode="CONFIGURATION_MODE_MERGE",
+        )
+        desired = effective_state(zone.here.state, ZONE, NODE).desired
+        assert MessageToDict(desired.configuration) == {"tls": {"on": True}, "own": 1}
+        assert not desired.components
+    await command(zone, OPERATOR, document={"tls": {"on": True, "port": 1}})
+    await update(zone, READER, "spec.tags", spec={"tags": ["pci", "other-keys"]})
+    for way in (
+        command(zone, OPERATOR, document={"site": 1, "tls": {"port": 1}}),
+        command(zone, OPERATOR, document={"site": 1, "tls": {"on": True}, "debug": 1}),
+        update(zone, READER, "spec.tags", spec={"tags": ["pci", "other-keys", "same-key"]}),
     ):
         with pytest.raises(AccessDenied, match=LEAVING):
             await way

@@ -9,6 +9,7 @@ from typing import Any
 import grpc
 import pytest
 
+from controller.fleet.layers.attempts import attempts_in
 from federation.errors import WrongState
 from federation.events.aspects import DESIRED_STATE, DOMAIN_SPEC, POLICY
 from federation.events.identifiers import Key
@@ -26,15 +27,18 @@ from tests.unit.controller.features.rollouts.two_people import (
     V2,
     add_node,
     approve,
+    edit,
     move,
     serving_people,
     set_domain,
     start,
     version_of,
+    write,
 )
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.rpc.cut_off_zone import FLEET_ADMIN, ZONE, cut_off_zone
 from tests.unit.controller.single_controllers import refusal
+from tools.lab.waiting import until
 
 
 @pytest.fixture
@@ -208,3 +212,42 @@ async def test_no_node_joins_an_approved_command_or_undo(served: Controller, bro
     await start(served, node_filter="tags:canary", **brought)
     await approve(served)
     await assert_needs_approval(served.stub.UpdateNode(update(spec={"tags": ["canary"]}), **ALICE))
+
+
+async def roll_out(served: Controller, **target: Any) -> None:
+    """Brings n1 under version 3.0 by an approved rollout."""
+    await start(served, ADMIN, target=target or {"target_version": "3.0"})
+    await approve(served)
+    await until(lambda: version_of(served, "n1") == "3.0", "the layer")
+
+
+async def test_no_version_that_is_set_again_beats_an_approved_rollout(served: Controller) -> None:
+    own = node_pb2.DesiredState(target_version="2.0")
+    await write(served, Key("zone", "nodes/n1", DESIRED_STATE), own)
+    await roll_out(served)
+    await assert_needs_approval(served.stub.UpdateNode(update(desired_state=own), **ALICE))
+    await assert_needs_approval(set_policy(served, "all", target_version="1.0"))
+    await set_policy(served, "all", display_name="All")
+    await delete_policy(served, "all")
+    assert version_of(served, "n1") == "3.0"
+
+
+async def test_no_namesake_hides_the_policy_that_a_rollout_has_brought(served: Controller) -> None:
+    await create_policy(served, "global", "next", target_version="3.0", tags=["none"])
+    own = node_pb2.DesiredState(target_version="0.9")
+    await write(served, Key("zone", "nodes/n1", DESIRED_STATE), own)
+    await roll_out(served, policy="next")
+    await assert_needs_approval(create_policy(served, "zone", "next", display_name="Empty"))
+
+
+async def test_a_target_without_versions_does_not_end_an_approved_version(
+    served: Controller,
+) -> None:
+    await roll_out(served)
+    await edit(served, target={"configuration": {"x": 1}})
+
+    def last_reason() -> str:
+        return attempts_in(served.replica.state, "zone", "nodes/n1").attempts[-1].reason
+
+    await until(lambda: "demands approval" in last_reason(), "the refusal")
+    assert version_of(served, "n1") == "3.0"

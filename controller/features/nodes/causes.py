@@ -1,0 +1,131 @@
+"""Says for people why each declaration decides a value of a node's desired state, or why it does not."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple
+
+from google.protobuf.struct_pb2 import Struct
+
+from controller.fleet.facts import some_of
+from controller.fleet.layers.documents import Keys, is_within, leaves
+from controller.fleet.layers.sources import deciding, steps_by_key
+from controller.fleet.twin.configuration_drift import read_path, spell_path
+from controller.fleet.twin.drift_waivers import COMPONENTS_FIELD
+from controller.fleet.twin.effective import (
+    GOVERNED_FIELDS,
+    EffectiveState,
+    GovernedField,
+    Step,
+    precedence_reason,
+)
+
+#: Most keys that one note names. It is one line of a table.
+MAX_NAMED: Final = 5
+
+
+class Cause(NamedTuple):
+    """What one resource does to one field."""
+
+    #: Name of the node, the policy or the rollout.
+    source: str
+    decides: bool
+    note: str
+
+
+def sources_by_path(effective: EffectiveState) -> dict[str, str]:
+    """Returns `decided_by`, and the path of each key that another resource decides than its configuration's."""
+    sources = dict(effective.decided_by)
+    for field, steps in effective.steps.items():
+        for keys, step in steps_by_key(steps).items() if len(steps) > 1 else ():
+            if step.source != steps[-1].source:
+                sources[f"{field}.{spell_path(keys)}"] = step.source
+    return sources
+
+
+def causes_of(effective: EffectiveState, path: str) -> Iterator[Cause]:
+    """Yields for each field the resources that declare it: those that decide, then the others, the strongest first.
+
+    `path` is in a desired state, down to a key of a configuration. If it is about no governed field, all are meant.
+    Raises `ValueError` if it cannot be read.
+    """
+    is_governed = path.partition(".")[0] in (*GOVERNED_FIELDS, COMPONENTS_FIELD)
+    asked = read_path(path) if is_governed else ()
+    fields = {*effective.steps, *(field for _, field in effective.held_back)}
+    for field in sorted(fields, key=lambda e: (e.component, GOVERNED_FIELDS.index(e.name))):
+        place = read_path(str(field))
+        if not _overlap(asked, place):
+            continue
+        if field in effective.steps:
+            yield from _causes(effective, field, asked[len(place) :])
+        for (source, held), version in effective.held_back.items():
+            if held == field:
+                yield Cause(source, False, f"{field}: no verified artifact stands for {version}")
+
+
+def _causes(effective: EffectiveState, field: GovernedField, keys: Keys) -> Iterator[Cause]:
+    steps = effective.steps[field]
+    decided = deciding(steps, keys)
+    keys_of: dict[str, list[str]] = {}
+    for path, step in sorted(decided.items()):
+        keys_of.setdefault(step.source, []).append(spell_path(path))
+    reasons: dict[str, tuple[str, str]] = {}
+    for number, step in reversed(list(enumerate(steps))):
+        if step.source not in (*keys_of, *reasons) and (
+            winner := _overriding(step, steps[number + 1 :], keys)
+        ):
+            reasons[step.source] = winner.source, _reason(effective, winner, step)
+    for source in dict.fromkeys(step.source for step in reversed(steps)):
+        if source not in keys_of:
+            continue
+        won = (reason for winner, reason in reasons.values() if winner == source)
+        if len(keys_of) > 1:
+            note = f"it decides {some_of(keys_of[source], MAX_NAMED)}"
+        else:
+            note = next(won, "nothing else declares it")
+        yield Cause(source, True, f"{field}: {note}")
+    for source, (name, reason) in reasons.items():
+        yield Cause(source, False, f"{field}: {name} overrides it, since {reason}")
+
+
+def _overriding(step: Step, stronger: Sequence[Step], keys: Keys) -> Step | None:
+    """Returns the strongest step that sets what a step sets under some keys; None if it sets nothing there."""
+    own = list(leaves(step.value)) if isinstance(step.value, Struct) else [()]
+    own = [max(each, keys, key=len) for each in own if _overlap(each, keys)]
+    if not (own or keys):
+        own = [()]
+    # Sets, because both documents can have thousands of keys.
+    whole, around = set(own), {each[:length] for each in own for length in range(len(each) + 1)}
+    other: Step
+    for other in reversed(stronger):
+        if other.source != step.source and any(
+            each in around or any(each[:length] in whole for length in range(len(each)))
+            for each in other.keys()  # noqa: SIM118
+        ):
+            return other
+    return None
+
+
+def _reason(effective: EffectiveState, winner: Step, other: Step) -> str:
+    """Returns why one step is stronger than another."""
+    policies = {each.name: each for each in effective.policies}
+    policy, rival = policies.get(winner.source), policies.get(other.source)
+    if policy is not None and policy.spec.enforced:
+        reason = precedence_reason(policy, rival) if rival is not None else "it is enforced"
+    elif winner.attempt is not None:
+        brings = f"{winner.attempt.rollout} brings it" if policy is not None else "it is a rollout"
+        reason = f"{brings}, which beats earlier declarations"
+        if other.attempt is not None:
+            reason = f"{brings}, which beats earlier rollouts"
+    elif winner.after is not None and winner.after is not other.after:
+        reason = f"it was written after {winner.after.rollout}"
+    elif policy is not None and rival is not None:
+        reason = precedence_reason(policy, rival)
+    else:
+        reason = "it is nearer"
+    replaces = isinstance(winner.value, Struct) and not winner.merges
+    return f"{reason}; it replaces the whole document" if replaces else reason
+
+
+def _overlap(one: Keys, other: Keys) -> bool:
+    return is_within(one, other) or is_within(other, one)

@@ -1,0 +1,94 @@
+"""Documents merge as JSON merge patches do."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from google.protobuf.json_format import MessageToDict, ParseDict
+from google.protobuf.struct_pb2 import Struct
+from hypothesis import given
+from hypothesis import strategies as st
+
+from controller.fleet.layers.documents import changes, leaves, merge, part_of, value_at
+from controller.fleet.layers.sources import steps_by_key
+from controller.fleet.twin.effective import Step
+from souverix.v1 import node_pb2
+
+Document = dict[str, Any]
+
+
+def documents(*values: Any) -> st.SearchStrategy[Document]:
+    keys = st.sampled_from("abc")
+    inner = st.recursive(st.sampled_from(values), lambda v: st.dictionaries(keys, v), max_leaves=6)
+    return st.dictionaries(keys, inner)
+
+
+PATCHES, WITHOUT_NULLS = documents(None, 1, "x", [None]), documents(1, "x", [None])
+
+
+def struct(document: Document) -> Struct:
+    return ParseDict(document, Struct())
+
+
+def merged(document: Document, patch: Document) -> Document:
+    result = struct(document)
+    merge(result, struct(patch))
+    return MessageToDict(result)
+
+
+def model(value: Any, patch: Any) -> Any:
+    if not isinstance(patch, dict):
+        return patch
+    old = value if isinstance(value, dict) else {}
+    kept = {key: each for key, each in old.items() if key not in patch}
+    return kept | {key: model(old.get(key), e) for key, e in patch.items() if e is not None}
+
+
+@pytest.mark.parametrize(
+    ("document", "patch", "result"),
+    [  # The test cases of RFC 7386 in which both are objects.
+        ({"a": "b"}, {"a": "c"}, {"a": "c"}),
+        ({"a": "b"}, {"b": "c"}, {"a": "b", "b": "c"}),
+        ({"a": "b"}, {"a": None}, {}),
+        ({"a": "b", "b": "c"}, {"a": None}, {"b": "c"}),
+        ({"a": ["b"]}, {"a": "c"}, {"a": "c"}),
+        ({"a": "c"}, {"a": ["b"]}, {"a": ["b"]}),
+        ({"a": {"b": "c"}}, {"a": {"b": "d", "c": None}}, {"a": {"b": "d"}}),
+        ({"a": [{"b": "c"}]}, {"a": [1]}, {"a": [1]}),
+        ({"e": None}, {"a": 1}, {"e": None, "a": 1}),
+        ({}, {"a": {"bb": {"ccc": None}}}, {"a": {"bb": {}}}),
+    ],
+)
+def test_the_cases_of_the_standard(document: Document, patch: Document, result: Document) -> None:
+    assert merged(document, patch) == result
+
+
+@given(PATCHES, PATCHES)
+def test_a_patch_does_what_a_model_does_and_nothing_the_second_time(
+    document: Document, patch: Document
+) -> None:
+    assert (
+        merged(document, patch) == model(document, patch) == merged(model(document, patch), patch)
+    )
+
+
+@given(WITHOUT_NULLS, PATCHES)
+def test_the_changed_parts_lead_back(document: Document, patch: Document) -> None:
+    old, new = struct(document), struct(merged(document, patch))
+    merge(new, part_of(old, [*changes(old, new), *changes(new, old)], removes=True))
+    assert MessageToDict(new) == document
+
+
+@given(st.lists(st.tuples(WITHOUT_NULLS, st.booleans()), min_size=1, max_size=4))
+def test_each_value_is_that_of_the_step_that_decides_it(
+    declared: list[tuple[Document, bool]],
+) -> None:
+    steps = [Step("", node_pb2.DesiredState(), struct(each), merges) for each, merges in declared]
+    result: Document = {}
+    for document, merges in declared:
+        result = model(result, document) if merges else document
+    by_key = steps_by_key(steps)
+    assert set(by_key) == set(leaves(struct(result)))
+    for keys, step in by_key.items():
+        assert value_at(step.value, keys) == value_at(struct(result), keys)
