@@ -26,6 +26,7 @@ BENCHMARKS = {
     "writes": "tools.benchmarks.writes",
     "batch-writes": "tools.benchmarks.batch_writes",
     "rollout": "tools.benchmarks.rollout",
+    "rollout-levels": "tools.benchmarks.rollout_levels",
     "twins": "tools.benchmarks.twins",
     "starts": "tools.benchmarks.starts",
     "cold-start": "tools.benchmarks.cold_start",

@@ -1,0 +1,178 @@
+"""Benchmark: what a rollout costs the controllers of a root, a region and its two zones.
+
+`python -m tools.benchmarks.rollout_levels [NODES [PART...]]`. The nodes are real agents on simulated hosts. The root
+declares a configuration for all of them: first for a tenth, and for at most a fifth at a time. Each agent stores and
+reports it. The parts:
+
+- `first`: the nodes have had no rollout.
+- `later`: one more rollout, after that one.
+
+The CPU time counts from the declaration until the root shows the rollout as completed, has all events, and the
+background work is done. What the controllers use when their nodes are idle is taken off, and is a figure of its own.
+Events are those of all four domains in all lanes. It steers by the API alone, so it also runs on earlier builds.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from datetime import timedelta
+from typing import Any
+
+from controller.fleet.twin.configuration_drift import configuration_hash
+from souverix.v1 import node_pb2, rollout_pb2
+from tools.benchmarks.client import BATCH_ITEMS, check_batches
+from tools.benchmarks.deployment import (
+    CALL_TIMEOUT_S,
+    Deployment,
+    cpu_s,
+    deployed,
+    settle,
+    used_cores,
+)
+from tools.benchmarks.report import run_from_command_line, say, single_run
+from tools.lab.layout import DomainPlan
+
+NODES = 1_000
+PARTS = ("first", "later")
+
+ROOT, REGION, ZONES = "global", "region", ("zone-a", "zone-b")
+PLANS = (
+    DomainPlan(ROOT, kind="global", level="global"),
+    DomainPlan(REGION, ROOT, kind="region", level="regional"),
+    *(DomainPlan(zone, REGION) for zone in ZONES),
+)
+
+SOAK = timedelta(seconds=2)
+
+#: Seconds for which idle controllers are measured, and for which their background work must pause.
+IDLE_S = 10.0
+SETTLED_S = 2.5
+
+#: Share of a core below which a controller has finished the work of the set-up, with the heartbeats of its nodes.
+RESTING_CORES = 0.03
+RESTING_CORES_A_NODE = 0.0002
+
+#: Seconds between two questions to the root. Each costs it CPU time.
+ASK_S = 1.0
+
+#: Longest time for each step, in seconds.
+LIMIT_S = 300.0
+
+Figures = dict[str, float]
+
+
+def run(nodes: int = NODES, parts: Sequence[str] = PARTS) -> dict[str, Any]:
+    """Returns for each part the milliseconds of CPU time and the events a node, and the seconds that it took."""
+    figures: Figures = {}
+    with deployed(PLANS) as deployment:
+        deployment.start_all()
+        tree = _Tree(deployment, nodes // len(ZONES))
+        for part in parts:
+            say(f"rollout-levels: {part}; the processes are {tree.pids}")
+            figures |= {f"{part}_{name}": value for name, value in tree.roll_out(part).items()}
+        figures["idle_cores"] = sum(tree.idle_cores)
+    return single_run("rollout-levels", next(iter(figures)), figures)
+
+
+class _Tree:
+    """The controllers, once all nodes are linked and have reported. Raises `TimeoutError` and `RuntimeError`."""
+
+    def __init__(self, deployment: Deployment, nodes_a_zone: int) -> None:
+        self._deployment, self._nodes = deployment, nodes_a_zone * len(ZONES)
+        self._controllers = [deployment.controller(plan.domain) for plan in PLANS]
+        self.pids = {each.name: each.pid for each in self._controllers}
+        for zone in ZONES:
+            self._register(zone, nodes_a_zone)
+            deployment.start_simulated_agents(zone, nodes_a_zone)
+        self._wait(lambda: self._count("mode = LIVE AND health = OK") == self._nodes, "the start")
+        resting = RESTING_CORES + RESTING_CORES_A_NODE * nodes_a_zone
+        self._settle([resting if plan.domain in ZONES else RESTING_CORES for plan in PLANS])
+        self.idle_cores = used_cores(self._controllers, IDLE_S)
+
+    def roll_out(self, name: str) -> Figures:
+        spec = rollout_pb2.RolloutSpec(
+            waves=[rollout_pb2.RolloutWave(percent=10)],
+            max_unavailable=self._nodes // 5,
+            max_failures=self._nodes // 5,
+            soak_time=SOAK,
+        )
+        spec.target.config_name = name
+        spec.target.configuration.update({"upstreams": [f"{name}.example:5060"], "limit": 400})
+        creation = rollout_pb2.CreateRolloutRequest(domain=ROOT, rollout_id=name, spec=spec)
+        events = self._events()
+        began_s, before_s = time.monotonic(), [cpu_s(each) for each in self._controllers]
+        with self._deployment.stub(ROOT) as root:
+            created = root.CreateRollout(creation, timeout=CALL_TIMEOUT_S).rollout
+            request = rollout_pb2.GetRolloutRequest(name=created.name)
+            self._wait(
+                lambda: _has_updated(root.GetRollout(request, timeout=CALL_TIMEOUT_S), self._nodes),
+                "the rollout",
+            )
+        completed_s = time.monotonic() - began_s
+        self._settle(self.idle_cores)
+        took_s = time.monotonic() - began_s
+        used_ms = {
+            plan.domain: (cpu_s(each) - s - idle * took_s) * 1000 / self._nodes
+            for plan, each, s, idle in zip(
+                PLANS, self._controllers, before_s, self.idle_cores, strict=True
+            )
+        }
+        events = self._events() - events
+        digest = configuration_hash(spec.target.configuration)
+        if (reporting := self._count(f'config_hash = "{digest}"')) != self._nodes:
+            raise RuntimeError(f"it is completed, but only {reporting} nodes report its target")
+        return {
+            "cpu_ms": sum(used_ms.values()),
+            "events": events / self._nodes,
+            "zones_cpu_ms": sum(used_ms[zone] for zone in ZONES),
+            "region_cpu_ms": used_ms[REGION],
+            "root_cpu_ms": used_ms[ROOT],
+            "with_idle_cpu_ms": sum(used_ms.values())
+            + sum(self.idle_cores) * took_s * 1000 / self._nodes,
+            "s": completed_s,
+        }
+
+    def _register(self, zone: str, count: int) -> None:
+        """The ids are those that `start_simulated_agents` gives its nodes."""
+        ids = [f"{zone}-n{number:0{len(str(count))}}" for number in range(1, count + 1)]
+        spec = node_pb2.NodeSpec(kind=node_pb2.NODE_KIND_EDGE)
+        for at in range(0, count, BATCH_ITEMS):
+            batch = ids[at : at + BATCH_ITEMS]
+            items = (node_pb2.CreateNodeRequest(node_id=each, spec=spec) for each in batch)
+            reply = self._deployment.call(zone, node_pb2.BatchCreateNodesRequest(items=items))
+            check_batches([reply.SerializeToString()])
+
+    def _wait(self, condition: Callable[[], bool], what: str) -> None:
+        end_s = time.monotonic() + LIMIT_S
+        while not condition():
+            for each in self._deployment.processes.values():
+                if each.process.poll() is not None:
+                    raise RuntimeError(f"{each.name} has ended during {what}")
+            if time.monotonic() > end_s:
+                raise TimeoutError(f"{what} needed more than {LIMIT_S:g} s")
+            time.sleep(ASK_S)
+
+    def _settle(self, idle_cores: Sequence[float]) -> None:
+        if not settle(self._controllers, idle_cores, SETTLED_S, LIMIT_S):
+            raise TimeoutError(f"the background work needed more than {LIMIT_S:g} s")
+
+    def _count(self, matching: str) -> int:
+        request = node_pb2.ListNodesRequest(filter=matching, page_size=1)
+        return int(self._deployment.call(ROOT, request).total_size)
+
+    def _events(self) -> int:
+        return sum(self._deployment.events(plan.domain).total() for plan in PLANS)
+
+
+def _has_updated(reply: rollout_pb2.GetRolloutResponse, nodes: int) -> bool:
+    """Raises `RuntimeError` if the rollout has stopped."""
+    rollout = reply.rollout
+    if rollout.state == rollout_pb2.ROLLOUT_STATE_PAUSED:
+        raise RuntimeError(f"the rollout has paused: {rollout.reason}")
+    succeeded = sum(wave.succeeded for wave in rollout.waves)
+    return rollout.state == rollout_pb2.ROLLOUT_STATE_COMPLETED and succeeded == nodes
+
+
+if __name__ == "__main__":
+    run_from_command_line(run, NODES, PARTS)
