@@ -61,6 +61,7 @@ class Engine:
         self._state, self._controller = state, controller
         self._nodes: dict[Run, RolloutNodes] = {}
         self._reaching: dict[str, list[Declaration]] = {}
+        self._later: dict[Run, list[Declaration]] = {}
 
     def runs(self) -> list[Run]:
         """Returns all rollouts that affect a domain of this controller. Later commits do not change the list."""
@@ -85,6 +86,7 @@ class Engine:
         deleted = any(key.subject.startswith("rollouts/") for key in applied.of(EXISTENCE))
         if applied.authority_changed or deleted or applied.of(ROLLOUT, ROLLOUT_ORDER, DOMAIN_SPEC):
             self._reaching.clear()
+            self._later.clear()
             return True
         return False
 
@@ -172,7 +174,9 @@ class Engine:
     def _nodes_of(self, run: Run, rollout: Declaration) -> RolloutNodes:
         if run.domain not in self._reaching:
             self._reaching[run.domain] = rollouts_reaching(self._state, run.domain)
-        later, nodes = later_than(rollout, self._reaching[run.domain]), self._nodes.get(run)
+        if run not in self._later:
+            self._later[run] = later_than(rollout, self._reaching[run.domain])
+        later, nodes = self._later[run], self._nodes.get(run)
         if nodes is None or (nodes.rollout, nodes.later) != (rollout, later):
             nodes = self._nodes[run] = RolloutNodes(rollout, later)
         return nodes

@@ -46,6 +46,8 @@ _LINKED = (connectivity_pb2.CONNECTIVITY_MODE_LIVE, connectivity_pb2.CONNECTIVIT
 #: Observations with which a soak time begins.
 _PROMISING = (Observation.TARGET_IN_FORCE, Observation.DONE)
 
+_WITHOUT_EFFECT = (State.FAILED, State.SKIPPED)
+
 
 def follow(
     facts: Facts, domain: str, subject: str, now_ms: int, was_just_heard: Callable[[], bool]
@@ -58,11 +60,14 @@ def follow(
         return record, False
     node = _Node(facts, domain, subject, record, now_ms)
     # The newest first: if it withdraws its layer, those before it decide again.
-    for number in reversed(range(len(record.attempts))):
-        attempt, later = record.attempts[number], record.attempts[number + 1 :]
-        if int(attempt.state) in (State.FAILED, State.SKIPPED) or any(
+    attempts, seen = list(record.attempts), set[str]()
+    for number in reversed(range(len(attempts))):
+        attempt, later = attempts[number], attempts[number + 1 :]
+        is_replaced = attempt.rollout in seen and any(
             belongs_to(attempt, each.rollout, each.first_rank) for each in _kept(later)
-        ):
+        )
+        seen.add(attempt.rollout)
+        if is_replaced or int(attempt.state) in _WITHOUT_EFFECT:
             continue
         if attempt.has_succeeded:
             node.move(attempt, node.observe_succeeded(attempt, later))
@@ -70,13 +75,13 @@ def follow(
             node.move(attempt, node.observe_open(attempt, was_just_heard))
         elif node.has_surfaced(attempt):
             # No slot was taken for it, and no wave has counted it. Its rollout begins it like any other.
-            del record.attempts[number]
+            del record.attempts[number], attempts[number]
             node.is_changed = True
     return record, node.is_changed
 
 
 def _kept(attempts: Sequence[Attempt]) -> list[Attempt]:
-    return [each for each in attempts if int(each.state) not in (State.FAILED, State.SKIPPED)]
+    return [each for each in attempts if int(each.state) not in _WITHOUT_EFFECT]
 
 
 class _Node:
@@ -153,7 +158,6 @@ class _Node:
 
     def observe_succeeded(self, attempt: Attempt, later: Sequence[Attempt]) -> Observation | None:
         """Returns what is new about an attempt that has succeeded once. `later` are the attempts after it."""
-        is_disturbed = is_changing(self._report) or any(int(e.state) in IN_PROGRESS for e in later)
         if attempt.command_id:
             if _kept(later):
                 return Observation.RECOVERED
@@ -166,9 +170,9 @@ class _Node:
             if not (wanted or policy):
                 return Observation.OVERRULED
             if not self._report.has(wanted, policy):
-                return None if is_disturbed else Observation.TARGET_LOST
+                return None if self._is_disturbed(later) else Observation.TARGET_LOST
             self._refresh(attempt)
-        if is_disturbed or attempt.is_pinned or not self._is_inspected(attempt):
+        if self._is_disturbed(later) or attempt.is_pinned or not self._is_inspected(attempt):
             return None
         components = (self._report.component(each.name) for each in attempt.wanted)
         healths = [each.health for each in components if each and each.health in HEALTHS]
@@ -184,6 +188,9 @@ class _Node:
         if attempt.wanted or attempt.wanted_policy or not attempt.HasField("layer"):
             return False
         return any(wanted_of(self._effective(), attempt, self._report))
+
+    def _is_disturbed(self, later: Sequence[Attempt]) -> bool:
+        return is_changing(self._report) or any(int(each.state) in IN_PROGRESS for each in later)
 
     def _has_target(self, attempt: Attempt) -> bool:
         return self._report.has(attempt.wanted, attempt.wanted_policy)

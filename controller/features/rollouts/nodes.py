@@ -48,6 +48,9 @@ _COUNTED_AS: Final = {
 #: Stand for a wave that follows from the node's id, and for one that the filters decide now.
 _BY_ID, _BY_FILTERS = -1, -2
 
+#: Stands for a standing that is not worked out yet.
+_UNREAD: Final = -1
+
 
 class OwnNodes(NamedTuple):
     """The nodes of the own domain."""
@@ -108,8 +111,8 @@ class RolloutNodes:
             _filter_of(spec.condition),
         )
         self._waves = [_filter_of(wave.node_filter) for wave in spec.waves]
-        #: The standing for each code of the column `attempts`, one row each.
-        self._standings = np.empty((0, len(_Standing._fields)), np.int64)
+        #: The standing for each code of the column `attempts`, one row for each field.
+        self._standings = np.empty((len(_Standing._fields), 0), np.int64)
         #: For each row, a number from 0 to 99; -1 until it is needed.
         self._percentiles = np.empty(0, np.int64)
 
@@ -180,17 +183,22 @@ class RolloutNodes:
 
     def _standing(self, snapshot: Snapshot, rows: Rows) -> _Standing:
         """Returns the standings of some rows: an array for each field."""
-        if outlines := snapshot.columns.values["attempts"].values[len(self._standings) :]:
-            new = [self._standing_of(facts_pb2.NodeAttempts.FromString(each)) for each in outlines]
-            self._standings = np.concatenate([self._standings, np.array(new, np.int64)])
+        outlines = snapshot.columns.values["attempts"].values
+        if added := len(outlines) - self._standings.shape[1]:
+            self._standings = np.pad(self._standings, ((0, 0), (0, added)), constant_values=_UNREAD)
         codes = snapshot.column("attempts", rows)
-        return _Standing._make(column[codes] for column in self._standings.T)
+        # The column remembers all outlines that it ever had. Most of them no node has any more.
+        for code in set(codes[self._standings[0].take(codes) == _UNREAD].tolist()):
+            record = facts_pb2.NodeAttempts.FromString(outlines[code])
+            self._standings[:, code] = self._standing_of(record)
+        return _Standing._make(self._standings.take(codes, axis=1))
 
     def _standing_of(self, record: facts_pb2.NodeAttempts) -> _Standing:
         rollout, attempts = self.rollout, record.attempts
         last, undone = last_of(attempts, rollout), undone_by(attempts, rollout)
         own = {e.state for e in attempts if belongs_to(e, rollout.name, rollout.order.first_rank)}
-        failed_there = (last_of(attempts, other) for other in self.later)
+        has_left_out = any(int(e.state) in (State.FAILED, State.SKIPPED) for e in attempts)
+        failed_there = (last_of(attempts, other) for other in self.later if has_left_out)
         standing = _Standing(
             takes_slot=not own.isdisjoint(UNAVAILABLE),
             is_broken=not own.isdisjoint(UNAVAILABLE - IN_PROGRESS),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import chain
 
 from controller.fleet.facts import Facts
 from federation.events.aspects import NODE_ATTEMPTS
@@ -61,9 +62,10 @@ def attempts_in(facts: Facts, domain: str, subject: str) -> facts_pb2.NodeAttemp
 
 def layers_of(attempts: Sequence[Attempt]) -> list[Attempt]:
     """Returns the attempts whose layers are in force, the weakest first. Of one rollout, only the last layer is."""
-    laid: list[Attempt] = []
+    laid: dict[str, list[Attempt]] = {}
     for attempt in attempts:
         if attempt.HasField("layer"):
-            laid = [e for e in laid if not belongs_to(e, attempt.rollout, attempt.first_rank)]
-            laid.append(attempt)
-    return sorted(laid, key=lambda each: (each.target, each.rollout))
+            name = attempt.rollout
+            kept = [e for e in laid.get(name, ()) if not belongs_to(e, name, attempt.first_rank)]
+            laid[name] = [*kept, attempt]
+    return sorted(chain(*laid.values()), key=lambda each: (each.target, each.rollout))

@@ -288,28 +288,29 @@ class _Declarations:
         desired = node_pb2.DesiredState(policy=self.bundle, config_name=self._own.config_name)
         return _applied(desired, steps, self.policies, self.held_back, self._named_by)
 
-    def _steps(self, source: str, level: Level) -> list[tuple[GovernedField, Step]]:
-        return [
-            each for each in _steps_of(source, level) if (source, each[0]) not in self.held_back
-        ]
+    def _steps(
+        self, source: str, level: Level, attempt: Attempt | None = None
+    ) -> list[tuple[GovernedField, Step]]:
+        steps, held_back = _steps_of(source, level, attempt), self.held_back
+        return [e for e in steps if (source, e[0]) not in held_back] if held_back else steps
 
     def _laid(
         self, attempt: Attempt, base: Sequence[tuple[GovernedField, Step, Ranks]], own_type: str
     ) -> Iterator[tuple[GovernedField, Step]]:
         """Yields the steps of a layer, and after each one what was written of its keys after seeing it."""
-        steps = self._steps(attempt.rollout, attempt.layer.state)
+        steps = self._steps(attempt.rollout, attempt.layer.state, attempt)
         if attempt is self._named_by and not attempt.layer.restores:
             # A rollout of a policy brings its content, and leaves the node's other values.
             steps[:0] = [
                 (declared, step._replace(merges=declared.name == CONFIGURATION_FIELD))
                 for policy in self._named
-                for declared, step in self._steps(policy.name, policy.spec)
+                for declared, step in self._steps(policy.name, policy.spec, attempt)
                 if declared != _CONSTRAINTS
             ]
         for declared, step in steps:
-            yield declared, step._replace(attempt=attempt)
+            yield declared, step
             for other, earlier, ranks in base:
-                if _unnamed(other, own_type) != _unnamed(declared, own_type):
+                if not ranks or _unnamed(other, own_type) != _unnamed(declared, own_type):
                     continue
                 later = self._later(ranks, (other.component, other.name), attempt)
                 if later and declared.name == VERSION_FIELD:
@@ -333,11 +334,15 @@ def _enforced(policies: Sequence[PolicyAt]) -> list[PolicyAt]:
     return [policy for policy in reversed(policies) if policy.spec.enforced]
 
 
-def _steps_of(source: str, level: Level) -> Iterator[tuple[GovernedField, Step]]:
-    merges = level.configuration_mode == node_pb2.CONFIGURATION_MODE_MERGE
+def _steps_of(
+    source: str, level: Level, attempt: Attempt | None = None
+) -> list[tuple[GovernedField, Step]]:
+    merges, steps = level.configuration_mode == node_pb2.CONFIGURATION_MODE_MERGE, []
     for declared in declared_in(level):
         value = getattr(declared.holder_in(level), declared.name)
-        yield declared, Step(source, level, value, merges and declared.name == CONFIGURATION_FIELD)
+        is_patch = merges and declared.name == CONFIGURATION_FIELD
+        steps.append((declared, Step(source, level, value, is_patch, attempt)))
+    return steps
 
 
 def _unnamed(declared: GovernedField, own_type: str) -> GovernedField:
