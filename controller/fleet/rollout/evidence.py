@@ -157,6 +157,8 @@ def reported_reason(attempt: Attempt, report: Report) -> str:
 
 def updates_for(attempt: Attempt, report: Report) -> Iterator[tuple[str, node_pb2.ComponentUpdate]]:
     """Yields for each wanted component its name, and the newest update that it made for an attempt, if any."""
+    if not report.actual.components:
+        return
     attempt_id, known = id_of(attempt), _instant(attempt.known_report_time)
     # Without a time, the node had the target already: what it did to get there is not of this attempt.
     is_timed = attempt.HasField("known_report_time")
@@ -189,12 +191,16 @@ def _instant(timestamp: Timestamp) -> tuple[int, int]:
 
 def _is_as_well(attempt: Attempt, report: Report) -> bool:
     """Tells whether a node and its wanted components are as healthy as before, and these have not failed."""
-    health, failed = report.actual.runtime.health, node_pb2.RUNTIME_HEALTH_FAILED
-    components = [(each, report.component(each.name)) for each in attempt.wanted]
-    healths = [(c.health, w.known_health) for w, c in components if c and c.health in HEALTHS]
-    if health not in HEALTHS or failed in ([now for now, _ in healths] or [health]):
+    health, healths = report.actual.runtime.health, []
+    if health not in HEALTHS or _is_worse(health, attempt.known_health):
         return False
-    return not any(_is_worse(*each) for each in (*healths, (health, attempt.known_health)))
+    for wanted in attempt.wanted:
+        component = report.component(wanted.name)
+        if component is not None and component.health in HEALTHS:
+            if _is_worse(component.health, wanted.known_health):
+                return False
+            healths.append(component.health)
+    return node_pb2.RUNTIME_HEALTH_FAILED not in (healths or [health])
 
 
 def _is_worse(health: node_pb2.RuntimeHealth, before: node_pb2.RuntimeHealth) -> bool:

@@ -104,15 +104,16 @@ def outline_of(record: facts_pb2.NodeAttempts) -> bytes:
         forgotten_command_rank=record.forgotten_command_rank,
     )
     for each in record.attempts:
-        outline.attempts.add(
+        added = outline.attempts.add(
             rollout=each.rollout,
             target=each.target,
             state=each.state,
             wave=0 if each.is_wave_by_id else each.wave,
             is_wave_by_id=each.is_wave_by_id,
             update_round=each.update_round,
-            before=facts_pb2.Layer() if each.HasField("before") else None,
         )
+        if each.HasField("before"):
+            added.before.SetInParent()
     return outline.SerializeToString()
 
 

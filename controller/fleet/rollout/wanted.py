@@ -29,7 +29,10 @@ class Report(NamedTuple):
     def component(self, name: str) -> node_pb2.ComponentState | None:
         """Returns what is reported of a component, or None. The empty name is the node's own."""
         name = name or self.own_component
-        return next((each for each in self.actual.components if each.name == name), None)
+        for each in self.actual.components:
+            if each.name == name:
+                return each
+        return None
 
     def release(self, name: str) -> tuple[str, str]:
         """Returns the version of a component and the hash of its configuration; each empty if it has none."""
@@ -44,9 +47,10 @@ class Report(NamedTuple):
 
     def has(self, wanted: Wanted, policy: str) -> bool:
         """Tells whether the node reports all that is wanted."""
-        return policy in ("", self.actual.policy) and all(
-            fits(each, *self.release(each.name)) for each in wanted
-        )
+        for each in wanted:
+            if not fits(each, *self.release(each.name)):
+                return False
+        return policy in ("", self.actual.policy)
 
 
 def report_of(facts: Facts, domain: str, subject: str) -> Report:
