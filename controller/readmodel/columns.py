@@ -1,6 +1,6 @@
 """All nodes in NumPy columns, one row for each node. The totals of each domain are updated with every change.
 
-A node needs about 260 bytes; a million nodes need about 250 MiB.
+A node needs about 265 bytes; a million nodes need about 255 MiB.
 """
 
 from __future__ import annotations

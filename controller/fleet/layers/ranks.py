@@ -35,6 +35,9 @@ Ranks = Sequence[facts_pb2.FieldRank]
 #: Most ranks of one declaration. Beyond that, all keys of a document get the rank of its latest one.
 MAX_RANKS: Final = 512
 
+#: A higher rank of a domain below is ignored, so that no zone can use up the ranks of all. It is the year 2255.
+MAX_RANK_BELOW: Final = 9 * 10**12
+
 #: The path of the policy that a node names.
 POLICY_PATH: Final = ("", "policy")
 
@@ -60,16 +63,17 @@ def ranks_of(facts: Facts, key: Key, level: Level) -> Ranks:
     return [rank for each in siblings for rank in each.body().fields]
 
 
-def seen_rank(facts: Facts, domains: Iterable[str]) -> int:
-    """Returns the highest rank of the rollouts of some domains, also of deleted ones; 0 if there is none."""
+def seen_rank(facts: Facts, domain: str, *, looks_below: bool) -> int:
+    """Returns the highest rank of the rollouts on a domain's path, also of deleted ones; 0 if there is none."""
     state = state_of(facts)
-    orders = (
-        write.body()
-        for domain in domains
-        for subject in state.subjects_of(domain, "rollouts")
-        for write in facts.siblings(Key(domain, subject, ROLLOUT_ORDER))
+    path = state.authority.path_of(domain) or (domain,)
+    ranks = (
+        (write.body().target_time.ToMilliseconds(), each)
+        for each in (reach_of(facts, domain) if looks_below else path)
+        for subject in state.subjects_of(each, "rollouts")
+        for write in facts.siblings(Key(each, subject, ROLLOUT_ORDER))
     )
-    return max((order.target_time.ToMilliseconds() for order in orders), default=0)
+    return max((rank for rank, each in ranks if rank < MAX_RANK_BELOW or each in path), default=0)
 
 
 def reach_of(facts: Facts, domain: str) -> list[str]:
@@ -90,7 +94,7 @@ def next_ranks(
 ) -> facts_pb2.FieldRanks | None:
     """Returns the ranks to write together with a declaration, or None if it needs none.
 
-    `facts` are those before the write. `seen` is from `seen_rank`: of the path for a node, of the reach for a policy.
+    `facts` are those before the write. `seen` is from `seen_rank`: for a policy, it looks below.
     `named` are paths that the writer has set on purpose, even if to the value that they had.
     """
     if key.aspect == DESIRED_STATE:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from controller.fleet.facts import Facts, authority_in, exists, timestamp
-from controller.fleet.layers.ranks import reach_of, seen_rank
+from controller.fleet.layers.ranks import seen_rank
 from controller.fleet.rollout.contents import contents_of
 from controller.fleet.rollout.demands import Declaration, declaration_of, why_outdated
 from controller.fleet.rollout.orders import approved, next_revision, target_of
@@ -59,7 +59,7 @@ def order_after_edit(
     earlier = facts_pb2.RolloutRevision() if is_new else before.revision
     order.revision.CopyFrom(next_revision(earlier, spec, author, override_domain))
     if is_new or target_of(before.spec) != target_of(spec) or why_waiting(facts, before):
-        rank = max(now_ms, seen_rank(facts, reach_of(facts, before.owner)) + 1)
+        rank = max(now_ms, seen_rank(facts, before.owner, looks_below=True) + 1)
         order.target_time.CopyFrom(timestamp(rank))
         order.first_rank = rank if is_new else order.first_rank
         for name in ("action", "reason", "contents"):

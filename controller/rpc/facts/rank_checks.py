@@ -13,11 +13,9 @@ from controller.fleet.layers.ranks import (
     next_ranks,
     ranks_key,
     ranks_of,
-    reach_of,
     seen_rank,
 )
 from controller.fleet.twin.configuration_drift import read_path
-from controller.fleet.twin.domain_rules import path_to
 from controller.fleet.twin.drift_waivers import COMPONENTS_FIELD, CONFIGURATION_FIELD, VERSION_FIELD
 from controller.rpc.facts.change import FactChange
 from federation.errors import InvalidField
@@ -30,9 +28,9 @@ def note_ranks(change: FactChange[Level]) -> None:
     key, facts = change.key, change.before
     if change.new is None:
         return
-    domains_of = reach_of if key.aspect == POLICY else path_to
+    below = key.aspect == POLICY
     seen = change.once(
-        (domains_of, key.domain), lambda: seen_rank(facts, domains_of(facts, key.domain))
+        (seen_rank, key.domain, below), lambda: seen_rank(facts, key.domain, looks_below=below)
     )
     now_ms, named = change.after.wall_ms, _named(change)
     ranks = next_ranks(facts, key, change.old, change.new, seen=seen, now_ms=now_ms, named=named)

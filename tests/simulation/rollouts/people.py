@@ -6,11 +6,10 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from controller.fleet.layers.ranks import next_ranks, ranks_key, reach_of, seen_rank
+from controller.fleet.layers.ranks import next_ranks, ranks_key, seen_rank
 from controller.fleet.rollout.demands import declaration_of
 from controller.fleet.rollout.edits import is_aborted, order_after_action, order_after_edit
 from controller.fleet.rollout.history import attempts_of, in_progress
-from controller.fleet.twin.domain_rules import path_to
 from controller.fleet.twin.node import find_node
 from federation.errors import NotFound, WrongState
 from federation.events.aspects import (
@@ -322,7 +321,7 @@ class People:
         if old is not None:
             new.CopyFrom(old)
         fill(new, declared.values)
-        seen = seen_rank(proposal, (reach_of if is_policy else path_to)(proposal, key.domain))
+        seen = seen_rank(proposal, key.domain, looks_below=is_policy)
         ranks = next_ranks(proposal, key, old, new, seen=seen, now_ms=proposal.wall_ms)
         proposal.write(*key, new, principal=PERSON)
         if ranks is not None:

@@ -15,9 +15,11 @@ from google.protobuf.json_format import MessageToDict
 from controller.fleet.command.desired_state import DesiredStates
 from controller.fleet.facts import timestamp
 from controller.fleet.rollout.attempts import State
+from controller.fleet.rollout.demands import declaration_of
 from controller.fleet.rollout.laying import MAX_ATTEMPTS
 from controller.fleet.twin.configuration_drift import configuration_hash
-from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, ROLLOUT_ATTEMPT
+from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, ROLLOUT_ATTEMPT, ROLLOUT_ORDER
+from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.trust.documents import struct_of
@@ -270,6 +272,20 @@ async def test_the_last_wave_gets_no_policy_that_the_canary_has_not_tested(
     await edit(controller, target={"policy": "p"})
     await until(lambda: len(attempts(controller, "canary")) == 2)
     await until(lambda: attempt(controller, "n1") is State.UPDATING)
+
+
+@pytest.mark.parametrize(("rank", "is_outranked"), [(4 * 10**12, True), (253402300799999, False)])
+async def test_a_rollout_outranks_those_below_whatever_their_clocks_but_not_without_limit(
+    controller: Controller, rank: int, is_outranked: bool
+) -> None:
+    child = domain_pb2.CreateDomainRequest(domain_id="shop", spec={"parent": ROOT})
+    await controller.stub.CreateDomain(child)
+    ahead = facts_pb2.RolloutOrder(target_time=timestamp(rank))
+    await controller.write(Key("shop", "rollouts/ahead", ROLLOUT_ORDER), ahead)
+    await start(controller, target=V2)
+    assert (
+        declaration_of(controller.replica.state, ROOT, "rollouts/r1").rank > rank
+    ) == is_outranked
 
 
 async def test_attempts_and_layers_move_with_their_node(controller: Controller) -> None:
