@@ -9,7 +9,6 @@ from souverix.cli.results import Columns, cells, scoped_id, show_table, word
 from souverix.cli.session import Session
 from souverix.client.rollouts import (
     cut_off_notes,
-    describe_content,
     nodes_in,
     not_updated_in,
     without_pending,
@@ -120,8 +119,6 @@ def show_rollout(session: Session, rollout: rollout_pb2.Rollout) -> None:
         output.note(f"it awaits the approval of a person who has not written it: {command}")
     elif rollout.approver:
         output.note(f"approved by {rollout.approver}")
-    for content in rollout.contents:
-        output.note(describe_content(content))
     columns = WAVES | {
         h: field for h, field in LEFT_OUT.items() if _has_nodes(rollout.waves, field)
     }

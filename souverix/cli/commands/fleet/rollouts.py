@@ -30,7 +30,14 @@ from souverix.cli.results import labels, present, present_write, scoped_id
 from souverix.cli.session import Session, Verbs
 from souverix.cli.waiting import add_wait
 from souverix.client.errors import BadInput, Refused
-from souverix.client.rollouts import action_warnings, nodes_in, not_updated_in, plan_of, undo_of
+from souverix.client.rollouts import (
+    action_warnings,
+    describe_content,
+    nodes_in,
+    not_updated_in,
+    plan_of,
+    undo_of,
+)
 from souverix.settings.options import option
 from souverix.v1 import command_pb2, node_pb2, rollout_pb2
 
@@ -263,6 +270,8 @@ def status(session: Session, name: str, watch: bool) -> None:
 
     reply, rollout = ROLLOUTS.fetch(session, name)
     present(session, reply, partial(show_rollout, session, rollout))
+    for content in rollout.contents if session.output.is_table else ():
+        session.output.note(describe_content(content))
     show_nodes()
     if not watch or rollout.state in _AT_REST:
         return
@@ -308,11 +317,15 @@ def _add_action(name: str, done: str, about: str, action: rollout_pb2.RolloutAct
     @options.change_options
     def run(session: Session, **given: Any) -> None:
         reply = send(session, rollout_pb2.ControlRolloutRequest(action=action), given)
-        present_write(session, reply, f"rollout {options.short_name(given['name'])} {done}")
+        warnings = []
         # The order is written, whether or not it can be explained.
         with suppress(Refused):
             request = rollout_pb2.ExplainRolloutRequest(name=given["name"], page_size=1)
-            show_warnings(session, action_warnings(action, session.connection.call(request)))
+            warnings = action_warnings(action, session.connection.call(request))
+        is_in_vain = warnings and action == rollout_pb2.ROLLOUT_ACTION_RESUME
+        outcome = "cannot go on" if is_in_vain else done
+        present_write(session, reply, f"rollout {options.short_name(given['name'])} {outcome}")
+        show_warnings(session, warnings)
 
 
 _add_action(
