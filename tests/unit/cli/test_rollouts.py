@@ -53,7 +53,7 @@ def test_a_wave_has_thresholds_as_numbers_or_shares() -> None:
 async def test_an_edit_keeps_the_rest_of_the_target_and_is_planned(
     serve: Serve, controller: ScriptedController
 ) -> None:
-    target = node_pb2.DesiredState(components={"modem": {"target_version": "3"}})
+    target = node_pb2.DesiredState(components={"modem": node_pb2.ComponentSpec(target_version="3")})
     target.configuration.update({"kept": 1})
     script(controller, spec={"target": target})
     parts = ("--target-component", "radio=2", "--config", "old=null")

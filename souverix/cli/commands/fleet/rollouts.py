@@ -8,7 +8,6 @@ from functools import partial
 from typing import Any
 
 import click
-import grpc
 
 from souverix.cli import options
 from souverix.cli.commands.fleet.rollout_views import (
@@ -240,7 +239,7 @@ def plan(session: Session, **given: Any) -> None:
     try:
         _, edited = ROLLOUTS.fetch(session, f"domains/{draft.domain}/rollouts/{draft.rollout_id}")
     except Refused as error:
-        if error.code != grpc.StatusCode.NOT_FOUND:
+        if error.code.name != "NOT_FOUND":
             raise
         send(session, draft, {"validate_only": True})
     else:
