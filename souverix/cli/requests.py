@@ -103,6 +103,8 @@ def copy_parts(current: Any, spec: Any) -> None:
 
 def renewed_fields(current: Any, option_values: Mapping[str, Any]) -> tuple[str, ...]:
     """Returns the parts that options set to the values they have. The controller cannot tell that they are meant."""
+    if isinstance(current, RolloutSpec):  # Its target is declared as a whole.
+        return ()
     given = type(current)()
     fill_spec(given, {**option_values, "config_file": None, "secrets": (), "unset_keys": ()})
     paths = [

@@ -28,6 +28,7 @@ from souverix.cli.resources import NodeImpact, Resource
 from souverix.cli.results import labels, present, present_write, scoped_id
 from souverix.cli.session import Session, Verbs
 from souverix.cli.waiting import add_wait
+from souverix.client import StatusCode
 from souverix.client.errors import BadInput, Refused
 from souverix.client.rollouts import (
     action_warnings,
@@ -239,7 +240,7 @@ def plan(session: Session, **given: Any) -> None:
     try:
         _, edited = ROLLOUTS.fetch(session, f"domains/{draft.domain}/rollouts/{draft.rollout_id}")
     except Refused as error:
-        if error.code.name != "NOT_FOUND":
+        if error.code is not StatusCode.NOT_FOUND:
             raise
         send(session, draft, {"validate_only": True})
     else:
