@@ -93,6 +93,9 @@ class Upgrade:
                 controller.stub.GetNode(node_pb2.GetNodeRequest(name=n["name"])) for n in nodes
             ]
             domains = listed("domains", domain_pb2.ListDomainsRequest())
+            rollouts = listed("rollouts", rollout_pb2.ListRolloutsRequest(domain="zone"))
+            for each in rollouts:
+                each.pop("reason", None)  # Its words may change.
             return {
                 "nodes": [_only(MessageToDict(twin.node), *DECLARED) for twin in twins],
                 "domains": [_only(each, "name", "spec", "authority") for each in domains],
@@ -100,7 +103,7 @@ class Upgrade:
                 "own policies": listed("policies", policy_pb2.ListPoliciesRequest(domain=domain)),
                 "conflicts": listed("conflicts", conflict_pb2.ListConflictsRequest(domain="zone")),
                 "artifacts": listed("artifacts", artifact_pb2.ListArtifactsRequest(domain=domain)),
-                "rollouts": listed("rollouts", rollout_pb2.ListRolloutsRequest(domain="zone")),
+                "rollouts": rollouts,
                 "bindings": listed("bindings", access_pb2.ListRoleBindingsRequest(domain="zone")),
             }
 

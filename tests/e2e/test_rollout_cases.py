@@ -16,7 +16,7 @@ import pytest
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import command_pb2
 from tests.e2e.ctl import Ctl
-from tests.e2e.updated_nodes import TOP, Node, Rollout, Site, new_site
+from tests.e2e.updated_nodes import CHECK, TOP, Node, Rollout, Site, new_site
 from tests.forked_programs import CONSTANTS
 from tests.signers import Signer
 from tools.lab.clients import PRINCIPAL, STEADY_LEASE_TTL_S, Clients
@@ -133,6 +133,10 @@ def test_a_version_without_content_is_warned_of_and_explained(site: Site) -> Non
     node = site.add_node()
     site.offer("2.0")
     site.await_reports()
+    plan = ("rollout", "plan", f"{site.domain}/typo", "-o", "json", "--target-version")
+    assert "2.0 of app has no artifact" not in str(site.ctl(*plan, "2.0").json.get("warnings"))
+    assert "2.0.0 of app has no artifact" in str(site.ctl(*plan, "2.0.0").json.get("warnings"))
+
     rollout = site.roll_out("typo", "--target-version", "2.0.0")
     wait_until(lambda: "there is no archive" in rollout.do("explain"), "the node's reason")
     rollout.explains("WAIT", {node.id: "updating"})
@@ -214,6 +218,8 @@ def test_a_fix_in_a_policy_reaches_a_node_after_a_rollout(site: Site) -> None:
     site.ctl("set", "policy", policy, "--target-version", "2.1")
     node.comes_to("2.1")
     rollout.reaches("COMPLETED", superseded=1)
+    why = site.ctl("describe", "node", node.id, "--why", "target_version").out
+    assert all(source in why for source in ("base", "two")), why
 
 
 # The way back.
@@ -290,7 +296,10 @@ def test_components_change_in_their_order_and_fall_back_together(site: Site) -> 
 def test_a_command_during_a_failing_update_does_not_install_the_bad_version_again(
     site: Site,
 ) -> None:
-    node = site.add_node()
+    # The update stays open until the agent has the command.
+    log = f"../../agent-{site.domain}-1.log"
+    waiting = f"until {CHECK} || grep -q command_accepted {log}; do sleep 0.1; done"
+    node = site.add_node(check=f"{waiting}; {CHECK}")
     site.offer("2.0", bad="")
     site.await_reports()
     rollout = site.roll_out("two", *TO_2)

@@ -182,7 +182,7 @@ def _release(
     if any(each.ready or each.updating or each.soaking for each in waves):
         return progress
     if not any(map(_has_run, waves)):
-        return replace(progress, reason=f"no node can be updated at present{others_in(waves)}")
+        return replace(progress, reason=f"no node is updated{others_in(waves)}")
     return _transition(progress, Trigger.PRESENT_DONE, "")
 
 
