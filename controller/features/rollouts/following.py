@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from controller.fleet.command.delivery import Target
-from controller.fleet.command.messages import delivery_to
+from controller.fleet.command.messages import command_facts, delivery_to
 from controller.fleet.facts import Facts, set_time
 from controller.fleet.layers.attempts import Attempt, belongs_to
 from controller.fleet.rollout.attempts import (
@@ -147,9 +147,7 @@ class _Node:
                 observed = None
         is_live = live_since_ms is not None
         if attempt.command_id:
-            target = Target(self._domain, attempt.command_id, self._subject.partition("/")[2])
-            delivery = delivery_to(facts, target)
-            observed = observe_command(attempt, delivery, observed, is_live=is_live)
+            observed = self._observe_command(attempt, observed, is_live=is_live)
         if attempt.state == State.SILENT.value and observed in _PROMISING and not is_live:
             # What was known when it fell silent does not show that it is back.
             seen_ms = link.last_seen_time.ToMilliseconds() if link else 0
@@ -191,6 +189,22 @@ class _Node:
 
     def _is_disturbed(self, later: Sequence[Attempt]) -> bool:
         return is_changing(self._report) or any(int(each.state) in IN_PROGRESS for each in later)
+
+    def _observe_command(
+        self, attempt: Attempt, observed: Observation | None, *, is_live: bool
+    ) -> Observation | None:
+        """A command stays in the domain that has issued it. A node can leave that one before its result is known."""
+        node = self._subject.partition("/")[2]
+        domains = [domain for domain, _ in command_facts(self._facts, attempt.command_id)]
+        domain = self._domain if self._domain in domains or not domains else domains[0]
+        delivery = delivery_to(self._facts, Target(domain, attempt.command_id, node))
+        observed = observe_command(attempt, delivery, observed, is_live=is_live)
+        is_open = attempt.state != State.SOAKING.value and observed in (None, Observation.OVERDUE)
+        if is_open and is_live and self._domain not in domains:
+            waited_ms = self._now_ms - attempt.begin_time.ToMilliseconds()
+            if waited_ms >= limits_of(spec_of(self._facts, attempt)).timeout_ms:
+                return Observation.RESULT_LOST
+        return observed
 
     def _has_target(self, attempt: Attempt) -> bool:
         return self._report.has(attempt.wanted, attempt.wanted_policy)

@@ -40,6 +40,9 @@ class Observation(enum.Enum):
     OVERRULED = "a later rollout or declaration decides"
     DONE = "the node has carried out the command"
     NOT_DONE = "the node has not carried out the command"
+    RESULT_LOST = (
+        "the node was moved, and it is not known here whether it has carried out the command"
+    )
     UNHEALTHY = "the node is not healthy"
     OVERDUE = "the node was not heard of in time"
     TARGET_LOST = "the node does not have the target any more"
@@ -61,6 +64,7 @@ TRANSITIONS: Final[Transitions[State, Observation]] = {
     (State.UPDATING, Observation.OVERRULED): _SUPERSEDED,
     (State.UPDATING, Observation.DONE): _SOAKING,
     (State.UPDATING, Observation.NOT_DONE): _FAILED,
+    (State.UPDATING, Observation.RESULT_LOST): _FAILED,
     (State.UPDATING, Observation.UNHEALTHY): _STUCK,
     (State.UPDATING, Observation.OVERDUE): _SILENT,
     (State.SOAKING, Observation.SOAKED): Transition(
@@ -78,6 +82,7 @@ TRANSITIONS: Final[Transitions[State, Observation]] = {
     (State.SILENT, Observation.OVERRULED): _SUPERSEDED,
     (State.SILENT, Observation.DONE): _REPAIRED,
     (State.SILENT, Observation.NOT_DONE): _FAILED,
+    (State.SILENT, Observation.RESULT_LOST): _FAILED,
     (State.SILENT, Observation.UNHEALTHY): _STUCK,
     (State.STUCK, Observation.TARGET_IN_FORCE): _REPAIRED,
     (State.STUCK, Observation.FELL_BACK): _FAILED,

@@ -7,6 +7,7 @@ from controller.fleet.layers.ranks import seen_rank
 from controller.fleet.rollout.contents import contents_of
 from controller.fleet.rollout.demands import Declaration, declaration_of, why_outdated
 from controller.fleet.rollout.orders import approved, next_revision, target_of
+from controller.fleet.twin.effective import policies_along
 from federation.errors import WrongState
 from federation.events.aspects import ROLLOUT_RUN
 from souverix.internal.v1 import facts_pb2
@@ -59,7 +60,11 @@ def order_after_edit(
     earlier = facts_pb2.RolloutRevision() if is_new else before.revision
     order.revision.CopyFrom(next_revision(earlier, spec, author, override_domain))
     if is_new or target_of(before.spec) != target_of(spec) or why_waiting(facts, before):
-        rank = max(now_ms, seen_rank(facts, before.owner, looks_below=True) + 1)
+        # A policy above can have seen a rollout of another subtree, whose clock was ahead.
+        noted = (
+            e.seen_rank for policy in policies_along(facts, before.owner) for e in policy.ranks
+        )
+        rank = max(now_ms, max([seen_rank(facts, before.owner, looks_below=True), *noted]) + 1)
         order.target_time.CopyFrom(timestamp(rank))
         order.first_rank = rank if is_new else order.first_rank
         for name in ("action", "reason", "contents"):
