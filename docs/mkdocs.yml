@@ -173,6 +173,7 @@ nav:
       - develop/architecture.md
       - develop/code-index.md
       - develop/testing.md
+      - develop/simulation.md
       - develop/benchmarks.md
       - Recipes:
           - develop/add-a-feature.md

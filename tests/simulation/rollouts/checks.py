@@ -56,6 +56,7 @@ class Checks:
             node = self._rollouts.nodes[subject]
             report = ACTUAL_STATE.read(proposal, run.domain, subject)
             known = {each.name: each.version for each in report.components} if report else {}
+            node.begun_in.setdefault(rollout, set()).add(run.domain)
             node.known_at_begin.setdefault(rollout, []).append(known)
             if command_id := record.attempts[-1].command_id:
                 self.issued[command_id] = revision
@@ -98,7 +99,7 @@ class Checks:
         """I28: a node carries out the command of a rollout once."""
         assert revision.rollout is not None
         self._check_canary(node, revision)
-        if revision.rollout.is_retried and (node.had_trouble or node.has_moved):
+        if revision.rollout.is_retried and (node.had_trouble or node.moved_to):
             return
         for other, (earlier, _) in node.commands.items():
             could_know = (
@@ -121,7 +122,7 @@ class Checks:
             is_safe or record.state == rollout_pb2.ROLLOUT_STATE_COMPLETED
         ) and not step.rollout.spec.undoes:
             # Until both domains have reported, a node that has moved can be in the counts of both.
-            updated = sum(1 + node.has_moved for node in nodes if revision in node.proved)
+            updated = sum(1 + len(node.moved_to) for node in nodes if revision in node.proved)
             if (counted := sum(wave.succeeded for wave in record.waves)) > updated:
                 raise InvariantViolated(
                     "I24", f"{revision} counts {counted} updated nodes, not {updated}"
@@ -145,6 +146,7 @@ class Checks:
             if node.update is not None
             and rollout in _rollouts_of(node.update)
             and not self._fleet.is_retired(node.domain)
+            and len(node.moved_to | node.begun_in.get(rollout, set())) < 2
         ]
         if len(updating) > rollout.budget:
             raise InvariantViolated(

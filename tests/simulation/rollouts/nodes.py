@@ -69,7 +69,10 @@ class Node:
         self.proved: set[Declared] = set()
         #: An update or a command has failed here, or a component has died.
         self.had_trouble = False
-        self.has_moved = self.was_away = False
+        self.was_away = False
+        #: The domains to which it was moved, and by rollout those that have begun to update it.
+        self.moved_to: set[str] = set()
+        self.begun_in: dict[Rollout, set[str]] = {}
         #: By command id: its target, and whether it succeeded.
         self.commands: dict[str, tuple[Declared, bool]] = {}
         #: The commands for it that were known to those who moved it.

@@ -159,7 +159,8 @@ class People:
                 raise WrongState(f"{node.name} is being updated")
             if node_at.home.domain != domain:
                 move_node(proposal, node.subject, node_at.home.domain, domain, principal=PERSON)
-                node.has_moved = node.was_away = True
+                node.was_away = True
+                node.moved_to.add(domain)
                 node.moved_with |= commands_known(proposal.state, node.subject)
                 self._world.trace(f"{node.name} is moved from {node_at.home.domain} to {domain}")
 
