@@ -34,7 +34,19 @@ FIRST_SEEDS = {
     "versions-refused": 72,
     "parents-uncompared": 31,
     "nodes-fall-to-winner": 63,
+    "places-given-twice": 1,
+    "later-edits-yield": 6,
+    "downgrades-unasked": 8,
+    "failed-nodes-vanish": 1,
+    "completed-without-absent": 34,
+    "undo-leaves-version": 1,
+    "failed-canary-passes": 4,
+    "retired-keep-slots": 3,
+    "attempts-stay-behind": 28,
 }
+
+#: The invariants of rollouts. The fleets for their bugs have rollouts, unless they are too large.
+OF_ROLLOUTS = {f"I{number}" for number in (18, 19, 20, *range(24, 30))}
 
 #: Bugs that appear only after a restore. Their fleets always have restores.
 AFTER_A_RESTORE = {"not-reappended", "old-versions-return", "versions-refused"}
@@ -77,11 +89,8 @@ def test_some_fleets_hold_every_invariant() -> None:
     "seed",
     [
         pytest.param(242924, id="a second restore loses a transfer"),
-        pytest.param(243728, id="a rollout's draft waits during a transfer"),
         pytest.param(313450, id="a value of an unrecorded conflict is removed"),
         pytest.param(315992, id="a parent's clock is corrected before its child's"),
-        pytest.param(319640, id="a domain that lost its id holds a slot"),
-        pytest.param(318079, id="the domain that won an id begins its updates"),
     ],
 )
 def test_a_rare_fleet_that_failed_once_holds_every_invariant(seed: int) -> None:
@@ -110,9 +119,10 @@ def test_a_planted_bug_is_found_by_the_check_of_its_invariant(
     if PLANTED[name].invariant == "I21":
         monkeypatch.setattr("tests.simulation.run.NAMESAKES", 1.0)
         monkeypatch.setattr("tests.simulation.run.RESTORED", 0.0)
+    if PLANTED[name].invariant in OF_ROLLOUTS:
+        monkeypatch.setattr("tests.simulation.rollouts.play.SHARE", 1.0)
     if name.startswith("retired-"):
         monkeypatch.setattr("tests.simulation.run.RETIRING", 1.0)
-        monkeypatch.setattr("tests.simulation.rollouts.play.SHARE", 1.0)
     if PLANTED[name].invariant == "I23":
         for share, value in {"MOVING": 1, "RETIRING": 0, "RESTORED": 0, "NAMESAKES": 0}.items():
             monkeypatch.setattr(f"tests.simulation.run.{share}", value)
@@ -134,7 +144,7 @@ def test_a_seed_is_the_same_simulation_in_every_process() -> None:
     told = set()
     for hash_seed in ("1", "2"):
         done = subprocess.run(
-            [sys.executable, "-m", "tests.simulation", "--seed", "7", "--verbose"],
+            [sys.executable, "-m", "tests.simulation", "--seed", "25", "--verbose"],
             capture_output=True,
             text=True,
             check=True,
@@ -143,4 +153,5 @@ def test_a_seed_is_the_same_simulation_in_every_process() -> None:
         )
         told.add(done.stdout)
     assert len(told) == 1
-    assert "seed 7 holds" in told.pop()
+    assert "the rollouts are at rest" in (output := told.pop())
+    assert "seed 25 holds" in output

@@ -188,6 +188,11 @@ class Checks:
 
 
 def _rollouts_of(update: Update) -> list[Rollout]:
-    """Returns the rollouts that are the cause of an update: by its terms, or by its values."""
-    causes = (update.rollout, *(each.rollout for each in update.brings))
+    """Returns the rollouts that are the cause of an update: by its values, or by its terms. A later edit of other
+    fields can arrive under the terms of a rollout.
+    """
+    causes = [each.rollout for each in update.brings]
+    fields = update.rollout.revisions[0].values if update.rollout else {}
+    if any(update.old.get(name) != update.new.get(name) for name in fields):
+        causes.append(update.rollout)
     return [each for each in dict.fromkeys(causes) if each is not None]

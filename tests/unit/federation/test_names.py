@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 
 from controller.features.attention.checks.names import check_clash
+from controller.features.rollouts.run import Run, rollout_in
 from controller.fleet.facts import Home, home_of
-from federation.events.aspects import KEY_GRANT, NODE_SPEC, PLACEMENT
+from federation.events.aspects import EXISTENCE, KEY_GRANT, NODE_SPEC, PLACEMENT, ROLLOUT
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Key, Lane, Origin, StreamId
 from federation.state.names import is_declined, is_stranded, lost_in
@@ -17,9 +20,12 @@ from federation.sync.name_claims import receive_on_link
 from federation.sync.settings import PeerRole
 from federation.writes.node_chains import clashes_due, record_clashes
 from federation.writes.placement import move_node
+from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
+from federation.writes.transfers import authority_key, transfer
 from souverix.internal.v1 import event_pb2, facts_pb2, sync_pb2
 from souverix.v1.child_limit_pb2 import ChildLimit
+from souverix.v1.rollout_pb2 import RolloutSpec
 from tests.federation_fixture import ROOT, MemoryController, controller_below
 from tests.unit.federation.session_wire import connected, exchange, opened, versions, write_node
 
@@ -83,6 +89,29 @@ def test_the_first_to_arrive_owns_an_id_whatever_the_timestamps_say(
     assert versions(b, "staging") == {"of b-control"}
     assert lost_in(b.replayed(), "domains/staging") == ("b",)
     assert not root.state.blocked
+
+
+def test_a_loser_begins_no_update_while_a_controller_that_cannot_see_it_gives_its_slots(
+    root: MemoryController, a: MemoryController, b: MemoryController
+) -> None:
+    def declare_and_transfer(proposal: Proposal) -> None:
+        write = partial(proposal.write, principal="user:a")
+        write(ROOT, "rollouts/r", EXISTENCE, facts_pb2.Existence(exists=True))
+        write(ROOT, "rollouts/r", ROLLOUT, RolloutSpec())
+        for domain in ("a", "b"):
+            record = transfer(root.state, root.name, domain, root.name, force=True, reason="a test")
+            write(*authority_key(domain), record)
+
+    for region in (a, b):
+        declare_staging(region)
+        sync(region, root)
+    root.submit(declare_and_transfer)
+    unseen = []
+    for region in (a, b):
+        sync(region, root)
+        rollout = rollout_in(region.state, Run("staging", ROOT, "rollouts/r"))
+        unseen.append(rollout and rollout.is_unseen)
+    assert unseen == [False, True]
 
 
 def test_the_loser_stays_the_loser_when_the_ancestor_forgets(
