@@ -118,7 +118,11 @@ def observe_command(
     """Returns what a delivery shows about an attempt to carry out a command. `observation` is what the node's report
     shows.
     """
-    if State(attempt.state) not in (State.UPDATING, State.SILENT):
+    # A node that was unhealthy when its result came is judged by that result once it is well again.
+    is_well_again = (
+        attempt.state == State.STUCK.value and observation is Observation.TARGET_IN_FORCE
+    )
+    if State(attempt.state) not in (State.UPDATING, State.SILENT) and not is_well_again:
         return observation
     is_waiting = delivery.state in (
         command_pb2.DELIVERY_STATE_PENDING,

@@ -13,10 +13,10 @@ from controller.features.rollouts.following import follow
 from controller.fleet.facts import timestamp
 from controller.fleet.rollout.attempts import State
 from controller.scheduling.steady_clock import wall_clock_ms
-from federation.events.aspects import EXISTENCE, NODE_ATTEMPTS, POLICY, POLICY_RANKS
+from federation.events.aspects import DELIVERY, EXISTENCE, NODE_ATTEMPTS, POLICY, POLICY_RANKS
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
-from souverix.v1 import policy_pb2
+from souverix.v1 import command_pb2, policy_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.features.lifecycle.node_steps import submit
 from tests.unit.controller.features.rollouts.rollout_steps import (
@@ -86,6 +86,25 @@ async def test_a_command_whose_result_stayed_in_another_domain_frees_its_slot(
 ) -> None:
     await submit(controller, partial(begin, state=State.SILENT, since_ms=DAY_MS, command_id="c1"))
     await until(lambda: attempt(controller, "n1") is State.FAILED)
+
+
+@pytest.mark.parametrize(
+    ("result", "expected"),
+    [
+        (command_pb2.DELIVERY_STATE_FAILED, State.FAILED),
+        (command_pb2.DELIVERY_STATE_SUCCEEDED, State.SOAKING),
+    ],
+)
+async def test_a_node_that_is_well_again_counts_by_the_result_of_its_command(
+    controller: Controller, result: command_pb2.DeliveryState, expected: State
+) -> None:
+    def answer(proposal: Proposal) -> None:
+        delivery = command_pb2.Delivery(command_id="c1", node="n1", state=result)
+        proposal.write(ROOT, "commands/c1/n1", DELIVERY, delivery, principal="controller:test")
+
+    await submit(controller, answer, partial(begin, state=State.STUCK, since_ms=0, command_id="c1"))
+    await until(lambda: attempt(controller, "n1") is not State.STUCK)
+    assert attempt(controller, "n1") is expected
 
 
 async def test_a_rollout_beats_an_older_policy_that_has_seen_a_rank_from_the_future(
