@@ -14,6 +14,8 @@ from controller.fleet.lifecycle.transitions import takes_desired_state
 from controller.fleet.rollout.attempts import limits_of
 from controller.fleet.rollout.demands import emergency_of
 from controller.fleet.rollout.history import attempts_of, delivering, spec_of
+from controller.fleet.rollout.undoing import is_downgrade
+from controller.fleet.rollout.wanted import report_of
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.admitted_content import (
     Part,
@@ -146,11 +148,25 @@ class DesiredStates:
         if awaits and not self._facts.siblings(Key(domain, subject, ACTUAL_STATE)):
             return MaintainedState(_NOTHING, awaits_report=True)
         apply = self._apply(domain, subject, effective, attempt)
+        if attempt is not None and not self._is_corrected(domain, subject):
+            self._keep_later_versions(apply, domain, subject, attempt)
         # Only a release without a content for this node has both a digest and a refusal.
         is_unfit = any(p.release.digest and p.release.refusal for _, p in parts_of(apply, ""))
         if is_unfit and not platform_of(self._facts, domain, subject).architecture:
             return MaintainedState(_NOTHING, awaits_report=True)
         return MaintainedState(apply, verdict.until_ms, awaits or is_unfit)
+
+    def _keep_later_versions(
+        self, apply: command_pb2.ApplyConfig, domain: str, subject: str, attempt: Attempt
+    ) -> None:
+        """Takes out the downgrades that an attempt does not want. This domain does not correct such drift."""
+        wanted = {each.name for each in attempt.wanted if each.version}
+        for name, part in (("", apply), *apply.components.items()):
+            if part.target_version and name not in wanted:
+                running, _ = report_of(self._facts, domain, subject).release(name)
+                if is_downgrade(running, part.target_version):
+                    part.target_version = part.payload_digest = ""
+                    part.ClearField("release")
 
     def upcoming(self, domain: str, node: str, versions: Mapping[str, str]) -> bytes:
         """Returns the frame `upcoming` for some versions by component, serialized: those with a content that the node

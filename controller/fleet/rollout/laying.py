@@ -77,7 +77,13 @@ class Laying:
         )
         set_time(attempt.begin_time, self._now_ms)
         set_time(attempt.update_time, self._now_ms)
-        replaced = [e for e in (earlier, undone) if e is not None and int(e.state) in UNAVAILABLE]
+        # Not only the last ones: after a target that has failed or was skipped, the one before it is in force.
+        replaced = [
+            each
+            for each in record.attempts
+            if int(each.state) in UNAVAILABLE
+            and (each == undone or belongs_to(each, rollout.name, attempt.first_rank))
+        ]
         old = self._effective(subject, record.attempts)
         for each in replaced:
             attempt.known_health = each.known_health
@@ -118,7 +124,7 @@ class Laying:
             with_earlier(attempt.before, first.before)
         wanted, attempt.wanted_policy = wanted_of(new, attempt, report)
         attempt.wanted.extend(self._in_order(wanted, report))
-        reason = next(filter(None, self._obstacles(attempt, record, new, report)), "")
+        reason = next(filter(None, self._obstacles(attempt, record, old, new, report)), "")
         if reason := reason or self._why_unapproved(old, new, report):
             for name in ("layer", "before", "wanted", "wanted_policy"):
                 attempt.ClearField(name)
@@ -135,10 +141,15 @@ class Laying:
             attempt.known_report_time.MergeFrom(report.actual.report_time)
 
     def _obstacles(
-        self, attempt: Attempt, record: facts_pb2.NodeAttempts, new: EffectiveState, report: Report
+        self,
+        attempt: Attempt,
+        record: facts_pb2.NodeAttempts,
+        old: EffectiveState,
+        new: EffectiveState,
+        report: Report,
     ) -> Iterator[str]:
         """Yields why a node is left out, for people. Empty texts are no reasons."""
-        spec, layer = self._rollout.spec, attempt.layer
+        layer = attempt.layer
         for field, version in versions_in(layer.state).items():
             if (attempt.rollout, field) in new.held_back:
                 yield f"domain {self._domain} admits no version without a verified artifact, and {version} has none"
@@ -151,19 +162,11 @@ class Laying:
                     yield f"it has no component {field.component}"
                 if getattr((decider := new.steps[field][-1]).level, "enforced", False):
                     yield f"{decider.source} is enforced, and decides {field}"
-        for part in (each for each in attempt.wanted if each.version):
-            running = report.release(part.name)[0]
-            is_earlier = is_downgrade(running, part.version)
-            if is_earlier or (layer.restores and running != part.version):
-                left = [running, *self._versions_since_undone(record, part.name)]
-                component = part.name or report.own_component
-                releases = ((component, each) for each in left if each != part.version)
-                yield why_no_way_back(self._supply_policy, self._domain, releases)
-            # What this rollout has brought is no reason against its next target.
-            had = _version_in(attempt.before.state, part.name)
-            may_go_back = spec.allow_downgrade or layer.restores or not attempt.first_rank
-            if is_earlier and is_downgrade(had, part.version) and not may_go_back:
-                yield f"{part.name or 'it'} runs the later version {running}, and the rollout allows no downgrade"
+        wanted, had = {e.name for e in attempt.wanted if e.version}, versions_in(old.desired)
+        for field, version in versions_in(new.desired).items():
+            # The end of the rollout's earlier layer can bring back a version that this one does not name.
+            if field.component in wanted or version != had.get(field):
+                yield self._why_not_back(attempt, record, report, field.component, version)
         if record.ByteSize() + attempt.ByteSize() > MAX_BYTES:
             yield f"the layers of its rollouts would be larger than {MAX_BYTES} bytes; declare the values in a policy"
 
@@ -176,13 +179,39 @@ class Laying:
             return f"it would get version {min(added).version}, and domains/{self._demanding} demands approval for that"
         return ""
 
-    def _versions_since_undone(self, record: facts_pb2.NodeAttempts, name: str) -> Iterator[str]:
-        """Yields the versions that a component has got by the rollout that is undone, and by later ones."""
-        is_since = False
+    def _why_not_back(
+        self,
+        attempt: Attempt,
+        record: facts_pb2.NodeAttempts,
+        report: Report,
+        name: str,
+        version: str,
+    ) -> str:
+        """Returns why a component must not go back to a version; empty if it may, or if that is no way back."""
+        spec, running = self._rollout.spec, report.release(name)[0]
+        is_earlier = is_downgrade(running, version)
+        if not (is_earlier or (attempt.layer.restores and running != version)):
+            return ""
+        left, is_own, is_since_undone = [running], False, False
         for each in record.attempts:
-            is_since = is_since or each.rollout == self._rollout.spec.undoes
-            if is_since and each.has_succeeded:
-                yield from (part.version for part in each.wanted if part.name == name)
+            is_since_undone = is_since_undone or each.rollout == spec.undoes
+            got = next((part.version for part in each.wanted if part.name == name), "")
+            if got and (each.has_succeeded or each.HasField("layer")):
+                is_own |= got == running and belongs_to(each, attempt.rollout, attempt.first_rank)
+                if is_since_undone or (is_downgrade(got, version) and is_downgrade(running, got)):
+                    left.append(got)
+        component = name or report.own_component
+        releases = ((component, e) for e in left if e != version and not is_downgrade(version, e))
+        if reason := why_no_way_back(self._supply_policy, self._domain, releases):
+            return reason
+        if spec.allow_downgrade or attempt.layer.restores or not attempt.first_rank:
+            return ""
+        # What this rollout has brought is no reason against its next target.
+        if is_own and not is_downgrade(_version_in(attempt.before.state, name), version):
+            return ""
+        return (
+            f"{name or 'it'} runs the later version {running}, and the rollout allows no downgrade"
+        )
 
     def _in_order(self, wanted: Wanted, report: Report) -> Wanted:
         """Returns the components in the order in which they change, each with its present health."""
@@ -202,23 +231,30 @@ class Laying:
         return sorted(wanted, key=place, reverse=is_reversed)
 
     def _forget_oldest(self, subject: str, record: facts_pb2.NodeAttempts) -> None:
-        """Makes room for one more attempt. Those that take a slot or decide something stay."""
+        """Makes room for one more attempt."""
         number = 0
         while number < len(record.attempts) - 1 and (
             len(record.attempts) >= MAX_ATTEMPTS or record.ByteSize() > USUAL_BYTES
         ):
             attempts = list(record.attempts)
-            oldest = attempts.pop(number)
-            if int(oldest.state) in UNAVAILABLE or (
-                oldest.HasField("layer")
-                and self._effective(subject, attempts).desired
-                != self._effective(subject, record.attempts).desired
-            ):
+            if self._is_needed(subject, attempts, oldest := attempts[number]):
                 number += 1
                 continue
             kind = "forgotten_command_rank" if oldest.command_id else "forgotten_target_rank"
             setattr(record, kind, max(getattr(record, kind), rank_of(oldest)))
             del record.attempts[number]
+
+    def _is_needed(self, subject: str, attempts: Sequence[Attempt], attempt: Attempt) -> bool:
+        """Tells whether an attempt takes a slot, decides something, or keeps its target from being tried again."""
+        own = [each for each in attempts if each.rollout == attempt.rollout]
+        if int(attempt.state) in UNAVAILABLE or (len(own) > 1 and attempt is own[-1]):
+            return True
+        # An attempt that can still fail covers nothing for good.
+        settled = [e for e in attempts if e.has_succeeded or int(e.state) not in UNAVAILABLE]
+        others = [each for each in settled if each is not attempt]
+        return attempt.HasField("layer") and (
+            self._effective(subject, others).desired != self._effective(subject, settled).desired
+        )
 
     def _effective(self, subject: str, attempts: Sequence[Attempt]) -> EffectiveState:
         return effective_state(
