@@ -28,7 +28,7 @@ from controller.fleet.rollout.evidence import (
 )
 from controller.fleet.rollout.history import attempts_of, place_of, spec_of
 from controller.fleet.rollout.orders import strictest_order
-from controller.fleet.rollout.wanted import is_declared, report_of, wanted_of
+from controller.fleet.rollout.wanted import Wanted, is_declared, keeps_values, report_of, wanted_of
 from controller.fleet.supply.installed import has_other_content
 from controller.fleet.twin.effective import EffectiveState, effective_state
 from federation.events.aspects import LINK_STATE, ROLLOUT_ORDER
@@ -164,12 +164,18 @@ class _Node:
                 return None
             if attempt.is_pinned:
                 return Observation.OVERRULED
-            wanted, policy = wanted_of(self._effective(), attempt, self._report)
+            effective = self._effective()
+            wanted, policy = wanted_of(effective, attempt, self._report)
             if not (wanted or policy):
                 return Observation.OVERRULED
+            for part in wanted:
+                # Other keys may lag behind, or have drifted. That says nothing about this rollout.
+                is_own = part.config_hash and not part.name
+                if is_own and keeps_values(effective, attempt, self._report):
+                    part.config_hash = self._report.actual.config_hash
             if not self._report.has(wanted, policy):
                 return None if self._is_disturbed(later) else Observation.TARGET_LOST
-            self._refresh(attempt)
+            self._note(attempt, wanted, policy)
         if self._is_disturbed(later) or attempt.is_pinned or not self._is_inspected(attempt):
             return None
         components = (self._report.component(each.name) for each in attempt.wanted)
@@ -220,7 +226,9 @@ class _Node:
         """Notes what the attempt wants by the present declarations. Returns False if that is nothing."""
         if attempt.is_pinned:
             return is_declared(self._effective(), attempt)
-        wanted, policy = wanted_of(self._effective(), attempt, self._report)
+        return self._note(attempt, *wanted_of(self._effective(), attempt, self._report))
+
+    def _note(self, attempt: Attempt, wanted: Wanted, policy: str) -> bool:
         if (wanted or policy) and (wanted, policy) != (list(attempt.wanted), attempt.wanted_policy):
             del attempt.wanted[:]
             attempt.wanted.extend(wanted)

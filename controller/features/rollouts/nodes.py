@@ -213,11 +213,7 @@ class RolloutNodes:
             # There may be fewer waves now.
             wave = _BY_ID if last.is_wave_by_id else min(last.wave, len(self._waves))
             if not is_due(last, rollout):
-                name = (
-                    "failed"
-                    if last.state == State.DRIFTED.value
-                    else State(last.state).name.lower()
-                )
+                name = _COUNTED_AS.get(last.state, "silent")
                 return standing._replace(
                     counted_as=NODE_STATES.index(name),
                     wave=wave,

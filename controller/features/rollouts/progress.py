@@ -164,6 +164,8 @@ def _release(
     silent_domains: int,
 ) -> RolloutProgress:
     """Begins the waves whose predecessors were good enough. After the last one, only absent nodes are left."""
+    if spec.undoes and not (silent_domains or any(each.ByteSize() for each in waves)):
+        return _transition(progress, Trigger.PRESENT_DONE, "")  # No node has anything to undo.
     released = progress.released_waves
     while released <= len(spec.waves):
         number = released - 1

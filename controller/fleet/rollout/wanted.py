@@ -7,10 +7,10 @@ from typing import NamedTuple
 
 from controller.fleet.facts import Facts
 from controller.fleet.layers.attempts import Attempt, id_of
-from controller.fleet.layers.documents import value_at
+from controller.fleet.layers.documents import leaves, value_at
 from controller.fleet.supply.admission_policy import main_component
 from controller.fleet.twin.configuration_drift import configuration_hash
-from controller.fleet.twin.drift_waivers import VERSION_FIELD
+from controller.fleet.twin.drift_waivers import CONFIGURATION_FIELD, VERSION_FIELD
 from controller.fleet.twin.effective import EffectiveState, GovernedField, Step
 from federation.events.aspects import ACTUAL_STATE, NODE_SPEC
 from souverix.internal.v1 import facts_pb2
@@ -96,6 +96,16 @@ def wanted_of(effective: EffectiveState, attempt: Attempt, report: Report) -> tu
     policy = attempt.layer.state.policy
     wanted = [each for each in parts.values() if each.version or each.config_hash]
     return wanted, policy if policy == desired.policy else ""
+
+
+def keeps_values(effective: EffectiveState, attempt: Attempt, report: Report) -> bool:
+    """Tells whether the node's own configuration has the keys that a layer merges into it as they are desired."""
+    steps = [s for f, s in steps_of(effective, attempt) if f == GovernedField(CONFIGURATION_FIELD)]
+    reported, desired = report.actual.configuration, effective.desired.configuration
+    if not (report.actual.HasField("configuration") and all(step.merges for step in steps)):
+        return False
+    keys = (each for step in steps for each in leaves(step.value))
+    return all(value_at(reported, each) == value_at(desired, each) for each in keys)
 
 
 def is_declared(effective: EffectiveState, attempt: Attempt) -> bool:

@@ -1,0 +1,242 @@
+"""Next targets, retries and undos on nodes with a history: none harms a node, and none stands still."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from controller.fleet.command.desired_state import DesiredStates
+from controller.fleet.rollout.attempts import State
+from controller.fleet.rollout.laying import MAX_ATTEMPTS
+from controller.fleet.twin.configuration_drift import configuration_hash
+from federation.events.aspects import ACTUAL_STATE, NODE_ATTEMPTS
+from federation.writes.proposal import Proposal
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import node_pb2, rollout_pb2
+from tests.federation_fixture import ROOT
+from tests.unit.controller.features.lifecycle.node_steps import submit
+from tests.unit.controller.features.rollouts.rollout_steps import (
+    FAILED,
+    NAME,
+    V2,
+    add_nodes,
+    attempt,
+    attempts,
+    control,
+    desired,
+    report,
+    rollout,
+    start,
+    until_shown,
+)
+from tests.unit.controller.features.rollouts.test_forecast import offer
+from tests.unit.controller.features.rollouts.test_overlapping import (
+    COMPLETED,
+    PAUSED,
+    carry_out,
+    declare,
+    edit,
+    explained,
+    named,
+    values,
+)
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import root_served
+from tools.lab.waiting import until
+
+
+@pytest.fixture
+async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
+    async with root_served(tmp_path) as served:
+        await add_nodes(served, "n1")
+        yield served
+
+
+def version(text: str) -> node_pb2.DesiredState:
+    return node_pb2.DesiredState(target_version=text)
+
+
+async def roll_out(controller: Controller, rollout_id: str, **spec: Any) -> None:
+    await start(controller, rollout_id, **spec)
+    await carry_out(controller, rollout_id, "n1")
+
+
+async def begun(controller: Controller, number: int) -> facts_pb2.Attempt:
+    """Waits until the node has a number of attempts, and returns the last one."""
+    await until(lambda: len(attempts(controller, "n1")) == number)
+    return attempts(controller, "n1")[-1]
+
+
+async def fall_back(controller: Controller, to: str) -> None:
+    """The node reports that it has gone back from its last attempt."""
+    await until(lambda: attempt(controller, "n1") in (State.UPDATING, State.SILENT))
+    (wanted,) = attempts(controller, "n1")[-1].wanted
+
+    def went_back(proposal: Proposal) -> None:
+        report(proposal, "n1", to, node_pb2.UPDATE_STATE_ROLLED_BACK)
+        state = ACTUAL_STATE.require(proposal, ROOT, "nodes/n1")
+        state.components[0].updates[0].version = wanted.version
+        state.components.add(name="modem", version="1.1")
+        proposal.write(ROOT, "nodes/n1", ACTUAL_STATE, state, principal="node:n1")
+
+    await controller.clock.advance(seconds=0.01)
+    await submit(controller, went_back)
+    await until(lambda: attempt(controller, "n1") is State.FAILED)
+
+
+async def test_a_next_target_does_not_downgrade_what_another_rollout_has_brought(
+    controller: Controller,
+) -> None:
+    await roll_out(controller, "r1", target=version("2.1"))
+    await edit(controller, target=V2)
+    await carry_out(controller, "r1", "n1")
+    await roll_out(controller, "later", target=version("3.0"))
+    await edit(controller, target=version("2.2"))
+    assert "allows no downgrade" in (await begun(controller, 4)).reason
+
+
+async def test_a_retry_does_not_downgrade(controller: Controller) -> None:
+    await roll_out(controller, "r1", target=V2)
+    await submit(controller, partial(report, node="n1", version="3.0"))
+    await until_shown(controller, PAUSED)
+    await control(controller, rollout_pb2.ROLLOUT_ACTION_RETRY)
+    assert "allows no downgrade" in (await begun(controller, 2)).reason
+
+
+async def test_a_rollout_of_values_does_not_downgrade_a_node_that_has_drifted(
+    controller: Controller,
+) -> None:
+    await declare(controller, "n1", version("0.9"))
+    await start(controller, target=values(level=1))
+    await begun(controller, 1)
+    sent = DesiredStates(controller.replica.state).maintained_state(ROOT, "n1", 0).apply
+    assert (sent.target_version, sent.document["level"]) == ("", 1)
+
+
+async def test_a_target_that_drops_its_version_takes_no_way_back_that_is_closed(
+    controller: Controller,
+) -> None:
+    await offer(controller, "2.0", "it migrates")
+    await declare(controller, "n1", version("1.0"))
+    await roll_out(controller, "r1", target=V2)
+    await edit(controller, target=values(level=1))
+    assert "no way back from app 2.0" in (await begun(controller, 2)).reason
+    assert desired(controller, "n1").target_version == "2.0"
+
+
+async def test_a_downgrade_does_not_pass_a_release_without_a_way_back(
+    controller: Controller,
+) -> None:
+    await offer(controller, "2.0", "it migrates")
+    await roll_out(controller, "r1", target=V2)
+    await roll_out(controller, "later", target=version("3.0"))
+    await start(controller, "down", target=version("1.0"), allow_downgrade=True)
+    assert "no way back from app 2.0" in (await begun(controller, 3)).reason
+
+
+async def test_an_undo_does_not_pass_a_stuck_release_without_a_way_back(
+    controller: Controller,
+) -> None:
+    await offer(controller, "2.0", "it migrates")
+    await start(controller, target=V2)
+    await begun(controller, 1)
+    await controller.clock.advance(seconds=0.01)
+    await submit(controller, partial(report, node="n1", version="2.0", health=FAILED))
+    await until_shown(controller, PAUSED)
+    await edit(controller, target=version("2.1"))
+    await carry_out(controller, "r1", "n1")
+    await start(controller, "back", undoes=NAME)
+    assert "no way back from app 2.0" in (await begun(controller, 3)).reason
+
+
+async def test_an_undo_of_an_undo_goes_on_from_a_release_without_a_way_back(
+    controller: Controller,
+) -> None:
+    await offer(controller, "1.0", "it migrates")
+    await roll_out(controller, "r1", target=V2)
+    await roll_out(controller, "back", undoes=NAME)
+    await start(controller, "again", undoes=named("back"))
+    assert not (await begun(controller, 3)).reason
+    assert desired(controller, "n1").target_version == "2.0"
+
+
+async def test_a_next_target_frees_the_slot_of_one_before_the_last(controller: Controller) -> None:
+    await roll_out(controller, "r1", target=V2, max_unavailable=1)
+    await edit(controller, target=version("2.1"))
+    await fall_back(controller, "2.0")
+    await submit(controller, partial(report, node="n1", version="2.0", health=FAILED))
+    await until(lambda: attempts(controller, "n1")[0].state == State.STUCK.value)
+    await edit(controller, target=version("2.2"))
+    await carry_out(controller, "r1", "n1")
+    assert attempts(controller, "n1")[0].state == State.SUPERSEDED.value
+
+
+async def test_an_undo_ends_if_all_nodes_have_gone_back_by_themselves(
+    controller: Controller,
+) -> None:
+    await start(controller, target=V2)
+    await fall_back(controller, "1.0")
+    await start(controller, "back", undoes=NAME)
+    await until_shown(controller, COMPLETED, named("back"))
+
+
+async def test_a_failure_is_not_forgotten_while_an_earlier_target_stays(
+    controller: Controller,
+) -> None:
+    await roll_out(controller, "r1", target=V2)
+    await edit(controller, target=version("2.1"))
+    await fall_back(controller, "2.0")
+    for number in range(MAX_ATTEMPTS):
+        await roll_out(controller, f"v{number}", target=values(level=number))
+    await controller.clock.advance(seconds=5)
+    assert (await rollout(controller)).waves[0].failed == 1
+
+
+async def test_a_layer_is_not_forgotten_for_one_that_may_still_fail(controller: Controller) -> None:
+    await declare(controller, "n1", version("1.0"))
+    await roll_out(controller, "r1", target=V2)
+    for number in range(MAX_ATTEMPTS - 2):
+        await roll_out(controller, f"v{number}", target=values(level=number))
+    await start(controller, "later", target=version("3.0"))
+    await begun(controller, MAX_ATTEMPTS)
+    await submit(controller, partial(report, node="n1", version="3.0", health=FAILED))
+    await until(lambda: attempt(controller, "n1") is State.STUCK)
+    await start(controller, "last", target=values(level=0))
+    await until(lambda: attempts(controller, "n1")[-1].rollout == named("last"))
+    assert attempts(controller, "n1")[0].rollout == NAME
+
+
+async def test_a_node_that_lags_behind_other_keys_has_not_lost_the_values(
+    controller: Controller,
+) -> None:
+    await roll_out(controller, "r1", target=values(level=1))
+    await declare(controller, "n1", values(site="a"))
+    sent = desired(controller, "n1")
+    await declare(controller, "n1", values(site="b"))
+
+    def has(proposal: Proposal, had: node_pb2.DesiredState) -> None:
+        state = ACTUAL_STATE.require(proposal, ROOT, "nodes/n1")
+        state.configuration.CopyFrom(had.configuration)
+        state.config_hash = configuration_hash(had.configuration)
+        proposal.write(ROOT, "nodes/n1", ACTUAL_STATE, state, principal="node:n1")
+
+    await submit(controller, partial(has, had=sent))
+    await controller.clock.advance(seconds=5)
+    assert attempt(controller, "n1") is State.SUCCEEDED
+    await submit(controller, partial(has, had=values(site="b", level=2)))
+    await until(lambda: attempt(controller, "n1") is State.DRIFTED)
+
+
+async def test_an_attempt_in_an_unknown_state_counts_as_silent(controller: Controller) -> None:
+    await roll_out(controller, "r1", target=V2)
+    record = facts_pb2.NodeAttempts(attempts=attempts(controller, "n1"), count=1)
+    record.attempts[0].state = 99  # type: ignore[assignment]
+    await submit(
+        controller, lambda p: p.write(ROOT, "nodes/n1", NODE_ATTEMPTS, record, principal="user:x")
+    )
+    assert [each.state for each in (await explained(controller)).nodes] == ["silent"]
+    await controller.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n1"))
