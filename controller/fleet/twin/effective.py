@@ -154,14 +154,16 @@ def effective_state(
     along: Iterable[PolicyAt] | None = None,
     supply_policy: AdmissionPolicy | None = None,
     attempts: Sequence[Attempt] | None = None,
+    path: Sequence[str] | None = None,
 ) -> EffectiveState:
     """Merges the policies of a node with its own declaration and its layers.
 
     A version that the admission policy does not admit has no effect: the level that declares it is skipped. `along` is
     as for `policies_of_node`. Callers that already have an admission policy pass it as `supply_policy`; without it,
-    expired verdicts count until the artifact is verified again. `attempts` stand in for the recorded ones.
+    expired verdicts count until the artifact is verified again. `attempts` stand in for the recorded ones, and
+    `path` for the domains whose rollouts the node's writers see.
     """
-    declarations = _Declarations(facts, domain, subject, along, attempts)
+    declarations = _Declarations(facts, domain, subject, along, attempts, path)
     supply_policy = supply_policy or AdmissionPolicy(facts, 0)
     if supply_policy.mode(domain) == artifact_pb2.ENFORCEMENT_MODE_ENFORCE:
         own_type = component_type_of(facts, domain, subject)
@@ -229,7 +231,9 @@ class _Declarations:
         subject: str,
         along: Iterable[PolicyAt] | None = None,
         attempts: Sequence[Attempt] | None = None,
+        path: Sequence[str] | None = None,
     ) -> None:
+        self._path = path
         self._facts, self._domain, self._subject = facts, domain, subject
         key = Key(domain, subject, DESIRED_STATE)
         self._own = key.read(facts) or node_pb2.DesiredState()
@@ -321,7 +325,8 @@ class _Declarations:
     def _later(self, ranks: Ranks, path: Keys, attempt: Attempt) -> list[Keys]:
         if not ranks:
             return []
-        is_near = state_of(self._facts).authority.is_within(self._domain, owner_of(attempt.rollout))
+        owner, tree = owner_of(attempt.rollout), state_of(self._facts).authority
+        is_near = tree.is_within(self._domain, owner) if self._path is None else owner in self._path
         return written_after(ranks, path, rank_of(attempt), by_time=not is_near)
 
 

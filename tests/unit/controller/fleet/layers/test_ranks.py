@@ -8,13 +8,15 @@ from google.protobuf.json_format import MessageToDict
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from controller.features.moves.effects import NodeChanges
 from controller.fleet.layers.attempts import attempts_in
 from controller.fleet.layers.documents import Keys
 from controller.fleet.layers.ranks import MAX_RANKS, VERSION_PATH, next_ranks, ranks_key, ranks_of
 from controller.fleet.twin.effective import effective_state
-from federation.events.aspects import DESIRED_STATE, EXISTENCE, NODE_ATTEMPTS, POLICY
+from federation.events.aspects import DESIRED_STATE, EXISTENCE, NODE_ATTEMPTS, PLACEMENT, POLICY
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1.moves_pb2 import DomainMove
 from souverix.v1 import node_pb2, policy_pb2
 from tests.federation_fixture import ROOT, root_controller
 
@@ -78,6 +80,16 @@ def test_a_later_time_counts_only_against_a_layer_of_another_subtree() -> None:
         fleet.declare(BASE, now_ms=11, target_version="1")
         fleet.lay(owner, target_version="2")
         assert fleet.desired.target_version == version
+
+
+def test_the_move_of_a_site_foresees_that_its_layers_yield_to_later_times() -> None:
+    fleet = Fleet()
+    fleet.put(Key(ROOT, NODE, EXISTENCE), facts_pb2.Existence(exists=True))
+    fleet.put(Key(ROOT, NODE, PLACEMENT), facts_pb2.Placement(domain=ROOT, epoch=1))
+    fleet.declare(BASE, now_ms=11, target_version="1")
+    fleet.lay(target_version="2")
+    changes = NodeChanges(fleet.state, DomainMove(source=ROOT, parent="elsewhere"))
+    assert [each.values for each in changes.of(fleet.state, [NODE])] == ["2 -> 1"]
 
 
 def test_a_concurrent_value_does_not_get_the_ranks_of_the_one_that_it_beats() -> None:
