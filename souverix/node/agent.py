@@ -38,7 +38,6 @@ from souverix.node.storage.ledger import Ledger
 from souverix.node.storage.statedir import Database
 from souverix.node.telemetry import BACKLOG, LINKED
 from souverix.node.updates.records import Update
-from souverix.node.updates.states import State
 from souverix.node.version import AGENT_VERSION, PROGRAM
 from souverix.node.work import payloads
 from souverix.node.work.actions import Workers
@@ -251,7 +250,6 @@ class Agent:
         self._try_write(self.report)
 
     def _report_update(self, component: str, update: Update) -> None:
-        is_good = update.state is State.SUCCEEDED
         values = {
             "component": component,
             "version": update.target.version,
@@ -259,7 +257,7 @@ class Agent:
             "state": update.state,
         }
         self._reporter.events.emit(
-            "component_updated", update.reason, values, INFO if is_good else WARNING
+            "component_updated", update.reason, values, INFO if update.has_come_up else WARNING
         )
 
     def _apply(self, effect: effects.Effect) -> None:

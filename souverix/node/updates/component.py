@@ -38,7 +38,7 @@ from souverix.node.updates.records import (
     parse_record,
     with_finished,
 )
-from souverix.node.updates.soak import Watch, in_attempt_of, is_replaced_by, with_way_back_of
+from souverix.node.updates.soak import Watch, is_replaced_by, standing_for, with_way_back_of
 from souverix.node.updates.states import FINAL, TRANSITIONS, VERBS, Outcome, State
 from souverix.node.updates.updater import EXIT_REFUSED, EXIT_TEMPFAIL, CallResult, kill_orphans
 from souverix.node.updates.verification import ReleaseGate, ReleaseRefused, VerifyLater
@@ -197,7 +197,7 @@ class Component:
         if target.attempt and measured is not None:
             record = replace(record, compared_attempt=target.attempt)
         if not is_needed(target, record, self._gate.inputs_of(target), self._wall_us()):
-            self._write(replace(record, soaking=in_attempt_of(record.soaking, target, measured)))
+            self._write(replace(record, soaking=standing_for(record.soaking, target, measured)))
             return self._settings.inspect_interval_s
         # One write: the agent must not see a comparison without the update that follows from it.
         self._enter(new_update(target, record, self._wall_us()), record)
@@ -222,7 +222,9 @@ class Component:
         # A restart has nothing to prepare, and `stage` may forget the way back of the update that soaks.
         if not (self.is_verb_done or (update.target.is_restart and self.record.soaking)):
             return self._call_verb(update, VERBS[update.state])
-        if awaited := group.awaited_to_change(is_attempt_open=bool(target.attempt)):
+        if awaited := group.awaited_to_change(open_attempt=target.attempt):
+            if group.is_at_work(awaited):  # Its own limits apply, and they can be longer.
+                self._start_s = self._monotonic_s()
             return self._hold(update, f"it waits for {awaited}", CHECK_PAUSE_S)
         if not group.has_begun and (why := self.why_not_now() or group.why_not_now()):
             return self._hold(update, why, TEMPFAIL_PAUSE_S)

@@ -121,9 +121,9 @@ class Target:
         )
         return mine == others
 
-    def with_terms_of(self, other: Target) -> Target:
-        """Returns the target as part of another one's attempt."""
-        return replace(self, attempt=other.attempt, soak_s=other.soak_s, group=other.group)
+    def without_terms(self) -> Target:
+        """Returns the target as part of no attempt."""
+        return replace(self, attempt="", soak_s=0.0, group=())
 
     @property
     def config_hash(self) -> str:
@@ -228,6 +228,15 @@ class Update:
     soaked_s: float = 0.0
     #: The other component of its group for whose failure it is given up. Empty: none.
     fails_with: str = ""
+    #: The attempts whose changes its way back takes back. Empty: that of its target.
+    made_in: tuple[str, ...] = ()
+    #: Key of the last target that wanted its version and was in force while it soaked. It is a try of that one, too.
+    stands_for: str = ""
+
+    @property
+    def attempts(self) -> tuple[str, ...]:
+        """The attempts in which it has changed the component. Updates that share one go back together."""
+        return self.made_in or (self.target.attempt,)
 
     @property
     def changes_release(self) -> bool:
@@ -339,7 +348,10 @@ class Record:
         for the desired state.
         """
 
-        def counts(tried: Target) -> bool:
+        def counts(update: Update) -> bool:
+            tried = update.target
+            if update.stands_for == target.key and target.attempt in ("", tried.attempt):
+                return True
             if target.attempt:
                 is_same_attempt = tried.attempt == target.attempt
                 is_same_command = bool(target.command) and tried.key == target.key
@@ -347,7 +359,7 @@ class Record:
             is_left_over = bool(tried.attempt) and not target.command
             return tried.key == target.key or (is_left_over and tried.is_same_change(target))
 
-        return next((update for update in self.history if counts(update.target)), None)
+        return next(filter(counts, self.history), None)
 
 
 #: The fields that every version knows. Never add one.

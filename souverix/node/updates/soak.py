@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from souverix.node.updates.comparison import why_no_way_back
 from souverix.node.updates.declaration import ComponentSettings
-from souverix.node.updates.records import Measured, Target, Update
+from souverix.node.updates.records import MAX_HISTORY, Measured, Target, Update
 from souverix.node.updates.states import State
 
 SOAK_PAUSE_S = 5.0
@@ -81,8 +81,11 @@ def with_way_back_of(soaking: Update, later: Update) -> Update:
     """Returns an update that replaces a soak. If it soaks with the same release, it goes back to what was proved."""
     if later.state is not State.SOAKING or later.changes_release or why_no_way_back(soaking):
         return later
+    group = tuple(dict.fromkeys((*soaking.target.group, *later.target.group)))
     return replace(
         later,
+        target=replace(later.target, group=group),
+        made_in=tuple(dict.fromkeys((*soaking.attempts, *later.attempts)))[-MAX_HISTORY:],
         previous=soaking.previous,
         previous_digest=soaking.previous_digest,
         reinstalls=soaking.reinstalls,
@@ -90,10 +93,18 @@ def with_way_back_of(soaking: Update, later: Update) -> Update:
     )
 
 
-def in_attempt_of(
+def standing_for(
     soaking: Update | None, target: Target, measured: Measured | None
 ) -> Update | None:
-    """Returns a soak as part of a later attempt that wants what is in force. That one needs no update then."""
-    if soaking is None or not target.attempt or measured is None or not measured.fits(target):
+    """Returns a soak as the update of a later target that wants what is in force, and so needs none of its own.
+
+    It is reported in that target's attempt, but stays in the group with which it has changed.
+    """
+    if soaking is None or measured is None or not measured.fits(target):
         return soaking
-    return replace(soaking, target=soaking.target.with_terms_of(target))
+    if target.version and not target.command:
+        soaking = replace(soaking, stands_for=target.key)
+    if not target.attempt:
+        return soaking
+    reported = replace(soaking.target, attempt=target.attempt, soak_s=target.soak_s)
+    return replace(soaking, target=reported, made_in=soaking.attempts)

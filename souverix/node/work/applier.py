@@ -129,7 +129,7 @@ class Applier:
         async with self._lock:
             current = self._components.target(name)
             base = current if self._components.fits(name, current) else Target()
-            restart = replace(base.with_terms_of(Target()), command=f"{RESTART}{command}")
+            restart = replace(base.without_terms(), command=f"{RESTART}{command}")
             update = await self._update(name, restart)
         if update is None:
             raise UpdateFailed(

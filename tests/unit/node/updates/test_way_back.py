@@ -180,7 +180,7 @@ def test_a_next_revision_with_the_same_release_keeps_the_way_back(soaking: Node)
 def test_what_failed_is_tried_again_only_when_asked_for(tmp_path: Path) -> None:
     node = Node(tmp_path)
     target = node.release("2", "bad")
-    plain = target.with_terms_of(Target())
+    plain = target.without_terms()
     node.want(replace(target, command="1"))
     node.reach(State.VERIFYING)
     node.want(replace(target, command="2"))
