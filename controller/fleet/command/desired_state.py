@@ -161,7 +161,8 @@ class DesiredStates:
     ) -> None:
         """Takes out the downgrades that an attempt does not want. This domain does not correct such drift."""
         wanted = {each.name for each in attempt.wanted if each.version}
-        for name, part in (("", apply), *apply.components.items()):
+        parts: dict[str, Part] = {"": apply, **apply.components}
+        for name, part in parts.items():
             if part.target_version and name not in wanted:
                 running, _ = report_of(self._facts, domain, subject).release(name)
                 if is_downgrade(running, part.target_version):

@@ -235,8 +235,10 @@ async def test_an_attempt_in_an_unknown_state_counts_as_silent(controller: Contr
     await roll_out(controller, "r1", target=V2)
     record = facts_pb2.NodeAttempts(attempts=attempts(controller, "n1"), count=1)
     record.attempts[0].state = 99  # type: ignore[assignment]
-    await submit(
-        controller, lambda p: p.write(ROOT, "nodes/n1", NODE_ATTEMPTS, record, principal="user:x")
-    )
+
+    def write(proposal: Proposal) -> None:
+        proposal.write(ROOT, "nodes/n1", NODE_ATTEMPTS, record, principal="controller:later")
+
+    await submit(controller, write)
     assert [each.state for each in (await explained(controller)).nodes] == ["silent"]
     await controller.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n1"))
