@@ -206,6 +206,13 @@ def test_a_version_that_does_not_start(updater: Updater, device: Device) -> None
     updater.do("rollback", target=Target("1.0"))
     assert updater.inspect() == running(device, "1.0")
 
+    # The soak of 1.0 fails now. Its way back was in the slot that has the bad version.
+    primary = device.place.joinpath("primary").read_text()
+    code, output = updater.call("rollback", Target("0.9"))
+    assert (code, output) == (REFUSED, "the other slot does not have this version any more\n")
+    assert device.place.joinpath("primary").read_text() == primary
+    updater.do("rollback", target=Target("1.0"))
+
 
 def test_killed_while_it_installs(
     updater: Updater, device: Device, start_process: ProcessStarter
