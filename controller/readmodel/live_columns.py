@@ -15,7 +15,7 @@ import contextlib
 import logging
 import time
 from collections import OrderedDict
-from collections.abc import AsyncIterator, Callable, Container, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Container, Iterable, Iterator, Sequence
 from itertools import chain, islice
 from typing import NamedTuple
 
@@ -32,13 +32,12 @@ from controller.readmodel.columns import COMPARE, READ, NodeColumns
 from controller.readmodel.comparing import compare_rows
 from controller.readmodel.domain_summaries import DomainTree, OldestReports
 from controller.readmodel.drift_cache import Basis
-from controller.readmodel.node_summary import OBSERVED_ASPECTS, Summariser
-from controller.readmodel.observing import observe_rows
+from controller.readmodel.node_summary import Summariser
+from controller.readmodel.observing import CHANGE_OF, observe_rows
 from controller.readmodel.store.connections import StoreDamaged
 from controller.readmodel.stored_summary import FORM, pack, unpack
 from controller.scheduling.time_slices import TimeSlices
 from federation.events.aspects import (
-    ACTUAL_STATE,
     ADMISSION,
     AUTHORITY,
     EXISTENCE,
@@ -88,7 +87,7 @@ TICK_S = 1.0
 RowListener = Callable[[npt.NDArray[np.int64], Change], None]
 
 #: Aspects whose commits do not have a node read again.
-_NOT_READ = frozenset({*HISTORY_ASPECTS, *OBSERVED_ASPECTS})
+_NOT_READ = frozenset({*HISTORY_ASPECTS, *CHANGE_OF})
 
 
 class ViewFreshness(NamedTuple):
@@ -120,7 +119,7 @@ class LiveColumns:
         #: Nodes that must be read again, oldest first. In a plain dict, each slice would search past all entries that
         #: were removed before. With a million nodes, that takes longer than reading them.
         self._dirty: OrderedDict[str, None] = OrderedDict()
-        #: Nodes with a new report (MEASUREMENTS, until it is seen to hold more) or a new link state (FACTS).
+        #: Nodes for which `observe_rows` may be enough, with what is new of them.
         self._observed: OrderedDict[str, Change] = OrderedDict()
         self._row_listeners: list[RowListener] = []
         #: Domains whose subtree must be read or compared again.
@@ -312,6 +311,11 @@ class LiveColumns:
         self._read([subject])
         return self.columns.ids.row_of(subject.partition("/")[2])
 
+    def update_now(self, subjects: Sequence[str]) -> None:
+        """Brings the rows of those nodes up to date that a commit has touched."""
+        self._observe({each: self._observed[each] for each in subjects if each in self._observed})
+        self._read(each for each in subjects if each in self._dirty)
+
     def work(self, limit: int) -> bool:
         """Does about as much as it takes to read `limit` nodes twice. Returns whether there is more to do."""
         self._mark_dirty_domains()
@@ -343,8 +347,8 @@ class LiveColumns:
         for change, subjects in by_change.items():
             rows, to_read = observe_rows(self.columns, facts, subjects, change)
             self._dirty.update(dict.fromkeys(to_read))
-            if len(rows):
-                self._tell(rows, change)
+            if len(rows) and (told := change & ~Change.PROGRESS):
+                self._tell(rows, told)
 
     def _compare(self, limit: int) -> bool:
         """Compares nodes again, with at most `limit` new comparisons. Returns whether there is more to do."""
@@ -454,7 +458,7 @@ class LiveColumns:
         dirty, observed = self._dirty, self._observed
         for subject in applied.nodes(without=_NOT_READ):
             dirty[subject] = None
-        for aspect, change in ((ACTUAL_STATE, Change.MEASUREMENTS), (LINK_STATE, Change.FACTS)):
+        for aspect, change in CHANGE_OF.items():
             for subject in applied.nodes_with(aspect):
                 if observed.setdefault(subject, change) is not change:
                     observed[subject] |= change

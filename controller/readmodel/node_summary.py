@@ -338,9 +338,6 @@ class Summariser:
         return summary, Basis(domain_inputs, inputs)
 
 
-#: The aspects that `observed_fields` reads.
-OBSERVED_ASPECTS: Final[tuple[Aspect, ...]] = (ACTUAL_STATE, LINK_STATE)
-
 #: Observed fields that are the later of `report_ms` and a time that does not depend on the report.
 NOT_BEFORE_REPORT: Final = ("unchanged_until_ms", "update_ms")
 

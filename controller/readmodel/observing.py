@@ -1,16 +1,28 @@
-"""Brings rows up to date after new measurements or link states, without reading the whole nodes."""
+"""Brings rows up to date after measurements, link states or the progress of attempts, without reading whole nodes."""
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Mapping
+from typing import Any, Final
 
 import numpy as np
 import numpy.typing as npt
 
+from controller.fleet.layers.attempts import attempts_in
+from controller.fleet.rollout.history import has_only_progressed, outline_of
 from controller.fleet.twin.measurements import Change
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.node_summary import NOT_BEFORE_REPORT, measured_fields, observed_fields
+from federation.events.aspects import ACTUAL_STATE, LINK_STATE, NODE_ATTEMPTS
+from federation.events.identifiers import Aspect
 from federation.state.scan import Scan
+
+#: The aspects for which `observe_rows` may be enough.
+CHANGE_OF: Final[Mapping[Aspect, Change]] = {
+    ACTUAL_STATE: Change.MEASUREMENTS,
+    LINK_STATE: Change.FACTS,
+    NODE_ATTEMPTS: Change.PROGRESS,
+}
 
 _READ_COLUMNS = ("domain", "present", "conflicted", "has_limits", "report_digest", "report_ms")
 
@@ -18,11 +30,11 @@ _READ_COLUMNS = ("domain", "present", "conflicted", "has_limits", "report_digest
 def observe_rows(
     columns: NodeColumns, facts: Scan, subjects: list[str], change: Change
 ) -> tuple[npt.NDArray[np.int64], list[str]]:
-    """Updates the rows of nodes that have a new report (MEASUREMENTS), a new link state (FACTS), or both. Returns these
-    rows, and the nodes that must be read in full instead.
+    """Updates the rows of nodes that have a new report (MEASUREMENTS), a new link state (FACTS), new attempts
+    (PROGRESS), or several of these. Returns these rows, and the nodes that must be read in full instead.
     """
-    has_report, has_link = Change.MEASUREMENTS in change, Change.FACTS in change
-    fields_of = observed_fields if has_link else measured_fields
+    has_report, has_attempts = Change.MEASUREMENTS in change, Change.PROGRESS in change
+    fields_of = measured_fields if change is Change.MEASUREMENTS else observed_fields
     domains = columns.values["domain"].values
     codes, present, conflicted, has_limits, digests, report_ms = map(columns.column, _READ_COLUMNS)
     updated: dict[int, dict[str, Any]] = {}
@@ -33,7 +45,11 @@ def observe_rows(
             to_read.append(subject)
             continue
         try:
-            fields = fields_of(facts, domains[codes[row]], subject)
+            domain = domains[codes[row]]
+            progress = _progress(columns, row, facts, domain, subject) if has_attempts else {}
+            fields = None if progress is None else fields_of(facts, domain, subject)
+            if fields and progress:
+                fields |= progress
         except Exception:  # noqa: BLE001 the full read meets it again, and logs it
             fields = None
         if (
@@ -51,3 +67,12 @@ def observe_rows(
             column = columns.column(name)
             column[rows] = np.maximum(column[rows], report_ms[rows])
     return rows, to_read
+
+
+def _progress(
+    columns: NodeColumns, row: int, facts: Scan, domain: str, subject: str
+) -> dict[str, Any] | None:
+    """Returns the field of a node's attempts, or None if its layers may have changed."""
+    before = columns.values["attempts"].values[columns.column("attempts").item(row)]
+    after = outline_of(attempts_in(facts, domain, subject))
+    return {"attempts": after} if has_only_progressed(before, after) else None

@@ -43,6 +43,9 @@ from souverix.v1 import audit_pb2, rollout_pb2
 #: Seconds between two checks of a rollout: nodes come and go without any other event.
 POLL_INTERVAL_S = 2.0
 
+#: Rows that are brought up to date at once. Calls are not answered meanwhile.
+ROWS_AT_ONCE = 8
+
 
 class RolloutReconciler(Reconciler[Run | str]):
     """The keys are runs, and nodes ("nodes/{id}") with attempts."""
@@ -116,10 +119,10 @@ class RolloutReconciler(Reconciler[Run | str]):
             self._changed = set(outdated)
             self.queue.scan(self._open_nodes)
         while self._changed:
-            if nodes.is_touched(subject := self._changed.pop()):
-                nodes.read_now(subject)
-                if len(self._changed) % 8 == 7:
-                    await asyncio.sleep(0)
+            count = min(len(self._changed), ROWS_AT_ONCE)
+            nodes.update_now([self._changed.pop() for _ in range(count)])
+            if self._changed:
+                await asyncio.sleep(0)
         return self._changed is not None
 
     def _open_nodes(self) -> Iterator[str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from functools import lru_cache
 
 from controller.fleet.facts import Facts
 from controller.fleet.layers.attempts import (
@@ -13,7 +14,7 @@ from controller.fleet.layers.attempts import (
     rank_in,
     rank_of,
 )
-from controller.fleet.rollout.attempts import IN_PROGRESS, UNAVAILABLE
+from controller.fleet.rollout.attempts import IN_PROGRESS, UNAVAILABLE, State
 from controller.fleet.rollout.demands import Declaration
 from controller.fleet.twin.configuration_drift import configuration_hash
 from controller.fleet.twin.domain_rules import path_to
@@ -115,6 +116,19 @@ def outline_of(record: facts_pb2.NodeAttempts) -> bytes:
         if each.HasField("before"):
             added.before.SetInParent()
     return outline.SerializeToString()
+
+
+@lru_cache(maxsize=256)
+def has_only_progressed(before: bytes, after: bytes) -> bool:
+    """Tells whether two outlines differ, but only in attempts that have gone on well. That changes no layer."""
+    old, new = map(facts_pb2.NodeAttempts.FromString, (before, after))
+    for earlier, later in zip(old.attempts, new.attempts, strict=False):
+        if int(earlier.state) in IN_PROGRESS and int(later.state) in (
+            State.SOAKING,
+            State.SUCCEEDED,
+        ):
+            earlier.state = later.state
+    return before != after and old == new
 
 
 def _converted(earlier: facts_pb2.RolloutAttempt) -> facts_pb2.NodeAttempts:

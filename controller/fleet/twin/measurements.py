@@ -28,6 +28,8 @@ class Change(enum.Flag):
     POLICIES = enum.auto()
     #: Anything may have changed.
     FACTS = enum.auto()
+    #: An attempt has come further, and no layer has changed. Only rollouts care for that.
+    PROGRESS = enum.auto()
 
 
 _MEASURED_OPTION: Any = options_pb2.measured

@@ -12,7 +12,9 @@ from controller.readmodel.changes import Changes
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.live_columns import LiveColumns
 from controller.readmodel.node_summary import NodeSummary
+from federation.events.aspects import NODE_ATTEMPTS
 from federation.state.state import Applied
+from souverix.internal.v1 import facts_pb2
 from tests.examples import examples
 from tests.unit.controller.readmodel.column_checks import check_totals, contents
 from tests.unit.controller.readmodel.fleets import RandomFleet
@@ -85,6 +87,39 @@ def test_a_policy_makes_nodes_below_be_read_again_and_tells_of_those_that_change
     after = contents(followed.live.columns)
     changed = {f"nodes/{node_id}" for node_id in after if after[node_id] != before[node_id]}
     assert {key.subject for each in told for key in each.keys if each is not applied} == changed
+
+
+def test_only_an_attempt_that_goes_on_well_does_not_have_its_node_read_again() -> None:
+    followed = Followed(seed=1, nodes=1)
+    controller, subject = followed.fleet.controller, "nodes/n000"
+    while subject not in followed.fleet.homes:
+        followed.step()
+    followed.live.begin()
+    followed.settle()
+    record = facts_pb2.NodeAttempts(count=1)
+    attempt = record.attempts.add(rollout="domains/global/rollouts/r", target="1-a")
+    attempt.layer.state.target_version = "9"
+    attempt.begin_time.FromMilliseconds(controller.now_ms)
+    home = followed.fleet.homes[subject]
+    read: list[str] = []
+    with followed.live.listen(lambda rows, _: read.extend([state] * len(rows))):
+        for state in ("UPDATING", "SOAKING", "SUCCEEDED", "STUCK", "SOAKING", "FAILED"):
+            attempt.state = getattr(facts_pb2, f"ROLLOUT_ATTEMPT_STATE_{state}")
+            if state == "FAILED":
+                attempt.ClearField("layer")
+            controller.now_ms += 1000
+            controller.submit(
+                lambda p: p.write(home, subject, NODE_ATTEMPTS, record, principal="user:a")
+            )
+            assert controller.last_applied is not None
+            followed.changes.publish(controller.last_applied)
+            followed.live.update_now([subject])
+
+            rebuilt = LiveColumns(controller.state, Changes(), lambda: controller.now_ms)
+            rebuilt.begin()
+            rebuilt.work(1000)
+            assert contents(followed.live.columns) == contents(rebuilt.columns)
+    assert read == ["UPDATING", "STUCK", "SOAKING", "FAILED"]
 
 
 def test_an_ended_waiver_counts_no_more() -> None:
