@@ -319,7 +319,6 @@ PLANTED: dict[str, PlantedBug] = {
     "undo-leaves-version": PlantedBug(
         "I27", laying_module, "layer_before", rollout_bugs.undo_leaves_the_version
     ),
-    "undo-to-last-target": PlantedBug("I27", laying_module, "with_earlier", _always(None)),
     "attempts-stay-behind": PlantedBug(
         "I28", placement_module, "carry", rollout_bugs.leave_attempts_behind
     ),

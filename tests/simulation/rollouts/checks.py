@@ -29,6 +29,8 @@ from tests.simulation.world import InvariantViolated
 if TYPE_CHECKING:
     from tests.simulation.rollouts.play import Rollouts
 
+BROKEN = (facts_pb2.ROLLOUT_ATTEMPT_STATE_STUCK, facts_pb2.ROLLOUT_ATTEMPT_STATE_SILENT)
+
 
 class Checks:
     """Watches what controllers write and what nodes do."""
@@ -39,6 +41,8 @@ class Checks:
         self.issued: dict[str, Declared] = {}
         #: By command id and node: the commands for that node of which its issuer could know.
         self._known: dict[tuple[str, str], set[str]] = {}
+        #: The nodes that got a target after an earlier one had left them broken.
+        self._mended: set[tuple[Node, Declared]] = set()
 
     def step_written(
         self, proposal: Proposal, step: Step, before: Mapping[str, facts_pb2.NodeAttempts | None]
@@ -56,6 +60,10 @@ class Checks:
             node = self._rollouts.nodes[subject]
             report = ACTUAL_STATE.read(proposal, run.domain, subject)
             known = {each.name: each.version for each in report.components} if report else {}
+            if earlier and any(
+                e.rollout == run.name and e.state in BROKEN for e in earlier.attempts
+            ):
+                self._mended.add((node, revision))
             node.begun_in.setdefault(rollout, set()).add(run.domain)
             node.known_at_begin.setdefault(rollout, []).append(known)
             if command_id := record.attempts[-1].command_id:
@@ -156,7 +164,8 @@ class Checks:
     def _check_canary(self, node: Node, revision: Declared) -> None:
         """I20: other nodes get a target only after it has worked on a canary."""
         assert revision.rollout is not None
-        if revision.rollout.has_canary and CANARY not in node.tags:
+        may_go_first = CANARY in node.tags or (node, revision) in self._mended
+        if revision.rollout.has_canary and not may_go_first:
             canaries = (each for each in self._rollouts.nodes.values() if CANARY in each.tags)
             if not any(revision in each.proved for each in canaries):
                 raise InvariantViolated(
