@@ -22,6 +22,7 @@ from controller.features.rollouts.nodes import RolloutNodes, Rows
 from controller.features.rollouts.progress import UPDATING
 from controller.features.rollouts.run import Run
 from controller.fleet.command.desired_state import DesiredStates
+from controller.fleet.facts import exists
 from controller.fleet.rollout.attempts import State
 from controller.fleet.rollout.demands import (
     Declaration,
@@ -29,6 +30,7 @@ from controller.fleet.rollout.demands import (
     declaration_of,
     levels_for,
 )
+from controller.fleet.rollout.edits import is_aborted
 from controller.fleet.rollout.laying import Laying
 from controller.fleet.rollout.overlap import later_than, rollouts_reaching
 from controller.fleet.supply.admitted_content import parts_of
@@ -173,7 +175,10 @@ class ContentAhead:
         spec = rollout.spec
         if spec.undoes:
             undone = declaration_of(self._state, *spec.undoes.split("/", 2)[1:])
-            return changes_software(undone.spec)
+            goes_on = exists(self._state, rollout.owner, rollout.subject)
+            return (
+                goes_on and not is_aborted(self._state, rollout) and changes_software(undone.spec)
+            )
         along = policies_along(self._state, domain) if spec.target.policy else ()
         levels: list[Level] = [
             spec.target,

@@ -21,6 +21,7 @@ from controller.fleet.rollout.evidence import (
     HEALTHS,
     is_at_rest,
     is_changing,
+    last_visit,
     observe,
     observe_command,
     observe_visits,
@@ -132,8 +133,10 @@ class _Node:
         live_since_ms = link.since.ToMilliseconds() if link and link.mode in _LINKED else None
         # Later declarations can change other keys of a document, and then the node is sent those too.
         is_moot = not (attempt.command_id or self._has_target(attempt) or self._refresh(attempt))
-        if is_moot and is_at_rest(attempt, report, now_ms, live_since_ms):
-            return Observation.OVERRULED
+        if is_moot:
+            known = (link and last_visit(attempt, link)) or (now_ms, live_since_ms)
+            if is_at_rest(attempt, report, *known):
+                return Observation.OVERRULED
         limits, differs = limits_of(spec_of(facts, attempt)), self._has_other_content(attempt)
         if link is not None and link.HasField("sync_interval"):
             observed = observe_visits(

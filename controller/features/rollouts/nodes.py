@@ -24,6 +24,7 @@ from controller.fleet.rollout.demands import Declaration
 from controller.fleet.rollout.history import in_progress, last_of, undone_by
 from controller.fleet.rollout.laying import is_due
 from controller.fleet.twin.change_rules import Level, check_levels
+from controller.readmodel.column_types import NEVER
 from controller.readmodel.filter import Filter, all_of, compile_filter
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
 from souverix.internal.v1 import facts_pb2
@@ -257,6 +258,9 @@ class RolloutNodes:
         able: Mask = np.isin(snapshot.column("mode", rows), _REACHABLE)
         able &= ~snapshot.in_stages(COMMAND_ONLY_STAGES, rows) & self._condition(snapshot, rows)
         able &= ~snapshot.column("awaits_attempts", rows)
+        if not self.rollout.spec.HasField("action"):
+            # Without a report, a downgrade cannot be told, and there is no way back.
+            able &= snapshot.column("report_ms", rows) != NEVER
         if self.rollout.spec.override_constraints:
             able &= not check_levels(above, snapshot.now_ms).reasons
         else:

@@ -34,6 +34,8 @@ from controller.rpc.facts.freeze_checks import OVERRIDING_ROLE
 from controller.rpc.paging import size_of
 from controller.rpc.request_fields import check_enums
 from controller.rpc.services import Part
+from federation.events.aspects import ACTUAL_STATE
+from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import rollout_pb2
 
@@ -194,6 +196,8 @@ class RolloutReports(Part):
         reasons = check_levels(levels, now_ms).reasons
         if not (rollout.spec.override_constraints or any(each.obstacle for each in levels)):
             reasons = desired.check_change(node.domain, node.node, now_ms).reasons
+        if not self._state.siblings(Key(node.domain, f"nodes/{node.node}", ACTUAL_STATE)):
+            reasons = (*reasons, "it has not reported what it runs")
         other = in_progress(attempts_of(self._state, node.domain, f"nodes/{node.node}").attempts)
         if other is not None and other.rollout != rollout.name:
             reasons = (*reasons, f"{other.rollout} updates it")

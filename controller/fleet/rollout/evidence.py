@@ -102,10 +102,15 @@ def observe_visits(
     limits = limits._replace(timeout_ms=limits.timeout_ms + 2 * visit_within_ms(link))
     observe_at = partial(observe, attempt, report, limits, has_other_content=has_other_content)
     observation = observe_at(now_ms, None)
-    begin_ms, visit_ms = attempt.begin_time.ToMilliseconds(), link.last_seen_time.ToMilliseconds()
-    if observation is None and link.reason == VISIT_COMPLETE and visit_ms > begin_ms:
-        return observe_at(visit_ms, begin_ms)
+    if observation is None and (visit := last_visit(attempt, link)):
+        return observe_at(*visit)
     return observation
+
+
+def last_visit(attempt: Attempt, link: connectivity_pb2.LinkState) -> tuple[int, int] | None:
+    """Returns `now_ms` and `live_since_ms` as of a node's last complete visit; None if it had none in an attempt."""
+    begin_ms, visit_ms = attempt.begin_time.ToMilliseconds(), link.last_seen_time.ToMilliseconds()
+    return (visit_ms, begin_ms) if link.reason == VISIT_COMPLETE and visit_ms > begin_ms else None
 
 
 def observe_command(

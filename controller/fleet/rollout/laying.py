@@ -38,6 +38,8 @@ MAX_ATTEMPTS: Final = 16
 USUAL_BYTES: Final = 64 * 1024
 MAX_BYTES: Final = 224 * 1024
 
+_TOO_LARGE: Final = f"the layers of its rollouts would be larger than {MAX_BYTES} bytes; declare the values in a policy"
+
 
 class Laying:
     """Begins the attempts of one rollout in one domain. It caches what the nodes share, so use it for one decision."""
@@ -95,10 +97,13 @@ class Laying:
             set_time(each.update_time, self._now_ms)
         if not command_id:
             self._lay(attempt, subject, record, old, report)
+        self._forget_oldest(subject, record)
+        if attempt.HasField("layer") and record.ByteSize() + attempt.ByteSize() > MAX_BYTES:
+            _skip(attempt, _TOO_LARGE)
         if attempt.state == facts_pb2.ROLLOUT_ATTEMPT_STATE_SKIPPED:
             # The node stays as it is, so nothing is replaced.
             record = attempts_of(self._facts, self._domain, subject)
-        self._forget_oldest(subject, record)
+            self._forget_oldest(subject, record)
         record.attempts.append(attempt)
         record.count += 1
         return record
@@ -126,9 +131,7 @@ class Laying:
         attempt.wanted.extend(self._in_order(wanted, report))
         reason = next(filter(None, self._obstacles(attempt, record, old, new, report)), "")
         if reason := reason or self._why_unapproved(old, new, report):
-            for name in ("layer", "before", "wanted", "wanted_policy"):
-                attempt.ClearField(name)
-            attempt.state, attempt.reason = facts_pb2.ROLLOUT_ATTEMPT_STATE_SKIPPED, reason
+            _skip(attempt, reason)
         elif not (wanted or attempt.wanted_policy):
             # It is laid all the same: it ends older declarations, so that the later ones count.
             attempt.ClearField("before")
@@ -167,8 +170,6 @@ class Laying:
             # The end of the rollout's earlier layer can bring back a version that this one does not name.
             if field.component in wanted or version != had.get(field):
                 yield self._why_not_back(attempt, record, report, field.component, version)
-        if record.ByteSize() + attempt.ByteSize() > MAX_BYTES:
-            yield f"the layers of its rollouts would be larger than {MAX_BYTES} bytes; declare the values in a policy"
 
     def _why_unapproved(self, old: EffectiveState, new: EffectiveState, report: Report) -> str:
         """A target without versions needs no approval. But it ends the rollout's earlier layer, which may have some."""
@@ -269,6 +270,12 @@ def is_due(last: Attempt | None, rollout: Declaration) -> bool:
     if last.state == State.SKIPPED.value:
         return last.update_round < rollout.order.round
     return int(last.state) in UNSUCCESSFUL and last.update_round < rollout.order.retry_round
+
+
+def _skip(attempt: Attempt, reason: str) -> None:
+    for name in ("layer", "before", "wanted", "wanted_policy"):
+        attempt.ClearField(name)
+    attempt.state, attempt.reason = facts_pb2.ROLLOUT_ATTEMPT_STATE_SKIPPED, reason
 
 
 def _version_in(state: node_pb2.DesiredState, component: str) -> str:

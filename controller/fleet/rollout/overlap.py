@@ -6,29 +6,35 @@ from collections.abc import Sequence
 from typing import Final
 
 from controller.fleet.facts import Facts, exists, state_of
+from controller.fleet.layers.attempts import owner_of
 from controller.fleet.layers.documents import Keys, is_within, leaves
 from controller.fleet.rollout.demands import Declaration, declaration_of, missing_approval
 from controller.fleet.rollout.edits import is_aborted
 from controller.fleet.twin.domain_rules import path_to
 from controller.fleet.twin.drift_waivers import CONFIGURATION_FIELD
 from controller.fleet.twin.effective import declared_in
-from souverix.v1 import node_pb2
+from federation.events.aspects import ROLLOUT
+from souverix.v1 import node_pb2, rollout_pb2
 
 #: Most later rollouts that count for one. The layers of the others still win, but a node may get both targets.
 MAX_LATER: Final = 32
 
 
 def rollouts_reaching(facts: Facts, domain: str) -> list[Declaration]:
-    """Returns the rollouts that can begin nodes of a domain, the newest first. Paused ones count."""
-    rollouts = [
-        declaration_of(facts, owner, subject)
-        for owner in path_to(facts, domain)
-        for subject in state_of(facts).subjects_of(owner, "rollouts")
-        if exists(facts, owner, subject)
-    ]
-    active = [
-        e for e in rollouts if not (is_aborted(facts, e) or missing_approval(facts, e, domain))
-    ]
+    """Returns the rollouts that can begin nodes of a domain, the newest first. Paused ones count.
+
+    So does a deleted or aborted undo of a whole rollout of another domain: it could not abort that, but has ended it.
+    """
+    active = []
+    for owner in path_to(facts, domain):
+        for subject in state_of(facts).subjects_of(owner, "rollouts"):
+            spec = ROLLOUT.read(facts, owner, subject) or rollout_pb2.RolloutSpec()
+            is_final = spec.undoes and not spec.node_filter and owner_of(spec.undoes) != owner
+            if is_final or exists(facts, owner, subject):
+                each = declaration_of(facts, owner, subject)
+                has_ended = not is_final and is_aborted(facts, each)
+                if not (has_ended or missing_approval(facts, each, domain)):
+                    active.append(each)
     return sorted(active, key=lambda each: (each.rank, each.name), reverse=True)
 
 

@@ -10,15 +10,17 @@ from typing import Any
 import pytest
 
 from controller.fleet.command.desired_state import DesiredStates
+from controller.fleet.connectivity.spectrum import VISIT_COMPLETE
+from controller.fleet.facts import timestamp
 from controller.fleet.rollout.attempts import State
 from controller.fleet.rollout.laying import MAX_ATTEMPTS
 from controller.fleet.twin.configuration_drift import configuration_hash
-from federation.events.aspects import ACTUAL_STATE, NODE_ATTEMPTS
+from federation.events.aspects import ACTUAL_STATE, LINK_STATE, NODE_ATTEMPTS
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
-from souverix.v1 import node_pb2, rollout_pb2
+from souverix.v1 import connectivity_pb2, domain_pb2, node_pb2, rollout_pb2
 from tests.federation_fixture import ROOT
-from tests.unit.controller.features.lifecycle.node_steps import submit
+from tests.unit.controller.features.lifecycle.node_steps import create, submit
 from tests.unit.controller.features.rollouts.rollout_steps import (
     FAILED,
     NAME,
@@ -28,6 +30,7 @@ from tests.unit.controller.features.rollouts.rollout_steps import (
     attempts,
     control,
     desired,
+    link,
     report,
     rollout,
     start,
@@ -242,3 +245,62 @@ async def test_an_attempt_in_an_unknown_state_counts_as_silent(controller: Contr
     await submit(controller, write)
     assert [each.state for each in (await explained(controller)).nodes] == ["silent"]
     await controller.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n1"))
+
+
+async def test_a_new_node_waits_until_it_has_reported_what_it_runs(controller: Controller) -> None:
+    await roll_out(controller, "r1", target=V2)
+    await submit(controller, partial(create, node="new"), partial(link, node="new"))
+    await controller.clock.advance(seconds=5)
+    assert not attempts(controller, "new")
+    await submit(controller, partial(report, node="new", version="3.0"))
+    await until(lambda: attempt(controller, "new") is State.SKIPPED)
+
+
+async def test_large_values_can_be_changed_twice_and_undone(controller: Controller) -> None:
+    await declare(controller, "n1", values(text="a" * 40_000))
+    await roll_out(controller, "r1", target=values(text="b" * 40_000))
+    await edit(controller, target=values(text="c" * 40_000))
+    await carry_out(controller, "r1", "n1")
+    await start(controller, "back", undoes=NAME)
+    await until(lambda: attempts(controller, "n1")[-1].rollout == named("back"))
+    assert desired(controller, "n1").configuration.fields["text"].string_value[0] == "a"
+
+
+async def test_a_rollout_stays_ended_when_its_undo_from_above_is_deleted(
+    controller: Controller,
+) -> None:
+    child = domain_pb2.CreateDomainRequest(domain_id="shop", spec={"parent": ROOT})
+    await controller.stub.CreateDomain(child)
+    await submit(controller, partial(link, node="n1", is_live=False))
+    await controller.stub.MoveNode(node_pb2.MoveNodeRequest(name="nodes/n1", domain="shop"))
+    await controller.stub.CreateRollout(
+        rollout_pb2.CreateRolloutRequest(domain="shop", rollout_id="bad", spec={"target": V2})
+    )
+    bad = "domains/shop/rollouts/bad"
+    await start(controller, undoes=bad)
+    await until_shown(controller, COMPLETED, bad)
+    await controller.stub.DeleteRollout(rollout_pb2.DeleteRolloutRequest(name=NAME))
+    await controller.clock.advance(seconds=5)
+    assert (await rollout(controller, bad)).waves[0].superseded == 1
+
+
+async def test_a_later_declaration_ends_the_attempt_of_a_node_that_connects_at_intervals(
+    controller: Controller,
+) -> None:
+    def visit(proposal: Proposal) -> None:
+        state = connectivity_pb2.LinkState(
+            mode="CONNECTIVITY_MODE_EDGE_CACHED",
+            sync_interval={"seconds": 600},
+            reason=VISIT_COMPLETE,
+            last_seen_time=timestamp(proposal.wall_ms),
+        )
+        proposal.write(ROOT, "nodes/n1", LINK_STATE, state, principal="controller:test")
+
+    await submit(controller, visit)
+    await start(controller, target=V2)
+    await begun(controller, 1)
+    await declare(controller, "n1", version("3.0"))
+    await controller.clock.advance(seconds=20)
+    await submit(controller, partial(report, node="n1", version="3.0"), visit)
+    await controller.clock.advance(seconds=20)
+    assert attempt(controller, "n1") is State.SUPERSEDED

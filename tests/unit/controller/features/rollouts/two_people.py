@@ -10,7 +10,7 @@ from typing import Any
 
 from controller.config.sections import AccessSection
 from controller.fleet.twin.effective import effective_state
-from federation.events.aspects import LINK_STATE
+from federation.events.aspects import ACTUAL_STATE, LINK_STATE
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.v1 import (
@@ -65,11 +65,12 @@ async def set_domain(served: Controller, domain: str, by: Any = ADMIN, **spec: A
 
 
 async def add_node(served: Controller, node: str, domain: str = "zone", **fields: Any) -> None:
-    """Creates a node that is connected."""
+    """Creates a node that is connected, and has reported."""
     request = node_pb2.CreateNodeRequest(domain=domain, node_id=node, **fields)
     await served.stub.CreateNode(request, **ADMIN)
     live = connectivity_pb2.LinkState(mode=connectivity_pb2.CONNECTIVITY_MODE_LIVE)
     await write(served, Key(domain, f"nodes/{node}", LINK_STATE), live)
+    await write(served, Key(domain, f"nodes/{node}", ACTUAL_STATE), node_pb2.ActualState())
     await served.replica.nodes.caught_up()
 
 
