@@ -73,7 +73,7 @@ def observe(
             if not _is_as_well(attempt, report):
                 if not is_watched:
                     return Observation.UNHEALTHY
-            elif attempt.state != State.SOAKING.value:
+            elif int(attempt.state) != State.SOAKING:
                 return Observation.TARGET_IN_FORCE
             elif live_since_ms is not None and not is_watched:
                 if now_ms - attempt.update_time.ToMilliseconds() >= limits.soak_ms:

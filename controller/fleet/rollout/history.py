@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from functools import lru_cache
+from operator import attrgetter
+from typing import Any, Final
 
 from controller.fleet.facts import Facts
 from controller.fleet.layers.attempts import (
@@ -22,6 +24,13 @@ from federation.events.aspects import ROLLOUT, ROLLOUT_ATTEMPT
 from souverix.formatting import enum_field_name
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import node_pb2, rollout_pb2
+
+#: Outlines that are cached. A rollout moves its nodes through few at a time.
+OUTLINES_KEPT: Final = 256
+
+#: The fields of an attempt that its outline has as they are.
+_OUTLINED: Final = ("rollout", "target", "state", "is_wave_by_id", "update_round")
+_outlined: Final = attrgetter(*_OUTLINED)
 
 
 def attempts_of(facts: Facts, domain: str, subject: str) -> facts_pb2.NodeAttempts:
@@ -100,25 +109,26 @@ def shown_attempts(facts: Facts, domain: str, subject: str) -> Iterator[node_pb2
 
 def outline_of(record: facts_pb2.NodeAttempts) -> bytes:
     """Returns what rollouts count of a node, as serialized `NodeAttempts`. Most nodes have it in common with many."""
+    attempts = [
+        (*_outlined(each), 0 if each.is_wave_by_id else each.wave, each.HasField("before"))
+        for each in record.attempts
+    ]
+    return _outline(record.forgotten_target_rank, record.forgotten_command_rank, *attempts)
+
+
+@lru_cache(maxsize=OUTLINES_KEPT)
+def _outline(target_rank: int, command_rank: int, *attempts: tuple[Any, ...]) -> bytes:
     outline = facts_pb2.NodeAttempts(
-        forgotten_target_rank=record.forgotten_target_rank,
-        forgotten_command_rank=record.forgotten_command_rank,
+        forgotten_target_rank=target_rank, forgotten_command_rank=command_rank
     )
-    for each in record.attempts:
-        added = outline.attempts.add(
-            rollout=each.rollout,
-            target=each.target,
-            state=each.state,
-            wave=0 if each.is_wave_by_id else each.wave,
-            is_wave_by_id=each.is_wave_by_id,
-            update_round=each.update_round,
-        )
-        if each.HasField("before"):
+    for *values, wave, has_before in attempts:
+        added = outline.attempts.add(wave=wave, **dict(zip(_OUTLINED, values, strict=True)))
+        if has_before:
             added.before.SetInParent()
     return outline.SerializeToString()
 
 
-@lru_cache(maxsize=256)
+@lru_cache(maxsize=OUTLINES_KEPT)
 def has_only_progressed(before: bytes, after: bytes) -> bool:
     """Tells whether two outlines differ, but only in attempts that have gone on well. That changes no layer."""
     old, new = map(facts_pb2.NodeAttempts.FromString, (before, after))
