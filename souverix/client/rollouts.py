@@ -54,16 +54,19 @@ def cut_off_notes(domains: Iterable[rollout_pb2.RolloutDomain]) -> list[str]:
     """Says of each domain that is cut off how many nodes it may still update, whatever is ordered here."""
     cut_off = {each.domain: each for each in domains if each.unreachable}
     return [
-        f"domain {name} is cut off, and its numbers may be old: "
-        + (
-            f"it goes on with up to {counted(each.may_update, 'node')} until it hears of a pause or an abort"
-            if each.may_update
-            else "it has no slot or no node to go on with"
-        )
+        f"domain {name} is cut off, and its numbers may be old: {_while_cut_off(each)}"
         for name, each in cut_off.items()
         # The numbers of a domain include those below.
         if each.parent not in cut_off
     ]
+
+
+def _while_cut_off(domain: rollout_pb2.RolloutDomain) -> str:
+    if not domain.parent:
+        return "it decides about the rollout, so the state and all waves are the last that are known here"
+    if domain.may_update:
+        return f"it goes on with up to {counted(domain.may_update, 'node')} until it hears of a pause or an abort"
+    return "it has no slot or no node to go on with"
 
 
 def action_warnings(

@@ -9,7 +9,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from controller.features.rollouts.verdict import name_of, others_in, why_not_next, why_unsafe
+from controller.features.rollouts.verdict import (
+    WITHIN_LIMITS_AGAIN,
+    is_about_failures,
+    name_of,
+    others_in,
+    why_not_next,
+    why_unsafe,
+)
 from controller.fleet.rollout.demands import Declaration
 from souverix.state_machine import Transition, Transitions
 from souverix.v1 import rollout_pb2
@@ -147,7 +154,12 @@ def advance(
 
     `silent_domains` is the number of domains below that have not reported on this target yet.
     """
-    if unsafe := why_unsafe(rollout, waves):
+    unsafe = why_unsafe(rollout, waves)
+    if progress.state is State.PAUSED and is_about_failures(progress.reason):
+        # A domain that has not reported may still have the failures.
+        otherwise = progress.reason if silent_domains else WITHIN_LIMITS_AGAIN
+        return replace(progress, reason=unsafe or otherwise)
+    if unsafe:
         return _transition(progress, Trigger.TOO_MANY_FAILURES, unsafe)
     has_more = silent_domains > 0 or any(map(_is_open, waves))
     if has_more and progress.released_waves <= len(rollout.spec.waves):

@@ -13,6 +13,7 @@ from controller.features.rollouts.api import RolloutMethods
 from controller.features.rollouts.forecast import Forecast
 from controller.features.rollouts.nodes import RolloutNodes, Selection
 from controller.features.rollouts.plan import obstacles, shortest_time_s
+from controller.features.rollouts.progress import State
 from controller.features.rollouts.run import Run, added_up
 from controller.features.rollouts.verdict import advise, why_unsafe
 from controller.fleet.command.desired_state import DesiredStates
@@ -136,17 +137,20 @@ class RolloutReports(Part):
         reply.node_count, columns = len(rows), snapshot.columns
         first = np.lexsort((columns.ids.column(rows), waves, places))[: size_of(request)]
         desired = DesiredStates(self._state)
+        lacking = {each.domain for each in reply.domains if each.lacking.ByteSize()}
         for place, wave, row in table[:, first].T.tolist():
             node = columns.ids.id_of(row)
             domain = columns.values["domain"].values[columns.column("domain")[row]]
             shown = reply.nodes.add(
                 node=node, domain=domain, wave=wave + 1, state=_PROBLEMS_FIRST[place]
             )
-            if shown.state == "deferred" and domain in unreachable:
+            if shown.state in ("ready", "deferred") and domain in unreachable:
                 shown.reason = f"domain {domain} is cut off, so it is not known what the node runs"
             elif shown.state == "deferred":
                 shown.reason = self._why_deferred(rollout, shown, desired, freshness.now_ms)
-            elif shown.state != "ready":
+            elif shown.state == "ready":
+                shown.reason = _why_waiting(run, wave, lacks_slots=domain in lacking)
+            else:
                 shown.reason = self._reason(rollout, shown)
         return reply
 
@@ -209,12 +213,17 @@ class RolloutReports(Part):
     def _reason(self, rollout: Declaration, node: rollout_pb2.RolloutNode) -> str:
         """Returns what is known of a node that has begun, or will not."""
         subject = f"nodes/{node.node}"
-        attempt = last_of(attempts_of(self._state, node.domain, subject).attempts, rollout)
+        attempts = attempts_of(self._state, node.domain, subject).attempts
+        attempt = last_of(attempts, rollout)
         if attempt is None or attempt.target != rollout.target:
             return "a later rollout is for this node"
         if node.state in ("updating", "silent"):
             said = reported_reason(attempt, report_of(self._state, node.domain, subject))
             return ": ".join(filter(None, (attempt.reason, said)))
+        if node.state == "stuck" and attempt.has_succeeded:
+            newest = next(each for each in reversed(attempts) if each.has_succeeded)
+            if newest.rollout != attempt.rollout:
+                return f"{attempt.reason}; {newest.rollout} has updated it since"
         return attempt.reason
 
     def _domain(
@@ -249,3 +258,12 @@ class RolloutReports(Part):
             unreachable=unreachable,
             may_update=sum(w.ready + w.deferred + w.updating + w.soaking for w in waves),
         )
+
+
+def _why_waiting(run: facts_pb2.RolloutRun, wave: int, *, lacks_slots: bool) -> str:
+    """Returns what a node waits for that could be updated now; empty if nothing is known. `wave` counts from 0."""
+    if int(run.state) in (State.WAITING, State.PAUSED, State.ABORTED):
+        return f"the rollout is {State(run.state).name.lower()}"
+    if wave >= run.released_waves:
+        return "its wave has not begun"
+    return "it waits for a slot in the budget" if lacks_slots else ""

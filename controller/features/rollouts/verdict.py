@@ -17,6 +17,9 @@ Counts = rollout_pb2.RolloutWaveCounts
 
 _WAYS_ON = "declare another target, undo it, or mend the cause and retry it"
 
+#: Why a rollout is still paused when its nodes have recovered, or its limits were raised.
+WITHIN_LIMITS_AGAIN = "it paused for failures, which are within the limits now; resume it"
+
 
 def why_unsafe(rollout: Declaration, waves: Sequence[Counts], *, is_whole: bool = True) -> str:
     """Returns which limit the failures exceed, for people; empty if none. `waves` has one entry more than the spec.
@@ -51,6 +54,11 @@ def why_unsafe(rollout: Declaration, waves: Sequence[Counts], *, is_whole: bool 
             if not any(each.succeeded or each.superseded for each in waves):
                 return f"all updates failed; {_WAYS_ON}"
     return ""
+
+
+def is_about_failures(reason: str) -> bool:
+    """Tells whether the reason of a pause is the verdict's, and not that of a person or of a new holder."""
+    return _WAYS_ON in reason or reason == WITHIN_LIMITS_AGAIN
 
 
 def why_not_next(wave: rollout_pb2.RolloutWave, counts: Counts, silent_domains: int = 0) -> str:

@@ -197,6 +197,22 @@ async def test_the_policy_in_force_is_shown_beside_the_one_to_follow(
     assert re.search(r"policy +base v2.1 +base v2.0 +differs", differs.out)
 
 
+async def test_why_shows_the_value_that_each_source_declares(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    reply = node_pb2.ExplainNodeResponse(
+        field="effective_desired_state.desired_state.configuration.log"
+    )
+    reply.value.struct_value.update({"files": 3})
+    for log in ({"files": 3}, None):
+        reply.chain.add().event.document.update({"configuration": {"log": log, "port": 80}})
+    controller.on(node_pb2.ExplainNodeRequest, reply)
+    why = ("describe", "node", "n1", "--why", "configuration.log")
+    ran = await ctl(*why, "--server", await serve(controller))
+    for shown in ('configuration.log: {"files": 3}', 'log={"files": 3}', "log=null"):
+        assert shown in ran.out
+
+
 async def test_why_shows_the_events_behind_a_value(
     serve: Serve, controller: ScriptedController
 ) -> None:

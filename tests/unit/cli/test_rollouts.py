@@ -9,7 +9,7 @@ from google.protobuf.json_format import MessageToDict
 
 from souverix.cli.commands.fleet.rollouts import read_wave
 from souverix.client.errors import BadInput
-from souverix.client.rollouts import undo_of
+from souverix.client.rollouts import cut_off_notes, undo_of
 from souverix.v1 import node_pb2, rollout_pb2
 from souverix.v1.receipt_pb2 import WriteReceipt
 from souverix.v1.rollout_pb2 import Rollout, RolloutSpec, RolloutWave
@@ -123,3 +123,8 @@ async def test_status_counts_nodes_that_were_left_out_and_a_watch_ends_at_a_paus
     assert all(each in ran.out for each in ("SKIPPED", " 99%", "PAUSED"))
     assert "updated: 199/200; 1 skipped" in ran.err
     assert "version 2.0 is sha256:ab" in ran.err
+
+
+def test_a_zone_that_is_cut_off_does_not_claim_that_the_others_stand_still() -> None:
+    (note,) = cut_off_notes([rollout_pb2.RolloutDomain(domain="a", unreachable=True)])
+    assert "the last that are known here" in note

@@ -62,8 +62,13 @@ def check_health(node: CheckedNode) -> Iterator[Condition]:
     if not (by_report or by_lifecycle):
         return
     has_failed = runtime.health == node_pb2.RUNTIME_HEALTH_FAILED
-    reason = runtime.health_reason if by_report else node.lifecycle.reason
-    message = f"health {'FAILED' if has_failed else 'DEGRADED'}: {reason or 'no reason was given'}"
+    if by_report:
+        found, reason = f"health {'FAILED' if has_failed else 'DEGRADED'}", runtime.health_reason
+    else:
+        is_well = runtime.health == node_pb2.RUNTIME_HEALTH_OK
+        found = "health OK, but still in phase DEGRADED" if is_well else "phase DEGRADED"
+        reason = node.lifecycle.reason
+    message = f"{found}: {reason or 'no reason was given'}"
     since_ms = node.report_ms if node.report_ms is not None else node.stage_since_ms
     if by_lifecycle:
         since_ms = min(since_ms, node.stage_since_ms)

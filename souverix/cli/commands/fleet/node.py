@@ -5,6 +5,7 @@ The controller computes the explanations.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable, Sequence
 from typing import Any
 
@@ -35,7 +36,7 @@ from souverix.cli.results import (
 from souverix.cli.session import Session
 from souverix.client.aspects import UNKNOWN_ASPECTS
 from souverix.client.software import brought_by, software_of
-from souverix.formatting import enum_field_name
+from souverix.formatting import enum_field_name, whole_numbers
 from souverix.settings.options import option
 from souverix.v1 import (
     aspect_names,
@@ -105,6 +106,20 @@ def _content(event: history_pb2.NodeEvent) -> str:
             value = "{...}" if isinstance(value, dict) else f"[{len(value)}]"
         parts.append(f"{name}={value}")
     return " ".join(parts)
+
+
+def _declared(event: history_pb2.NodeEvent, field: str) -> str:
+    """Returns what an event declares for a field of the desired state; else its whole content."""
+    value: Any = MessageToDict(event.document)
+    for key in field.removeprefix("effective_desired_state.desired_state.").split("."):
+        if not (isinstance(value, dict) and key in value):
+            return _content(event)
+        value = value[key]
+    return f"{key}={_as_text(value)}"
+
+
+def _as_text(value: Any) -> str:
+    return value if isinstance(value, str) else json.dumps(whole_numbers(value), ensure_ascii=False)
 
 
 def _completed_steps(lifecycle: lifecycle_pb2.LifecycleState) -> str:
@@ -381,10 +396,11 @@ def _show_why(session: Session, request: node_pb2.ExplainNodeRequest) -> None:
     reply = session.connection.call(request)
 
     def show() -> None:
-        value = MessageToDict(reply.value) if reply.HasField("value") else "not set"
+        value = _as_text(MessageToDict(reply.value)) if reply.HasField("value") else "not set"
         session.output.line(f"{reply.field}: {value}")
         session.output.line()
-        show_table(session, REASONS, reply.chain, "no event has affected this field")
+        columns = {**REASONS, "CONTENT": lambda reason: _declared(reason.event, reply.field)}
+        show_table(session, columns, reply.chain, "no event has affected this field")
 
     present(session, reply, show)
     note_freshness(session, reply)

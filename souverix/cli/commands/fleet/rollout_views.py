@@ -73,7 +73,7 @@ def show_plan(
     nodes = sum(domain.ready + domain.deferred for domain in plan.domains)
     time = format_duration(seconds_of(plan.shortest_time))
     session.output.note(
-        f"{counted(nodes, 'node')}; about {time}, as long as their updates usually take, or 10m for a node without any"
+        f"{counted(nodes, 'node')}; about {time}, going by their earlier updates (10m for a node that has had none)"
     )
     for obstacle in plan.obstacles:
         session.output.warn(f"it would stop: {obstacle}")

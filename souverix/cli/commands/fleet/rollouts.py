@@ -350,7 +350,8 @@ _add_action(
 _add_action(
     "retry",
     "is tried again",
-    "Try the nodes again that failed, are stuck or were skipped. It continues from the first wave.",
+    "Try the nodes again that failed, are stuck or were skipped. It continues from the first wave. It does not"
+    " restart a node that has the target already: see `command restart`.",
     rollout_pb2.ROLLOUT_ACTION_RETRY,
 )
 _add_action(

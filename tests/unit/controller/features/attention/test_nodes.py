@@ -237,10 +237,12 @@ def test_health_by_report_and_by_lifecycle(node: Node) -> None:
     node.report(runtime={"health": "RUNTIME_HEALTH_FAILED", "health_reason": "disk"})
     found = node.only(NODE_UNHEALTHY)
     assert (found.severity, found.message) == (Severity.HIGH, "health FAILED: disk")
-    node.report()
+    node.report(runtime={"health": "RUNTIME_HEALTH_UNKNOWN"})
     node.enter(Stage.DEGRADED, 7, reason="fan")
     found = node.only(NODE_UNHEALTHY)
-    assert (found.since_ms, found.message) == (7, "health DEGRADED: fan")
+    assert (found.since_ms, found.message) == (7, "phase DEGRADED: fan")
+    node.report(runtime={"health": "RUNTIME_HEALTH_OK"})
+    assert node.only(NODE_UNHEALTHY).message == "health OK, but still in phase DEGRADED: fan"
 
 
 def test_a_low_battery_is_shown_until_it_is_charged_and_no_battery_is_not_low(node: Node) -> None:

@@ -155,6 +155,29 @@ async def test_a_canary_that_dies_after_its_soak_time_stops_the_others(
     assert (await explained(controller)).advice == advice_pb2.ADVICE_UNSAFE
 
 
+async def test_a_rollout_that_pauses_for_a_late_failure_names_the_later_one(
+    controller: Controller,
+) -> None:
+    await add_nodes(controller, "n1")
+    await start(controller, target=values(port=1))
+    await carry_out(controller, "r1", "n1")
+    await start(controller, "r2", target=V2)
+    await carry_out(controller, "r2", "n1")
+
+    def die(proposal: Proposal) -> None:
+        state = node_pb2.ActualState()
+        state.CopyFrom(ACTUAL_STATE.read(proposal, ROOT, "nodes/n1") or state)
+        state.runtime.health = FAILED
+        for component in state.components:
+            component.health = FAILED
+        proposal.write(ROOT, "nodes/n1", ACTUAL_STATE, state, principal="node:n1")
+
+    await submit(controller, die)
+    await until_shown(controller, PAUSED)
+    (node,) = (await explained(controller)).nodes
+    assert node.reason.endswith("rollouts/r2 has updated it since")
+
+
 async def test_a_node_that_loses_the_target_is_not_counted_as_updated(
     controller: Controller,
 ) -> None:

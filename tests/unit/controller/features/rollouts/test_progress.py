@@ -73,3 +73,15 @@ def test_a_node_that_comes_after_the_end_waits_for_a_wave_that_has_not_passed() 
     assert (ended.state, ended.released_waves) == (State.TAIL, 1)
     again = advance(ended, declared, [Counts(superseded=1), Counts(ready=1)], 0)
     assert (again.state, again.released_waves) == (State.RUNNING, 1)
+
+
+def test_the_reason_of_a_pause_follows_the_failures_unless_a_person_gave_it() -> None:
+    declared = rollout(RolloutWave(name="canary"))
+    bad, good = [Counts(stuck=1), Counts(ready=1)], [Counts(succeeded=1), Counts(ready=1)]
+    paused = advance(RUNNING, declared, bad, 0)
+    assert advance(paused, declared, good, silent_domains=1) == paused
+    recovered = advance(paused, declared, good, 0)
+    assert (recovered.state, recovered.reason.endswith("now; resume it")) == (State.PAUSED, True)
+    assert advance(recovered, declared, bad, 0) == paused
+    by_person = RolloutProgress(State.PAUSED, reason="lunch")
+    assert advance(by_person, declared, good, 0) == by_person

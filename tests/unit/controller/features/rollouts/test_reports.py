@@ -21,6 +21,7 @@ from tests.unit.controller.features.rollouts.rollout_steps import (
     NAME,
     V2,
     add_nodes,
+    control,
     report,
     start,
     until_shown,
@@ -134,3 +135,18 @@ async def test_a_late_failure_needs_attention_until_the_rollout_is_undone(
     await start(controller, "back", undoes=NAME)
     assert (await until_shown(controller, rollout_pb2.ROLLOUT_STATE_ABORTED)).reason
     assert not conditions()
+
+
+async def test_an_explanation_says_what_ready_nodes_wait_for(controller: Controller) -> None:
+    async def reasons() -> list[str]:
+        told = await controller.stub.ExplainRollout(rollout_pb2.ExplainRolloutRequest(name=NAME))
+        return [each.reason for each in told.nodes if each.state == "ready"]
+
+    await add_nodes(controller, "c1", "c2", "n1")
+    await start(controller, target=V2, waves=[{"node_filter": "id = c*"}], max_unavailable=1)
+    await until(lambda: updating(controller))
+    await controller.clock.advance(seconds=2)
+    assert await reasons() == ["it waits for a slot in the budget", "its wave has not begun"]
+    await control(controller, rollout_pb2.ROLLOUT_ACTION_PAUSE)
+    await until_shown(controller, rollout_pb2.ROLLOUT_STATE_PAUSED)
+    assert await reasons() == ["the rollout is paused"] * 2
