@@ -10,7 +10,7 @@ import pytest
 from souverix.node.updates.component import SHORT_TEMPFAIL_S
 from souverix.node.updates.records import Target
 from souverix.node.updates.states import State
-from tests.unit.node.updates.test_way_back import GROUP, Node
+from tests.unit.node.updates.soaking_node import GROUP, Node
 
 pytestmark = pytest.mark.usefixtures("outside")
 

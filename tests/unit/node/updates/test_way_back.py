@@ -2,102 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from souverix.node.updates.component import MAX_TEMPFAIL_S, Component
-from souverix.node.updates.declaration import PAYLOADS_DIRECTORY, ComponentSettings
-from souverix.node.updates.records import RESTART, Record, Target, read_record, write_record
+from souverix.node.updates.component import MAX_TEMPFAIL_S
+from souverix.node.updates.records import RESTART, Target
 from souverix.node.updates.states import State
-from tests.unit.node.updates.delivered import ENVIRONMENT, install_by_hand, store_archive
+from tests.unit.node.updates.soaking_node import GROUP, SOAK_S, Node
 
 pytestmark = pytest.mark.usefixtures("outside")
-
-SOAK_S = 40.0
-GROUP = ("modem", "app")
-
-HOOK = '#!/bin/sh\n[ ! -e "$DIRECTORY/busy" ] || { echo noise; echo "a call is on"; exit 75; }\n'
-
-
-class Node:
-    """The components of one updating process, with clocks that the test sets."""
-
-    def __init__(self, path: Path, *names: str) -> None:
-        self.path, self._names = path, sorted(names or ["app"])
-        self.now_s, self.ahead_s = 0.0, 1e6
-        (path / "restarts").touch()
-        (path / "hook").write_text(HOOK)
-        (path / "hook").chmod(0o755)
-        for name in self._names:
-            install_by_hand(path / name)
-        self.start()
-
-    def start(self) -> None:
-        """As after a restart of the process."""
-        self._components: dict[str, Component] = {}
-        for name in self._names:
-            settings = ComponentSettings(
-                updater="files",
-                environment={"DIRECTORY": str(self.path / name), **ENVIRONMENT},
-                start_timeout_s=8.0,
-                healthy_s=0.5,
-                before_change=str(self.path / "hook"),
-            )
-            self._components[name] = Component(
-                name,
-                settings,
-                self.path,
-                self.path,
-                wall_us=lambda: int((self.now_s + self.ahead_s) * 1e6),
-                monotonic_s=lambda: self.now_s,
-                members=self._components,
-            )
-
-    def release(self, version: str, *files: str, name: str = "app") -> Target:
-        """Returns a target of a rollout, whose content is here."""
-        payloads = self.path / "components" / name / PAYLOADS_DIRECTORY
-        payload = store_archive(payloads, f"program-{version}", *files)
-        group = GROUP if len(self._names) > 1 else ()
-        return Target(version=version, payload=payload, attempt="a", soak_s=SOAK_S, group=group)
-
-    def want(self, target: Target, name: str = "app") -> None:
-        write_record(self.path / "components" / name, target)
-
-    def run_until(self, is_done: Callable[[], object], within_s: float = 30.0) -> None:
-        end_s = self.now_s + within_s
-        while not is_done():
-            assert self.now_s < end_s, [self.record(name).updates for name in self._names]
-            self.now_s += max(0.01, min(1.0, *(each.step() for each in self._components.values())))
-
-    def run_for(self, duration_s: float) -> None:
-        end_s = self.now_s + duration_s
-        self.run_until(lambda: self.now_s >= end_s, duration_s)
-
-    def reach(self, *states: State, name: str = "app", within_s: float = 30.0) -> None:
-        """Runs until a component's updates have these states, the newest first."""
-        self.run_until(lambda: self.states(name) == [*states], within_s)
-
-    def record(self, name: str = "app") -> Record:
-        return read_record(self.path / "components" / name, Record) or Record()
-
-    def states(self, name: str = "app") -> list[State]:
-        return [update.state for update in self.record(name).updates]
-
-    def reason(self, name: str = "app") -> str:
-        return self.record(name).updates[0].reason
-
-    def kill(self, name: str = "app") -> Path:
-        """Lets the release in force fail. Returns the file that does so."""
-        file = (self.path / name / "current/bad").resolve()
-        file.touch()
-        return file
-
-    @property
-    def restarts(self) -> list[str]:
-        return (self.path / "restarts").read_text().splitlines()
 
 
 @pytest.fixture
