@@ -41,6 +41,7 @@ FIRST_SEEDS = {
     "completed-without-absent": 34,
     "undo-leaves-version": 1,
     "failed-canary-passes": 4,
+    "waves-not-awaited": 2,
     "retired-keep-slots": 3,
     "attempts-stay-behind": 28,
 }

@@ -32,6 +32,7 @@ from federation.events.aspects import (
     POLICY,
     ROLLOUT_RUN,
 )
+from federation.events.identifiers import Key
 from federation.state.applied import Applied
 from federation.writes.placement import carry_late_writes, late_writes
 from federation.writes.proposal import Proposal
@@ -244,11 +245,11 @@ class Master:
         if link is None or link.mode != mode:
             link = connectivity_pb2.LinkState(mode=mode)
             link.since.FromMilliseconds(self._replica.controller.wall_ms())
-            self._record((domain, node.subject, LINK_STATE), link)
+            self._record(Key(domain, node.subject, LINK_STATE), link)
         if not is_linked:
             return
         if ACTUAL_STATE.read(state, domain, node.subject) != node.report:
-            self._record((domain, node.subject, ACTUAL_STATE), node.report)
+            self._record(Key(domain, node.subject, ACTUAL_STATE), node.report)
         now_ms = self._replica.controller.wall_ms()
         apply = DesiredStates(state).maintained_state(domain, node.name, now_ms).apply
         self._rollouts.checks.state_sent(state, node, apply)
@@ -277,5 +278,5 @@ class Master:
             )
             self._record(key, delivery)
 
-    def _record(self, key: Any, body: Any) -> None:
+    def _record(self, key: Key, body: Any) -> None:
         self._submit(lambda proposal: proposal.write(*key, body, principal=self._principal))

@@ -72,7 +72,7 @@ FLAWS = (*Flaw, Flaw.LATE, *[Flaw.NONE] * 6)
 #: A tag that half of the nodes have.
 TAG = "outdoor"
 
-Write = Callable[[Proposal], None]
+Write = Callable[[Proposal], object]
 
 
 class People:

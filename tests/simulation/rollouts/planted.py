@@ -42,9 +42,11 @@ def lose_failed_nodes(original: Function) -> Function:
 
 
 def replace_documents(original: Function) -> Function:
-    def steps_of(source: str, level: Any) -> Any:
-        for field, step in original(source, level):
-            yield field, step._replace(merges=step.merges and "/rollouts/" not in source)
+    def steps_of(source: str, *arguments: Any, **options: Any) -> Any:
+        return [
+            (field, step._replace(merges=step.merges and "/rollouts/" not in source))
+            for field, step in original(source, *arguments, **options)
+        ]
 
     return steps_of
 

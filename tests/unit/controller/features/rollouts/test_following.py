@@ -34,7 +34,7 @@ from tests.unit.controller.single_controllers import root_served
 from tools.lab.waiting import until
 
 DAY_MS = 86_400_000
-WANTED = {"wanted": [{"version": "2.0"}], "layer": {"state": V2}}
+WANTED: dict[str, Any] = {"wanted": [{"version": "2.0"}], "layer": {"state": V2}}
 
 
 @pytest.fixture
