@@ -154,6 +154,7 @@ class Checks:
             if node.update is not None
             and rollout in _rollouts_of(node.update)
             and not self._fleet.is_retired(node.domain)
+            and self._mended.isdisjoint((node, each) for each in node.update.brings)
             and len(node.moved_to | node.begun_in.get(rollout, set())) < 2
         ]
         if len(updating) > rollout.budget:
