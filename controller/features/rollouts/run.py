@@ -110,7 +110,7 @@ def rollout_in(state: State, run: Run, unreachable: Collection[str] = ()) -> Rol
         top=None if is_owner else run.key_in(run.owner).read(state),
         above=None if is_owner else above or facts_pb2.RolloutRun(),
         below=[
-            _as_counted(record, rollout, is_cut_off=child in unreachable)
+            as_counted(record, rollout, is_cut_off=child in unreachable)
             for child, record in reported.items()
             if record is not None
         ],
@@ -152,12 +152,15 @@ def _obstacle(state: State, run: Run, rollout: Declaration) -> str:
     return why_waiting(state, rollout)
 
 
-def _as_counted(
+def as_counted(
     record: facts_pb2.RolloutRun, rollout: Declaration, *, is_cut_off: bool
 ) -> facts_pb2.RolloutRun:
     """Returns the record of a domain below as it counts now."""
+    # A controller of an earlier release follows the order, but knows no rounds and tries nothing again.
+    order = rollout.order
+    will_retry = record.round < order.retry_round and record.followed_order < order.number
     for wave in record.waves:
-        if record.round < rollout.order.retry_round:
+        if will_retry:
             wave.ready += wave.failed + wave.stuck
             wave.failed = wave.stuck = 0
         if is_cut_off:  # Its nodes are away, so that no wave waits for them.

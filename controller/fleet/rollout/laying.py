@@ -119,7 +119,7 @@ class Laying:
         """Gives an attempt its layer, its way back, and what it wants of the node."""
         rollout = self._rollout
         if (undone := undone_by(record.attempts, rollout)) is not None:
-            attempt.layer.CopyFrom(layer_undoing(undone, old))
+            attempt.layer.CopyFrom(layer_undoing(undone, self._effective(subject, record.attempts)))
         else:
             attempt.layer.state.CopyFrom(rollout.spec.target)
         new = self._effective(subject, [*record.attempts, attempt])

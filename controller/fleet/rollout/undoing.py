@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
-from google.protobuf.struct_pb2 import Struct
+from google.protobuf.struct_pb2 import NULL_VALUE, Struct
 
 from controller.fleet.layers.attempts import Attempt
-from controller.fleet.layers.documents import changes, merge, part_of
+from controller.fleet.layers.documents import changes, is_within, leaves, merge, part_of, value_at
+from controller.fleet.layers.sources import steps_by_key
 from controller.fleet.rollout.wanted import Report, steps_of
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.drift_waivers import VERSION_FIELD
 from controller.fleet.twin.effective import (
     EffectiveState,
     GovernedField,
+    Step,
     declared_in,
     effective_state_by,
 )
@@ -68,12 +70,16 @@ def with_earlier(before: facts_pb2.Layer, earlier: facts_pb2.Layer) -> None:
 
 
 def layer_undoing(undone: Attempt, effective: EffectiveState) -> facts_pb2.Layer:
-    """Returns the layer that undoes an attempt.
+    """Returns the layer that undoes an attempt. `effective` is the node's state without that layer.
 
     Earlier releases recorded only the node's own declaration. What that lacks, its policies had declared.
     """
     layer = facts_pb2.Layer()
     layer.CopyFrom(undone.before)
+    for field in declared_in(layer.state):
+        if field.name != VERSION_FIELD:
+            patch = field.holder_in(layer.state).configuration
+            _spare_others(patch, effective.steps.get(field, ()), undone.rollout)
     if undone.is_pinned:
         by_policies = effective_state_by(effective.policies).desired
         for field in set(declared_in(by_policies)) - set(declared_in(layer.state)):
@@ -107,6 +113,26 @@ def is_downgrade(running: str, wanted: str) -> bool:
     if not (difference and old and new) or difference.impact != "ahead_of_desired":
         return False
     return old.release != new.release or bool(old.prerelease) or not new.prerelease[:1].isdecimal()
+
+
+def _spare_others(patch: Struct, steps: Sequence[Step], rollout: str) -> None:
+    """Changes a patch that removes an object which a rollout has added: keys that others have put there stay."""
+
+    def is_own(step: Step) -> bool:
+        return step.attempt is not None and step.attempt.rollout == rollout
+
+    others = [keys for keys, step in steps_by_key(steps).items() if not is_own(step)]
+    shared = {keys[:length] for keys in others for length in range(1, len(keys))}
+    own = [keys for step in filter(is_own, steps) for keys in leaves(step.value)]
+    for removed in shared.intersection(leaves(patch)) if own else ():
+        value = value_at(patch, removed)
+        if value.HasField("null_value"):
+            value.struct_value.SetInParent()
+            for keys in (each for each in own if is_within(each, removed) and each not in shared):
+                inner, length = value, len(removed)
+                while keys[:length] in shared:
+                    inner, length = inner.struct_value.fields[keys[length]], length + 1
+                inner.null_value = NULL_VALUE
 
 
 def _value_in(effective: EffectiveState, field: GovernedField) -> str | Struct | None:

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from google.protobuf.json_format import MessageToDict
 
 from controller.fleet.command.desired_state import DesiredStates
 from controller.fleet.connectivity.spectrum import VISIT_COMPLETE
@@ -304,3 +305,14 @@ async def test_a_later_declaration_ends_the_attempt_of_a_node_that_connects_at_i
     await submit(controller, partial(report, node="n1", version="3.0"), visit)
     await controller.clock.advance(seconds=20)
     assert attempt(controller, "n1") is State.SUPERSEDED
+
+
+async def test_an_undo_leaves_what_others_have_put_into_an_object_of_the_rollout(
+    controller: Controller,
+) -> None:
+    await roll_out(controller, "r1", target=values(log={"level": 1, "to": {"a": 1}}, tls={"on": 1}))
+    await declare(controller, "n1", values(log={"file": "f"}))
+    await roll_out(controller, "later", target=values(log={"size": 1}))
+    await roll_out(controller, "back", undoes=NAME)
+    expected = {"log": {"file": "f", "size": 1}}
+    assert MessageToDict(desired(controller, "n1").configuration) == expected

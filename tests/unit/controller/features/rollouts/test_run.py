@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from controller.features.rollouts.accounts import Rollout
 from controller.features.rollouts.nodes import OwnNodes
-from controller.features.rollouts.run import next_run
+from controller.features.rollouts.run import as_counted, next_run
 from controller.fleet.rollout.demands import Declaration
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import rollout_pb2
@@ -27,3 +27,11 @@ def test_a_reduced_budget_holds_also_in_the_domains_below() -> None:
         below, left = due.run, left - due.slots
         updating.append(due.slots)
     assert (updating[9], updating[-1]) == (10, 1)
+
+
+def test_a_retry_does_not_hide_the_failures_of_a_domain_that_knows_no_retries() -> None:
+    order = facts_pb2.RolloutOrder(number=1, round=1, retry_round=1)
+    retried = Declaration("top", "rollouts/r", rollout_pb2.RolloutSpec(), order)
+    for followed_order in (0, 1):
+        record = facts_pb2.RolloutRun(followed_order=followed_order, waves=[{"failed": 1}])
+        assert as_counted(record, retried, is_cut_off=False).waves[0].failed == followed_order
