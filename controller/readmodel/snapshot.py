@@ -18,6 +18,14 @@ from controller.readmodel.columns import Column, NodeColumns, Rows
 ALL_ROWS = slice(None)
 
 
+def is_one_of(column: Column, values: Collection[int]) -> npt.NDArray[np.bool_]:
+    """Like `np.isin`. For a few values, it takes a fraction of the time."""
+    mask = np.zeros(len(column), np.bool_)
+    for value in values:
+        mask |= column == int(value)
+    return mask
+
+
 class Snapshot:
     """The columns at `now_ms`, in milliseconds since the epoch. `unreachable_since_ms` maps the domains whose
     controllers are unreachable to the time since when.
@@ -63,8 +71,8 @@ class Snapshot:
         states = self.columns.values["lifecycle_state"].existing_codes(
             stage.state for stage in stages
         )
-        mask: npt.NDArray[np.bool_] = np.isin(self.column("phase", rows), phases)
-        return mask | np.isin(self.column("lifecycle_state", rows), states)
+        mask = is_one_of(self.column("phase", rows), phases)
+        return mask | is_one_of(self.column("lifecycle_state", rows), states)
 
     @cached_property
     def _since_by_code(self) -> npt.NDArray[np.int64]:

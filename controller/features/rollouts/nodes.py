@@ -26,7 +26,7 @@ from controller.fleet.rollout.laying import is_due
 from controller.fleet.twin.change_rules import Level, check_levels
 from controller.readmodel.column_types import NEVER
 from controller.readmodel.filter import Filter, all_of, compile_filter
-from controller.readmodel.snapshot import ALL_ROWS, Snapshot
+from controller.readmodel.snapshot import ALL_ROWS, Snapshot, is_one_of
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import rollout_pb2
 
@@ -255,7 +255,7 @@ class RolloutNodes:
         return self._percentiles[rows]
 
     def _can_begin(self, snapshot: Snapshot, rows: Rows, above: Sequence[Level]) -> Mask:
-        able: Mask = np.isin(snapshot.column("mode", rows), _REACHABLE)
+        able = is_one_of(snapshot.column("mode", rows), _REACHABLE)
         able &= ~snapshot.in_stages(COMMAND_ONLY_STAGES, rows) & self._condition(snapshot, rows)
         able &= ~snapshot.column("awaits_attempts", rows)
         if not self.rollout.spec.HasField("action"):
