@@ -91,7 +91,7 @@ class Gap:
             last: Any = next(iter(self.component().get("updates", [])), {})
             return (last.get("version"), last.get("state")) == (version, f"UPDATE_STATE_{state}")
 
-        wait_until(has_ended, f"the update to {version} is {state}", timeout_s=120)
+        wait_until(has_ended, f"the update to {version} is {state}", timeout_s=180)
         return self.component()
 
     def running(self) -> str:

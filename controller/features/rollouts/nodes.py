@@ -159,11 +159,14 @@ class RolloutNodes:
     ) -> Selection:
         """Returns the rollout's nodes in some domains. Without `above`, none of them is ready."""
         rows = np.flatnonzero(snapshot.columns.in_domains(set(domains)))
-        selection = np.asarray(self._standing(snapshot, rows).selection)
-        matches = self._node_filter(snapshot, ALL_ROWS)[rows]
-        rows = rows[(selection > 0) | (matches & (selection == 0))]
         standing = self._standing(snapshot, rows)
-        states = np.array(standing.counted_as)
+        selection = np.asarray(standing.selection)
+        matches = (selection > 0) | (self._node_filter(snapshot, ALL_ROWS)[rows] & (selection == 0))
+        # A node that keeps a slot from an earlier target is counted, also if it will not get this one.
+        is_counted = matches | (np.asarray(standing.takes_slot) > 0)
+        rows = rows[is_counted]
+        standing = self._standing(snapshot, rows)
+        states = np.where(matches[is_counted], standing.counted_as, _DEFERRED)
         due = np.flatnonzero(states == _READY)
         for number, other in enumerate(self.later):
             if len(due):

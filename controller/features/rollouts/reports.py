@@ -19,6 +19,7 @@ from controller.features.rollouts.verdict import advise, why_unsafe
 from controller.fleet.command.desired_state import DesiredStates
 from controller.fleet.facts import exists
 from controller.fleet.layers.modes import with_target_mode
+from controller.fleet.rollout.attempts import UNAVAILABLE
 from controller.fleet.rollout.demands import Declaration, declaration_of, demands_along, levels_for
 from controller.fleet.rollout.edits import order_after_edit
 from controller.fleet.rollout.evidence import reported_reason
@@ -202,7 +203,11 @@ class RolloutReports(Part):
             reasons = desired.check_change(node.domain, node.node, now_ms).reasons
         if not self._state.siblings(Key(node.domain, f"nodes/{node.node}", ACTUAL_STATE)):
             reasons = (*reasons, "it has not reported what it runs")
-        other = in_progress(attempts_of(self._state, node.domain, f"nodes/{node.node}").attempts)
+        attempts = attempts_of(self._state, node.domain, f"nodes/{node.node}").attempts
+        if (last := last_of(attempts, rollout)) is not None and int(last.state) in UNAVAILABLE:
+            held = "it keeps its slot from an earlier attempt, and gets another only if it matches the filter"
+            reasons = (*reasons, held)
+        other = in_progress(attempts)
         if other is not None and other.rollout != rollout.name:
             reasons = (*reasons, f"{other.rollout} updates it")
         return (

@@ -313,14 +313,21 @@ class _Declarations:
             ]
         for declared, step in steps:
             yield declared, step
-            for other, earlier, ranks in base:
+            for place, (other, earlier, ranks) in enumerate(base, 1):
                 if not ranks or _unnamed(other, own_type) != _unnamed(declared, own_type):
                     continue
                 later = self._later(ranks, (other.component, other.name), attempt)
-                if later and declared.name == VERSION_FIELD:
+                # What a stronger policy hides has no effect without the layer, so it has none with it.
+                hiding = [s for f, s, _ in base[place:] if f == other and s.source != self._subject]
+                if not later or not all(each.merges for each in hiding):
+                    continue
+                if declared.name == VERSION_FIELD:
                     yield other, earlier._replace(after=attempt)
-                elif later and (patch := part_of(earlier.value, _shared(later, step.keys()))):
-                    yield other, earlier._replace(value=patch, merges=True, after=attempt)
+                elif patch := part_of(earlier.value, _shared(later, step.keys())):
+                    hidden = [keys for each in hiding for keys in each.keys()]  # noqa: SIM118
+                    shown = [keys for keys in leaves(patch) if not any(_shared([keys], hidden))]
+                    if patch := part_of(patch, shown):
+                        yield other, earlier._replace(value=patch, merges=True, after=attempt)
 
     def _later(self, ranks: Ranks, path: Keys, attempt: Attempt) -> list[Keys]:
         if not ranks:

@@ -270,7 +270,9 @@ class AtRest:
         desired = values_in(DesiredStates(self._state).of(path[-1], node.name))
         undone = {name for e in node.known_at_begin if e.undoes for name in e.revisions[0].values}
         standing = self._model.standing(self._state, path, node.subject)
-        for name, declared in standing:
+        policies = [e for e in self._model.standing(self._state, path, "") if not e[1].is_enforced]
+        hidden = {*policies} - {*dict(policies).items()}
+        for name, declared in (each for each in standing if each not in hidden):
             source = self._model.source_of(name, desired.get(name, ""))
             if declared.is_enforced:
                 is_right = source is declared

@@ -14,10 +14,11 @@ from controller.fleet.command.desired_state import DesiredStates
 from controller.fleet.twin.configuration_drift import configuration_hash
 from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE
 from federation.writes.proposal import Proposal
-from souverix.trust.documents import sha256_digest, struct_of
-from souverix.v1 import artifact_pb2, node_pb2, rollout_pb2
+from souverix.trust.documents import struct_of
+from souverix.v1 import node_pb2, rollout_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.features.lifecycle.node_steps import submit
+from tests.unit.controller.features.rollouts.obeying import offer
 from tests.unit.controller.features.rollouts.rollout_steps import (
     NAME,
     OK,
@@ -63,19 +64,6 @@ def declares(proposal: Proposal, node: str, values: Any) -> None:
 async def add(controller: Controller, node: str, **report: Any) -> None:
     await add_nodes(controller, node)
     await submit(controller, partial(runs, node=node, **report))
-
-
-async def offer(controller: Controller, version: str, no_way_back: str = "") -> None:
-    spec = artifact_pb2.ArtifactSpec(
-        kind="ARTIFACT_KIND_FILES",
-        component="app",
-        version=version,
-        digest=sha256_digest(version.encode()),
-        no_way_back=no_way_back,
-    )
-    await controller.stub.CreateArtifact(
-        artifact_pb2.CreateArtifactRequest(domain=ROOT, artifact_id=f"a{version[0]}", spec=spec)
-    )
 
 
 async def plan(controller: Controller, rollout_id: str = "", **spec: Any) -> Any:

@@ -6,7 +6,6 @@ import time
 from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import grpc
 import pytest
@@ -17,19 +16,27 @@ from controller.fleet.facts import timestamp
 from controller.fleet.rollout.attempts import State
 from controller.fleet.rollout.demands import declaration_of
 from controller.fleet.rollout.laying import MAX_ATTEMPTS
-from controller.fleet.twin.configuration_drift import configuration_hash
 from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, ROLLOUT_ATTEMPT, ROLLOUT_ORDER
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
-from souverix.trust.documents import struct_of
 from souverix.v1 import advice_pb2, domain_pb2, node_pb2, policy_pb2, rollout_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.features.lifecycle.node_steps import submit
+from tests.unit.controller.features.rollouts.obeying import (
+    COMPLETED,
+    PAUSED,
+    carry_out,
+    declare,
+    edit,
+    explained,
+    named,
+    obey,
+    values,
+)
 from tests.unit.controller.features.rollouts.rollout_steps import (
     FAILED,
     NAME,
-    OK,
     V2,
     add_nodes,
     attempt,
@@ -47,71 +54,13 @@ from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import refusal, root_served
 from tools.lab.waiting import until
 
-COMPLETED, PAUSED = rollout_pb2.ROLLOUT_STATE_COMPLETED, rollout_pb2.ROLLOUT_STATE_PAUSED
-MODEM = node_pb2.DesiredState(components={"modem": {"target_version": "3.1"}})
+MODEM = node_pb2.DesiredState(components={"modem": node_pb2.ComponentSpec(target_version="3.1")})
 
 
 @pytest.fixture
 async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
     async with root_served(tmp_path) as served:
         yield served
-
-
-def named(rollout_id: str) -> str:
-    return f"domains/{ROOT}/rollouts/{rollout_id}"
-
-
-def values(**document: Any) -> node_pb2.DesiredState:
-    merge = node_pb2.CONFIGURATION_MODE_MERGE
-    return node_pb2.DesiredState(configuration=struct_of(document), configuration_mode=merge)
-
-
-def obey(proposal: Proposal, node: str, modem_health: Any = OK) -> None:
-    """A node with the components `app` and `modem` reports what it is sent."""
-    subject, sent = f"nodes/{node}", DesiredStates(proposal).of(ROOT, node)
-    state = ACTUAL_STATE.require(proposal, ROOT, subject)
-    modem = state.components[1].version if state.components else "1.1"
-    state.reported_version = sent.target_version or state.reported_version
-    state.main_component, state.policy, state.runtime.health = "app", sent.policy, modem_health
-    state.report_time.CopyFrom(timestamp(time.time_ns() // 1_000_000))
-    if sent.HasField("document"):
-        state.configuration.CopyFrom(sent.document)
-        state.config_hash = configuration_hash(sent.document)
-    del state.components[:]
-    state.components.add(name="app", version=state.reported_version, health=OK)
-    modem = sent.components["modem"].target_version or modem
-    state.components.add(name="modem", version=modem, health=modem_health)
-    proposal.write(ROOT, subject, ACTUAL_STATE, state, principal=f"node:{node}")
-
-
-async def carry_out(controller: Controller, rollout_id: str, *nodes: str) -> None:
-    """Lets nodes obey the next attempt of a rollout, and waits until it has succeeded."""
-
-    def is_in(node: str, state: State) -> bool:
-        last = attempts(controller, node)[-1:]
-        return [(each.rollout, each.state) for each in last] == [(named(rollout_id), state)]
-
-    for node in nodes:
-        await until(partial(is_in, node, State.UPDATING))
-        await controller.clock.advance(seconds=0.01)
-        await submit(controller, partial(obey, node=node))
-        await until(partial(is_in, node, State.SUCCEEDED))
-
-
-async def edit(controller: Controller, **spec: Any) -> None:
-    changed = rollout_pb2.Rollout(name=NAME, spec=spec)
-    await controller.stub.UpdateRollout(rollout_pb2.UpdateRolloutRequest(rollout=changed))
-
-
-async def declare(controller: Controller, node: str, state: node_pb2.DesiredState) -> None:
-    changed = node_pb2.Node(name=f"nodes/{node}", desired_state=state)
-    await controller.stub.UpdateNode(node_pb2.UpdateNodeRequest(node=changed))
-
-
-async def explained(controller: Controller) -> rollout_pb2.ExplainRolloutResponse:
-    request = rollout_pb2.ExplainRolloutRequest(name=NAME)
-    reply: rollout_pb2.ExplainRolloutResponse = await controller.stub.ExplainRollout(request)
-    return reply
 
 
 async def test_an_absent_node_gets_the_rollouts_of_both_components(controller: Controller) -> None:
@@ -261,6 +210,23 @@ async def test_a_later_version_stays_unless_a_downgrade_is_allowed(controller: C
     await edit(controller, allow_downgrade=True)
     await carry_out(controller, "r1", "n2")
     assert len(attempts(controller, "n1")) == 1
+
+
+async def test_a_stuck_node_that_the_next_target_leaves_out_is_still_counted(
+    controller: Controller,
+) -> None:
+    await add_nodes(controller, "n1")
+    await start(controller, target=V2, node_filter="version = 1.0")
+    await until(lambda: attempt(controller, "n1") is State.UPDATING)
+    await submit(controller, partial(report, node="n1", version="2.0", health=FAILED))
+    await until_shown(controller, PAUSED)
+    await add_nodes(controller, "n2")
+    await edit(controller, target={"target_version": "2.1"})
+    await carry_out(controller, "r1", "n2")
+    await controller.clock.advance(seconds=10)
+    assert (await rollout(controller)).state == rollout_pb2.ROLLOUT_STATE_TAIL
+    (node,) = (await explained(controller)).nodes
+    assert (node.node, "keeps its slot" in node.reason) == ("n1", True)
 
 
 async def test_an_abort_is_final(controller: Controller) -> None:

@@ -22,6 +22,17 @@ from souverix.internal.v1 import facts_pb2
 from souverix.v1 import connectivity_pb2, domain_pb2, node_pb2, rollout_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.features.lifecycle.node_steps import create, submit
+from tests.unit.controller.features.rollouts.obeying import (
+    COMPLETED,
+    PAUSED,
+    carry_out,
+    declare,
+    edit,
+    explained,
+    named,
+    offer,
+    values,
+)
 from tests.unit.controller.features.rollouts.rollout_steps import (
     FAILED,
     NAME,
@@ -36,17 +47,6 @@ from tests.unit.controller.features.rollouts.rollout_steps import (
     rollout,
     start,
     until_shown,
-)
-from tests.unit.controller.features.rollouts.test_forecast import offer
-from tests.unit.controller.features.rollouts.test_overlapping import (
-    COMPLETED,
-    PAUSED,
-    carry_out,
-    declare,
-    edit,
-    explained,
-    named,
-    values,
 )
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import root_served

@@ -101,6 +101,16 @@ def test_a_concurrent_value_does_not_get_the_ranks_of_the_one_that_it_beats() ->
     assert fleet.desired.target_version == "2"
 
 
+def test_an_edit_that_a_stronger_policy_hides_does_not_beat_a_layer() -> None:
+    fleet, stronger = Fleet(), BASE._replace(subject="policies/stronger")
+    fleet.put(Key(*stronger[:2], EXISTENCE), facts_pb2.Existence(exists=True))
+    fleet.declare(stronger, priority=1, target_version="1.5", configuration={"a": "strong"})
+    fleet.lay(target_version="2.0", configuration={"a": "laid", "b": "laid"})
+    fleet.declare(BASE, target_version="1.1", configuration={"a": "weak", "b": "weak"})
+    assert fleet.desired.target_version == "2.0"
+    assert MessageToDict(fleet.desired.configuration) == {"a": "laid", "b": "weak"}
+
+
 def test_the_ranks_of_a_declaration_are_bounded() -> None:
     fleet = Fleet()
     fleet.declare(BASE, configuration={})
