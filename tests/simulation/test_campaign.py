@@ -98,6 +98,13 @@ def test_a_rare_fleet_that_failed_once_holds_every_invariant(seed: int) -> None:
     simulate(seed)
 
 
+def test_an_attempt_ends_although_a_wrong_clock_has_dated_its_link(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("tests.simulation.rollouts.play.SHARE", 1.0)
+    simulate(3018)
+
+
 @pytest.mark.system
 @pytest.mark.usefixtures("outside")
 @pytest.mark.timeout(900)

@@ -9,7 +9,7 @@ from tests.simulation.world import InvariantViolated
 from tests.simulation.year import MONTHS, NODES, play_year
 
 #: The year of the normal run, and those before a release.
-SEED, MANY = 0, range(1, 9)
+SEED, MANY = 9, range(1, 9)
 
 
 def test_a_zone_lives_for_a_year() -> None:

@@ -131,6 +131,8 @@ class _Node:
                 self.is_changed = True
         link = LINK_STATE.read(facts, self._domain, self._subject)
         live_since_ms = link.since.ToMilliseconds() if link and link.mode in _LINKED else None
+        if live_since_ms is not None and live_since_ms > now_ms + MAX_AHEAD_MS:
+            live_since_ms = attempt.begin_time.ToMilliseconds()
         # Later declarations can change other keys of a document, and then the node is sent those too.
         is_moot = not (attempt.command_id or self._has_target(attempt) or self._refresh(attempt))
         if is_moot:

@@ -140,7 +140,7 @@ def values_in(level: Any) -> Values:
     values = dict(_flat(level.document if hasattr(level, "document") else level.configuration))
     if level.target_version:
         values[APP] = level.target_version
-    if MODEM in level.components:
+    if MODEM in level.components and level.components[MODEM].target_version:
         values[MODEM] = level.components[MODEM].target_version
     return values
 
