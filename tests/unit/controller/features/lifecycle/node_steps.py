@@ -20,7 +20,7 @@ LIVE = connectivity_pb2.CONNECTIVITY_MODE_LIVE
 OK = node_pb2.RUNTIME_HEALTH_OK
 
 
-async def submit(controller: Controller, *decisions: Callable[[Proposal], None]) -> None:
+async def submit(controller: Controller, *decisions: Callable[[Proposal], object]) -> None:
     """Commits what all of them draft, in one commit."""
 
     def decide(proposal: Proposal) -> None:

@@ -59,7 +59,7 @@ async def carry_out(controller: Controller, rollout_id: str, *nodes: str) -> Non
 
     def is_in(node: str, state: State) -> bool:
         last = attempts(controller, node)[-1:]
-        return [(each.rollout, each.state) for each in last] == [(named(rollout_id), state)]
+        return [(each.rollout, State(each.state)) for each in last] == [(named(rollout_id), state)]
 
     for node in nodes:
         await until(partial(is_in, node, State.UPDATING))
