@@ -68,6 +68,9 @@ def follow(
             belongs_to(attempt, each.rollout, each.first_rank) for each in _kept(later)
         )
         seen.add(attempt.rollout)
+        if is_replaced and int(attempt.state) in UNAVAILABLE:
+            # It is from a concurrent record, of which the writer of the later attempt did not know.
+            node.move(attempt, Observation.OVERRULED)
         if is_replaced or int(attempt.state) in _WITHOUT_EFFECT:
             continue
         if attempt.has_succeeded:

@@ -53,6 +53,21 @@ def begin(proposal: Proposal, state: State, since_ms: int, **fields: Any) -> Non
     proposal.write(ROOT, "nodes/n1", NODE_ATTEMPTS, record, principal="controller:test")
 
 
+async def test_an_open_attempt_of_a_concurrent_record_ends_if_a_later_one_has_replaced_it(
+    controller: Controller,
+) -> None:
+    def retried(proposal: Proposal) -> None:
+        record = NODE_ATTEMPTS.require(proposal, ROOT, "nodes/n1")
+        later = record.attempts[0]
+        later.round, later.state = 1, facts_pb2.ROLLOUT_ATTEMPT_STATE_SOAKING
+        later.begin_time.CopyFrom(timestamp(proposal.wall_ms))
+        proposal.write(ROOT, "nodes/n1", NODE_ATTEMPTS, record, principal="a", context=())
+
+    await submit(controller, partial(begin, state=State.UPDATING, since_ms=1000, **WANTED), retried)
+    record, _ = follow(controller.replica.state, ROOT, "nodes/n1", wall_clock_ms(), lambda: True)
+    assert [State(each.state) for each in record.attempts] == [State.SUPERSEDED, State.SOAKING]
+
+
 async def test_a_node_that_left_in_its_soak_time_is_silent_until_it_is_back(
     controller: Controller,
 ) -> None:
