@@ -78,7 +78,7 @@ healthy_s = 0.5
 
     def versions(self) -> list[str]:
         """What the Redis of each node says that it is."""
-        return ["".join(self.ask(node, "config", "get", "dbfilename")[1:]) for node in NODES]
+        return ["".join(self.ask(node, "CONFIG", "GET", "dbfilename")[1:]) for node in NODES]
 
     def reported(self, version: str) -> set[str]:
         """The nodes that are healthy with a version, as the top knows them."""
@@ -134,13 +134,13 @@ def test_the_status_agrees_with_redis_through_a_cut_a_release_that_dies_and_an_u
 
     others = list(NODES)[1:]
     for node in others:
-        assert fleet.ask(node, "set", "restarted", "no") == ["OK"]
+        assert fleet.ask(node, "SET", "restarted", "no") == ["OK"]
     dying = fleet.roll_out("3.0", soak_time="5m", lifetime_s=10)
     dying.reaches("RUNNING", soaking=1, ready=3)
     assert fleet.versions() == ["3.0", "2.0", "2.0", "2.0"]
     dying.reaches("PAUSED", failed=1, ready=3)
     assert fleet.versions() == ["2.0"] * 4
-    assert [fleet.ask(node, "get", "restarted") for node in others] == [["no"]] * 3
+    assert [fleet.ask(node, "GET", "restarted") for node in others] == [["no"]] * 3
     dying.explains("UNSAFE", {"canary": "failed"} | dict.fromkeys(others, "ready"))
 
     dying.do("abort")

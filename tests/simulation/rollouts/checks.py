@@ -156,6 +156,7 @@ class Checks:
             and not self._fleet.is_retired(node.domain)
             and self._mended.isdisjoint((node, each) for each in node.update.brings)
             and len(node.moved_to | node.begun_in.get(rollout, set())) < 2
+            and not any(other.undoes is rollout for other in node.begun_in)
         ]
         if len(updating) > rollout.budget:
             raise InvariantViolated(
