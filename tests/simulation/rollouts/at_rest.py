@@ -92,6 +92,15 @@ class AtRest:
             if each.record.state != COMPLETED or not SETTLED.issuperset(each.nodes.values())
         ]
 
+    def paused_for_nothing(self) -> list[Rollout]:
+        """Returns the rollouts that have paused for a node which was only late, and is updated now."""
+        return [
+            each.rollout
+            for each in self._statuses()
+            if each.record.state == rollout_pb2.ROLLOUT_STATE_PAUSED
+            and "within the limits now" in each.record.reason
+        ]
+
     def check_finished(self) -> None:
         """I19: with good releases, healthy nodes and a retry, each rollout ends, unless it has no canary to go by."""
         for status in self._statuses():
@@ -247,6 +256,8 @@ class AtRest:
         for node in self._selected(status.rollout):
             if not node.is_present or status.nodes.get(node, "succeeded") != "succeeded":
                 continue
+            if node not in status.nodes and self._fleet.history.figures.expulsions:
+                continue  # Its attempt may be void, with all else that its controller wrote.
             for name in status.revision.values:
                 had = [each.get(name, "") for each in node.history]
                 sources = [self._model.source_of(name, each) for each in had]

@@ -122,6 +122,10 @@ class Rollouts:
         for rollout in self._rest().unfinished():
             self._people.order(rollout, rollout_pb2.ROLLOUT_ACTION_RETRY)
         at_rest = self._rest()
+        if paused := at_rest.paused_for_nothing():
+            for rollout in paused:
+                self._people.order(rollout, rollout_pb2.ROLLOUT_ACTION_RESUME)
+            at_rest = self._rest()
         at_rest.check()
         at_rest.check_finished()
         self.fleet.history.figures.rollouts += len(self.model.rollouts)
