@@ -22,7 +22,7 @@ _NEXT_STEP = "declare the target again, which makes a new revision"
 
 
 def contents_of(facts: Facts, owner: str, spec: rollout_pb2.RolloutSpec) -> Contents:
-    """Returns what the target of a rollout stands for now."""
+    """Returns the present digests of the content that the target of a rollout names."""
     digests = dict(_releases(AdmissionPolicy(facts, 0), owner, spec))
     if spec.target.policy:
         digests[_policy_name(spec)] = set(_policies(facts, reach_of(facts, owner), spec))
