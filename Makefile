@@ -81,7 +81,7 @@ lint: setup $(TOOLS) ## check style, types, imports between packages, and the .p
 	$(BIN)/ruff check $(SOURCES)
 	$(BIN)/ruff format --check $(SOURCES)
 	$(BIN)/mypy $(SOURCES)
-	$(BIN)/shellcheck --external-sources --source-path=SCRIPTDIR .ci/* souverix/node/updaters/* deploy/examples/interconnect/interconnect deploy/compose/setup.sh deploy/debian/man-page deploy/debian/*.p* deploy/image/build
+	$(BIN)/shellcheck --external-sources --source-path=SCRIPTDIR .ci/* $(filter-out %.jq,$(wildcard souverix/node/updaters/*)) deploy/examples/interconnect/interconnect deploy/compose/setup.sh deploy/debian/man-page deploy/debian/*.p* deploy/image/build
 	$(BIN)/lint-imports
 	buf lint
 	buf format -d --exit-code
@@ -114,8 +114,8 @@ demo-check: setup $(TOOLS) ## run the demo and the tour as tests, and exit; STEP
 	$(BIN)/python -m tools.demo --check
 	$(BIN)/python -m tools.tour --check$(if $(STEPS), --steps $(STEPS))
 
-pictures: setup $(TOOLS) ## make a picture of every page of the console: make pictures TO=build/pictures
-	$(BIN)/python -m tests.pictures $(TO)
+pictures: setup $(TOOLS) ## make pictures of the console, for the docs and to look at: make pictures TO=build/pictures
+	$(BIN)/python -m tests.console.pictures $(TO)
 
 $(DOCS_INSTALLED): $(INSTALLED)
 	$(PIP_INSTALL) -e ./client -e '.[docs]'

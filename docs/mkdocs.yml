@@ -59,6 +59,8 @@ nav:
           - how-to/use-the-command-line.md
           - how-to/list-and-watch.md
           - how-to/use-the-console.md
+          - how-to/work-in-the-console.md
+          - how-to/read-the-graph.md
           - how-to/share-the-console.md
           - how-to/use-the-python-client.md
           - how-to/manage-the-fleet-as-files.md
@@ -67,14 +69,20 @@ nav:
           - how-to/declare-desired-state.md
           - how-to/tune-drift.md
           - how-to/send-commands.md
+          - how-to/look-into-a-node.md
           - how-to/report-events.md
+          - how-to/see-what-happened.md
           - how-to/explore-the-graph.md
+          - how-to/narrow-a-view.md
           - how-to/quarantine-by-rule.md
           - how-to/release-a-node.md
           - how-to/decommission-a-node.md
       - Software:
           - how-to/manage-components.md
+          - how-to/add-applications.md
           - how-to/fall-back.md
+          - how-to/release-containers.md
+          - how-to/release-a-chart.md
           - how-to/write-an-updater.md
           - how-to/publish-artifacts.md
           - how-to/import-images.md
@@ -84,12 +92,16 @@ nav:
           - how-to/undo-a-rollout.md
           - how-to/set-maintenance-windows.md
           - how-to/require-approval.md
+          - how-to/write-configuration-files.md
+          - how-to/preview-configuration-files.md
           - how-to/use-secrets.md
+          - how-to/share-a-secret.md
           - how-to/verify-artifacts.md
           - how-to/pin-signers.md
           - how-to/change-pins.md
           - how-to/find-affected-nodes.md
           - how-to/attest-nodes.md
+          - how-to/check-hardware.md
       - Federation:
           - how-to/configure-sync.md
           - how-to/sync-by-file.md
@@ -97,6 +109,7 @@ nav:
           - how-to/move-a-site.md
           - how-to/limit-child-domains.md
           - how-to/keep-data-in-a-domain.md
+          - how-to/review-an-outage.md
           - how-to/resolve-conflicts.md
           - how-to/change-autonomy.md
           - how-to/transfer-authority.md
@@ -113,6 +126,7 @@ nav:
           - how-to/replace-signing-keys.md
           - how-to/revoke-a-controller.md
           - how-to/rotate-the-root-key.md
+          - how-to/find-who-changed-what.md
           - how-to/verify-the-audit-log.md
       - Operate:
           - how-to/monitor.md
@@ -134,6 +148,8 @@ nav:
       - concepts/conflicts.md
       - concepts/reads-and-writes.md
       - concepts/twins.md
+      - concepts/compliance.md
+      - concepts/trust-score.md
       - concepts/declarations.md
       - concepts/connectivity.md
       - concepts/lifecycle.md
@@ -142,6 +158,7 @@ nav:
       - concepts/reconnecting.md
       - concepts/trust.md
       - concepts/authorization.md
+      - concepts/secrets.md
       - concepts/threats.md
       - concepts/promises.md
       - concepts/performance.md
@@ -167,6 +184,8 @@ nav:
       - reference/attention-kinds.md
       - reference/audit-actions.md
       - reference/updaters.md
+      - reference/compose-and-helm.md
+      - reference/manifest.md
       - reference/package-queries.md
       - reference/artifact-verification.md
   - Develop:
@@ -191,6 +210,7 @@ nav:
           - develop/protocol/sync-packets.md
           - develop/protocol/node-link.md
           - develop/protocol/relay-link.md
+          - develop/protocol/tunnels.md
           - develop/protocol/slow-node-links.md
           - develop/protocol/signed-messages.md
           - develop/protocol/bundles.md
@@ -203,6 +223,8 @@ nav:
           - develop/faults/interfaces.md
       - Requirements:
           - develop/requirements/README.md
+          - develop/requirements/deviations.md
+          - develop/requirements/empty-fields.md
           - develop/requirements/capabilities.md
           - develop/requirements/object-model.md
           - develop/requirements/fleet-fields.md

@@ -119,3 +119,24 @@ def format_node_verification(component: Any) -> str:
         "STATEMENT": f"statement by {found.signer}, counter {found.counter}",
     }.get(enum_field_name(found, "grade"), "unknown")
     return f"{proved} (pins {found.pins}, generation {found.generation})"
+
+
+def is_linked(link: Any) -> bool:
+    """Tells whether a node has a link by a `LinkState`. Its `last_seen_time` is then not the last contact."""
+    mode = enum_field_name(link, "mode")
+    is_visiting = mode == "EDGE_CACHED" and not link.HasField("return_time")
+    return is_visiting or mode in ("LIVE", "DELAYED", "RETURNING", "REPLAYING")
+
+
+def is_out_of_touch(connectivity: Any) -> bool:
+    """Tells by a `Connectivity` whether a node is away, or its controller cannot be reached."""
+    link = connectivity.link
+    return bool(connectivity.HasField("last_known") or (link.mode and not is_linked(link)))
+
+
+def joint_health(counts: Any) -> Any:
+    """Returns the name of the health of several edges together, from their counts. It is OK or DOWN only if all are."""
+    states = {enum_field_name(each, "state") for each in counts}
+    if "DEGRADED" in states or states >= {"OK", "DOWN"}:
+        return "EDGE_HEALTH_STATE_DEGRADED"
+    return f"EDGE_HEALTH_STATE_{states.pop() if states in ({'OK'}, {'DOWN'}) else 'UNKNOWN'}"

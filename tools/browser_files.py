@@ -19,7 +19,6 @@ VENDOR = Path(__file__).resolve().parent.parent / "souverix" / "console" / "stat
 FILES = {
     "htmx.org@4.0.1": {
         "dist/htmx.min.js": "htmx.min.js",
-        "dist/ext/hx-sse.min.js": "hx-sse.min.js",
         "LICENSE": "htmx.LICENSE",
     },
     "@fontsource-variable/atkinson-hyperlegible-next@5.3.0": {

@@ -82,7 +82,7 @@ class Grants:
 
     def reach(self, principal: Principal, role: Role) -> list[str]:
         """Returns the topmost domains in which a caller has at least this role, sorted."""
-        domains = {grant.domain for grant in self.of(principal) if grant.role >= role}
+        domains = {grant.domain for grant in self.of(principal) if grant.role.includes(role)}
         return sorted(
             domain
             for domain in domains
@@ -94,7 +94,7 @@ class Grants:
     def covers(self, principal: Principal, role: Role, domain: str) -> bool:
         """Returns whether a caller has at least this role in a domain."""
         return any(
-            grant.role >= role and self._authority.is_within(domain, grant.domain)
+            grant.role.includes(role) and self._authority.is_within(domain, grant.domain)
             for grant in self.of(principal)
         )
 

@@ -27,7 +27,7 @@ from controller.auth.identities import ClientIdentity, TokenIdentity, VerifiedId
 from controller.auth.key_proofs import is_proven, proofs_in
 from controller.auth.trust_bundle import trust_bundle_of
 from controller.config.moved import PastMove
-from controller.fleet.revocation.targets import Issued
+from controller.fleet.revocation.targets import issued_along
 from controller.fleet.trust import Withdrawn, chain_above, trust_of
 from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import CERTIFICATE_AUTHORITY, RETIREMENT, REVOCATION
@@ -301,6 +301,7 @@ class CertificateAuthenticator:
         """Returns the identity of a certificate that is valid at `at`. Raises `CertificateRefused`."""
         identity = identity_of(certificate)
         issuer = self._issuer_of(certificate, at, withdrawn)
+        chain = (certificate, *self._authorities_above(issuer))
         return ClientIdentity(
             identity,
             fingerprint(certificate),
@@ -308,7 +309,7 @@ class CertificateAuthenticator:
             certificate.not_valid_before_utc,
             certificate.not_valid_after_utc,
             # A withdrawn authority may be revoked as well. That must not stop its nodes from returning.
-            tuple(self._issued_chain(certificate, issuer))[: None if withdrawn is None else 1],
+            tuple(issued_along(chain))[: None if withdrawn is None else 1],
             lineage_of(certificate),
             key_hash_of(issuer),
         )
@@ -341,19 +342,6 @@ class CertificateAuthenticator:
         leaf = parse_pem(client.leaf)[0]
         issuer = issuer_among(leaf, self.authorities_of(client.domain))
         return [leaf, *self._authorities_above(issuer)]
-
-    def _issued_chain(
-        self, certificate: x509.Certificate, issuer: x509.Certificate | None
-    ) -> Iterator[Issued]:
-        """Yields the certificates from the client's to the one below the root, each with its issuer's domain."""
-        for authority in self._authorities_above(issuer):
-            domain = identity_of(authority).domain
-            yield Issued(domain, fingerprint(certificate), f"{certificate.serial_number:x}")
-            if authority is not issuer:
-                # The revocation of an authority also covers the certificates by which its key was signed again.
-                for earlier in lineage_of(certificate).renewed_from:
-                    yield Issued(domain, earlier.hex(), "")
-            certificate = authority
 
     def _authorities_above(self, issuer: x509.Certificate | None) -> Iterator[x509.Certificate]:
         if issuer is not None:

@@ -12,9 +12,9 @@ from dataclasses import replace
 from cryptography import x509
 
 from controller.auth.identities import ClientIdentity
+from controller.fleet.audit.entries import write_audit
 from controller.fleet.facts import Facts, state_of, timestamp
 from controller.fleet.revocation.entries import Revocations
-from controller.replica.writes import write_audit
 from federation.events.aspects import AGENT_KEY, TRUST_CHAIN
 from federation.events.chain import key_id_of
 from federation.writes.proposal import Proposal
@@ -107,6 +107,7 @@ def draft_pin(
         pin.certificate_identity = str(certificate_owner.identity)
         pin.certificate_renewed_from.extend(certificate_owner.renewed_from)
         pin.certificate_line_time.seconds = certificate_owner.began_s
+    mark = proposal.mark()  # The same request may have created the node.
     proposal.write(domain, f"nodes/{node}", AGENT_KEY, pin, principal=controller)
     write_audit(
         proposal,
@@ -118,6 +119,7 @@ def draft_pin(
             details=details,
         ),
         domain=domain,
+        since=mark,
     )
     return public_key
 
@@ -135,6 +137,7 @@ def is_recorded(
     return (
         chain is not None
         and chain.fingerprint == certificate_owner.fingerprint
+        and chain.issuer_domain == certificate_owner.domain
         and chain.issuer_key == certificate_owner.issuer_key
         and (chain.held if chain.HasField("held") else None) == held
     )
@@ -160,6 +163,10 @@ def draft_trust_chain(
         rotated_from=before.rotated_from if is_same else before.fingerprint,
         issuer_key=certificate_owner.issuer_key,
         held=held,
+        issuer_domain=certificate_owner.domain,
+        serial_number=f"{certificates[0].serial_number:x}",
+        renewed_from=certificate_owner.renewed_from,
+        line_time=timestamp(certificate_owner.began_s * 1000),
     )
     principal = f"controller:{proposal.identity.controller}"
     proposal.write(domain, f"nodes/{node}", TRUST_CHAIN, chain, principal=principal)

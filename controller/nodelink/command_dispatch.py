@@ -45,13 +45,15 @@ from controller.fleet.command.messages import (
 from controller.fleet.command.targets import delivered_domains
 from controller.fleet.facts import set_time
 from controller.fleet.lifecycle.transitions import takes_command
-from controller.fleet.supply.admitted_content import parts_of
+from controller.fleet.supply.admitted_content import names_updater, parts_of
+from controller.fleet.supply.config_files import add_labels, needs_templates
 from controller.fleet.twin.change_rules import check_levels, freezes_above
 from controller.nodelink.incidents import is_isolated
 from controller.nodelink.link import Link
 from controller.nodelink.links import Links
 from controller.nodelink.planned_updates import PlannedApply, record_planned_updates
 from controller.nodelink.session_states import SessionState
+from controller.pki.secret_delivery import SecretDelivery
 from controller.replica.journal import Journal
 from controller.replica.recovery import POLL_INTERVAL_S
 from controller.replica.replica import Replica
@@ -94,6 +96,7 @@ class Dispatcher:
     def __init__(self, replica: Replica, links: Links) -> None:
         self._replica = replica
         self._links = links
+        self._secrets = SecretDelivery(replica.keys.store, replica.state, replica.config.controller)
         self._traces = CommandTraces(replica.telemetry, replica.state, replica.config.controller.id)
         self._clock = replica.steady_clock
         self._inbox: deque[Input] = deque()
@@ -127,6 +130,8 @@ class Dispatcher:
         if answer is not None:
             if answer.error_message == _EMPTY_COMMAND_ERROR and not link.takes_releases:
                 answer = replace(answer, error_message=_HELD_BACK)
+            elif answer.error_message == _EMPTY_COMMAND_ERROR and not link.takes_applications:
+                answer = replace(answer, error_message="the agent is too old for this: update it")
             target = Target(link.domain, result.command_id, link.node)
             self._traces.answered(target, result)
             self._put(Answered(target, answer, None))
@@ -359,12 +364,22 @@ class Dispatcher:
         if action is command.action:
             return effect
         link = self._link_for(effect)
-        if link is not None and not link.takes_releases:
+        if link is not None and not link.takes_applications and names_updater(action.apply_config):
+            action = command_pb2.Action(apply_config={})
+        elif link is not None and not link.takes_releases:
             plain = desired.for_earlier_agent(target.domain, target.node, action.apply_config)
             # A command must not succeed without its version. The agent rejects an empty one.
             is_whole = _versions_in(plain) == _versions_in(action.apply_config)
             action = command_pb2.Action(apply_config=plain if is_whole else {})
         return replace(effect, command=replace(command, action=action))
+
+    def _prepare_templates(self, apply: command_pb2.ApplyConfig, link: Link) -> None:
+        """Adds the node's labels. An earlier agent would succeed without the files, but rejects an empty change."""
+        node = self._replica.state, link.domain, f"nodes/{link.node}"
+        if link.takes_applications:
+            add_labels(*node, apply)
+        elif needs_templates(*node, apply):
+            apply.Clear()
 
     def _link_for(self, effect: SendCommand | SendCancel | AcknowledgeAnswer) -> Link | None:
         """Returns the link for an effect, or None if it has ended since the effect was decided."""
@@ -382,6 +397,8 @@ class Dispatcher:
         match effect:
             case SendCommand():
                 _fill(frame.command, effect, self._clock.now_ms())
+                self._prepare_templates(frame.command.action.apply_config, link)
+                self._secrets.add_to(frame.command.action.apply_config, link)
                 frame.command.traceparent = self._traces.sent(
                     effect.target, effect.command.traceparent, effect.attempt
                 )

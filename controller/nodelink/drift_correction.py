@@ -11,11 +11,13 @@ import asyncio
 from collections.abc import Iterator
 
 from controller.fleet.command.desired_state import DesiredStates
+from controller.fleet.supply.config_files import add_labels
 from controller.fleet.supply.pin_successions import successions_along
 from controller.nodelink.link import Link
 from controller.nodelink.links import Links
 from controller.nodelink.planned_updates import PlannedApply, record_planned_updates
 from controller.nodelink.session_states import SessionState
+from controller.pki.secret_delivery import SecretDelivery
 from controller.replica.journal import Journal
 from controller.replica.recovery import POLL_INTERVAL_S
 from controller.replica.replica import Replica
@@ -41,10 +43,11 @@ from federation.events.aspects import (
     ROLLOUT,
     ROLLOUT_ORDER,
     SUPPLY_POLICY,
+    WRAPPED_SECRET_KEY,
 )
 from federation.state.applied import Applied
 from souverix.agent.v1 import nodelink_pb2
-from souverix.trust.documents import message_digest
+from souverix.trust.secret_messages import desired_state_digest
 from souverix.v1 import command_pb2
 
 #: Longest time, in seconds, until a node with a maintenance window is looked at again: the clock can be set meanwhile.
@@ -57,7 +60,7 @@ _NODE_ASPECTS = (DESIRED_STATE, NODE_SPEC, LIFECYCLE, NODE_ATTEMPTS, DESIRED_STA
 #: another policy win.
 _DOMAIN_ASPECTS = (
     POLICY, DOMAIN_SPEC, SUPPLY_POLICY, ARTIFACT, ARTIFACT_VERDICT, ADMISSION,
-    AUTHORITY, ROLLOUT, ROLLOUT_ORDER, RELEASE_CLAIM, POLICY_RANKS,
+    AUTHORITY, ROLLOUT, ROLLOUT_ORDER, RELEASE_CLAIM, POLICY_RANKS, WRAPPED_SECRET_KEY,
 )  # fmt: skip
 
 #: Resources that have an effect until they are deleted.
@@ -70,6 +73,7 @@ class DriftCorrector:
     def __init__(self, replica: Replica, links: Links) -> None:
         self._replica = replica
         self._links = links
+        self._secrets = SecretDelivery(replica.keys.store, replica.state, replica.config.controller)
         errors = replica.telemetry.instrument(catalogue.RECONCILE_ERRORS)
         self._nodes: WorkQueue[str] = WorkQueue(type(self).__name__, errors)
         self._desired = DesiredStates(replica.state)
@@ -109,6 +113,10 @@ class DriftCorrector:
                                 apply = self._desired.for_earlier_agent(
                                     node_link.domain, node, apply
                                 )
+                            if node_link.takes_applications:
+                                state = self._replica.state
+                                add_labels(state, node_link.domain, f"nodes/{node}", apply)
+                            self._secrets.add_to(apply, node_link)
                             to_send.append((node_link, apply))
                             node_link.awaits_report = target.awaits_report
                             self.withheld.pop(node, None)
@@ -162,7 +170,7 @@ class DriftCorrector:
 def _send(link: Link, desired: command_pb2.ApplyConfig) -> None:
     """Sends a node its desired state, unless it holds the same already."""
     link.awaits_desired_state = False
-    digest = message_digest(desired)
+    digest = desired_state_digest(desired)
     if digest != link.desired_state:
         link.desired_state = digest
         link.send(nodelink_pb2.ConnectResponse(desired_state=desired))

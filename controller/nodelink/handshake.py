@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any, NoReturn
 
 from controller.auth.identities import ClientIdentity
+from controller.fleet.audit.entries import write_audit
 from controller.fleet.command.targets import delivering_controller
 from controller.fleet.connectivity.table import MAX_BACKLOG
 from controller.fleet.facts import Facts, Home, exists, home_of, is_retired, state_of
@@ -16,7 +17,7 @@ from controller.nodelink.agent_keys import draft_pin
 from controller.replica.journal import Journal
 from controller.replica.node_rules import draft_node
 from controller.replica.retrying_commits import commit
-from controller.replica.writes import WriteContext, write_audit
+from controller.replica.writes import WriteContext
 from controller.scheduling.token_bucket import TokenBucket
 from federation.errors import AlreadyExists, InvalidWrite
 from federation.events.identifiers import is_valid_id

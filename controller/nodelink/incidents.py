@@ -8,12 +8,12 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Any
 
+from controller.fleet.audit.entries import write_audit
 from controller.fleet.facts import Facts, exists, timestamp
 from controller.fleet.lifecycle.stages import ISOLATED, TRANSITIONS, Trigger, stage_of
 from controller.fleet.lifecycle.transitions import TransitionRequest, transit
 from controller.replica.journal import Journal
 from controller.replica.retrying_commits import commit
-from controller.replica.writes import write_audit
 from controller.scheduling.token_bucket import TokenBucket
 from federation.events.aspects import LIFECYCLE, RETURN_INCIDENT
 from federation.events.identifiers import Key

@@ -111,8 +111,12 @@ class Link:
         self.takes_timing = False
         #: Whether the agent can be told the addresses of the replicas.
         self.takes_replicas = False
-        #: Whether the agent can be sent releases.
-        self.takes_releases = False
+        #: Whether the agent can be asked for tunnels.
+        self.takes_tunnels = False
+        #: Whether the agent can be sent releases, and can add and remove components.
+        self.takes_releases = self.takes_applications = False
+        #: The node's public key for secrets, as the agent has proved it; b"" for none.
+        self.encryption_key = b""
         #: The agent's roots and authorities when it connected; None if it takes no others. And what it was told last.
         self.held_trust: HeldTrust | None = None
         self.told_trust: TrustBundle | None = None

@@ -11,10 +11,11 @@ from collections.abc import Container, Iterable, Sequence
 from typing import NamedTuple
 
 from controller.fleet.facts import Facts, home_of, set_time
+from controller.fleet.supply.hardware import keep_first_hardware
 from controller.fleet.twin.node import DROPS_MATTER_S
 from controller.nodelink.budgets import REPORT_COST_BYTES, REPORTED_ASPECTS, Budgets
 from controller.replica.retrying_commits import MAX_SUBMISSION_BYTES
-from federation.events.aspects import ACTUAL_STATE, DROPPED_REPORTS, LOCAL_EVENT
+from federation.events.aspects import ACTUAL_STATE, DROPPED_REPORTS, INVENTORY, LOCAL_EVENT
 from federation.events.codec import ASPECTS
 from federation.events.identifiers import Aspect, Key
 from federation.events.invalid_values import remove_invalid
@@ -114,6 +115,8 @@ def draft_reports(
         account.charge(each.size_bytes + REPORT_COST_BYTES)
         if each.aspect == ACTUAL_STATE:
             set_time(each.report.actual_state.runtime.last_heartbeat_time, now_ms)
+        elif each.aspect == INVENTORY:
+            keep_first_hardware(each.report.inventory, INVENTORY.read(proposal, domain, subject))
         body, paid_ms = getattr(each.report, each.aspect), math.ceil(account.paid_until_ms)
         mark = (source, number, max(1, paid_ms))
         proposal.write(domain, subject, each.aspect, body, principal=f"node:{node}", report=mark)

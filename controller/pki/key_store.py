@@ -2,7 +2,7 @@
 
     identity.pem   this replica's key and certificates
     roots.pem      the roots that it trusts
-    shared.json    what all replicas have alike: signing keys, and the authority of the domain
+    shared.json    what all replicas have alike: signing keys, the authority of the domain, and the seeds for secrets
 
 The files that the settings name only begin these: they count until the controller has stored something in their place.
 `controller.pki.key_sharing` brings `shared.json` to all replicas.
@@ -52,7 +52,7 @@ class SharedKeys:
     version: int = 0
     #: The signing keys that were put in force, the newest last. A restored log may need an earlier one.
     signing_keys: tuple[Ed25519Signer, ...] = field(default=(), repr=False)
-    #: Other keys by name, as PEM.
+    #: Other keys by name, as PEM or other text.
     entries: Mapping[str, bytes] = field(default_factory=dict, repr=False)
 
     @classmethod

@@ -53,6 +53,7 @@ class FieldType(enum.Enum):
     DURATION = "a duration"
     TAGS = "a set of words"
     LABELS = "a set of named values"
+    SEARCH = "a text to search for"
 
 
 _MESSAGE_TYPES: Final = {

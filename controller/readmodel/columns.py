@@ -1,6 +1,6 @@
 """All nodes in NumPy columns, one row for each node. The totals of each domain are updated with every change.
 
-A node needs about 265 bytes; a million nodes need about 255 MiB.
+A node needs about 285 bytes; a million nodes need about 272 MiB.
 """
 
 from __future__ import annotations
@@ -14,10 +14,11 @@ from typing import Any, Generic, TypeVar
 import numpy as np
 import numpy.typing as npt
 
+from controller.fleet.facts import Facts
 from controller.readmodel.drift_cache import DIGEST_BYTES, UNSHARED, Basis, Comparison, DomainInputs
 from controller.readmodel.ids import FIRST_ROWS, GROWTH, IdIndex
 from controller.readmodel.node_summary import COLUMNS, NodeSummary
-from controller.readmodel.totals import Totals
+from controller.readmodel.totals import HEALTHY_FIELDS, Totals
 
 V = TypeVar("V", bound=Hashable)
 
@@ -95,13 +96,18 @@ _NO_ROWS = np.empty(0, np.int64)
 class NodeColumns:
     """The rows of all nodes. If a node does not exist (any more), its row is not `present`."""
 
-    def __init__(self) -> None:
+    def __init__(self, facts: Facts | None = None) -> None:
+        #: What the rows are made from. Trust scores also need its releases and authorities.
+        self.facts = facts
+        #: Counts the rollouts that have yet to begin at some rows, at a time in ms. None: not known, as of the past.
+        self.pending_rollouts: Callable[[npt.NDArray[np.int64], int], Column] | None = None
         self.ids = IdIndex()
         self.values: dict[str, Interner[Any]] = {n: Interner(v) for n, v in INTERNED.items()}
         self.totals = Totals()
         self._columns: dict[str, Column] = {
             **{name: np.full(FIRST_ROWS, empty, kind) for name, (kind, empty) in NUMBERS.items()},
             **{name: np.zeros(FIRST_ROWS, np.int32) for name in INTERNED},
+            "drift_kinds": np.zeros(FIRST_ROWS, np.uint8),  # Four kinds have only 16 combinations.
             **{name: np.zeros(FIRST_ROWS, kind) for name, kind in BASIS.items()},
             "present": np.zeros(FIRST_ROWS, np.bool_),
             "stale": np.zeros(FIRST_ROWS, np.uint8),
@@ -244,6 +250,9 @@ class NodeColumns:
                 changed |= differs
                 removed[name], added[name] = before, array
                 self._columns[name][rows] = array
+        if not HEALTHY_FIELDS.isdisjoint(added):
+            for name in HEALTHY_FIELDS.difference(added):
+                removed[name] = added[name] = self._columns[name][rows]
         self._columns["unsaved"][rows] = True
         domains = self._columns["domain"][rows[changed]]
         self._count_many(domains, {n: array[changed] for n, array in removed.items()}, -1)

@@ -10,7 +10,7 @@ import numpy.typing as npt
 
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.drift_cache import DomainInputsCache, DriftCacheKey
-from controller.readmodel.node_summary import Summariser
+from controller.readmodel.summariser import Summariser
 
 
 class Compared(NamedTuple):

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from heapq import nsmallest
 from typing import Any
 
@@ -22,8 +22,10 @@ from controller.fleet.twin.freshness import Freshness
 from controller.readmodel.column_types import NEVER
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.node_summary import NO_RELEASE, Release
+from controller.readmodel.subset import Subset
+from controller.readmodel.totals import UPDATES, Sums
 from federation.state.state import State
-from souverix.v1 import domain_pb2, drift_pb2
+from souverix.v1 import domain_pb2, drift_pb2, node_pb2
 
 
 class DomainTree:
@@ -59,7 +61,7 @@ OLDEST_AGE_MS = 1000
 class OldestReports:
     """Until when the reported states of a domain's nodes are known. With many nodes, this can be up to a second old."""
 
-    def __init__(self, columns: NodeColumns) -> None:
+    def __init__(self, columns: NodeColumns | Subset) -> None:
         self._columns = columns
         self._at_ms = NEVER
         self._changes = -1
@@ -104,7 +106,9 @@ _NONE = np.iinfo(np.int64).max
 class ScopeSums:
     """Totals over the nodes in some domains. The mode of a node is unknown while its controller is unreachable."""
 
-    def __init__(self, columns: NodeColumns, domains: Sequence[str], freshness: Freshness) -> None:
+    def __init__(
+        self, columns: NodeColumns | Subset, domains: Sequence[str], freshness: Freshness
+    ) -> None:
         codes_of, totals = columns.values["domain"].existing_codes, columns.totals
         unreachable = [d for d in domains if freshness.unreachable_since_ms(d) is not None]
         self.sums = totals.of(codes_of(domains))
@@ -118,6 +122,16 @@ class ScopeSums:
             for mode, hidden in enumerate(self._unreachable_sums.by("mode")):
                 counts[mode] -= hidden
                 counts[0] += hidden
+        return counts
+
+    @property
+    def healths(self) -> list[int]:
+        """Number of nodes by health. It is unknown whether a node that was OK, and is not heard, still is."""
+        counts, healthy = self.sums.by("health"), int(self.sums.total("healthy"))
+        if self._unreachable_sums is not None:
+            healthy -= int(self._unreachable_sums.total("healthy"))
+        counts[node_pb2.RUNTIME_HEALTH_UNKNOWN] += counts[node_pb2.RUNTIME_HEALTH_OK] - healthy
+        counts[node_pb2.RUNTIME_HEALTH_OK] = healthy
         return counts
 
     @property
@@ -162,7 +176,7 @@ SummaryCache = dict[str, tuple[tuple[object, ...], domain_pb2.DomainSummary]]
 class DomainSummaries:
     """The summaries for one answer."""
 
-    columns: NodeColumns
+    columns: NodeColumns | Subset
     oldest: OldestReports
     tree: DomainTree
     freshness: Freshness
@@ -171,6 +185,10 @@ class DomainSummaries:
     #: Number of open conflicts and of waiting messages by domain.
     conflicts: Mapping[str, int]
     waiting: Mapping[str, int]
+    #: For each cluster with members: its nodes and these.
+    clusters: Mapping[str, Subset] = field(default_factory=dict)
+    #: For each of them: the domains that it covers, also those of which no node is counted.
+    cluster_domains: Mapping[str, Sequence[str]] = field(default_factory=dict)
 
     def of(self, domain: str) -> domain_pb2.DomainSummary:
         """Returns a summary without the time of the oldest report. It is the same object until a count changes."""
@@ -199,14 +217,46 @@ class DomainSummaries:
             self.cache[domain] = (cache_key, summary)
         return summary
 
+    def of_cluster(self, domain: str) -> domain_pb2.DomainSummary | None:
+        """Like `of`, with the members of a cluster. None if it has none."""
+        nodes = self.clusters.get(domain)
+        if nodes is None:
+            return None
+        summary, own = _summary(ScopeSums(nodes, nodes.domains(), self.freshness)), self.of(domain)
+        summary.node_count, summary.open_conflict_count = own.node_count, own.open_conflict_count
+        summary.subtree_domain_count = own.subtree_domain_count
+        return summary
+
+    def drifting_share(self, domain: str) -> float:
+        """Returns the share of drifting nodes in a domain and below, from 0 to 1. It costs much less than a summary."""
+        codes = self.columns.values["domain"].existing_codes(self.tree.subtree(domain))
+        sums = self.columns.totals.numbers_of(codes)
+        return sums.by("drift_state")[drift_pb2.DRIFT_STATE_DRIFTING] / max(sums.nodes, 1)
+
+    def is_filtered_out(self, domain: str) -> bool:
+        """Tells whether only some nodes are counted, and a domain has none of them."""
+        is_filtered = isinstance(self.columns, Subset)
+        return is_filtered and not (self.of(domain).subtree_node_count or self.clusters.get(domain))
+
     def fill(self, resource: domain_pb2.Domain) -> None:
-        """Fills in the summary of a domain."""
+        """Fills in the summaries of a domain."""
         resource.summary.CopyFrom(self.of(resource.id))
-        subtree, now_ms = self.tree.subtree(resource.id), self.freshness.now_ms
-        oldest_ms = self.oldest.of(subtree, now_ms, self.freshness.cut_off(subtree))
+        self._fill_age(resource.summary, self.oldest, self.tree.subtree(resource.id))
+        if (summary := self.of_cluster(resource.id)) is not None:
+            nodes = self.clusters[resource.id]
+            self._fill_age(summary, OldestReports(nodes), nodes.domains())
+            resource.cluster_summary.CopyFrom(summary)
+            if (as_of := self.freshness.oldest(self.cluster_domains[resource.id])) is not None:
+                resource.cluster_as_of_time.CopyFrom(as_of)
+
+    def _fill_age(
+        self, summary: domain_pb2.DomainSummary, oldest: OldestReports, domains: Sequence[str]
+    ) -> None:
+        now_ms = self.freshness.now_ms
+        oldest_ms = oldest.of(domains, now_ms, self.freshness.cut_off(domains))
         if oldest_ms is not None:
-            set_time(resource.summary.oldest_report_time, oldest_ms)
-            set_span(resource.summary.drift.stale_by, now_ms - oldest_ms)
+            set_time(summary.oldest_report_time, oldest_ms)
+            set_span(summary.drift.stale_by, now_ms - oldest_ms)
 
     def _scope(self, domains: Sequence[str]) -> ScopeSums:
         return ScopeSums(self.columns, domains, self.freshness)
@@ -238,24 +288,30 @@ def _summary(scope: ScopeSums) -> domain_pb2.DomainSummary:
     summary = domain_pb2.DomainSummary(
         subtree_node_count=sums.nodes,
         drift=scope.drift(),
+        compliance=_compliance(sums),
+        pending_update_count=int(sum(map(sums.total, UPDATES))),
         unknown_node_count=scope.unknown_nodes,
         unconfirmed_node_count=int(sums.total("unconfirmed")),
         conflicted_node_count=int(sums.total("conflicted")),
     )
-    for counts, field, numbers in (
+    for counts, name, numbers in (
         (summary.modes, "mode", scope.modes),
         (summary.phases, "phase", sums.by("phase")),
-        (summary.healths, "health", sums.by("health")),
+        (summary.healths, "health", scope.healths),
         (summary.drift_states, "state", sums.by("drift_state")),
         (summary.drift_severities, "severity", sums.by("drift_severity")),
     ):
         for value, count in enumerate(numbers):
             if count:
-                counts.add(node_count=count, **{field: value})
+                counts.add(node_count=count, **{name: value})
     versions: Counter[str] = Counter()
     for (version, _, _), count in sums.distributions["release"].items():
         versions[version] += count
+    kinds: Counter[str] = Counter()
+    for names, count in sums.distributions["drift_kinds"].items():
+        kinds.update(dict.fromkeys(names, count))
     for distribution, values in (
+        (summary.drift_kinds, kinds),
         (summary.lifecycle_states, sums.distributions["lifecycle_state"]),
         (summary.versions, versions),
         (summary.target_versions, sums.distributions["effective_version"]),
@@ -263,6 +319,17 @@ def _summary(scope: ScopeSums) -> domain_pb2.DomainSummary:
     ):
         _fill_distribution(distribution, values)
     return summary
+
+
+def _compliance(sums: Sums) -> drift_pb2.ComplianceSums:
+    states, rules = sums.by("compliance"), sums.total("rules")
+    return drift_pb2.ComplianceSums(
+        compliant_node_count=states[drift_pb2.COMPLIANCE_STATE_COMPLIANT],
+        violating_node_count=states[drift_pb2.COMPLIANCE_STATE_VIOLATING],
+        unknown_node_count=states[drift_pb2.COMPLIANCE_STATE_UNKNOWN],
+        no_rules_node_count=states[drift_pb2.COMPLIANCE_STATE_NO_RULES],
+        score=(rules - sums.total("violations")) / rules if rules else None,
+    )
 
 
 def _fill_distribution(distribution: domain_pb2.Distribution, counts: Mapping[Any, int]) -> None:

@@ -10,13 +10,15 @@ import hashlib
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
+from controller.fleet.drift_onset import onset_of
 from controller.fleet.facts import Bodies, Facts
 from controller.fleet.layers.attempts import layers_of
 from controller.fleet.supply.admission_policy import AdmissionPolicy, main_component
+from controller.fleet.supply.config_files import difference_of, labels_of
 from controller.fleet.supply.installed import installed_in
 from controller.fleet.supply.trust import effective_policy, trust_digest
+from controller.fleet.sync_debt import pending_updates
 from controller.fleet.twin.drift import NodeDrift
-from controller.fleet.twin.drift_onset import onset_of
 from controller.fleet.twin.drift_waivers import (
     COMPONENTS_FIELD,
     CONFIGURATION_FIELD,
@@ -81,12 +83,22 @@ class Comparison(NamedTuple):
     drift_severity: int = 0
     drift_objects: int = 0
     drift_waived: int = 0
+    drift_kinds: tuple[str, ...] = ()
     #: One bit for each of `UNKNOWN_FIELDS`.
     drift_unknown: int = 0
     #: These two are the fields of `Onset`.
     drift_policies_ms: int = NEVER
     drifts_from_own: bool = False
     has_limits: bool = False
+    #: These four are fields of `Compliance`.
+    compliance: int = 0
+    applying_policies: tuple[str, ...] = ()
+    rules: int = 0
+    violations: int = 0
+    #: These three are the fields of `PendingUpdates`.
+    version_updates: int = 0
+    config_updates: int = 0
+    policy_updates: int = 0
 
 
 class DomainInputs(NamedTuple):
@@ -125,6 +137,7 @@ def inputs_of(bodies: Bodies) -> bytes:
         for attempt in layers_of(record.attempts):
             layer = attempt.layer.SerializeToString(deterministic=True)
             parts += [b"\1", attempt.rollout.encode(), attempt.target.encode(), layer]
+            parts.append(bytes([attempt.has_succeeded]))  # It ends a purge.
         if (ranks := bodies.get(DESIRED_STATE_RANKS)) is not None:
             parts.append(ranks.SerializeToString())
     if actual is not None:
@@ -137,9 +150,17 @@ def inputs_of(bodies: Bodies) -> bytes:
         )
         parts += [b"\0", *map(str.encode, reported)]
         parts.append(actual.configuration.SerializeToString(deterministic=True))
+        parts.append(
+            actual.applications.SerializeToString() if actual.HasField("applications") else b"\0"
+        )
         if actual.components:
             for each in actual.components:
                 parts += map(str.encode, (*installed_in(each), each.config_hash))
+                if each.HasField("files"):
+                    impact, _ = difference_of(each.files, labels_of(bodies.get(NODE_SPEC)))
+                    parts += [b"\2", impact.encode(), actual.main_component.encode()]
+                if each.is_application:
+                    parts += [b"\1", each.updater.encode()]
     return _digest(parts)
 
 
@@ -156,10 +177,13 @@ def comparison_of(facts: Facts, subject: str, drift: NodeDrift) -> Comparison:
         drift.severity,
         len(drift.objects),
         len(drift.waived),
+        tuple(sorted({each.kind for each in drift.objects})),
         sum(1 << bit for bit, name in enumerate(UNKNOWN_FIELDS) if name in unknown),
         NEVER if onset.policies_ms is None else onset.policies_ms,
         onset.is_own,
         drift.has_limits,
+        *drift.compliance[:4],
+        *pending_updates(drift),
     )
 
 

@@ -7,11 +7,14 @@ from __future__ import annotations
 
 from typing import Final
 
+from controller.fleet.trust_score import NO_SCORE
 from controller.readmodel.column_types import Field, FieldType
-from controller.readmodel.node_summary import COLUMNS
+from controller.readmodel.node_summary import BACKLOG, COLUMNS
+from controller.readmodel.snapshot import NO_COMPLIANCE_SCORE, NOT_COUNTED
 
 #: Fields that are no part of `NodeSummary`: the id, and what `Snapshot` computes.
 _COMPUTED: Final = (
+    Field("trust.trust_score", "trust", column="trust", empty=NO_SCORE),
     Field("id", compared_as=FieldType.ID, column="id"),
     Field("connectivity.last_known.mode", "last_known_mode", column="last_known_mode"),
     Field(
@@ -21,7 +24,23 @@ _COMPUTED: Final = (
     ),
     Field("drift.last_sync_time", "report_time", column="synced_ms"),
     Field("drift.stale_by", "stale_by", column="stale_ms"),
+    Field(
+        "drift.compliance.score",
+        "compliance_score",
+        column="compliance_score",
+        empty=NO_COMPLIANCE_SCORE,
+    ),
+    Field("connectivity.sync_debt.behind", "sync_debt", column="behind_ms"),
+    Field("pending_updates", compared_as=FieldType.NUMBER, column="pending_updates"),
+    Field(
+        f"{BACKLOG}.pending_rollouts",
+        "pending_rollouts",
+        column="pending_rollouts",
+        empty=NOT_COUNTED,
+    ),
     Field("unknown", compared_as=FieldType.FLAG, column="unknown"),
+    Field("urgency", compared_as=FieldType.NUMBER, column="urgency"),
+    Field("search", compared_as=FieldType.SEARCH),
 )
 
 FIELDS: Final = (*_COMPUTED, *(field for column in COLUMNS for field in column.fields))

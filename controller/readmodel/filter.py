@@ -9,14 +9,16 @@ from __future__ import annotations
 import functools
 import operator
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
+from controller.fleet.facts import state_of
 from controller.readmodel.column_types import NEVER, Field, FieldType
 from controller.readmodel.columns import INTERNED, CachedPredicate, Rows
-from controller.readmodel.fields import FIELD_NAMES, field_of
+from controller.readmodel.fields import BY_NAME, FIELD_NAMES, field_of
 from controller.readmodel.filter_syntax import (
     ORDERINGS,
     Comparison,
@@ -36,6 +38,7 @@ from controller.readmodel.ids import IdIndex
 from controller.readmodel.node_summary import hash_of
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
 from federation.errors import InvalidWrite
+from federation.state.data_policy import OBSERVATIONS, restricting_domain
 from souverix.formatting import enum_prefix
 
 Mask = npt.NDArray[np.bool_]
@@ -119,7 +122,7 @@ def _has_value(field: Field, key: str) -> Filter:
     """Returns the condition that a value is present: the comparison with `:*`."""
     if key:
         return _of_values(field, lambda labels: any(name == key for name, _ in labels))
-    if field.type is FieldType.ID:
+    if field.type in (FieldType.ID, FieldType.SEARCH):
         return all_of(())
     if field.column in INTERNED:
         return _of_values(field, bool)
@@ -170,7 +173,7 @@ def _number(field: Field, _: str, comparison: Comparison, comparator: str) -> Fi
     except ValueError as error:
         raise _wrong_value(comparison, "a number") from error
     matches = _compared(field.column, comparator, number)
-    if not (field.copied and field.descriptor.has_presence):
+    if not field.empty:
         return matches
     is_set = _has_value(field, "")
     compare: Callable[[Any, Any], Any] = ORDERINGS.get(comparator, operator.eq)
@@ -359,6 +362,22 @@ def _like(ids: IdIndex, pattern: str) -> npt.NDArray[np.int32]:
     return rows
 
 
+def _search(field: Field, _: str, comparison: Comparison, __: str) -> Filter:
+    _only_equality(comparison, field.type, ":")
+    pattern = f"*{comparison.value.casefold()}*"
+    test = text_test(pattern, "=")
+    return any_of(
+        [
+            _id(field, "", replace(comparison, value=pattern), "="),
+            _of_values(BY_NAME["tags"], lambda tags: any(test(tag.casefold()) for tag in tags)),
+            _of_values(
+                BY_NAME["labels"],
+                lambda labels: any(test("=".join(label).casefold()) for label in labels),
+            ),
+        ]
+    )
+
+
 _BINDERS: dict[FieldType, Callable[[Field, str, Comparison, str], Filter]] = {
     FieldType.ID: _id,
     FieldType.TEXT: _text,
@@ -371,6 +390,7 @@ _BINDERS: dict[FieldType, Callable[[Field, str, Comparison, str], Filter]] = {
     FieldType.DURATION: _duration,
     FieldType.TAGS: _tags,
     FieldType.LABELS: _labels,
+    FieldType.SEARCH: _search,
 }
 
 
@@ -380,18 +400,66 @@ FILTER_CACHE_SIZE = 128
 
 
 @functools.lru_cache(FILTER_CACHE_SIZE)
-def compile_filter(text: str) -> Filter:
-    """Compiles a filter. Raises `InvalidWrite` with the position, what was expected, and the known fields."""
-    return _bind(parse_filter(text))
+def compile_filter(text: str, *, for_change: bool = False) -> Filter:
+    """Compiles a filter. Raises `InvalidWrite` with the position, what was expected, and the known fields.
+
+    `for_change` makes `phase` mean the recorded phase. Otherwise a rollout would lose the nodes that it updates.
+    """
+    return _bind(parse_filter(text), for_change)
 
 
-def _bind(expression: Expression) -> Filter:
+def rollout_filter(text: str, owner: str) -> Filter:
+    """Compiles a filter of a rollout of the domain `owner`. An empty one matches all. Raises `InvalidWrite`.
+
+    A filter on the inventory matches no node whose domain keeps that from the owner: the counts would reveal it.
+    With the values taken as not set, `firmware != 2` would update all these nodes.
+    """
+
+    def is_shared(snapshot: Snapshot, rows: Rows) -> Mask:
+        columns = snapshot.columns
+        assert columns.facts is not None  # noqa: S101 whoever filters nodes has made the columns from facts
+        state, domains = state_of(columns.facts), columns.values["domain"].values
+        shared = {d for d in domains if not restricting_domain(state, OBSERVATIONS, d, owner)}
+        return columns.in_domains(shared, rows)
+
+    matches = compile_filter(text, for_change=True) if text else all_of(())
+    return all_of([is_shared, matches]) if reads_inventory(text) else matches
+
+
+def reads_inventory(text: str) -> bool:
+    """Tells whether a filter names a field of the inventory. Raises `InvalidWrite`."""
+
+    def reads(expression: Expression) -> bool:
+        if isinstance(expression, Comparison):
+            resolved = field_of(expression.path)
+            return resolved is not None and resolved[0].path.startswith("inventory.")
+        if isinstance(expression, Negation):
+            return reads(expression.of)
+        return any(map(reads, expression.parts))
+
+    return bool(text) and reads(parse_filter(text))
+
+
+def _bind(expression: Expression, for_change: bool) -> Filter:
     match expression:
+        case Comparison(path) if for_change and ".".join(path) in ("phase", "lifecycle.phase"):
+            return condition_of(replace(expression, path=("recorded_phase",)))
+        case Comparison(path) if for_change and _is_about_rollouts(path):
+            # A rollout would select its nodes by its own selection.
+            raise refused(
+                expression.position,
+                "pending_rollouts cannot select nodes for a change; select them by another field",
+            )
         case Comparison():
             return condition_of(expression)
         case Negation(of):
-            return none_of(_bind(of))
+            return none_of(_bind(of, for_change))
         case Conjunction(parts):
-            return all_of([_bind(part) for part in parts])
+            return all_of([_bind(part, for_change) for part in parts])
         case Disjunction(parts):
-            return any_of([_bind(part) for part in parts])
+            return any_of([_bind(part, for_change) for part in parts])
+
+
+def _is_about_rollouts(path: tuple[str, ...]) -> bool:
+    resolved = field_of(path)
+    return resolved is not None and resolved[0].column == "pending_rollouts"

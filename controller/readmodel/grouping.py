@@ -113,7 +113,7 @@ class Grouping:
         groups = [
             Group(
                 values[index] or "",
-                self._condition(values[index]),
+                self.condition(values[index]),
                 Counts(*by_value[:, index].tolist()),
             )
             for index in largest_first[:limit].tolist()
@@ -139,7 +139,8 @@ class Grouping:
             return (next((text for name, text in value if name == self._label), None),)
         return ((value if field.part is None else value[field.part]) or None,)
 
-    def _condition(self, value: str | None) -> str:
+    def condition(self, value: str | None) -> str:
+        """Returns the filter that selects the nodes with a value, or those without any."""
         if value is None:
             return f"NOT {self._name}:*"
         if not _PLAIN.fullmatch(value):

@@ -40,6 +40,11 @@ def seen_by(ref: EventRef, event: event_pb2.Event) -> list[EventRef]:
         moved = event.moved_from
         key = ref.key._replace(domain=moved.domain)
         return [EventRef(key, _dot(moved.dot))] if moved.HasField("dot") else []
+    return replaced_by(ref, event)
+
+
+def replaced_by(ref: EventRef, event: event_pb2.Event) -> list[EventRef]:
+    """Like `seen_by`, but stays in the domain: a carried event replaces those of an earlier stay there."""
     predecessors = [EventRef(ref.key, _dot(dot)) for dot in event.context]
     if event.own_seen:
         predecessors.append(EventRef(ref.key, Dot(ref.dot.origin, event.own_seen)))

@@ -32,10 +32,12 @@ from controller.readmodel.columns import COMPARE, READ, NodeColumns
 from controller.readmodel.comparing import compare_rows
 from controller.readmodel.domain_summaries import DomainTree, OldestReports
 from controller.readmodel.drift_cache import Basis
-from controller.readmodel.node_summary import Summariser
+from controller.readmodel.graph_index import GraphIndex
 from controller.readmodel.observing import CHANGE_OF, observe_rows
 from controller.readmodel.store.connections import StoreDamaged
 from controller.readmodel.stored_summary import FORM, pack, unpack
+from controller.readmodel.summariser import Summariser
+from controller.readmodel.trust_scores import mark_revoked
 from controller.scheduling.time_slices import TimeSlices
 from federation.events.aspects import (
     ADMISSION,
@@ -43,6 +45,7 @@ from federation.events.aspects import (
     EXISTENCE,
     LINK_STATE,
     RETIREMENT,
+    REVOCATION,
     ROLLOUT_ATTEMPT,
     SUPPLY_POLICY,
 )
@@ -99,25 +102,23 @@ class ViewFreshness(NamedTuple):
 
 
 class LiveColumns:
-    """The live columns of one replica. `run` must be running. Create this before the replica replays its log. `wall_ms`
-    returns the time in milliseconds since the epoch.
-    """
+    """The live columns of one replica. Create this before the log is replayed, and `run` it. `wall_ms`: Unix time."""
 
     def __init__(
         self, state: State, changes: Changes, wall_ms: Callable[[], int] | None = None
     ) -> None:
         self._now_ms = wall_ms or _wall_ms
-        self.columns = NodeColumns()
+        self.columns = NodeColumns(state)
         self.oldest_reports = OldestReports(self.columns)
         self.tree = DomainTree(state)
+        self.graph = GraphIndex(state, changes)
         #: Whether all rows were up to date at some time since the start.
         self.has_caught_up = False
         self._state = state
         self._changes = changes
         self._summariser = Summariser(state)
         self._compare_batch_size = SLICE
-        #: Nodes that must be read again, oldest first. In a plain dict, each slice would search past all entries that
-        #: were removed before. With a million nodes, that takes longer than reading them.
+        #: Nodes that must be read again, oldest first. A plain dict would search past all removed entries.
         self._dirty: OrderedDict[str, None] = OrderedDict()
         #: Nodes for which `observe_rows` may be enough, with what is new of them.
         self._observed: OrderedDict[str, Change] = OrderedDict()
@@ -191,6 +192,7 @@ class LiveColumns:
         self._unread = iter(unread)
         self._unread_count = len(unread)
         self._mark_changed_inputs()
+        mark_revoked(self.columns, self._state, self._state.subjects_everywhere("revocations"))
         self._mark_retired()
         self.columns.mark_ended(self._now_ms())
         self._probe(unread)
@@ -472,6 +474,8 @@ class LiveColumns:
                 self._dirty_domains[key.domain] = READ
             elif key.aspect == ROLLOUT_ATTEMPT:
                 dirty[f"nodes/{subject.partition('/')[2]}"] = None
+            elif key.aspect == REVOCATION:
+                mark_revoked(self.columns, self._state, [(key.domain, subject)])
             elif key.aspect == RETIREMENT:
                 self._mark_retired()
             elif subject.startswith(("artifacts/", "releases/")):

@@ -19,6 +19,8 @@ from functools import reduce
 from operator import attrgetter
 from typing import Annotated, Any, Final, NamedTuple
 
+import numpy as np
+
 from controller.fleet.attestation.record import state_in
 from controller.fleet.facts import (
     Bodies,
@@ -32,11 +34,13 @@ from controller.fleet.facts import (
     winners_of,
 )
 from controller.fleet.layers.attempts import layers_of
+from controller.fleet.lifecycle.updates import UNSUCCESSFUL_STATES, shown_lifecycle
 from controller.fleet.rollout.history import attempts_of, outline_of
 from controller.fleet.supply.admission_policy import main_component
 from controller.fleet.supply.installed import Installed, installed_on
+from controller.fleet.trust_score import TRUST_ASPECTS, trust_evidence
 from controller.fleet.twin.change_rules import DEFAULT_UPDATE_S, usual_update_s
-from controller.fleet.twin.connectivity import unchanged_until_ms
+from controller.fleet.twin.connectivity import recorded_backlog, unchanged_until_ms
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.effective import named_policy
 from controller.fleet.twin.measurements import (
@@ -46,7 +50,6 @@ from controller.fleet.twin.measurements import (
     remove_invalid_measurements,
 )
 from controller.fleet.twin.node import NODE_ASPECTS, NodeAt, any_unconfirmed
-from controller.fleet.twin.updates import UNSUCCESSFUL_STATES
 from controller.readmodel.column_types import (
     NEVER,
     EnumNumber,
@@ -54,19 +57,14 @@ from controller.readmodel.column_types import (
     FieldType,
     Int32,
     Int64,
+    Number,
     UInt8,
     UInt16,
-    UInt32,
     columns_of,
 )
 from controller.readmodel.drift_cache import (
-    UNSHARED,
-    Basis,
     Comparison,
-    Comparisons,
-    DomainInputsCache,
     comparison_of,
-    inputs_of,
 )
 from federation.events.aspects import (
     ACTUAL_STATE,
@@ -76,6 +74,7 @@ from federation.events.aspects import (
     DRIFT_WAIVER,
     DROPPED_REPORTS,
     EXISTENCE,
+    INVENTORY,
     LIFECYCLE,
     LINK_STATE,
     NODE_ATTEMPTS,
@@ -86,11 +85,10 @@ from federation.events.aspects import (
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Key
 from federation.state.scan import Scan
-from federation.state.state import State
 from souverix.v1 import node_pb2
 
 #: Increase this whenever the same facts lead to another summary, for instance after a change of the drift rules.
-SUMMARY_VERSION = 9
+SUMMARY_VERSION = 10
 
 #: Largest difference of a node's clock that is kept. It is 68 years, and far beyond any limit.
 MAX_AHEAD_S = 2**31 - 1
@@ -102,6 +100,9 @@ NO_RELEASE: Release = ("", "", "")
 
 #: Names and values, sorted.
 Labels = tuple[tuple[str, str], ...]
+
+#: The path of what waits for a node.
+BACKLOG: Final = "connectivity.sync_debt.backlog"
 
 _VERSION = FieldType.VERSION
 
@@ -122,7 +123,10 @@ class NodeSummary(NamedTuple):
     #: `last_seen_time` and `return_time` of the link state.
     last_seen_ms: Int64 = NEVER
     return_ms: Int64 = NEVER
-    phase: Annotated[EnumNumber, Field("lifecycle.phase", "phase", copied=True)] = 0
+    #: Messages wait at the node, by its link state.
+    has_backlog: bool = False
+    phase: Annotated[EnumNumber, Field("lifecycle.phase", "phase shown_phase")] = 0
+    recorded_phase: Annotated[EnumNumber, Field("lifecycle.recorded_phase", "recorded_phase")] = 0
     lifecycle_state: Annotated[str, Field("lifecycle.state", "state", copied=True)] = ""
     health: Annotated[EnumNumber, Field("actual_state.runtime.health", "health", copied=True)] = 0
     release: Annotated[
@@ -132,14 +136,13 @@ class NodeSummary(NamedTuple):
         Field("actual_state.policy_version", "policy_version", compared_as=_VERSION, part=2),
     ] = NO_RELEASE
     #: Declared for this node itself, not by a policy.
-    policy: Annotated[str, Field("desired_state.policy", "desired_policy", copied=True)] = ""
-    target_version: Annotated[
-        str,
-        Field(
-            "desired_state.target_version", "declared_version", compared_as=_VERSION, copied=True
-        ),
-    ] = ""
-    #: From here to `has_limits`: the fields of `Comparison`.
+    #: Stored rollouts may select by `desired_policy`, the former name.
+    declared: Annotated[
+        tuple[str, str],
+        Field("desired_state.policy", "declared_policy desired_policy", part=0),
+        Field("desired_state.target_version", "declared_version", compared_as=_VERSION, part=1),
+    ] = ("", "")
+    #: From here to `policy_updates`: the fields of `Comparison`.
     effective_version: Annotated[
         str,
         Field(
@@ -153,14 +156,25 @@ class NodeSummary(NamedTuple):
         str, Field("governing_policy", "policy", compared_as=FieldType.TEXT)
     ] = ""
     drift_state: Annotated[EnumNumber, Field("drift.state")] = 0
-    drift_score: Annotated[float, Field("drift.score", "score")] = 0.0
+    #: All weights are whole numbers.
+    drift_score: Annotated[float, Number(np.uint32), Field("drift.score", "score")] = 0.0
     drift_severity: Annotated[EnumNumber, Field("drift.severity", "severity")] = 0
-    drift_objects: Annotated[UInt32, Field("drift.drifting_object_count", "drift_objects")] = 0
-    drift_waived: Annotated[UInt32, Field("drift.waived_objects")] = 0
+    drift_objects: Annotated[UInt16, Field("drift.drifting_object_count", "drift_objects")] = 0
+    drift_waived: Annotated[UInt16, Field("drift.waived_objects")] = 0
+    drift_kinds: Annotated[tuple[str, ...], Field("drift_kinds", compared_as=FieldType.TAGS)] = ()
     drift_unknown: UInt8 = 0
     drift_policies_ms: Int64 = NEVER
     drifts_from_own: bool = False
     has_limits: bool = False
+    compliance: Annotated[EnumNumber, Field("drift.compliance.state", "compliance")] = 0
+    applying_policies: Annotated[
+        tuple[str, ...], Field("drift.compliance.policies", "policies", compared_as=FieldType.TAGS)
+    ] = ()
+    rules: UInt16 = 0
+    violations: Annotated[UInt16, Field("drift.compliance.violation_count", "violations")] = 0
+    version_updates: Annotated[UInt8, Field(f"{BACKLOG}.version_updates", "version_updates")] = 0
+    config_updates: Annotated[UInt8, Field(f"{BACKLOG}.config_updates", "config_updates")] = 0
+    policy_updates: Annotated[UInt8, Field(f"{BACKLOG}.policy_updates", "policy_updates")] = 0
     #: When the node's own desired state took effect.
     desired_ms: Int64 = NEVER
     #: When the node last applied something, by its own clock.
@@ -193,13 +207,25 @@ class NodeSummary(NamedTuple):
     serial_hash: Annotated[
         Int64, Field("spec.hardware.serial", "hardware.serial", compared_as=FieldType.HASHED)
     ] = 0
-    batch_id: Annotated[str, Field("spec.hardware.batch_id", "hardware.batch_id", copied=True)] = ""
+    #: They share a column, because they mostly vary together.
+    hardware: Annotated[
+        tuple[str, ...],
+        Field("spec.hardware.batch_id", "hardware.batch_id", part=0),
+        Field("spec.hardware.model", "model", part=1),
+        Field("spec.hardware.manufacturing_origin", "origin", part=2),
+        Field("inventory.firmware_version", "firmware", compared_as=_VERSION, part=3),
+        Field("inventory.hardware.model", "reported_model", part=4),
+    ] = ("",) * 5
     #: The last update of a component failed, and the previous version could not be put back.
     update_stuck: bool = False
     #: The last update of a component ended without success.
     update_unsuccessful: bool = False
     #: The node has refused a release, and accepted none since.
     release_refused: bool = False
+    #: The next three are the fields of `TrustEvidence`.
+    doubts: UInt16 = 0
+    issuer: str = ""
+    attestation_old_ms: Int64 = 0
     #: 255 if it is not reported. That is above every limit, so a node without a battery is never held back.
     battery_pct: Annotated[
         UInt8,
@@ -256,7 +282,6 @@ def summarise(
     if (desired := winners.get(DESIRED_STATE)) is not None:
         fields["desired_ms"] = effective_ms(facts, Key(domain, subject, DESIRED_STATE), desired)
     record = attempts_of(facts, domain, subject)
-    fields["named_policy"] = fields.get("policy", "")
     if record.count:
         if any(each.layer.state.policy or each.layer.clears_policy for each in record.attempts):
             fields["named_policy"] = named_policy(facts, domain, subject)
@@ -274,6 +299,7 @@ def summarise(
         main_component=main_component(bodies.get(NODE_SPEC), bodies.get(ACTUAL_STATE)),
         **fields,
         **compared._asdict(),
+        **trust_evidence(facts, domain, subject, bodies)._asdict(),
     )
 
 
@@ -300,54 +326,14 @@ def measured_fields(facts: Scan, domain: str, subject: str) -> dict[str, Any] | 
     return _measured(facts, domain, subject, siblings[0]) if len(siblings) == 1 else None
 
 
-class Summariser:
-    """Summarises nodes in their current state. Equal nodes share one comparison."""
-
-    def __init__(self, state: State) -> None:
-        self.domain_inputs = DomainInputsCache(state)
-        self.comparisons = Comparisons()
-
-    def summarise(
-        self, facts: Facts, analyzer: DriftAnalyzer, node_at: NodeAt
-    ) -> tuple[NodeSummary, Basis]:
-        """Returns the summary of an existing node, and what it was computed from."""
-        domain_inputs = self.domain_inputs.of(node_at.home.domain)
-        inputs = UNSHARED
-
-        def compare(bodies: Bodies) -> tuple[Comparison, int]:
-            nonlocal inputs
-            layered = (Key(node_at.home.domain, node_at.subject, each) for each in _LAYERED)
-            is_joined = NODE_ATTEMPTS in bodies and any(len(facts.siblings(k)) > 1 for k in layered)
-            inputs = UNSHARED if domain_inputs.has_supply_policy or is_joined else inputs_of(bodies)
-            spec = bodies.get(NODE_SPEC)
-            cache_key = self.domain_inputs.cache_key(
-                domain_inputs, inputs, sorted(set(spec.tags)) if spec is not None else ()
-            )
-            comparison = self.comparisons.get(cache_key)
-            if comparison is not None:
-                return comparison, sys.maxsize
-            drift = analyzer.drift_of(node_at)
-            comparison = comparison_of(facts, node_at.subject, drift)
-            if drift.has_limits:
-                inputs = UNSHARED
-            else:
-                self.comparisons.put(cache_key, comparison)
-            return comparison, drift.valid_until_ms
-
-        summary = summarise(facts, analyzer, node_at, compare)
-        return summary, Basis(domain_inputs, inputs)
-
-
 #: Observed fields that are the later of `report_ms` and a time that does not depend on the report.
 NOT_BEFORE_REPORT: Final = ("unchanged_until_ms", "update_ms")
 
-#: Aspects of which not only the winning value counts.
-_LAYERED = (NODE_ATTEMPTS, DESIRED_STATE_RANKS)
-
 _NODE_ASPECTS = frozenset(NODE_ASPECTS)
 _READ_ASPECTS = frozenset({
-    EXISTENCE, NODE_SPEC, DESIRED_STATE, ACTUAL_STATE, LIFECYCLE,
+    EXISTENCE, NODE_SPEC, DESIRED_STATE, ACTUAL_STATE, LIFECYCLE, INVENTORY,
     DRIFT_WAIVER, RETURN_INCIDENT, ATTESTATION, DROPPED_REPORTS, NODE_ATTEMPTS, DESIRED_STATE_RANKS,
+    *TRUST_ASPECTS,
 })  # fmt: skip
 
 
@@ -399,7 +385,7 @@ _OBSERVED: Final = {
     for name in (
         *(column for column, _, _ in _OBSERVED_READERS),
         *("report_ms", "report_digest", "unchanged_until_ms", "clock_ahead_s"),
-        *("mode_since_ms", "last_seen_ms", "return_ms", "update_ms"),
+        *("mode_since_ms", "last_seen_ms", "return_ms", "has_backlog", "update_ms"),
     )
 }
 
@@ -415,6 +401,21 @@ def _derived(bodies: Bodies) -> dict[str, Any]:
     existence = bodies.get(EXISTENCE)
     if existence is not None and existence.HasField("time"):
         fields["create_ms"] = existence.time.ToMilliseconds()
+    if (lifecycle := bodies.get(LIFECYCLE)) is not None:
+        fields["recorded_phase"] = lifecycle.phase
+        fields["phase"] = shown_lifecycle(lifecycle, actual).phase
+    if (desired := bodies.get(DESIRED_STATE)) is not None:
+        fields["declared"] = (desired.policy, desired.target_version)
+        fields["named_policy"] = desired.policy
+    registered = (spec or NODE_SPEC.message()).hardware
+    inventory = bodies.get(INVENTORY) or INVENTORY.message()
+    fields["hardware"] = (
+        registered.batch_id,
+        registered.model,
+        registered.manufacturing_origin,
+        inventory.firmware_version,
+        inventory.hardware.model,
+    )
     if spec is not None:
         fields["tags"] = tuple(sorted(set(spec.tags)))
         fields["labels"] = tuple(sorted(spec.labels.items()))
@@ -470,7 +471,7 @@ def _observed(facts: Facts, domain: str, subject: str, winners: Winners) -> dict
         since_ms = optional_ms(link, "since")
         if since_ms is None:
             since_ms = effective_ms(facts, Key(domain, subject, LINK_STATE), winners[LINK_STATE])
-        fields["mode_since_ms"] = since_ms
+        fields["mode_since_ms"], fields["has_backlog"] = since_ms, recorded_backlog(link) > 0
         if link.HasField("last_seen_time"):
             fields["last_seen_ms"] = link.last_seen_time.ToMilliseconds()
         if link.HasField("return_time"):

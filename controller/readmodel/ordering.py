@@ -32,6 +32,8 @@ CHUNK: Final = 65_536
 #: The values that a row is ordered by, followed by its id.
 Cursor = list[Any]
 
+_UNORDERED: Final = (FieldType.TAGS, FieldType.LABELS, FieldType.HASHED, FieldType.SEARCH)
+
 _Mask = npt.NDArray[np.bool_]
 _Rows = npt.NDArray[np.int64]
 
@@ -57,10 +59,10 @@ def parse_order(text: str) -> tuple[OrderField, ...]:
                 field="order_by",
             )
         field = BY_NAME.get(words[0])
-        if field is None or field.type in (FieldType.TAGS, FieldType.LABELS, FieldType.HASHED):
+        if field is None or field.type in _UNORDERED:
             raise InvalidWrite(
                 f"order_by: {words[0][:80]!r} is not a sortable field; the fields are {FIELD_NAMES} without tags, "
-                "labels and hardware.serial",
+                "labels, search and hardware.serial",
                 field="order_by",
             )
         if field.column in ("synced_ms", "stale_ms"):

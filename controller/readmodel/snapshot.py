@@ -10,12 +10,22 @@ import numpy as np
 import numpy.typing as npt
 
 from controller.fleet.attestation.states import Integrity
+from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.lifecycle.stages import Stage
 from controller.fleet.twin.connectivity import PRESENT_MS
 from controller.readmodel.column_types import NEVER
 from controller.readmodel.columns import Column, NodeColumns, Rows
+from controller.readmodel.totals import UPDATES
+from controller.readmodel.trust_scores import doubts_in, scores_of
+from souverix.v1 import drift_pb2, node_pb2
 
 ALL_ROWS = slice(None)
+
+#: In place of a compliance score. It is above all, so the worst nodes come first in an order.
+NO_COMPLIANCE_SCORE = 2.0
+
+#: In place of a number of rollouts.
+NOT_COUNTED = -1
 
 
 def is_one_of(column: Column, values: Collection[int]) -> npt.NDArray[np.bool_]:
@@ -42,10 +52,25 @@ class Snapshot:
 
     def column(self, name: str, rows: Rows = ALL_ROWS) -> Column:
         """Returns a column of `NodeColumns`, or one that depends on the time or on unreachable controllers."""
+        if name == "trust":
+            return self._all_scores if rows is ALL_ROWS else scores_of(self.doubts(rows))
         if name == "integrity":
             return self._integrity(rows)
+        if name == "urgency":
+            return self._urgency(rows)
         if name == "stale_ms":
             return self._stale_ms(rows)
+        if name == "behind_ms":
+            return self._behind_ms(rows)
+        if name == "compliance_score":
+            rules, violations = self.column("rules", rows), self.column("violations", rows)
+            return np.where(
+                rules > 0, (rules - violations) / np.maximum(rules, 1), NO_COMPLIANCE_SCORE
+            )
+        if name == "pending_updates":
+            return np.asarray(sum(self.column(each, rows).astype(np.int32) for each in UPDATES))
+        if name == "pending_rollouts":
+            return self._all_pending if rows is ALL_ROWS else self._pending_rollouts(rows)
         if name == "synced_ms":
             synced: Column = np.minimum(self._unchanged_until_ms(rows), self.now_ms)
             return synced
@@ -65,13 +90,30 @@ class Snapshot:
             return known
         return self.columns.column(name, rows)
 
+    def doubts(self, rows: Rows) -> Column:
+        """Returns what speaks against the nodes, as `controller/fleet/trust_score.py` says."""
+        return doubts_in(self.columns, rows, self._unchanged_until_ms(rows), self.now_ms)
+
+    @cached_property
+    def _all_scores(self) -> Column:
+        """Cached, because a filter can name the score many times."""
+        return scores_of(self.doubts(ALL_ROWS))
+
+    @cached_property
+    def _all_pending(self) -> Column:
+        return self._pending_rollouts(ALL_ROWS)
+
+    def _pending_rollouts(self, rows: Rows) -> Column:
+        numbers, count = np.arange(len(self.columns))[rows], self.columns.pending_rollouts
+        return count(numbers, self.now_ms) if count else np.full(len(numbers), NOT_COUNTED)
+
     def in_stages(self, stages: Collection[Stage], rows: Rows = ALL_ROWS) -> npt.NDArray[np.bool_]:
         """Returns which nodes are in one of some stages of the lifecycle."""
         phases = [stage.phase for stage in stages if not stage.state]
         states = self.columns.values["lifecycle_state"].existing_codes(
             stage.state for stage in stages
         )
-        mask = is_one_of(self.column("phase", rows), phases)
+        mask = is_one_of(self.column("recorded_phase", rows), phases)
         return mask | is_one_of(self.column("lifecycle_state", rows), states)
 
     @cached_property
@@ -100,6 +142,23 @@ class Snapshot:
         modes: npt.NDArray[Any] = np.where(unknown == last_known, mode, 0)
         return modes
 
+    def _urgency(self, rows: Rows) -> Column:
+        """Returns the rank of the worst thing about each node, as docs/reference/queries.md lists them."""
+        mode, health = self.column("mode", rows), self.column("health", rows)
+        worst_last = (
+            mode != int(Mode.LIVE),
+            self.column("drift_state", rows) == drift_pb2.DRIFT_STATE_DRIFTING,
+            (health == node_pb2.RUNTIME_HEALTH_DEGRADED)
+            | self.in_stages((Stage.DEGRADED, Stage.QUARANTINED), rows),
+            is_one_of(mode, (Mode.AUTONOMOUS, Mode.DISCONNECTED)),
+            health == node_pb2.RUNTIME_HEALTH_FAILED,
+        )
+        urgency = np.zeros(len(mode), np.uint8)
+        for rank, applies in enumerate(worst_last, 1):
+            urgency[applies] = rank
+        urgency[self.in_stages((Stage.RETIRED,), rows)] = 0
+        return urgency
+
     def _integrity(self, rows: Rows) -> Column:
         """Returns the recorded integrity, but EXPIRED where a verification has expired since."""
         recorded = self.columns.column("integrity", rows)
@@ -118,6 +177,20 @@ class Snapshot:
         since = self._since_by_code[self.columns.column("domain", rows)]
         capped: Column = np.where((until == PRESENT_MS) & (since != NEVER), since, until)
         return capped
+
+    def _behind_ms(self, rows: Rows) -> Column:
+        """Returns `sync_debt.behind` as it follows from the recorded link state; `NEVER` where that does not tell."""
+        mode, seen_ms = self.columns.column("mode", rows), self.column("last_seen_ms", rows)
+        is_linked = is_one_of(mode, (Mode.LIVE, Mode.DELAYED))
+        is_away = ~is_linked & ~is_one_of(mode, (Mode.RETURNING, Mode.REPLAYING))
+        away_ms = self.now_ms - np.clip(seen_ms, 0, self.now_ms)
+        behind: Column = np.where(is_away & (seen_ms != NEVER), away_ms, NEVER)
+        cut_ms = self._unreachable_since_ms(rows)[is_linked]
+        behind[is_linked] = np.where(
+            cut_ms == NEVER, 0, self.now_ms - np.clip(cut_ms, 0, self.now_ms)
+        )
+        behind[self.column("has_backlog", rows)] = NEVER
+        return behind
 
     def _stale_ms(self, rows: Rows) -> Column:
         report = self._unchanged_until_ms(rows)

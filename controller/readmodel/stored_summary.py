@@ -10,8 +10,12 @@ from controller.readmodel.drift_cache import Basis, DomainInputs
 from controller.readmodel.node_summary import SUMMARY_VERSION, NodeSummary
 from souverix.internal.v1 import snapshot_pb2
 
+#: Tuples of texts, stored as repeated fields.
+_TUPLES = ("tags", "declared", "hardware", "applying_policies", "drift_kinds")
+_tuples_of = attrgetter(*_TUPLES)
+
 #: Fields whose stored form differs. `pack` and `unpack` convert them.
-_CONVERTED = ("domain", "tags", "labels", "release", "installed")
+_CONVERTED = ("domain", *_TUPLES, "labels", "release", "installed")
 
 _PLAIN = [name for name in NodeSummary._fields if name not in _CONVERTED]
 _plain_of = attrgetter(*_PLAIN)
@@ -41,9 +45,9 @@ def pack(summary: NodeSummary | None, basis: Basis) -> bytes:
     for name, default, _ in _OPTIONAL:
         if fields[name] == default:
             del fields[name]
+    fields.update(zip(_TUPLES, _tuples_of(summary), strict=True))
     version, config_hash, policy_version = summary.release
     return snapshot_pb2.StoredSummary(
-        tags=summary.tags,
         labels=[text for label in summary.labels for text in label],
         reported_version=version,
         config_hash=config_hash,
@@ -64,7 +68,7 @@ def unpack(domain: str, data: bytes) -> tuple[NodeSummary, Basis]:
     values = [
         *_plain_of(stored),
         domain,
-        tuple(stored.tags),
+        *map(tuple, _tuples_of(stored)),
         tuple(zip(labels[::2], labels[1::2], strict=True)) if labels else (),
         (stored.reported_version, stored.config_hash, stored.policy_version),
         tuple(map(Installed, installed, installed, installed)),

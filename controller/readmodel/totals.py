@@ -16,6 +16,7 @@ import numpy as np
 import numpy.typing as npt
 
 from controller.readmodel.node_summary import NodeSummary
+from souverix.v1 import connectivity_pb2, node_pb2
 
 #: Counted enums, with the number of values of each. Numbers outside this range count as value 0.
 ENUMS: dict[str, int] = {
@@ -25,10 +26,17 @@ ENUMS: dict[str, int] = {
     "drift_state": 4,
     "drift_severity": 5,
     "kind": 6,
+    "compliance": 5,
 }
 
+#: The kinds of changes that wait for a node.
+UPDATES = ("version_updates", "config_updates", "policy_updates")
+
 #: Numbers and flags that are summed.
-SUMMED = ("drift_objects", "drift_waived", "drift_score", "unconfirmed", "conflicted")
+SUMMED = (
+    *("drift_objects", "drift_waived", "drift_score", "unconfirmed", "conflicted"),
+    *("rules", "violations", *UPDATES),
+)
 
 #: Values from an open set that are counted.
 DISTRIBUTIONS = (
@@ -37,6 +45,15 @@ DISTRIBUTIONS = (
     "effective_version",
     "governing_policy",
     "drift_score",
+    "drift_kinds",
+)
+
+#: The total "healthy" counts the nodes that report the health OK and are heard on time. These fields decide it.
+HEALTHY_FIELDS = frozenset({"health", "mode"})
+_HEARD = (
+    connectivity_pb2.CONNECTIVITY_MODE_LIVE,
+    connectivity_pb2.CONNECTIVITY_MODE_DELAYED,
+    connectivity_pb2.CONNECTIVITY_MODE_EDGE_CACHED,
 )
 
 #: Least number of domains that form a group. Fewer are just as fast to add up.
@@ -50,7 +67,7 @@ MAX_GROUPS = 1_024
 Distributions = dict[str, Counter[Any]]
 
 #: First column of each field in the matrix. Column 0 is the number of nodes.
-_SIZES = {**ENUMS, **dict.fromkeys(SUMMED, 1)}
+_SIZES = {**ENUMS, **dict.fromkeys(SUMMED, 1), "healthy": 1}
 _STARTS = dict(zip(_SIZES, accumulate(_SIZES.values(), initial=1), strict=False))
 _WIDTH = 1 + sum(_SIZES.values())
 
@@ -75,7 +92,7 @@ class Sums:
         return [int(count) for count in self._row[start : start + ENUMS[enum]]]
 
     def total(self, name: str) -> float:
-        """Returns the sum of a field from `SUMMED`."""
+        """Returns the sum of a field from `SUMMED`, or the total "healthy"."""
         return float(self._row[_STARTS[name]])
 
 
@@ -99,6 +116,8 @@ class Totals:
         self._change_counts[domain] += 1
         row = self._matrix[domain]
         row[0] += delta
+        if node.health == node_pb2.RUNTIME_HEALTH_OK and node.mode in _HEARD:
+            row[_STARTS["healthy"]] += delta
         for name, size in ENUMS.items():
             value = getattr(node, name)
             row[_STARTS[name] + (value if value < size else 0)] += delta
@@ -122,6 +141,7 @@ class Totals:
 
         `domains` holds the domain code of each node. `values` holds each node's value by field, or its code if the
         field is in `interned`. `whole` means that all fields are given, so that the number of nodes changes too.
+        Of `HEALTHY_FIELDS`, all or none must be given.
         """
         if not len(domains):
             return
@@ -130,11 +150,15 @@ class Totals:
         self._change_counts[domains] += 1  # Once for each domain, however often it occurs.
         matrix, rows = self._matrix.reshape(-1), domains.astype(np.int64) * _WIDTH
         if whole:
-            np.add.at(matrix, rows, delta)
+            np.add.at(matrix, rows, float(delta))  # With an integer, it is much slower.
+        if "health" in values:
+            is_ok = values["health"] == node_pb2.RUNTIME_HEALTH_OK
+            healthy = rows[is_ok & np.isin(values["mode"], _HEARD)]
+            np.add.at(matrix, healthy + _STARTS["healthy"], float(delta))
         for name, array in values.items():
             if name in ENUMS:
                 offsets = np.where(array < ENUMS[name], array, 0).astype(np.int64)
-                np.add.at(matrix, rows + _STARTS[name] + offsets, delta)
+                np.add.at(matrix, rows + _STARTS[name] + offsets, float(delta))
             if name in SUMMED:
                 np.add.at(matrix, rows + _STARTS[name], delta * array.astype(np.float64))
             if name in DISTRIBUTIONS:

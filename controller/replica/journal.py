@@ -298,7 +298,7 @@ class Journal:
             request = self._waiting.popleft()
             if request.done.done():
                 continue
-            mark = proposal.mark()
+            mark = proposal.request_mark = proposal.mark()
             is_first = proposal.empty
             try:
                 value = request.decide(proposal)

@@ -17,11 +17,11 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Generic, TypeVar
 
+from controller.fleet.audit.entries import write_audit
 from controller.replica.journal import Journal
 from controller.replica.recovery import POLL_INTERVAL_S
 from controller.replica.replica import Replica
 from controller.replica.retrying_commits import commit
-from controller.replica.writes import write_audit
 from controller.scheduling.work_queue import WorkQueue
 from controller.telemetry import catalogue
 from federation.state.state import Applied

@@ -6,7 +6,7 @@ The service defines what a write contains. `federation/rules/authority.py` decid
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 
@@ -16,6 +16,7 @@ from google.protobuf.message import Message
 from controller.auth.authorizer import Authorizer
 from controller.auth.caller import Caller
 from controller.errors.exceptions import OUTCOME_UNKNOWN, ForwardedStatus, NoRoute, ServiceError
+from controller.fleet.audit.entries import audit_drafts, audit_in_each
 from controller.fleet.twin.freshness import Reach
 from controller.replica.arrivals import Arrivals
 from controller.replica.durability import Durability, Position
@@ -27,17 +28,15 @@ from federation.errors import (
     OutOfReach,
     RequestIdReused,
 )
-from federation.events.aspects import AUDIT
 from federation.events.codec import Write
-from federation.events.identifiers import Aspect, B, StreamId
+from federation.events.identifiers import Aspect, B
 from federation.rules.authority import Permission, Placement, WriteDecision
-from federation.rules.streams import own_stream
 from federation.state.requests import request_digest
 from federation.state.state import State
 from federation.writes.forwarded_requests import ForwardedRequests
 from federation.writes.proposal import Proposal
 from souverix.telemetry.port import OFF, Telemetry
-from souverix.v1 import audit_pb2, receipt_pb2
+from souverix.v1 import receipt_pb2
 
 #: Maximum length of a request_id. UUIDs and hashes fit easily.
 MAX_REQUEST_ID_BYTES = 128
@@ -287,7 +286,11 @@ class Writer:
             proposal.revert(mark)
             return _Decision(unconfirmed=unconfirmed)
         if positions:
-            self._audit(call, proposal, unconfirmed)
+            record = call.caller.audit_record(call.method, call.request)
+            record.resource, record.request_id = call.resource, call.request_id
+            if unconfirmed:
+                record.reason = "UNCONFIRMED"
+            audit_drafts(proposal, mark, record, call.domain)
         return _Decision(unconfirmed=unconfirmed, positions=positions)
 
     def _route(self, call: WriteCall, permission: Permission, journal: Journal) -> WriteDecision:
@@ -325,22 +328,6 @@ class Writer:
             return _Decision(repeated=True), None
         positions = self._state.positions_at(outcome.stream, outcome.offset)
         return _Decision(repeated=True, positions=positions), outcome.offset
-
-    def _audit(self, call: WriteCall, proposal: Proposal, unconfirmed: bool) -> None:
-        write_audit(
-            proposal,
-            audit_pb2.AuditRecord(
-                principal=call.caller.principal,
-                action=call.method.lstrip("/"),
-                resource=call.resource,
-                source=call.caller.source,
-                outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
-                request_id=call.request_id,
-                issued_by=call.caller.issued_by,
-                reason="UNCONFIRMED" if unconfirmed else "",
-            ),
-            domain=call.domain,
-        )
 
     async def _wait_durable(self, call: WriteCall, positions: Sequence[Position]) -> None:
         if not call.durable_at or call.durable_at == self._own_domain or not positions:
@@ -416,27 +403,12 @@ def check_repeat(earlier: bytes, request_id: str, digest: bytes) -> None:
         )
 
 
-def audit_override(context: WriteContext, domain: str, resource: str, reason: str) -> None:
+def audit_override(
+    context: WriteContext, caller: Caller, domains: Iterable[str], resource: str, reason: str
+) -> None:
     """Audits a client's `reason` for changing nodes in spite of their constraints or a freeze."""
-    record = audit_pb2.AuditRecord(
-        principal=context.principal,
-        action="constraints.overridden",
-        resource=resource,
-        outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
-        message=reason,
-        request_id=context.request_id,
+    record = caller._replace(justification=reason).audit_record(
+        "constraints.overridden", resource=resource, message=reason, request_id=context.request_id
     )
-    write_audit(context.proposal, record, domain=domain)
-
-
-def write_audit(proposal: Proposal, record: audit_pb2.AuditRecord, *, domain: str) -> StreamId:
-    """Drafts an audit event in a domain's audit stream, and returns the stream. For a domain outside this controller's
-    subtree, the event goes to the audit stream of the controller's own domain.
-    """
-    identity = proposal.identity
-    within = proposal.state.authority.is_within(domain, identity.domain)
-    target = domain if within else identity.domain
-    proposal.write(
-        target, f"audit/{identity.controller}", AUDIT, record, principal=record.principal
-    )
-    return own_stream(target, identity.origin, AUDIT)
+    # The entry of the call has the changes.
+    audit_in_each(context.proposal, record, domains)

@@ -13,6 +13,7 @@ from controller.replica.additions import why_incomplete
 from controller.replica.blobs import DIGEST_PATTERN, BlobStore, ChunkMissing, chunks_in
 from controller.replica.owners import Owned
 from controller.replica.replica import Replica
+from controller.rpc.audited_calls import ReadAudit
 from controller.rpc.kept_data import check_reader
 from controller.rpc.services import Part
 from federation.errors import InvalidField, NotFound
@@ -30,6 +31,7 @@ class BlobDownloads(Part):
     def __init__(self, replica: Replica, blobs: BlobStore) -> None:
         super().__init__(replica)
         self._blobs = blobs
+        self._reads = ReadAudit(replica)
 
     async def download_blob(
         self, request: node_pb2.DownloadBlobRequest, caller: Caller
@@ -55,6 +57,10 @@ class BlobDownloads(Part):
                 data = await self._blobs.get(digest)
             except ChunkMissing as error:
                 raise self._not_found(request.digest, domain) from error
+            if not sent:
+                await self._reads.note(
+                    caller, request, "download", domain, f"blobs/{request.digest}"
+                )
             piece = data[max(0, request.offset - position) :]
             if piece or not sent:
                 sent = True

@@ -8,6 +8,7 @@ import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager
 from typing import Any, Protocol
+from urllib.parse import unquote
 
 import grpc
 from google.protobuf.message import DecodeError, Message
@@ -15,7 +16,7 @@ from google.rpc import code_pb2
 
 from controller.auth.active_calls import ClientRefused
 from controller.auth.authorizer import Authorizer
-from controller.auth.caller import Caller
+from controller.auth.caller import CLIENTS, Caller
 from controller.auth.client_identity import (
     AUTHORIZATION,
     current_identity,
@@ -28,8 +29,8 @@ from controller.auth.scope import updated
 from controller.errors.exceptions import AccessDenied, JournalClosed, JournalError, ServiceError
 from controller.errors.status import abort, status_of
 from controller.eventlog.errors import LogError
+from controller.fleet.audit.entries import write_audit
 from controller.replica.replica import Replica
-from controller.replica.writes import write_audit
 from controller.rpc.current_reads import CurrentReads
 from controller.rpc.request_fields import check_known, check_times, names_to_ids
 from controller.scheduling.time_slices import CALLS
@@ -47,6 +48,10 @@ _log = logging.getLogger(__name__)
 #: Metadata key that names the caller. It is trusted only on loopback without TLS; with TLS, the certificate
 #: names the caller.
 PRINCIPAL_METADATA = "souverix-principal"
+
+#: Metadata keys for the audit log: the caller's reason, percent-encoded, and what its program declares itself to be.
+REASON_METADATA = "souverix-reason"
+CLIENT_METADATA = "souverix-client"
 
 ANONYMOUS = "user:anonymous"
 
@@ -70,6 +75,7 @@ READ_PREFIXES = (
     "Connect",
     "ServerReflection",
     "Check",
+    "Preview",
 )
 
 
@@ -90,6 +96,7 @@ def caller_of(context: grpc.aio.ServicerContext[Any, Any]) -> Caller:
                 "a token was sent without TLS and may be compromised; get a new one, and send tokens only over TLS",
             )
         principal = _claimed_principal(metadata.get(PRINCIPAL_METADATA, ANONYMOUS))
+    reason, client = metadata.get(REASON_METADATA), metadata.get(CLIENT_METADATA)
     return Caller(
         principal,
         context.peer(),
@@ -97,6 +104,8 @@ def caller_of(context: grpc.aio.ServicerContext[Any, Any]) -> Caller:
         issued_by=issued_by,
         groups=groups,
         traceparent=current() or of_metadata(headers),
+        justification=unquote(reason) if reason else "",
+        client=str(client) if client in CLIENTS else "api",
     )
 
 
@@ -188,10 +197,24 @@ class Authenticator(Protocol):
         """Keeps the call active during the block. Raises `ClientRefused` once the certificate or token is invalid."""
 
 
-def _resource_of(request: Any) -> str:
+#: The name of what a request creates, by the field with its id.
+_CREATED = {
+    "node_id": "nodes/{id}",
+    "domain_id": "domains/{id}",
+    "policy_id": "domains/{domain}/policies/{id}",
+} | {
+    f"{kind}_id": f"domains/{{domain}}/{kind}s/{{id}}"
+    for kind in ("artifact", "binding", "relationship", "rollout")
+}
+
+
+def _resource_of(request: Any, own_domain: str) -> str:
     """Returns the resource that a request names, or an empty string."""
     if not isinstance(request, Message):
         return ""
+    for field, name in _CREATED.items():
+        if id := getattr(request, field, ""):
+            return name.format(domain=getattr(request, "domain", "") or own_domain, id=id)
     if request.DESCRIPTOR.name.startswith("Update"):
         request = updated(request)
     names = (getattr(request, field, "") for field in ("name", "node"))
@@ -205,6 +228,16 @@ def kind_of_call(request_streaming: bool, response_streaming: bool) -> str:
     )
 
 
+def _is_preview(caller: Caller, error: Refusal, request: Any) -> bool:
+    """Tells whether the console has only shown a form. As with reads, missing rights are audited all the same."""
+    return (
+        caller.client == "console"
+        and getattr(request, "validate_only", False)
+        and not isinstance(error, (ClientRefused, AccessDenied))
+        and status_of(error).code not in (code_pb2.PERMISSION_DENIED, code_pb2.UNAUTHENTICATED)
+    )
+
+
 class RefusalAudit:
     """Writes refused calls to the audit log, at a limited rate."""
 
@@ -215,7 +248,7 @@ class RefusalAudit:
 
     async def note(self, method: str, caller: Caller, error: Refusal, request: Any = None) -> None:
         """Records a refusal and the resource that the request named. Never raises."""
-        if not self.replica.is_master:
+        if not self.replica.is_master or _is_preview(caller, error, request):
             return
         if not self._rate.take(time.monotonic()):
             self._suppressed += 1
@@ -223,24 +256,23 @@ class RefusalAudit:
         status = status_of(error)
         denied = status.code in _DENIAL_CODES
         metadata: Mapping[str, str] = getattr(error, "metadata", {})
-        record = audit_pb2.AuditRecord(
-            principal=caller.principal,
-            action=method.lstrip("/"),
-            resource=(
-                metadata.get("subject") or _resource_of(request) or metadata.get("domain", "")
-            )[:MAX_TEXT_LENGTH],
-            source=caller.source,
-            issued_by=caller.issued_by,
-            outcome=(
-                audit_pb2.AUDIT_OUTCOME_DENIED if denied else audit_pb2.AUDIT_OUTCOME_REJECTED
-            ),
+        own_domain = self.replica.config.controller.domain
+        subject, named = metadata.get("subject", ""), _resource_of(request, own_domain)
+        resource = named if named.endswith(subject) else subject
+        record = caller.audit_record(
+            method,
+            request,
+            resource=(resource or metadata.get("domain", ""))[:MAX_TEXT_LENGTH],
             reason=str(error.reason),
             message=str(error)[:MAX_TEXT_LENGTH],
             suppressed_count=self._suppressed,
         )
+        record.outcome = (
+            audit_pb2.AUDIT_OUTCOME_DENIED if denied else audit_pb2.AUDIT_OUTCOME_REJECTED
+        )
         self._suppressed = 0
         hidden_domain = error.hidden_domain if isinstance(error, AccessDenied) else ""
-        domain = hidden_domain or metadata.get("domain") or self.replica.config.controller.domain
+        domain = hidden_domain or metadata.get("domain") or own_domain
         try:
             await self.replica.journal().submit(lambda p: write_audit(p, record, domain=domain))
         except (JournalError, LogError, FederationError):

@@ -23,9 +23,11 @@ from controller.auth.scope import ScopeRule, domains_of
 from controller.errors.exceptions import ServiceError
 from controller.eventlog.errors import LogError
 from controller.readmodel.fields import BY_NAME
+from controller.readmodel.node_summary import BACKLOG
 from controller.replica.log_freshness import ReplicaStale
 from controller.replica.node_rules import freshness_of
 from controller.replica.replica import Replica
+from controller.rpc.scopes import asks_for_past
 from federation.state.state import State
 from souverix.v1 import domain_pb2
 
@@ -76,8 +78,11 @@ EVALUATING_METHODS: Final = frozenset(
         "ListArtifacts",
         "ListAttentionItems",
         "ListDomains",
+        "ListEvents",
         "ListNodes",
         "ListUnverifiedNodes",
+        "PreviewNode",
+        "PreviewPolicy",
         "VerifyArtifact",
         "WatchArtifacts",
         "WatchAttentionItems",
@@ -92,7 +97,9 @@ COUNTING_METHODS: Final = frozenset(
         "CountNodes",
         "FindAffectedNodes",
         "GetDomain",
+        "GetGroupedGraph",
         "ListDomains",
+        "ListEvents",
         "ListNodes",
         "ListUnverifiedNodes",
     }
@@ -100,7 +107,8 @@ COUNTING_METHODS: Final = frozenset(
 
 #: Node fields that depend on policies. A read that asks only for other fields does not depend on them.
 EVALUATED_FIELDS: Final = frozenset(
-    {"*", "drift", "effective_desired_state", "governing_policy", "supply_chain"}
+    {"*", "drift", "effective_desired_state", "governing_policy", "pending_updates", "supply_chain"}
+    | {"trust.trust_score", "trust.reasons"}
 )
 
 _NAMES = re.compile(r"[a-z_]+(?:\.[a-z_]+)*")
@@ -265,9 +273,10 @@ def domains_above(method: str, request: Any, requested: set[str], state: State) 
 
 def _counts_nodes(method: str, request: Any) -> bool:
     """Tells whether a read of the present finds or counts nodes."""
-    fields = request.DESCRIPTOR.fields_by_name
-    if "as_of_time" in fields and request.HasField("as_of_time"):
+    if asks_for_past(request):
         return False
+    if getattr(request, "node_filter", ""):
+        return True
     is_summary = not _has_domain_view(request) or request.view == domain_pb2.DOMAIN_VIEW_SUMMARY
     return is_summary and method.rpartition("/")[2] in COUNTING_METHODS
 
@@ -279,12 +288,19 @@ def _has_domain_view(request: Any) -> bool:
 
 def _evaluates(method: str, request: Any) -> bool:
     if method.rpartition("/")[2] not in EVALUATING_METHODS:
-        return False
+        return _names_evaluated_field(getattr(request, "node_filter", ""))
     if _has_domain_view(request):
         return bool(request.view == domain_pb2.DOMAIN_VIEW_SUMMARY)
     mask = getattr(request, "read_mask", None)
     if mask is None or not mask.paths:
         return True
     selectors = f"{getattr(request, 'filter', '')} {getattr(request, 'order_by', '')}"
-    paths = [*mask.paths, *(BY_NAME[n].path for n in _NAMES.findall(selectors) if n in BY_NAME)]
-    return any(path.partition(".")[0] in EVALUATED_FIELDS for path in paths)
+    return any(map(_is_evaluated, mask.paths)) or _names_evaluated_field(selectors)
+
+
+def _names_evaluated_field(text: str) -> bool:
+    return any(_is_evaluated(BY_NAME[n].path) for n in _NAMES.findall(text) if n in BY_NAME)
+
+
+def _is_evaluated(path: str) -> bool:
+    return bool(EVALUATED_FIELDS & {path, path.partition(".")[0]}) or path.startswith(BACKLOG)

@@ -40,7 +40,7 @@ from controller.sync.payloads import PayloadsOfParent
 from controller.telemetry.catalogue import GaugeValue
 from souverix.agent.v1 import nodelink_pb2_grpc, relay_pb2_grpc
 from souverix.payloads.files import PayloadStore
-from souverix.payloads.limited_link import limited
+from souverix.payloads.limited_link import Carry, carry_freely, limited
 
 _log = logging.getLogger(__name__)
 
@@ -110,7 +110,8 @@ class Host:
 
         self.blobs = BlobStore(config.blob_directory)
         links.attach(replica, self.blobs, self.local_calls)
-        self.payloads, self.payload_rights = _payloads_of(replica, links, self.blobs)
+        #: `carry` counts the bytes of tunnels against the limits of the link to the parent.
+        self.payloads, self.payload_rights, self.carry = _payloads_of(replica, links, self.blobs)
 
         self.node_links = NodeLinkService(replica, self.blobs, authenticator)
         self.relay_links = RelayLinkService(self.node_links.link_manager)
@@ -227,12 +228,15 @@ def _authenticator_of(replica: Replica) -> CertificateAuthenticator | None:
 
 def _payloads_of(
     replica: Replica, links: Links, blobs: BlobStore
-) -> tuple[KeptPayloads, PayloadRights]:
+) -> tuple[KeptPayloads, PayloadRights, Carry]:
     config, data_dir = replica.config, replica.config.controller.data_dir
     source, ask_parent, find_delta = None, None, None
+    carry: Carry = carry_freely
     if config.parent is not None:
         parent = PayloadsOfParent(replica, links, config.parent)
-        source, find_delta = limited(parent.fetch, parent.find_delta, config.uplink, data_dir)
+        source, find_delta, carry = limited(
+            parent.fetch, parent.find_delta, config.uplink, data_dir
+        )
         ask_parent = parent.owners
     store = PayloadStore(data_dir / "payloads", int(config.payloads.max_gib * 1024**3))
 
@@ -242,4 +246,4 @@ def _payloads_of(
 
     payloads = KeptPayloads(store, source, data_dir / "payload-changes", find_delta, bases_of)
     payloads.ways_back = lambda: payloads_for_undo(replica.state, config.controller.domain)
-    return payloads, PayloadRights(replica, blobs.owners.uploaded, ask_parent)
+    return payloads, PayloadRights(replica, blobs.owners.uploaded, ask_parent), carry

@@ -1,4 +1,4 @@
-"""Reads the past from the log: events, newest first, and facts as they were at a given time.
+"""Reads the past from the log: single events, and facts as they were at a given time.
 
 `controller/readmodel/lineage.py` finds the events that an event replaced.
 """
@@ -6,23 +6,22 @@
 from __future__ import annotations
 
 import asyncio
-import heapq
 from collections import OrderedDict
-from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import grpc
 
-from controller.auth.authorizer import DomainVisibility
 from controller.errors.exceptions import ServiceError
 from controller.fleet.facts import domains_of
 from controller.fleet.resource import POLICY
+from controller.fleet.trust import trust_key
 from controller.fleet.twin.domain import DOMAIN_ASPECTS
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.node import NODE_ASPECTS, find_node
 from controller.readmodel.columns import NodeColumns
-from controller.readmodel.lineage import EventRef, joined, refs_of, seen_by
+from controller.readmodel.lineage import EventRef, joined, refs_of, replaced_by
 from controller.readmodel.node_summary import summarise
 from controller.replica.node_rules import freshness_of
 from controller.replica.replica import Replica
@@ -30,7 +29,7 @@ from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import InvalidField
 from federation.events.aspects import AUTHORITY, PEER_LINK, POLICY_RANKS, SUPPLY_POLICY
 from federation.events.codec import Write, stream_from_message
-from federation.events.identifiers import B, Key, StreamId
+from federation.events.identifiers import B, Dot, Key, StreamId
 from federation.events.merge import Siblings, concurrent_writes, winner_of
 from federation.rules.authority import AuthorityTable
 from federation.state.conflicts import ConflictLedger
@@ -98,6 +97,14 @@ class PastReader:
         #: Number of events that other events refer to, but that are no longer in the log.
         self.missing = 0
 
+    def renew_limits(self) -> None:
+        """Lets it read as much again as for one answer."""
+        self._commits_read = self._bytes = 0
+
+    def forget_ahead(self) -> None:
+        """Frees what `read_ahead` has read."""
+        self._ahead.clear()
+
     def time_ms(self, ref: EventRef) -> int | None:
         """Returns when an event was committed here, in ms since the epoch, or None if it is not held here."""
         stream = self._state.streams.get(ref.stream)
@@ -110,18 +117,22 @@ class PastReader:
 
     async def event(self, ref: EventRef) -> PastEvent | None:
         """Returns one event, or None if the log does not reach back to it. Raises `OutOfReach` or `LogError`."""
-        offset, time_ms = self.offset(ref), self.time_ms(ref)
-        raw = self._ahead.get((ref.stream, ref.dot.sequence))
-        if raw is not None and offset is not None and time_ms is not None:
-            return self._decoded(ref, raw, offset, time_ms)
-        commit = await self._commit(offset) if offset is not None else None
-        if commit is None or offset is None or time_ms is None:
+        past = await self.event_at(ref.stream, ref.dot.sequence)
+        # A place can come from a page token, and the context of an event from a compromised controller.
+        if past is not None and past.ref.key != ref.key:
             self.missing += 1
             return None
-        for run in commit.runs:
-            index = ref.dot.sequence - run.first_sequence
-            if 0 <= index < len(run.events) and stream_from_message(run.stream) == ref.stream:
-                return self._decoded(ref, run.events[index], offset, time_ms)
+        return past
+
+    async def event_at(self, stream: StreamId, sequence: int) -> PastEvent | None:
+        """Like `event`, for an event whose key is not known."""
+        held = self._state.streams.get(stream)
+        if held is not None and (offset := held.index.offset_of(sequence)) is not None:
+            raw = self._ahead.get((stream, sequence)) or await self._read(offset, stream, sequence)
+            if raw and (write := self._state.decoder.decode(stream, sequence, raw)):
+                ref = EventRef(Key(stream.domain, write.subject, write.aspect), write.dot)
+                time_ms = held.index.time_ms_of(sequence) or 0
+                return PastEvent(ref, write, event_pb2.Event.FromString(raw), offset, time_ms)
         self.missing += 1
         return None
 
@@ -153,13 +164,13 @@ class PastReader:
                 low = middle + 1
         return low
 
-    def _decoded(self, ref: EventRef, raw: bytes, offset: int, time_ms: int) -> PastEvent | None:
-        write = self._state.decoder.decode(ref.stream, ref.dot.sequence, raw)
-        # A place can come from a page token, and the context of an event from a compromised controller.
-        if write is None or (write.subject, write.aspect) != (ref.key.subject, ref.key.aspect):
-            self.missing += 1
-            return None
-        return PastEvent(ref, write, event_pb2.Event.FromString(raw), offset, time_ms)
+    async def _read(self, offset: int, stream: StreamId, sequence: int) -> bytes:
+        commit = await self._commit(offset)
+        for run in commit.runs if commit is not None else ():
+            index = sequence - run.first_sequence
+            if 0 <= index < len(run.events) and stream_from_message(run.stream) == stream:
+                return run.events[index]
+        return b""
 
     async def _commit(self, offset: int) -> event_pb2.Commit | None:
         commit = self._commits.get(offset)
@@ -181,45 +192,6 @@ class PastReader:
         return commits[0]
 
 
-class Walk:
-    """Follows events back to the events they replaced, newest commit first.
-
-    Events of domains that the caller does not see count as missing.
-    """
-
-    def __init__(
-        self, reader: PastReader, starts: Iterable[EventRef], sees: DomainVisibility
-    ) -> None:
-        self._reader = reader
-        self._sees = sees
-        self._known: set[EventRef] = set()
-        self._heap: list[tuple[int, EventRef]] = []
-        self._push(starts)
-
-    @property
-    def pending(self) -> list[EventRef]:
-        """Returns the places at which the walk continues."""
-        return [ref for _, ref in self._heap]
-
-    async def events(self) -> AsyncGenerator[PastEvent, None]:
-        """Yields events back to the log's start; `pending` never includes them. Raises `OutOfReach` or `LogError`."""
-        while self._heap:
-            event = await self._reader.event(self._heap[0][1])
-            _, ref = heapq.heappop(self._heap)
-            if event is not None:
-                self._push(seen_by(ref, event.event))
-                yield event
-
-    def _push(self, refs: Iterable[EventRef]) -> None:
-        for ref in refs:
-            offset = self._reader.offset(ref) if self._sees(ref.key.domain) else None
-            if offset is None:
-                self._reader.missing += 1
-            elif ref not in self._known:
-                self._known.add(ref)
-                heapq.heappush(self._heap, (-offset, ref))
-
-
 class PastFacts:
     """Facts of some keys, their recorded conflicts, the authority, and the links between controllers, at a past time.
     Everything else comes from the current state.
@@ -228,7 +200,7 @@ class PastFacts:
     def __init__(
         self,
         state: State,
-        siblings: dict[Key, Siblings],
+        siblings: Mapping[Key, Siblings],
         authority: AuthorityTable,
         conflicts: ConflictLedger,
     ) -> None:
@@ -300,9 +272,9 @@ async def everything_at(replica: Replica, domains: Sequence[str], time_ms: int) 
         for subject in subjects
     ]
     if sum(subject.startswith("nodes/") for _, subject in subjects) > MAX_PAST_NODES:
-        raise _too_wide(f"{MAX_PAST_NODES} nodes")
+        raise too_wide(f"{MAX_PAST_NODES} nodes")
     if len(subjects) > MAX_PAST_SUBJECTS:
-        raise _too_wide(f"{MAX_PAST_SUBJECTS} resources")
+        raise too_wide(f"{MAX_PAST_SUBJECTS} resources")
     keys = (
         Key(domain, subject, aspect)
         for domain, subject in subjects
@@ -327,19 +299,19 @@ async def _facts_of(
         if ahead:
             await reader.read_ahead(time_ms, set(domains))
         for number, key in enumerate(keys, 1):
-            siblings[key] = await _siblings_at(reader, key, time_ms)
+            siblings[key] = await siblings_at(reader, key, time_ms)
             if number % KEYS_PER_SLICE == 0:
                 await asyncio.sleep(0)
         own_path = state.authority.path_of(replica.config.controller.domain) or ()
         for domain in {*domains, *own_path}:
             for peer in state.subjects_of(domain, "controllers"):
                 key = Key(domain, peer, PEER_LINK)
-                siblings[key] = await _siblings_at(reader, key, time_ms)
+                siblings[key] = await siblings_at(reader, key, time_ms)
         authority = await _authority_at(reader, state, domains, time_ms)
     except OutOfReach as error:
-        raise _too_far(f"{label} was written too often since then to be read back") from error
+        raise too_far(f"{label} was written too often since then to be read back") from error
     if reader.missing:
-        raise _too_far(f"the log no longer reaches back to what {label} was then")
+        raise too_far(f"the log no longer reaches back to what {label} was then")
     return PastFacts(state, siblings, authority, _conflicts_at(reader, state, siblings, time_ms))
 
 
@@ -361,7 +333,7 @@ async def _require_log_covers(replica: Replica, time_ms: int) -> None:
     """Raises `ServiceError` if the log begins later. An empty list would say that there were no problems."""
     first = await replica.read_commits(0, 1)
     if not first or first[0].time_ms > time_ms:
-        raise _too_far("the log of this controller begins later")
+        raise too_far("the log of this controller begins later")
 
 
 def _with_ancestors(state: State, domains: Iterable[str]) -> list[str]:
@@ -378,10 +350,10 @@ async def _authority_at(
     table = AuthorityTable()
     for domain in _with_ancestors(state, domains):
         present = state.authority.records.get(domain)
-        if await _siblings_at(reader, retirement_key(domain), time_ms):
+        if await siblings_at(reader, retirement_key(domain), time_ms):
             table.retire(domain)
         key = Key(domain, f"domains/{domain}", AUTHORITY)
-        siblings = await _siblings_at(reader, key, time_ms)
+        siblings = await siblings_at(reader, key, time_ms)
         if siblings:
             table.put(winner_of(key, siblings, state.rank).body())
         elif present is not None and not present.parent and not state.siblings(key):
@@ -389,10 +361,14 @@ async def _authority_at(
     return table
 
 
-async def _siblings_at(reader: PastReader, key: Key, time_ms: int) -> Siblings:
-    """Returns the concurrent values of a key that had been committed here by a given time."""
-    current = reader.present.siblings(key)
-    by_dot = {write.dot: write for write in current}
+async def siblings_at(
+    reader: PastReader, key: Key, time_ms: int, later: Siblings = (), undone: Dot | None = None
+) -> Siblings:
+    """Returns the concurrent values of a key that had been committed here by a given time, without the write `undone`.
+    The search begins at the values `later`, or else at the present ones. Raises `OutOfReach` or `LogError`.
+    """
+    current = later or reader.present.siblings(key)
+    by_dot = {write.dot: write for write in current if write.dot != undone}
     pending = refs_of(key, current)
     visited = set(pending)
     writes: list[Write] = []
@@ -402,33 +378,39 @@ async def _siblings_at(reader: PastReader, key: Key, time_ms: int) -> Siblings:
         if at_ms is not None and at_ms <= time_ms and ref.dot in by_dot:
             writes.append(by_dot[ref.dot])
             continue
+        if len(visited) % KEYS_PER_SLICE == 0:  # Reads from memory do not wait.
+            await asyncio.sleep(0)
         past = await reader.event(ref)
         if past is None:
             continue
-        if past.time_ms <= time_ms:
+        if past.time_ms <= time_ms and ref.dot != undone:
             writes.append(past.write)
             continue
-        earlier = [p for p in seen_by(ref, past.event) if p.key == key and p not in visited]
+        earlier = [p for p in replaced_by(ref, past.event) if p not in visited]
         visited.update(earlier)
         pending.extend(earlier)
     return joined(writes)
 
 
 def _node_and_policy_keys(state: State, subjects: Iterable[str], above: Iterable[str]) -> list[Key]:
-    """Returns the keys of nodes, in every domain they lived in, and of the policies and releases of some domains."""
+    """Returns the keys of nodes, in every domain they lived in, and of what some domains judge them by."""
     keys = [
         Key(domain, subject, aspect)
         for subject in subjects
         for domain in domains_of(state, subject)
         for aspect in NODE_ASPECTS
     ]
-    for domain in above:
-        for policy in state.subjects_of(domain, "policies"):
-            keys += (*POLICY.keys(domain, policy), Key(domain, policy, POLICY_RANKS))
-        keys.append(Key(domain, f"domains/{domain}", SUPPLY_POLICY))
-        for collection in ("artifacts", "releases"):
-            for subject in state.subjects_of(domain, collection):
-                keys += (Key(domain, subject, each) for each in state.table.peek(domain, subject))
+    return keys + [key for domain in above for key in governing_keys(state, domain)]
+
+
+def governing_keys(state: State, domain: str) -> list[Key]:
+    """Returns the keys of what a domain judges its nodes by."""
+    keys: list[Key] = [Key(domain, f"domains/{domain}", SUPPLY_POLICY), trust_key(domain)]
+    for policy in state.subjects_of(domain, "policies"):
+        keys += (*POLICY.keys(domain, policy), Key(domain, policy, POLICY_RANKS))
+    for collection in ("artifacts", "releases", "revocations"):
+        for subject in state.subjects_of(domain, collection):
+            keys += (Key(domain, subject, each) for each in state.table.peek(domain, subject))
     return keys
 
 
@@ -440,7 +422,8 @@ def past_time_ms(request: Any) -> int:
     return time_ms
 
 
-def _too_far(message: str) -> ServiceError:
+def too_far(message: str) -> ServiceError:
+    """Returns the refusal of a time that cannot be read back."""
     return ServiceError(
         grpc.StatusCode.OUT_OF_RANGE,
         "HISTORY_OUT_OF_REACH",
@@ -448,12 +431,12 @@ def _too_far(message: str) -> ServiceError:
     )
 
 
-def _too_wide(limit: str) -> ServiceError:
+def too_wide(limit: str, instead: str = "single nodes by GetNode") -> ServiceError:
+    """Returns the refusal of a question about too much of the past."""
     return ServiceError(
         grpc.StatusCode.OUT_OF_RANGE,
         "PAST_TOO_WIDE",
-        f"more than {limit} may have been in these domains then; ask for a domain below them, or for single nodes by "
-        "GetNode",
+        f"more than {limit} may have been in these domains then; ask for a domain below them, or for {instead}",
     )
 
 
@@ -472,11 +455,13 @@ async def columns_at(
         dict.fromkeys(s for domain in domains for s in replica.state.subjects_of(domain, "nodes"))
     )
     if len(subjects) > MAX_PAST_NODES:
-        raise _too_wide(f"{MAX_PAST_NODES} nodes")
+        raise too_wide(f"{MAX_PAST_NODES} nodes")
     facts = await facts_at(replica, subjects, time_ms, ahead=True)
-    columns, analyzer = NodeColumns(), DriftAnalyzer(facts, time_ms)
-    for subject in subjects:
+    columns, analyzer = NodeColumns(facts), DriftAnalyzer(facts, time_ms)
+    for number, subject in enumerate(subjects, 1):
         node = find_node(facts, subject)
         if node is not None:
             columns.put(node.node_id, summarise(facts, analyzer, node))
+        if number % KEYS_PER_SLICE == 0:
+            await asyncio.sleep(0)
     return facts, columns

@@ -43,8 +43,14 @@ class Scope:
 
 def retired_since(state: State, request: Any) -> list[str]:
     """Returns the domains that were retired after the `as_of_time` of a request; none if it asks for the present."""
-    is_past = "as_of_time" in request.DESCRIPTOR.fields_by_name and request.HasField("as_of_time")
-    return retired_after(state, request.as_of_time.ToMilliseconds()) if is_past else []
+    if not asks_for_past(request):
+        return []
+    return retired_after(state, request.as_of_time.ToMilliseconds())
+
+
+def asks_for_past(request: Any) -> bool:
+    """Tells whether a request has an `as_of_time`."""
+    return "as_of_time" in request.DESCRIPTOR.fields_by_name and request.HasField("as_of_time")
 
 
 def domain_filter(replica: Replica, request: Any) -> Callable[[str], bool]:

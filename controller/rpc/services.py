@@ -17,7 +17,7 @@ from google.protobuf.message import DecodeError, Message
 
 from controller.auth.authorizer import Authorizer
 from controller.auth.caller import Caller
-from controller.errors.exceptions import AccessDenied, ServiceError
+from controller.errors.exceptions import ServiceError
 from controller.replica.replica import Replica
 from controller.rpc.calls import RefusalAudit, caller_of, kind_of_call
 from controller.rpc.request_fields import check_known, check_times
@@ -115,10 +115,14 @@ class LocalCalls:
         self._services = services
 
     async def note_refusal(
-        self, method: str, caller: Caller, error: ServiceError | AccessDenied
+        self,
+        method: str,
+        caller: Caller,
+        error: ServiceError | FederationError,
+        request: Any = None,
     ) -> None:
-        """Audits that a peer's write or request for data was refused."""
-        await self._audit.note(method, caller, error)
+        """Audits that a peer's write or request for data, or an item of a batch, was refused."""
+        await self._audit.note(method, caller, error, request)
 
     async def execute(self, method: str, request: bytes, caller: Caller) -> bytes:
         """Executes a call and returns the serialised response.

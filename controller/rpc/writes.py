@@ -15,6 +15,7 @@ from controller.replica.replica import Replica
 from controller.replica.writes import Forwarded, WriteCall, WriteContext
 from controller.rpc.facts.rules import RuleCheck
 from controller.rpc.request_fields import check_enums
+from controller.rpc.template_checks import check_templates
 from controller.sync.autonomy import is_bound
 from federation.errors import AuthorityError, WrongState
 from federation.state.state import State
@@ -45,6 +46,7 @@ async def write(
     Raises core errors, journal errors, `ServiceError`, `ForwardedStatus`.
     """
     check_enums(request)
+    await check_templates(request)
     reply, previewed = response_to(request), False
 
     def decide_and_preview(context: WriteContext) -> None:

@@ -192,6 +192,11 @@ class SessionDriver:
         in_sync_ms = self.session.last_in_sync_ms
         return None if in_sync_ms is None else wall_ms() - (monotonic_ms() - in_sync_ms)
 
+    def inherit_in_sync_period(self, earlier: SessionDriver) -> None:
+        """Takes over the in-sync period of a session with the same process: the link was never down."""
+        if earlier.session.peer_replica == self.session.peer_replica:
+            self.in_sync_period = earlier.in_sync_period
+
     def send(self, frame: sync_pb2.Frame) -> None:
         """Sends a frame that is not part of syncing."""
         self._put(frame)

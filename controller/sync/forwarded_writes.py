@@ -134,6 +134,8 @@ class Forwards:
                     via=[*caller.via, own_controller],
                     timeout_ms=int(timeout_s * 1000),
                     traceparent=current(),
+                    justification=caller.justification,
+                    client=caller.client,
                 )
             )
         )
@@ -158,6 +160,8 @@ class Forwards:
             tuple(forward.via),
             forward.issued_by,
             tuple(forward.groups),
+            justification=forward.justification,
+            client=forward.client,
         )
         parent = parse(forward.traceparent)
         with self._replica.telemetry.span("sync.forward", kind="SERVER", parent=parent):
@@ -245,7 +249,7 @@ class Forwards:
                 f"{peer} passed on a write of somebody whose name, or whose groups, are none",
             )
         served = [table.domain_served_by(controller) for controller in forward.via]
-        is_valid = bool(forward.via) and forward.via[-1] == peer
+        is_valid = 0 < len(forward.via) <= MAX_HOPS and forward.via[-1] == peer
         if driver.is_child:
             is_valid = is_valid and all(
                 d is not None and table.is_within(d, peer_domain) for d in served

@@ -36,6 +36,7 @@ from federation.sync.session import Session
 from federation.sync.settings import PeerRole
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.v1.replica_pb2 import ReplicaAddresses
+from souverix.v1.tunnel_pb2 import TunnelRequest
 
 _log = logging.getLogger(__name__)
 
@@ -115,6 +116,8 @@ class Links:
         self._tasks: set[asyncio.Task[None]] = set()
         #: Asks the dialer to open a session now. The dialer sets this function.
         self.dial_now: Callable[[], None] = lambda: None
+        #: Takes a peer's request for a tunnel. The feature sets this function.
+        self.on_tunnel: Callable[[SessionDriver, TunnelRequest], None] = lambda *_: None
 
     def attach(self, replica: Replica, blobs: BlobStore, local: LocalExecutor) -> None:
         """Connects the links to their replica. It is a step of its own, because each of the two needs the other."""
@@ -194,7 +197,7 @@ class Links:
         self.schedules.began(self._replica, driver)
         if not driver.is_child:
             if self.parent is not None and self.parent is not driver:
-                _inherit_in_sync_period(self.parent, driver)
+                driver.inherit_in_sync_period(self.parent)
             self.parent = driver
             return
         earlier = self.children.get(driver.session.peer)
@@ -213,7 +216,7 @@ class Links:
         if earlier.certificate == driver.certificate:
             earlier.close(reason, message)
         else:
-            _inherit_in_sync_period(earlier, driver)
+            driver.inherit_in_sync_period(earlier)
             loop = asyncio.get_running_loop()
             loop.call_later(earlier.allow_s(DRAIN_TIMEOUT_S), earlier.close, reason, message)
 
@@ -253,6 +256,8 @@ class Links:
             exchange.on_want(driver, frame.want_chunks)
         elif kind == "chunk":
             exchange.on_chunk(driver, frame.chunk)
+        elif kind == "tunnel":
+            self.on_tunnel(driver, frame.tunnel)
 
     async def note_refusal(self, driver: SessionDriver, frame: str, error: AccessDenied) -> None:
         """Records in the audit log that a peer did not get what it requested with a frame, such as "WantChunks"."""
@@ -482,12 +487,6 @@ class Links:
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
-
-
-def _inherit_in_sync_period(earlier: SessionDriver, driver: SessionDriver) -> None:
-    """Lets a session take over the in-sync period of one with the same process: the link was never down."""
-    if earlier.session.peer_replica == driver.session.peer_replica:
-        driver.in_sync_period = earlier.in_sync_period
 
 
 def _in_wall_time(wait: Wait) -> Wait:

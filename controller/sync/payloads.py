@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections.abc import Sequence
 from contextlib import aclosing
+from functools import partial
 
 import grpc
 
@@ -35,6 +36,7 @@ class PayloadsOfParent:
         self._replica = replica
         self._links = links
         self._parent = parent
+        self._tls = partial(tls_to_parent, replica)
 
     async def fetch(self, digest: str, offset: int, limits: LinkLimits = NO_LIMITS) -> Pieces:
         """Yields a payload from an offset on. `limits` are those of the link. Raises `PayloadError`."""
@@ -102,9 +104,10 @@ class PayloadsOfParent:
         session_address = session.address if session is not None else ""
         return sorted(addresses.current, key=lambda address: address != session_address)
 
-    def _tls(self) -> ClientTls | None:
-        reloaded = self._replica.credentials
-        if reloaded is None:
-            return None
-        credentials = reloaded.current
-        return ClientTls.of(credentials, credentials.controller_name(levels_up=1))
+
+def tls_to_parent(replica: Replica) -> ClientTls | None:
+    """Returns the present TLS settings for a connection to the parent; None without TLS."""
+    if replica.credentials is None:
+        return None
+    credentials = replica.credentials.current
+    return ClientTls.of(credentials, credentials.controller_name(levels_up=1))

@@ -108,14 +108,14 @@ NODE_MODES = Metric(
     "souverix.node.count",
     "gauge",
     "{node}",
-    "Nodes by recorded connectivity mode",
+    "Nodes by connectivity mode; unknown while their controller cannot be reached",
     ("souverix.domain", "souverix.connectivity.mode"),
 )
 NODE_DRIFT = Metric(
     "souverix.node.drift",
     "gauge",
     "{node}",
-    "Nodes by drift state",
+    "Nodes by drift state, as of their last known reports",
     ("souverix.domain", "souverix.drift.state"),
 )
 ROLLOUT_NODES = Metric(

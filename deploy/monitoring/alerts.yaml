@@ -125,7 +125,9 @@ groups:
             )
           )
           / sum by (souverix_domain) (
-            max by (souverix_domain, souverix_connectivity_mode) (souverix_node_count)
+            max by (souverix_domain, souverix_connectivity_mode) (
+              souverix_node_count{souverix_connectivity_mode!="unknown"}
+            )
           ) > 0.2
         for: 10m
         labels: {severity: warning}

@@ -20,6 +20,9 @@ tests:
         values: 10x10 6x20
       - series: 'souverix_node_count{instance="r1", souverix_domain="a1", souverix_connectivity_mode="disconnected"}'
         values: 0x10 4x20
+      # A controller that cannot reach the zone does not count its nodes a second time.
+      - series: 'souverix_node_count{instance="g1", souverix_domain="a1", souverix_connectivity_mode="unknown"}'
+        values: 10x30
       - series: 'souverix_attention_items{instance="r1", souverix_attention_kind="stream-quarantined", souverix_attention_severity="critical"}'
         values: _x10 1x20
     alert_rule_test:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Callable, Container
 from dataclasses import dataclass, field
 from functools import partial
@@ -35,6 +35,24 @@ class AuditItem(NamedTuple):
 
 
 _DECODER = EventDecoder()
+
+
+#: Audit entries kept in memory for listing, and their bytes: that of a batch is large. The log has all.
+MAX_AUDITS_IN_MEMORY = 100_000
+MAX_AUDIT_BYTES_IN_MEMORY = 32 * 1024 * 1024
+
+
+class RecentAudits(deque[AuditItem]):
+    """The newest audit events, oldest first."""
+
+    _size_bytes = 0
+
+    def append(self, item: AuditItem) -> None:
+        """Adds an event, and forgets those for which there is no room."""
+        super().append(item)
+        self._size_bytes += len(item.raw)
+        while len(self) > MAX_AUDITS_IN_MEMORY or self._size_bytes > MAX_AUDIT_BYTES_IN_MEMORY:
+            self._size_bytes -= len(self.popleft().raw)
 
 
 #: Builds an `AuditItem` from a tuple of its parts.

@@ -47,7 +47,7 @@ from federation.rules.keys import KeyRing
 from federation.rules.streams import ReceivedRun, StreamState, decode_run
 from federation.rules.truncation import Reappending, truncations_of
 from federation.rules.validity import Validity
-from federation.state.applied import TRANSITION_ASPECTS, as_audit_item
+from federation.state.applied import TRANSITION_ASPECTS, RecentAudits, as_audit_item
 from federation.state.applied import Applied as Applied
 from federation.state.applied import AuditItem as AuditItem
 from federation.state.confirmations import Confirmations
@@ -65,9 +65,6 @@ from souverix.v1 import controller_pb2, signing_key_pb2
 #: Facts that stay valid after a later write has replaced them. For example, the lowest timestamp cap counts, and a
 #: granted key keeps its signatures valid.
 ACCUMULATING_ASPECTS = frozenset(aspect for aspect in DECLARED if aspect.options.core.accumulates)
-
-#: Audit entries kept in memory for listing. Verification and export read older ones from the log.
-MAX_AUDITS_IN_MEMORY = 100_000
 
 
 class State:
@@ -104,7 +101,7 @@ class State:
         self.requests = RememberedRequests()
         #: subject -> domains that hold a write about it.
         self.domains_of_subject = self.table.domains_of_subject
-        self.audits: deque[AuditItem] = deque(maxlen=MAX_AUDITS_IN_MEMORY)
+        self.audits: deque[AuditItem] = RecentAudits()
         #: Number of audit entries that ever took effect.
         self.audits_seen = 0
         self.decoder = EventDecoder()

@@ -35,6 +35,7 @@ def hello_of(state: State, settings: Settings, clock: int) -> sync_pb2.Hello:
         holds_changes=settings.is_held is not None,
         master_for_ms=settings.master_for_ms,
         takes_replicas=settings.peer_role is PeerRole.PARENT,
+        takes_tunnels=settings.peer_role is PeerRole.PARENT,
         serves_sboms=True,
     )
 

@@ -59,6 +59,7 @@ ALLOWED: Final[Mapping[Phase, Mapping[str, str]]] = {
         "show_run": "a parent forgot what a child holds of it",
         "run_shown": "what it forgot",
         "flush": "an operator at the child does not want to wait for the downstream frequency",
+        "tunnel": "a parent asks for a tunnel to a node",
         "replicas": "a parent says where its replicas are reached",
         "heartbeat": "liveness",
     },

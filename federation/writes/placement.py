@@ -189,6 +189,48 @@ def carry_late_writes(proposal: Proposal, subject: str) -> int:
     return len(late)
 
 
+def half_moves(state: State, controller: str, subject: str) -> list[Write[facts_pb2.Placement]]:
+    """Returns the placements by which this controller moved a node out of a domain that still claims it.
+
+    A restored log gets its lost events back from the domains that had received them. The old one may not have.
+    """
+    placements = {
+        domain: write
+        for domain in state.domains_of_subject.get(subject, ())
+        if domain in state.authority.records
+        and (write := state.winner(Key(domain, subject, PLACEMENT))) is not None
+    }
+    found = []
+    for write in placements.values():
+        left = write.body().moved_from_domain
+        if write.origin.controller == controller and left in placements:
+            claim = placements[left].body()
+            is_same_node = chain_id_of(left, placements[left]) == write.body().chain_id
+            if is_same_node and claim.domain == left and claim.epoch < write.body().epoch:
+                found.append(write)
+    return found
+
+
+def finish_moves(proposal: Proposal, subject: str) -> None:
+    """Drafts the lost half of each of the `half_moves`, and copies what was written in the old domain since.
+
+    The offset of the move is lost too, so timestamps tell which writes are late.
+    """
+    for move in half_moves(proposal.state, proposal.identity.controller, subject):
+        placement = move.body()
+        left = placement.moved_from_domain
+        for aspect in CARRIED_ASPECTS:
+            key, new_key = Key(left, subject, aspect), Key(placement.domain, subject, aspect)
+            for write in proposal.siblings(key):
+                if write.stamp > move.stamp:
+                    seen = seen_in(proposal, key, write, new_key)
+                    carry(proposal, key, write, new_key, seen, demoted=True)
+        # With its first timestamp, it yields to a later move that is still to come back.
+        proposal.write(
+            left, subject, PLACEMENT, placement, principal=move.principal, stamp=move.stamp
+        )
+
+
 def is_settled(state: State, domain: str) -> bool:
     """Tells whether all received events of a domain are in effect or quarantined."""
     return not any(

@@ -1,6 +1,4 @@
-"""A proposal is a commit in preparation.
-
-It collects local writes and the runs received from peers.
+"""A proposal is a commit in preparation. It collects local writes and the runs received from peers.
 
 Reads go through an overlay on the committed state. The state itself changes only in `State.apply`, after the log has
 the commit.
@@ -126,6 +124,8 @@ class Proposal:
         self._heads: dict[StreamId, Head] = {}
         self._requests: dict[tuple[str, str], bytes] = {}
         self._closed = False
+        #: Where the running request began, if the driver tells it.
+        self.request_mark: Mark | None = None
         #: Repairs the log after it was set back (see `federation.writes.repair`).
         self.repair = event_pb2.LogRepair()
         #: Why this controller may write nothing now; empty if it may write.

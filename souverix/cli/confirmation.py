@@ -40,6 +40,7 @@ class Subtree:
             include_subtree=True,
             domain=self.domain,
             filter=self.filter,
+            for_change="phase" in self.filter,
         )
         reply = session.connection.call(request)
         if reply.HasField("as_of_time"):
@@ -59,6 +60,7 @@ class Subtree:
             read_mask={"paths": ["name"]},
             domain=self.domain,
             filter=self.filter,
+            for_change="phase" in self.filter,
         )
         return {node.name for node in session.connection.fetch_all(request).nodes}
 
@@ -75,6 +77,7 @@ def confirm(session: Session, node_count: int | None, option_values: Mapping[str
     `node_count` is the most nodes that it can change, or None if that is unknown. Raises `click.Abort` if the answer
     is no, and `BadInput` if there is no terminal to ask on.
     """
+    session.changed_node_count = node_count
     if node_count is not None and node_count <= FEW_NODES:
         return
     nodes = (

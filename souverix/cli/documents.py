@@ -28,10 +28,20 @@ Encrypt = Callable[[str, tuple[str, ...]], str]
 
 
 def refuse_secret(text: str, names: tuple[str, ...]) -> str:
-    """The `Encrypt` for documents that may go to several nodes. Always raises BadInput."""
+    """The `Encrypt` for documents that are neither for one node nor for one domain. Always raises BadInput."""
     raise BadInput(
-        f"{'.'.join(names)} is secret, and a secret can only be encrypted for one node",
-        "declare the configuration of each node: souverixctl set desired-state NODE --config-file FILE",
+        f"{'.'.join(names)} is secret, and it is not known here for which node or domain to encrypt it",
+        "use `souverixctl set desired-state NODE` or `souverixctl set policy DOMAIN/ID`, with --secret KEY=FILE",
+    )
+
+
+def names_in_configuration(names: tuple[str, ...]) -> tuple[str, ...]:
+    """Returns the names of a resource's field from its configuration on. Raises BadInput if it is in none."""
+    for at, name in enumerate(names[:-1]):
+        if name in ("configuration", "document") and names[at - 1 : at] != ("components",):
+            return names[at + 1 :]
+    raise BadInput(
+        f"{'.'.join(names)} is secret, but is in no configuration", "remove !secret there"
     )
 
 
@@ -104,7 +114,7 @@ def read_document(path: str, encrypt: Encrypt = refuse_secret) -> dict[str, Any]
 
     Raises BadInput and FilesUnusable.
     """
-    where, text = _read_text(path)
+    where, text = read_text(path)
     return _mapping(read_document_text(text, where), where, encrypt)
 
 
@@ -113,7 +123,7 @@ def read_documents(path: str, encrypt: Encrypt) -> Iterator[tuple[str, dict[str,
 
     Raises BadInput and FilesUnusable.
     """
-    file, text = _read_text(path)
+    file, text = read_text(path)
     for number, document in enumerate(read_documents_text(text, file), 1):
         if document is not None:
             where = f"{file}, document {number}"
@@ -141,7 +151,7 @@ def _mapping(document: Any, where: str, encrypt: Encrypt) -> dict[str, Any]:
     return document
 
 
-def _read_text(path: str) -> tuple[str, str]:
+def read_text(path: str) -> tuple[str, str]:
     """Returns the name of a file for people, and its content; `-` is standard input.
 
     Raises BadInput and FilesUnusable.
@@ -168,7 +178,7 @@ def read_secret(assignment: str) -> tuple[str, str]:
     The secret is the content of the file without the line break at its end, which editors add.
     """
     key, path = split_assignment(assignment)
-    where, text = _read_text(path)
+    where, text = read_text(path)
     secret = text.removesuffix("\n").removesuffix("\r")
     if not secret:
         raise BadInput(f"{where} is empty, so there is no secret", "write the secret into it")
@@ -188,12 +198,14 @@ def _without_secrets(value: Any, encrypt: Encrypt, names: tuple[str, ...]) -> An
     return value
 
 
-def read_resource(path: str, noun: str, kind: type[Resource]) -> Resource:
+def read_resource(
+    path: str, noun: str, kind: type[Resource], encrypt: Encrypt = refuse_secret
+) -> Resource:
     """Returns a resource from a file with only its spec, with the resource, or with the output of `get -o yaml`.
 
     Raises BadInput and FilesUnusable.
     """
-    document = read_document(path)
+    document = read_document(path, lambda text, names: encrypt(text, names_in_configuration(names)))
     if set(document) == {noun} and isinstance(document[noun], dict):
         document = document[noun]
     resource: Any = kind()

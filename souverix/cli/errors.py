@@ -33,6 +33,12 @@ class NotIntact(ClientError):
     exit_code = ExitCode.NOT_INTACT
 
 
+class NotFound(ClientError):
+    """The controller has answered, and knows nothing of that name."""
+
+    exit_code = ExitCode.NOT_FOUND
+
+
 class _Denied(ClientError):
     exit_code = ExitCode.DENIED
 

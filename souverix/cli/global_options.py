@@ -38,7 +38,8 @@ def settings_of(context: click.Context) -> ChainMap[str, Any]:
 def _remember(context: click.Context, option: click.Parameter, value: Any) -> None:
     if option.name and value not in (None, False):
         source = context.get_parameter_source(option.name)
-        settings_of(context).maps[source is ParameterSource.ENVIRONMENT][option.name] = value
+        key = option.name.removeprefix("own_")
+        settings_of(context).maps[source is ParameterSource.ENVIRONMENT][key] = value
 
 
 def complete_context(context: click.Context, parameter: click.Parameter, typed: str) -> list[str]:
@@ -116,6 +117,9 @@ def global_options(*, hidden: bool) -> list[click.Parameter]:
         if name == "--context":
             attributes["shell_complete"] = complete_context
         names = ["-o", name] if name == "--output" else [name]
+        if name == "--principal":
+            # Click gives options of one name the same value, and verbs fill fields called `principal`.
+            names.append("own_principal")
         options.append(
             click.Option(
                 names,

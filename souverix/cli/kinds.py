@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from importlib import import_module
+from typing import Any
+
 #: The kinds, as SINGULAR/PLURAL, with their modules in `commands`. Of several, the first has the most used commands.
 MODULES = {
     "advice": "fleet.policies",
@@ -17,20 +20,24 @@ MODULES = {
     "baseline/baselines": "trust.attestation",
     "blob/blobs": "fleet.blobs",
     "command/commands": "fleet.commands",
+    "compliance": "compliance",
     "conflict/conflicts": "federation.conflicts",
     "desired-state": "fleet.node_writes",
     "domain/domains": "federation.domains",
     "drift": "fleet.drift",
     "enrollment/enrollments": "trust.enrollment",
     "envelope/envelopes": "fleet.artifacts",
+    "event/events": "fleet.history",
+    "file/files": "config_files",
     "graph": "fleet.graph",
-    "history": "fleet.node",
+    "history": "fleet.history",
     "image/images": "fleet.images",
     "impact": "fleet.graph",
     "lifecycle": "fleet.lifecycle",
     "move/moves": "federation.moves",
     "node/nodes": "fleet.nodes fleet.node_writes fleet.node",
-    "observation/observations": "fleet.node",
+    "observation/observations": "fleet.history",
+    "outage/outages": "federation.outages",
     "overview": "fleet.overview",
     "path/paths": "fleet.graph",
     "payload/payloads": "fleet.payloads",
@@ -45,15 +52,25 @@ MODULES = {
     "rollout/rollouts": "fleet.rollouts",
     "rotation": "trust.rotation",
     "sbom/sboms": "fleet.components",
+    "secret/secrets": "federation.secrets secret_files",
     "statement/statements": "trust.signing",
     "stream/streams": "federation.peers",
     "supply-policy/supply-policies": "fleet.artifacts",
     "token/tokens": "trust.enrollment",
     "unapplied-batch/unapplied-batches": "federation.signing_keys",
-    "unverified-node/unverified-nodes": "fleet.artifacts",
+    "unverified-node/unverified-nodes": "fleet.components",
     "verdict/verdicts": "fleet.artifacts",
     "verification-summary/verification-summaries": "fleet.artifacts",
     "waiver/waivers": "fleet.drift",
 }
 #: The singular and the plural of a kind, by either of them.
 KINDS = {word: kind.split("/") for kind in MODULES for word in kind.split("/")}
+#: The `Resource` of each kind that has one, by its singular. It enters itself when its module is loaded.
+RESOURCES: dict[str, Any] = {}
+
+
+def all_resources() -> dict[str, Any]:
+    """Loads the modules of all kinds, and returns `RESOURCES`."""
+    for module in dict.fromkeys(" ".join(MODULES.values()).split()):
+        import_module(f"souverix.cli.commands.{module}")
+    return RESOURCES

@@ -40,13 +40,14 @@ def options(
     *,
     limit: int = 1000,
     watch: bool = False,
+    of_nodes: bool = False,
     formats: Collection[Format] = LIST_FORMATS,
 ) -> Decorator:
     """Returns the options of a command that prints rows, for `send_list`.
 
     `request_type` is its List request, if it has one; `limit` is the default of --limit. With `watch`, the command
     has -w even if no Watch method matches the request. Without labels or a watch, -l and -w are refused.
-    `formats` says which of `-o name` and `-o csv` it has.
+    `formats` says which of `-o name` and `-o csv` it has. With `of_nodes`, its -l is that of the filter of nodes.
     """
     descriptor = request_type.DESCRIPTOR if request_type else None
     fields = descriptor.fields_by_name if descriptor else {}
@@ -54,7 +55,7 @@ def options(
     if descriptor and _has_labels(descriptor):
         # `options.filter_option` has -l for requests with a filter.
         decorators += [] if "filter" in fields else [selector_option()]
-    else:
+    elif not of_nodes:
         labeled = "nodes, domains, policies, rollouts, relationships, artifacts and role bindings"
         reason = "it shows no labels"
         decorators.append(
@@ -86,8 +87,10 @@ def _refused(usage: str, reason: str, next_step: str) -> Decorator:
 
 def refuse_selector(option_values: Mapping[str, Any]) -> None:
     """For a command that was given a name. Raises `BadInput` if it was also given -l or --filter."""
-    if option_values.get("selector") or option_values.get("filter"):
-        raise BadInput("a name cannot be combined with -l or --filter", "remove one of them")
+    if any(map(option_values.get, ("selector", "filter", "node_filter"))):
+        raise BadInput(
+            "a name cannot be combined with -l or --filter, or another filter", "remove one of them"
+        )
 
 
 def send_list(

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import re
 import uuid
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -62,6 +63,15 @@ etag_option = option(
 )
 reason_option = option("--reason TEXT", "The reason, for the audit log.")
 required_reason_option = option("--reason TEXT", "The reason, for the audit log.", required=True)
+#: Where `reason_of_calls` keeps its value, in click's `meta`.
+REASON = "souverixctl.reason"
+#: For audited requests without a field for the reason. Commands with --dry-run get it by themselves.
+reason_of_calls = option(
+    "--reason TEXT",
+    "The reason, for the audit log.",
+    expose_value=False,
+    callback=lambda context, _, text: context.meta.update({REASON: text}),
+)
 #: Options of a write that changes an existing resource.
 change_options = combined(etag_option, write_options)
 #: Tags and labels of a resource that is written.
@@ -83,7 +93,7 @@ with_tags_option = option(
 )
 
 
-_SELECTOR = "souverixctl.selector"
+_CONDITIONS = "souverixctl.conditions"
 
 
 def selector_option(**attributes: Any) -> Decorator:
@@ -92,24 +102,36 @@ def selector_option(**attributes: Any) -> Decorator:
     return option("-l --selector SELECTOR", help, type=parse_selector, **attributes)
 
 
-def _store_selector(
-    context: click.Context, option: click.Parameter, selector: Selector | None
-) -> None:
-    context.meta[_SELECTOR] = selector
+def as_condition(text_of: Callable[[Any], str]) -> dict[str, Any]:
+    """Returns the attributes of an option that adds a condition to --filter. `text_of` makes it from the value."""
+
+    def store(context: click.Context, option: click.Parameter, value: Any) -> None:
+        if value:
+            context.meta.setdefault(_CONDITIONS, []).append(text_of(value))
+
+    return {"is_eager": True, "expose_value": False, "callback": store}
 
 
-def _with_selector(context: click.Context, option: click.Parameter, text: str | None) -> str | None:
-    """Joins --filter and -l. AND has the lowest precedence in filters, so the first part needs no parentheses."""
-    selector: Selector | None = context.meta.get(_SELECTOR)
-    return " AND ".join(filter(None, [text, selector.as_filter()])) if selector else text
+def _with_conditions(
+    context: click.Context, option: click.Parameter, text: str | None
+) -> str | None:
+    """Joins --filter and the conditions. AND has the lowest precedence in filters, so no part needs parentheses."""
+    if re.search(r"(?<![\w.])desired_policy\b", text or ""):
+        click.echo(
+            "warning: desired_policy finds only nodes that name the policy themselves, and is now called"
+            " declared_policy; policies:ID also finds those that inherit it",
+            err=True,
+        )
+    conditions = context.meta.get(_CONDITIONS)
+    return " AND ".join(filter(None, [text, *conditions])) if conditions else text
 
 
 def node_filter_options(field: str) -> Decorator:
     """Returns --filter and -l for nodes. Verbs get both as one `field`, so that none can overlook the selector."""
     help = "Only nodes that match, such as 'mode = AUTONOMOUS AND version < 1.4.7'."
     return combined(
-        option("--filter FILTER", help, field, callback=_with_selector),
-        selector_option(is_eager=True, expose_value=False, callback=_store_selector),
+        option("--filter FILTER", help, field, callback=_with_conditions),
+        selector_option(**as_condition(Selector.as_filter)),
     )
 
 
@@ -168,14 +190,27 @@ component_option = option(
     "component_versions",
     multiple=True,
 )
-#: With `config_options`, for one node. See `encryption.for_node`.
+updater_option = option(
+    "--updater NAME=UPDATER",
+    "Add a component, such as redis=systemd. redis=removed takes it away; redis=purged also deletes its data."
+    " Repeatable.",
+    "component_updaters",
+    multiple=True,
+)
+#: With `config_options`. See `encryption`.
 secret_option = option(
     "--secret KEY=FILE",
-    "One secret field of the document: the content of the file; - is stdin. It is encrypted here, and only the node can"
-    " read it. Repeatable.",
+    "One secret field of the document: the content of the file; - is stdin. It is encrypted here, for the node or"
+    " the domain. In a declaration, NAME:KEY is a field of the component NAME. Repeatable.",
     "secrets",
     multiple=True,
     type=read_secret,
+)
+#: For `encryption.for_domain`.
+key_holder_option = option(
+    "--key-holder DOMAIN",
+    "For secrets of a domain without a controller of its own: the nearest domain above that has one. That controller"
+    " can read them.",
 )
 #: When nodes may be changed.
 constraint_options = combined(

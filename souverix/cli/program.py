@@ -5,6 +5,8 @@ Every run loads what this module imports.
 
 from __future__ import annotations
 
+from importlib.util import resolve_name
+
 import click
 
 from souverix.cli.exit_codes import ExitCode
@@ -15,7 +17,7 @@ from souverix.settings.commands import DeferredCommand
 PROGRAM = "souverixctl"
 COMPLETION_VARIABLE = "_SOUVERIXCTL_COMPLETE"
 
-#: The commands under their headings in the help, each with its place below `souverix.cli` and its summary.
+#: The commands under their headings in the help, each with its place relative to `souverix.cli` and its summary.
 SECTIONS = {
     "Resources, as VERB KIND [NAME] (`souverixctl get --help` lists the kinds)": {
         "get": ("verbs:get", "List resources, or show one in a line."),
@@ -38,6 +40,8 @@ SECTIONS = {
             "Plan, follow, approve, pause and undo rollouts.",
         ),
         "command": ("commands.fleet.commands:group", "Send commands to nodes."),
+        "logs": ("commands.tunnels.verbs:logs", "Print a log of a node."),
+        "port-forward": ("commands.tunnels.verbs:port_forward", "Reach a local port of a node."),
         "federation": (
             "commands.federation.signing_keys:group",
             "Show the federation, and manage its authority and keys.",
@@ -64,7 +68,7 @@ SECTIONS = {
             "commands.config:group",
             "Choose and change contexts: controllers, and your credentials for them.",
         ),
-        "console": ("commands.console:console", "Show the fleet in a browser."),
+        "console": (".console.verbs:console", "Show the fleet in a browser."),
         "doctor": ("commands.diagnosis:doctor", "Find out why a controller cannot be used."),
         "support-bundle": (
             "commands.diagnosis:support_bundle",
@@ -144,7 +148,7 @@ version_option = click.Option(
 program = Program(
     PROGRAM,
     commands=[
-        DeferredCommand(name, f"souverix.cli.{place}", summary)
+        DeferredCommand(name, resolve_name(f".{place}", "souverix.cli"), summary)
         for commands in SECTIONS.values()
         for name, (place, summary) in commands.items()
     ],

@@ -8,16 +8,19 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from functools import reduce
 from typing import Any, TypeVar
 
+import click
 from google.protobuf.json_format import MessageToDict
 
 from souverix.cli.documents import read_configuration, refuse_secret, split_assignment
 from souverix.cli.session import Session
 from souverix.client.client import Unary
-from souverix.client.errors import ETAG_MISMATCH, Refused
+from souverix.client.errors import ETAG_MISMATCH, BadInput, Refused
 from souverix.formatting import enum_name
+from souverix.settings.options import Decorator, combined, option
 from souverix.v1.rollout_pb2 import RolloutSpec
 
 Reply = TypeVar("Reply")
@@ -26,6 +29,9 @@ Reply = TypeVar("Reply")
 #: of a change a moment later.
 MAX_ATTEMPTS = 5
 ATTEMPT_INTERVAL_S = 0.2
+
+#: The fields of a component, by the options that set them.
+COMPONENT_FIELDS = {"component_versions": "target_version", "component_updaters": "updater"}
 
 
 def send(session: Session, request: Unary[Reply], option_values: Mapping[str, Any]) -> Reply:
@@ -88,8 +94,11 @@ def fill(message: Any, option_values: Mapping[str, Any]) -> list[str]:
 def changes_parts(option_values: Mapping[str, Any]) -> bool:
     """Returns whether options of a verb change only parts of a configuration, or only some components."""
     assigned = any(map(option_values.get, ("assignments", "secrets", "unset_keys")))
+    of_components = any(":" in key for key, _ in option_values.get("secrets", ()))
     return bool(
-        option_values.get("component_versions") or (assigned and not option_values["config_file"])
+        of_components
+        or any(map(option_values.get, COMPONENT_FIELDS))
+        or (assigned and not option_values["config_file"])
     )
 
 
@@ -111,7 +120,11 @@ def renewed_fields(current: Any, option_values: Mapping[str, Any]) -> tuple[str,
         ("configuration", *split_assignment(each)[0].split("."))
         for each in option_values.get("assignments", ())
     ]
-    paths += [("components", name, "target_version") for name in given.components]
+    paths += [
+        ("components", name, field.name)
+        for name, each in given.components.items()
+        for field, _ in each.ListFields()
+    ]
     old, new = (MessageToDict(each, preserving_proto_field_name=True) for each in (current, given))
     return tuple(
         ".".join(name if name.isidentifier() else json.dumps(name) for name in path)
@@ -135,26 +148,69 @@ def fill_spec(spec: Any, option_values: Mapping[str, Any]) -> list[str]:
     paths = fill(spec, option_values)
     if isinstance(spec, RolloutSpec):
         return [*paths, *(f"target.{path}" for path in fill_spec(spec.target, option_values))]
-    if option_values.get("component_versions"):
-        for assignment in option_values["component_versions"]:
-            name, version = split_assignment(assignment)
-            spec.components[name].target_version = version
+    for parameter, field in COMPONENT_FIELDS.items():
+        for assignment in option_values.get(parameter) or ():
+            name, value = split_assignment(assignment)
+            setattr(spec.components[name], field, value)
             if not spec.components[name].ByteSize():
                 del spec.components[name]
+    if any(map(option_values.get, COMPONENT_FIELDS)):
         paths.append("components")
+    encrypt, own_secrets = option_values.get("encrypt", refuse_secret), []
+    for key, text in option_values.get("secrets", ()):
+        if ":" in key:
+            name, _, field = key.partition(":")
+            own = spec.components[name].configuration
+            own.CopyFrom(read_configuration(None, (), own, [(field, text)], encrypt))
+            paths += {"components"} - set(paths)
+        else:
+            own_secrets.append((key, text))
     if "assignments" in option_values:
         current = spec.configuration if spec.HasField("configuration") else None
         document = read_configuration(
             option_values["config_file"],
             option_values["assignments"],
             current,
-            option_values.get("secrets", ()),
-            option_values.get("encrypt", refuse_secret),
+            own_secrets,
+            encrypt,
             option_values.get("unset_keys", ()),
         )
         if document is not None:
             spec.configuration.CopyFrom(document)
             paths.append("configuration")
+    return paths
+
+
+def field_of(spec: Any, parameter: click.Parameter) -> tuple[str, Any] | None:
+    """Returns the path and the descriptor of the field that an option sets as a whole, or None if there is none."""
+    names = str(parameter.name).split("__")
+    for path in (names, ["target", *names]):
+        parent = reduce(lambda message, name: getattr(message, name, None), path[:-1], spec)
+        if parent is not None and (field := parent.DESCRIPTOR.fields_by_name.get(path[-1])):
+            return ".".join(path), field
+    return None
+
+
+def unset_option(spec: Any, spec_options: Sequence[Decorator]) -> Decorator:
+    """Returns --unset, which removes what one of the other options has given. Verbs get the paths of the fields."""
+    parameters = combined(*spec_options)(click.Command(None)).params
+    paths = {p.opts[-1][2:]: found[0] for p in parameters if (found := field_of(spec, p))}
+    return option(
+        "--unset OPTION",
+        f"Remove the value of an option, such as {next(iter(paths), 'tag')}. Repeatable.",
+        multiple=True,
+        type=click.Choice(sorted(paths)),
+        callback=lambda context, _, names: [paths[name] for name in dict.fromkeys(names)],
+    )
+
+
+def unset(spec: Any, paths: Sequence[str], set_paths: Sequence[str]) -> Sequence[str]:
+    """Clears fields of a spec, and returns their paths. Raises `BadInput` for one that is also in `set_paths`."""
+    for path in paths:
+        if path in set_paths:
+            raise BadInput(f"{path} is both set and unset", "remove one of the two options")
+        *parents, last = path.split(".")
+        reduce(getattr, parents, spec).ClearField(last)
     return paths
 
 

@@ -16,8 +16,8 @@ from google.protobuf.message_factory import GetMessageClass
 
 from souverix.cli import listing, options, verbs
 from souverix.cli.confirmation import FEW_NODES, Subtree, any_of, confirm, dry_run, yes_option
-from souverix.cli.documents import read_resource
-from souverix.cli.kinds import KINDS
+from souverix.cli.documents import Encrypt, read_resource, refuse_secret
+from souverix.cli.kinds import KINDS, RESOURCES
 from souverix.cli.output.output import as_document
 from souverix.cli.requests import (
     changes_parts,
@@ -27,6 +27,8 @@ from souverix.cli.requests import (
     renewed_fields,
     repeat_if_changed,
     send,
+    unset,
+    unset_option,
 )
 from souverix.cli.results import Columns, present_details, present_rows, present_write
 from souverix.cli.session import Session, Verbs
@@ -80,6 +82,9 @@ class Resource:
     #: Tells people what a resource would do. It is called before one is created, and before a change of its nodes.
     preview: Callable[[Session, Any], None] | None = None
 
+    def __post_init__(self) -> None:
+        RESOURCES[self._forms[0]] = self
+
     @property
     def with_article(self) -> str:
         """The noun with its article."""
@@ -102,7 +107,7 @@ class Resource:
 
     def request(self, method: str, **fields: Any) -> Any:
         """Returns the request of a method, such as "Get"."""
-        return GetMessageClass(self._request_type(method))(**fields)
+        return GetMessageClass(self.request_type(method))(**fields)
 
     def get_request(self, name: str, **fields: Any) -> Any:
         """Returns the request that reads the resource with this full name."""
@@ -245,7 +250,7 @@ class Resource:
 
     def add_get(self, about: str = "", example: str = "--domain region-a --subtree") -> None:
         """Adds `get KIND [NAME]`. `about` is added to its help."""
-        has_get = self._request_type("Get") is not None
+        has_get = self.request_type("Get") is not None
 
         def run(session: Session, name: str = "", **given: Any) -> None:
             if name and not self.watches_one(given):
@@ -296,7 +301,7 @@ class Resource:
         """Adds `create KIND NAME`, from options, from a file, or from both."""
 
         def run(session: Session, **given: Any) -> None:
-            resource = self.draft(given)
+            resource = self.draft(session, given)
             request = self.creation(resource)
             if self.preview:
                 self.preview(session, resource)
@@ -320,16 +325,22 @@ class Resource:
         """The parameters of a command that needs a whole resource: its name, a file, and the options of the spec."""
         return combined(self.optional_argument, self._file, *self.spec_options)
 
-    def draft(self, option_values: dict[str, Any]) -> Any:
+    def draft(self, session: Session, option_values: dict[str, Any]) -> Any:
         """Returns the resource that the `draft_options` describe, and removes its name and file from `option_values`.
 
         Raises `BadInput`.
         """
         name, file = option_values.pop("name"), option_values.pop("file")
-        from_file = read_resource(file, self.field, self.message) if file else self.message()
-        name = name or options.full_name(
-            self.names, f"{from_file.domain}/{from_file.id}", self.listed_by
+        encrypt = _encryption(session, name, option_values)
+        from_file = (
+            read_resource(file, self.field, self.message, encrypt) if file else self.message()
         )
+        if not name:
+            name = options.full_name(
+                self.names, f"{from_file.domain}/{from_file.id}", self.listed_by
+            )
+            encrypt = _encryption(session, name, option_values)
+        option_values["encrypt"] = encrypt
         resource = self.message(name=name, spec=from_file.spec)
         fill_spec(resource.spec, option_values)
         return resource
@@ -342,8 +353,9 @@ class Resource:
         ) -> None:
             changed = self.message(name=name)
             replaced: list[str] = []
+            given["encrypt"] = _encryption(session, name, given)
             if file:
-                from_file = read_resource(file, self.field, self.message)
+                from_file = read_resource(file, self.field, self.message, given["encrypt"])
                 if from_file.name not in ("", name):
                     raise BadInput(
                         f"{file} describes {from_file.name}, not {name}",
@@ -362,6 +374,7 @@ class Resource:
                     given["renewed_fields"] = renewed_fields(current.spec, given)
                     changed.etag = etag or current.etag
                 set_paths = fill_spec(changed.spec, given)
+                set_paths += unset(changed.spec, given["unset"], set_paths)
                 if not set_paths and not file:
                     raise BadInput(
                         "no change is given", "name a field to change, or give a file with -f"
@@ -385,6 +398,7 @@ class Resource:
             self.argument,
             self._file,
             *self.spec_options,
+            unset_option(self.message().spec, self.spec_options),
             *self.confirmation_options("Update"),
             options.change_options,
         )
@@ -414,7 +428,7 @@ class Resource:
             reply = send(session, request, given)
             self.present_write(session, reply, name, f"{method.lower().removesuffix('e')}ed", given)
 
-        has_reason = "reason" in self._request_type(method).fields_by_name
+        has_reason = "reason" in self.request_type(method).fields_by_name
         self.add_command(
             group,
             run,
@@ -450,7 +464,7 @@ class Resource:
     def _file(self) -> Decorator:
         return options.file_option(f"The whole spec, or a whole {self.noun}")
 
-    def _request_type(self, method: str) -> Any:
+    def request_type(self, method: str) -> Any:
         """Returns the descriptor of a method's request, or None if the API lacks the method."""
         descriptor = self.message.DESCRIPTOR
         noun = descriptor.name
@@ -467,3 +481,14 @@ class Resource:
 def _domain_of(name: str) -> str:
     """Returns the domain in the full name of a resource."""
     return name.split("/")[1]
+
+
+def _encryption(session: Session, name: str, option_values: Mapping[str, Any]) -> Encrypt:
+    """Returns what encrypts secrets for the domain of the resource with this name, if it can have any."""
+    if not name or "key_holder" not in option_values:
+        return refuse_secret
+    from souverix.cli.encryption import (
+        for_domain,  # Not at the top: most commands need no cryptography.
+    )
+
+    return for_domain(session, name.split("/")[1], option_values["key_holder"])

@@ -24,11 +24,13 @@ Columns = Mapping[str, str | Callable[[Any], Cell]]
 
 # The style of a word is the same in all tables.
 _STYLES = {
-    "green": {"LIVE", "ACTIVE", "OK", "SUCCEEDED", "ALLOWED", "intact", "IN_SPEC", "VERIFIED", "SCHEDULED"},
+    "green": {
+        "LIVE", "ACTIVE", "OK", "SUCCEEDED", "ALLOWED", "intact", "IN_SPEC", "VERIFIED", "SCHEDULED", "COMPLIANT",
+    },
     "blue": {"EDGE_CACHED"},
     "yellow": {
         "DELAYED", "AUTONOMOUS", "RETURNING", "REPLAYING", "CATCHING_UP", "HANDSHAKE",
-        "ADMITTED", "RECONCILING",
+        "ADMITTED", "RECONCILING", "VIOLATING",
         "DRIFTING", "MEDIUM", "UPDATING", "DEGRADED", "PENDING", "DISPATCHED", "OBSERVED", "PROVISIONING", "ENROLLED",
     },
     "red": {
@@ -238,7 +240,9 @@ def note_freshness(session: Session, reply: Any) -> None:
     if reply.HasField("as_of_time"):
         session.output.note(f"as of {age(reply, 'as_of_time')} ago")
     else:
-        session.output.note("as of: the controller has received nothing yet")
+        session.output.note(
+            "as of: unknown, because nothing has arrived yet from one of these domains"
+        )
     pending = getattr(reply, "read_model", ReadModelFreshness()).pending_node_count
     if pending:
         session.output.note(

@@ -10,7 +10,7 @@ from collections import ChainMap
 from contextlib import closing
 from dataclasses import replace
 from functools import cached_property
-from typing import Any
+from typing import Any, Literal
 
 import click
 
@@ -18,9 +18,10 @@ from souverix.cli import completion
 from souverix.cli.connection import Connection, client_context, context_fields
 from souverix.cli.global_options import LIST_FORMATS, Format, global_options, settings_of
 from souverix.cli.groups import Group
+from souverix.cli.options import REASON, reason_of_calls
 from souverix.cli.output.output import Output
 from souverix.cli.renewal import renew_if_due
-from souverix.client import Context, Refused
+from souverix.client import Context, Refused, audit_reason
 from souverix.client.errors import BadInput
 from souverix.settings.declaration import from_table
 from souverix.telemetry.context import begin, parse
@@ -42,6 +43,8 @@ class Session:
         self._verb = verb
         self._telemetry = OFF
         self._span = NO_SPAN
+        #: The most nodes that the verb changes, once it has counted them. None: unknown.
+        self.changed_node_count: int | None = 0
         self.output = Output(
             Format(settings.get("output", Format.TABLE)), color=not settings.get("no_color", False)
         )
@@ -125,6 +128,9 @@ class Verb(click.Command):
             "epilog", "Options of every verb, durations and exit codes: souverixctl --help"
         )
         super().__init__(*args, **attributes)
+        flags = {flag for each in self.params for flag in each.opts}
+        if "--dry-run" in flags and "--reason" not in flags:  # Every write takes a reason.
+            reason_of_calls(self)
         output_type = next((option.type for option in self.params if option.name == "output"), None)
         self._list_formats = output_type.choices if isinstance(output_type, click.Choice) else ()
         for parameter in self.params:
@@ -139,20 +145,32 @@ class Verb(click.Command):
         """Runs the verb. Raises `BadInput` for a format that it does not have, and afterwards `WaitedTooLong` if a
         write was not durable in time.
         """
-        verb: Any = self.callback
         format = settings_of(ctx).get("output")
         if format in LIST_FORMATS and format not in self._list_formats:
             raise BadInput(f"{ctx.command_path} has no rows for -o {format}", "use -o json")
         with closing(Session(settings_of(ctx), ctx.command_path)) as session:
-            try:
-                verb(session, **ctx.params)
-            except Refused as refused:
-                field = refused.metadata.get("field", "").rpartition(".")[2]
-                for option in self.params:
-                    if field and str(option.name).rpartition("__")[2] == field:
-                        refused.next_step = f"correct {option.opts[0]}"
-                raise
+            self.run(session, ctx, "command-line")
             session.check_durability()
+
+    def run(
+        self, session: Session, ctx: click.Context, client: Literal["command-line", "console"]
+    ) -> None:
+        """Calls the verb's function. `client` is the source in the audit log. Raises `ClientError`."""
+        verb: Any = self.callback
+        try:
+            with audit_reason(self._reason(ctx), client):
+                verb(session, **ctx.params)
+        except Refused as refused:
+            field = refused.metadata.get("field", "").rpartition(".")[2]
+            for option in self.params:
+                if field and str(option.name).rpartition("__")[2] == field:
+                    refused.next_step = f"correct {option.opts[0]}"
+            raise
+
+    def _reason(self, ctx: click.Context) -> str:
+        """Returns the value of --reason, whether or not the verb puts it into a request, too."""
+        name = next((str(each.name) for each in self.params if "--reason" in each.opts), "")
+        return str(ctx.params.get(name) or ctx.meta.get(REASON) or "")
 
 
 class Verbs(Group):

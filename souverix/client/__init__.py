@@ -6,6 +6,7 @@ from souverix.client.blocking import Client, Command
 from souverix.client.client import AsyncClient, AsyncCommand
 from souverix.client.contexts import Context
 from souverix.client.errors import BadInput, ClientError, Refused, WaitedTooLong
+from souverix.client.reasons import audit_reason
 
 __all__ = [
     "AsyncClient",
@@ -18,4 +19,5 @@ __all__ = [
     "Refused",
     "StatusCode",
     "WaitedTooLong",
+    "audit_reason",
 ]

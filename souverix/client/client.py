@@ -129,7 +129,7 @@ class AsyncClient:
 
     def stream(
         self,
-        request: Streaming[T] | Callable[[], Iterator[Streaming[T]]],
+        request: Streaming[T] | Callable[[], Iterator[Streaming[T]] | AsyncIterable[Streaming[T]]],
         limit_s: float | None = None,
     ) -> AsyncGenerator[T, None]:
         """Yields the replies to a request as they arrive, for at most `limit_s`. Raises Refused.
@@ -234,7 +234,10 @@ class AsyncClient:
 
         `fit` adapts the request to the link, given the time of its handshake.
         """
-        sample: Message = next(request()) if callable(request) else request
+        sample: Message = request
+        if callable(request):
+            async with aclosing(_iterate(request())) as requests:
+                sample = await anext(requests)
         method, _ = _method_of(sample.DESCRIPTOR)
         if getattr(request, "request_id", None) == "":
             request = _copy(request)
@@ -262,6 +265,11 @@ class AsyncClient:
             except Unreachable as error:
                 unreachable, refused = error, Refused.of(error, method, self.address)
             except Refused as error:
+                if error.reason == "FIELDS_UNKNOWN" and getattr(request, "for_change", False):
+                    # An earlier controller has only the recorded phase, so it selects the same nodes.
+                    request = _copy(request)
+                    request.for_change = False
+                    continue
                 refused, is_late = error, error.code is StatusCode.DEADLINE_EXCEEDED
                 if answered or not (is_late or refused.is_retryable_elsewhere):
                     raise  # This controller knows the outcome of earlier attempts.
@@ -366,7 +374,8 @@ class AsyncClient:
         if as_of is not None and address not in self._stale_addresses:
             self._stale_addresses.add(address)
             cause = _STALE_CAUSES.get(fields.get("souverix-as-of-cause", ""), "a link is down")
-            self._note(f"may be stale (as of {as_of}): {cause}")
+            age = "a domain was never heard of" if as_of.startswith("1970-") else f"as of {as_of}"
+            self._note(f"may be stale ({age}): {cause}")
 
 
 class AsyncCommand:
@@ -416,7 +425,7 @@ def _copy(request: Any) -> Any:
 
 
 async def _iterate(call: Any) -> AsyncGenerator[Any, None]:
-    """Yields the replies of a call over a channel of either kind."""
+    """Yields the requests or the replies of a call, whether they are asynchronous or not."""
     if isinstance(call, AsyncIterable):
         async for reply in call:
             yield reply

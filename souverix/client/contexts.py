@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, Self
 import grpc
 
 from souverix.client.errors import BadInput
+from souverix.client.reasons import STATED
 from souverix.formatting import duration_ms
 
 #: Environment variable with the path of the file with contexts, and the path without it.
@@ -173,6 +174,7 @@ class Context:
             # "current" means: refuse the read rather than return an old answer.
             ("souverix-read", "current" if self.current else ""),
             ("authorization", f"Bearer {token}" if token else ""),
+            *STATED.get(),
         )
         return tuple(pair for pair in pairs if pair[1])
 

@@ -17,6 +17,7 @@ ETAG_MISMATCH = "ETAG_MISMATCH"
 NOT_MASTER = "NOT_MASTER"
 OUTCOME_UNKNOWN = "OUTCOME_UNKNOWN"
 POLICIES_NOT_CURRENT = "POLICIES_NOT_CURRENT"
+TUNNEL_FAILED = "TUNNEL_FAILED"
 
 _DETAILS_KEY = "grpc-status-details-bin"
 _REPEAT_LATER = "the message names the cause; repeat later"
@@ -41,6 +42,7 @@ _NEXT_STEPS: Mapping[grpc.StatusCode | str, str] = {
     " versions in `souverixctl --version` and `souverixctl federation status`",
     "CERTIFICATE_AUTHORITY_WITHDRAWN": "ask a fleet-admin for a token, and give it to `souverixctl auth join`",
     "DOMAIN_OUT_OF_REACH": "use `server` to ask that domain's own controller, or one above it",
+    "HISTORY_OUT_OF_REACH": "choose a later time; `souverixctl get audit` lists earlier decisions",
     "LINK_DOWN": "repeat when the link is up again (see `souverixctl federation status`), or use `server` to ask the"
     " controller on the other side of the link",
     "NOT_CURRENT": "`souverixctl federation status` shows what is out of reach; use `server` to ask the domain's own"
@@ -116,7 +118,7 @@ class Refused(ClientError):
     @property
     def is_retryable_elsewhere(self) -> bool:
         """True if another replica may answer."""
-        if self.reason == POLICIES_NOT_CURRENT:
+        if self.reason in (POLICIES_NOT_CURRENT, TUNNEL_FAILED):
             return False
         return self.code is grpc.StatusCode.UNAVAILABLE or self.reason == NOT_MASTER
 

@@ -69,5 +69,6 @@ def brought_by(attempt: node_pb2.NodeAttempt) -> str:
     parts = []
     for each in attempt.components:
         changed = " and ".join(filter(None, (each.version, each.config_hash and "configuration")))
+        changed = changed or each.updater
         parts.append(f"{each.name} {changed}".strip())
     return ", ".join(parts)

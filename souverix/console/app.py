@@ -3,57 +3,87 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import hmac
 import secrets
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import Mapping
 from datetime import UTC
 from pathlib import Path
+from typing import Any
 from urllib.parse import parse_qsl, urlencode, urlsplit
 
 import jinja2
 from google.protobuf.timestamp_pb2 import Timestamp
+from starlette.datastructures import ImmutableMultiDict
 from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 from starlette.routing import Match, Route
 
 from souverix.client import AsyncClient, BadInput, ClientError, Refused, StatusCode
-from souverix.client.rollouts import nodes_in, not_updated_in
-from souverix.console import display
-from souverix.console.actions import ACTIONS
-from souverix.console.execution import execute
+from souverix.client.rollouts import nodes_in
+from souverix.console import display, frame
+from souverix.console.catalog import ACTIONS
+from souverix.console.desk import Desk, form_of
+from souverix.console.forms.action import plain_denial
+from souverix.console.lists import export
 from souverix.console.live import LivePages
 from souverix.console.pages import (
     attention,
+    audit,
     authority,
     charts,
     commands,
+    conflicts,
     domains,
+    enrollments,
+    logs,
     node,
     nodes,
+    outages,
     packages,
     rollouts,
+    search,
     software,
-    topology,
 )
+from souverix.console.pages.graph.page import show_graph
 from souverix.console.past import in_present, keep_time
 from souverix.console.view import PageLoader, View
-from souverix.formatting import format_whole_duration
+from souverix.formatting import format_whole_duration, is_out_of_touch
 
+
+async def _resource_page(
+    client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
+) -> View:
+    # Not at the top: the first screen does not wait for the commands.
+    from souverix.console.resources.pages import show
+
+    return await show(client, path, query)
+
+
+#: The first address that matches decides.
 PAGES: Mapping[str, PageLoader] = {
-    "/": domains.show_fleet,
+    "/": domains.show_domain,
     "/domains/{domain}": domains.show_domain,
     "/domains/{domain}/nodes": nodes.list_nodes,
     "/domains/{domain}/authority": authority.show_authority,
-    "/domains/{domain}/decided-alone": authority.list_decisions,
     "/domains/{domain}/attention": attention.list_items,
-    "/domains/{domain}/conflicts": attention.list_conflicts,
-    "/domains/{domain}/topology": topology.show_topology,
+    "/domains/{domain}/conflicts": conflicts.list_conflicts,
+    "/domains/{domain}/audit": audit.list_entries,
+    "/domains/{domain}/outages": outages.show_outages,
+    "/domains/{domain}/graph": show_graph,
     "/domains/{domain}/software": software.find_package,
+    "/domains/{domain}/rollouts": rollouts.list_rollouts,
     "/domains/{domain}/rollouts/{rollout}": rollouts.show_rollout,
     "/nodes/{node}": node.show_node,
     "/nodes/{node}/packages": packages.find_packages,
+    "/nodes/{node}/history": node.list_history,
+    "/nodes/{node}/logs": logs.show_log,
+    "/find": search.find,
+    "/domains/{domain}/enrollments": enrollments.list_enrollments,
     "/nodes/{node}/why": node.explain_value,
     "/commands/{command}": commands.show_command,
+    "/domains/{domain}/{collection}": _resource_page,
+    "/domains/{domain}/{collection}/{id}": _resource_page,
 }
 
 #: Pages that can show a past time.
@@ -63,8 +93,9 @@ PAGES_WITH_PAST = {
     "/domains/{domain}/nodes",
     "/domains/{domain}/attention",
     "/domains/{domain}/conflicts",
-    "/domains/{domain}/topology",
+    "/domains/{domain}/graph",
     "/nodes/{node}",
+    "/find",
 }
 
 #: Reason of a refusal: a domain had too many nodes to be read back.
@@ -89,10 +120,17 @@ MAX_CONCURRENT_LOADS = 8
 MAX_FIELDS = 16
 MAX_FIELD_BYTES = 16 * 1024
 
+#: The same for actions, which only people who have signed in can send. A field can hold a whole configuration.
+MAX_ACTION_FIELDS = 64
+MAX_ACTION_FIELD_BYTES = 256 * 1024
+
 _HERE = Path(__file__).parent
 
-#: In every page: a browser that had to ask for the styles would draw the first page later.
-STYLE = (_HERE / "static" / "console.css").read_text("utf-8")
+
+class _Refusal(str):
+    """The content of a page that the person may not see any more."""
+
+    __slots__ = ()
 
 
 class Renderer:
@@ -108,18 +146,22 @@ class Renderer:
         )
         self._templates.globals |= {
             "nodes_in": nodes_in,
-            "not_updated_in": not_updated_in,
-            "STYLE": STYLE,
+            "rollout_state": rollouts.state_of,
+            "rollout_cause": rollouts.cause_in,
+            "frame": frame,
             "MODES": display.MODES,
             "ACTIONS": ACTIONS,
             "mode_bar": charts.mode_bar,
-            "timeline_bar": charts.timeline_bar,
             "progress": charts.progress,
             "share": charts.share,
             "replay_bar": charts.replay,
             "percent": display.format_percent,
             "label": display.label,
+            "is_out_of_touch": is_out_of_touch,
             "format_action": commands.format_action,
+            "audit": audit,
+            "step_of": attention.step_of,
+            "title_of": attention.title_of,
             "answer": commands.answer_of,
             "duration": format_whole_duration,
         }
@@ -127,6 +169,11 @@ class Renderer:
             "age": _age,
             "due": _due,
             "rfc3339": display.format_time,
+            "date": display.format_date,
+            "words": display.words,
+            "sentence": display.sentence,
+            "short_name": display.short_name,
+            "tone": display.tone,
             "in_present": in_present,
             "number": display.format_number,
             "query": urlencode,
@@ -153,16 +200,14 @@ class Renderer:
             "view": view,
             "live": live,
             "here": address_of(request),
+            "entry": frame.menu_entry(request.url.path),
             "at": at,
             "theme": request.cookies.get("theme", ""),
             "console": console,
-            "accepted": ACTIONS.get(request.cookies.get("accepted", "")),
+            "notice": console.desk.take_notice() if console else "",
         }
         html = self.render(View("base", view.title, values))
-        response = HTMLResponse(keep_time(html, at) if at else html, status)
-        if "accepted" in request.cookies:
-            response.delete_cookie("accepted")
-        return response
+        return HTMLResponse(keep_time(html, at) if at else html, status)
 
 
 class Console:
@@ -171,8 +216,11 @@ class Console:
     def __init__(self, client: AsyncClient, renderer: Renderer, person: str = "") -> None:
         self.client = client
         self.person = person
+        #: The domain of the last page that had one. The menu of other pages leads there.
+        self.domain = ""
         #: In all forms. Other sites do not know it, so they cannot send one in the person's name.
         self.form_token = secrets.token_hex()
+        self.desk = Desk(client)
         self._renderer = renderer
         self._live = LivePages(self._content)
         self._load_limit = asyncio.Semaphore(MAX_CONCURRENT_LOADS)
@@ -186,6 +234,8 @@ class Console:
         address = address_of(request)
         try:
             view = await self._load(address)
+            if key := request.query_params.get("export"):
+                return export(view, key, request.url.path.removeprefix("/domains"))
         except ClientError as error:
             return self._page(request, *_error_page(error))
         is_live = view.is_live and not request.query_params.get("at")
@@ -204,7 +254,7 @@ class Console:
                 try:
                     async with self._load_limit:
                         return await load(self.client, found["path_params"], query)
-                except ValueError as error:
+                except (ValueError, OverflowError) as error:
                     raise BadInput(str(error)) from error
                 except Refused as refused:
                     if refused.reason != PAST_TOO_WIDE:
@@ -224,7 +274,8 @@ class Console:
             if status < 500:
                 # Who may not see the page any more does not see it when the controller is gone, either.
                 self._last_content.pop(address, None)
-                return self._renderer.render(error_page)
+                content = self._renderer.render(error_page)
+                return _Refusal(content) if status == 403 else content
             last_content = self._last_content.get(address, "")
             return self._renderer.render(
                 View("unreachable", "", {"error": str(error), "last_content": last_content})
@@ -240,32 +291,22 @@ class Console:
 
     def _page(self, request: Request, view: View, status: int = 200, live: str = "") -> Response:
         content = self._renderer.render(view)
+        self.domain = view.path[-1] if view.path else self.domain
         if live:
             self._cached(live, content)
+            self._live.forget(live)
         return self._renderer.page(request, view, status, content, live, self)
 
-    def follow(self, address: str) -> AsyncIterator[str]:
-        """Yields the content of a page each time that it has changed, and an empty text if it has not."""
-        return self._live.follow(address)
-
-    async def find(self, request: Request) -> Response:
-        """Leads to the node or domain with this id, or to nodes whose ids contain it, or with this serial number."""
-        search, at = request.query_params.get("q", "").strip(), request.query_params.get("at", "")
-        time = {"at": at} if at else {}
-        for kind in ("nodes", "domains"):
-            address = f"/{kind}/{search}?{urlencode(time)}".removesuffix("?")
-            try:
-                await self._load(address)
-            except ClientError:
-                continue
-            return RedirectResponse(address, 303)
-        try:
-            top = await self._load("/")
-        except ClientError as error:
-            return self._page(request, *_error_page(error))
-        text = search.replace('"', "").replace("*", "")
-        query = urlencode({"filter": f'id = "*{text}*" OR hardware.serial = "{text}"', **time})
-        return RedirectResponse(f"/domains/{top.title}/nodes?{query}", 303)
+    async def update(self, request: Request) -> Response:
+        """Answers an open page with its present content, unless it has that already or none is ready yet."""
+        html = await self._live.content(local_address(request.query_params.get("page", "")))
+        if isinstance(html, _Refusal):
+            # The page then stops asking. Each time would be a refusal in the audit log.
+            return HTMLResponse(html, 403)
+        digest = hashlib.sha256(html.encode()).hexdigest()[:32]
+        if not html or digest == request.query_params.get("shown"):
+            return Response(status_code=204)
+        return HTMLResponse(html, headers={"Page-Digest": digest})
 
     # Actions.
 
@@ -275,31 +316,23 @@ class Console:
 
     async def act(self, request: Request) -> Response:
         """Shows what an action would do, or does it after a confirmation."""
-        action = ACTIONS.get(request.path_params["action"])
-        given = request.query_params if request.method == "GET" else await read_form(request)
-        form = {name: str(value) for name, value in given.items()}
-        back = local_address(form.get("back", ""))
-        if action is None:
-            return self._page(request, View("empty", "Not found", {}), 404)
-        is_confirmed = request.method == "POST" and self.has_valid_token(form)
-        refused, outcome = "", None
+        given: ImmutableMultiDict[str, Any] = request.query_params
+        if request.method == "POST":
+            given = await request.form(
+                max_files=0, max_fields=MAX_ACTION_FIELDS, max_part_size=MAX_ACTION_FIELD_BYTES
+            )
+        form = form_of(given.multi_items())
+        is_sent = request.method == "POST" and self.has_valid_token(form)
+        form |= {"back": local_address(form.get("back", "")), "token": self.form_token}
         try:
-            outcome = await execute(self.client, action, form, is_confirmed=is_confirmed)
-        except (ClientError, ValueError) as error:
-            refused = str(error)
-        if outcome and outcome.is_done and not outcome.refused:
-            response = RedirectResponse(outcome.page or back, 303)
-            response.set_cookie("accepted", request.path_params["action"], samesite="strict")
-            return response
-        values = {
-            "action": action,
-            "form": form,
-            "refused": refused,
-            "outcome": outcome,
-            "token": self.form_token,
-            "back": back,
-        }
-        return self._page(request, View("confirm", action.title, values))
+            answer = await self.desk.answer(request.path_params["action"], form, is_sent=is_sent)
+        except ClientError as error:
+            return self._page(request, *_error_page(error))
+        if answer is None:
+            return self._page(request, View("empty", "Not found", {}), 404)
+        if answer.view:
+            return self._page(request, answer.view)
+        return RedirectResponse(answer.address, 303)
 
 
 @jinja2.pass_context
@@ -341,7 +374,9 @@ def _error_page(error: ClientError) -> tuple[View, int]:
         title, status = _ERROR_PAGES[StatusCode.INVALID_ARGUMENT]
     elif isinstance(error, Refused):
         title, status = _ERROR_PAGES.get(error.code, (title, status))
-    return View("error", title, {"error": str(error)}), status
+        if error.code is StatusCode.UNIMPLEMENTED:
+            return View("error", title, {"error": "Upgrade it to see this page."}), status
+    return View("error", title, {"error": plain_denial(str(error))}), status
 
 
 async def _no_endpoint(request: Request) -> Response:

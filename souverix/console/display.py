@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import importlib
+import pkgutil
+import re
 from datetime import UTC, datetime
+from functools import cache
 from typing import Any, NamedTuple
 
 from google.protobuf.message import Message
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from souverix import v1
 from souverix.formatting import enum_name, format_whole_duration
 from souverix.v1.connectivity_pb2 import ConnectivityMode
 
@@ -30,6 +35,27 @@ MODES: dict[int, ModeStyle] = {
     ConnectivityMode.CONNECTIVITY_MODE_UNSPECIFIED: ModeStyle("unknown", "?"),
 }
 
+_TONES = {
+    "good": {"ok", "healthy", "in spec", "succeeded", "completed", "approved"},
+    "warn": {"degraded", "drifting", "paused", "pending", "unusual", "medium"},
+    "bad": {"failed", "stuck", "rolled back", "quarantined", "refused", "critical", "high"},
+}
+
+_ACRONYMS = {"API", "CPU", "GPU", "OIDC", "SBOM", "SPDX", "TLS", "TPM"}
+
+_AUTONOMY = {
+    "can_operate_isolated": "manage nodes",
+    "can_modify_policies": "change policies",
+    "can_deploy_versions": "set versions",
+}
+
+_FOR_MACHINES = re.compile(
+    r'"[^"]*"|`[^`]*`'
+    r"|(?P<time>\d{4}-\d\d-\d\dT\d\d:\d\d(:\d\d(\.\d+)?)?(Z|[+-]\d\d:\d\d)?)"
+    r"|(?<!\S)(?P<count>[1-9]\d{3,8})(?=( of \d+)? nodes\b)"
+    r"|(?<![\w/=.-])((?P<name>(domains|nodes|controllers)(/[\w-]+)+)|[A-Z][A-Z0-9_]+(?![\w/=-]))"
+)
+
 
 def label(message: Message, field: str, number: int | None = None) -> str:
     """Returns the value of an enum field, or another `number` of its enum: "in spec" for DRIFT_STATE_IN_SPEC.
@@ -38,9 +64,60 @@ def label(message: Message, field: str, number: int | None = None) -> str:
     """
     enum: Any = message.DESCRIPTOR.fields_by_name[field].enum_type
     number = getattr(message, field) if number is None else number
-    return (
-        enum_name(enum, number).replace("_", " ").lower() if number in enum.values_by_number else ""
-    )
+    return words(enum_name(enum, number)) if number in enum.values_by_number else ""
+
+
+def words(name: str) -> str:
+    """Returns the name of an enum's value or of a field as words: "in spec" for IN_SPEC and DRIFT_STATE_IN_SPEC."""
+    short = _enum_names().get(name, name)
+    return " ".join(each if each in _ACRONYMS else each.lower() for each in short.split("_"))
+
+
+def sentence(text: str) -> str:
+    """Returns a text of the API with its enum names, times, numbers of nodes and resource names as people write them.
+
+    What is in double quotes or backticks stays: it is somebody's data.
+    """
+
+    def plain(found: re.Match[str]) -> str:
+        if found["time"]:
+            try:
+                return format_date(datetime.fromisoformat(found[0]))
+            except (ValueError, OverflowError):
+                return found[0]
+        if found["count"]:
+            return format_number(int(found[0]))
+        if found["name"]:
+            return short_name(found[0])
+        return words(found[0]) if found[0] in _enum_names() else found[0]
+
+    for flag, allowed in _AUTONOMY.items():
+        text = text.replace(f"has no autonomy ({flag}) to decide this", f"may not {allowed}")
+        text = text.replace(f"has no autonomy ({flag}) to write", f"may not {allowed}")
+    return _FOR_MACHINES.sub(plain, text)
+
+
+@cache
+def _enum_names() -> dict[str, str]:
+    """Returns the short name of each enum value of the API, by its full and its short name."""
+    names = {}
+    for module in pkgutil.iter_modules(v1.__path__, "souverix.v1."):
+        if module.name.endswith("_pb2"):
+            for enum in importlib.import_module(module.name).DESCRIPTOR.enum_types_by_name.values():
+                for value in enum.values:
+                    short = enum_name(enum, value.number) or "UNKNOWN"
+                    names[value.name] = names[short] = short
+    return names
+
+
+def short_name(name: str) -> str:
+    """Returns the id in the name of a resource: "n1" for "nodes/n1"."""
+    return name.rpartition("/")[2]
+
+
+def tone(word: str) -> str:
+    """Returns the style of a state as `label` names it: "good", "warn", "bad", or none."""
+    return next((style for style, states in _TONES.items() if word.lower() in states), "")
 
 
 def format_age(time: Timestamp, now: datetime | None = None) -> str:
@@ -77,6 +154,14 @@ def format_time(time: Timestamp) -> str:
     return datetime.fromtimestamp(time.seconds, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
+def format_date(time: Timestamp | datetime) -> str:
+    """Returns a time for people: "24 Dec 2026, 08:00 UTC"; empty if it is not set. Without a zone, it is in UTC."""
+    if isinstance(time, Timestamp):
+        return format_date(time.ToDatetime()) if time.seconds else ""
+    at = time.astimezone(UTC) if time.tzinfo else time
+    return f"{at.day} {at:%b %Y, %H:%M} UTC"
+
+
 def format_number(value: float) -> str:
     """Returns a number with separators: "1,000,000"."""
     return f"{value:,}"
@@ -91,4 +176,4 @@ def format_percent(part: int, whole: int) -> str:
         return "< 0.1 %"
     if part < whole and share > 99.9:
         return "> 99.9 %"
-    return f"{share:.1f} %" if share < 10 else f"{share:.0f} %"
+    return f"{share:.1f} %" if share < 10 or 99 < share < 100 else f"{share:.0f} %"

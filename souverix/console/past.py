@@ -10,7 +10,7 @@ from urllib.parse import parse_qsl, urlencode, urlsplit
 
 from markupsafe import escape
 
-_ACTION = re.compile(r'<a class="button" href="/do/[^"]*">([^<]*)</a>')
+_ACTION = re.compile(r'<a [^>]*?href="/do/[^>]*>([^<]*)</a>')
 #: A link within the console, except the one back to the present.
 _LINK = re.compile(r'(<a (?!class="now")[^>]*?href=")([/?][^"]*)')
 #: A form that leads to a page, except the one that chooses the time.

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import base64
 import hashlib
-from collections.abc import AsyncIterator, Awaitable, Callable
-from pathlib import Path
+from collections.abc import Awaitable, Callable
 
 from starlette.applications import Starlette
 from starlette.datastructures import MutableHeaders
@@ -13,21 +12,25 @@ from starlette.middleware import Middleware
 from starlette.middleware.gzip import GZipMiddleware
 from starlette.middleware.trustedhost import TrustedHostMiddleware
 from starlette.requests import Request
-from starlette.responses import RedirectResponse, Response, StreamingResponse
+from starlette.responses import RedirectResponse, Response
 from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from souverix.console.app import PAGES, STYLE, Console, local_address
+from souverix.client import audit_reason
+from souverix.console.app import PAGES, Console, local_address
 from souverix.console.authentication import Authenticator
-from souverix.console.live import sse_event
+from souverix.console.frame import STATIC, STYLES
 
-_STYLE_DIGEST = base64.b64encode(hashlib.sha256(STYLE.encode()).digest()).decode()
+_STYLE_SOURCES = " ".join(
+    f"'sha256-{base64.b64encode(hashlib.sha256(style.encode()).digest()).decode()}'"
+    for style in STYLES.values()
+)
 
-#: Without scripts, fonts or pictures of others, and without inline code. The styles are exactly those of `STYLE`.
+#: Without scripts, fonts or pictures of others, and without inline code. The styles are exactly those of `STYLES`.
 CONTENT_SECURITY_POLICY = (
     "default-src 'none'; base-uri 'none'; frame-ancestors 'none'; form-action 'self'; "
-    f"style-src 'sha256-{_STYLE_DIGEST}'; "
+    f"style-src {_STYLE_SOURCES}; "
     + "; ".join(f"{kind}-src 'self'" for kind in ("connect", "font", "img", "script"))
 )
 
@@ -52,26 +55,14 @@ def application(authenticator: Authenticator) -> Starlette:
 
         return respond
 
-    async def follow(console: Console, request: Request) -> Response:
-        async def events() -> AsyncIterator[str]:
-            async for html in console.follow(local_address(request.query_params.get("page", ""))):
-                if await authenticator.authenticate(request) is not console:
-                    return
-                yield sse_event(html)
-
-        # Asks web servers in between to pass on each event at once.
-        headers = {"X-Accel-Buffering": "no"}
-        return StreamingResponse(events(), headers=headers, media_type="text/event-stream")
-
     routes = [
-        Route("/live", authenticated(follow)),
+        Route("/live", authenticated(Console.update)),
         Route("/theme", _choose_theme),
-        Route("/find", authenticated(Console.find)),
         Route("/do/{action}", authenticated(Console.act), methods=["GET", "POST"]),
         *authenticator.routes,
         *(Route(path, authenticated(Console.show)) for path in PAGES),
     ]
-    files = StaticFiles(directory=Path(__file__).parent / "static")
+    files = StaticFiles(directory=STATIC)
     return Starlette(
         routes=[
             # Pages are not compressed: their size could tell somebody in between what they contain.
@@ -94,7 +85,8 @@ class _WithHeaders:
                 MutableHeaders(scope=message).update(HEADERS)
             await send(message)
 
-        await self._app(scope, receive, send_with_headers)
+        with audit_reason("", "console"):  # Some reads are audited, too.
+            await self._app(scope, receive, send_with_headers)
 
 
 async def _choose_theme(request: Request) -> Response:

@@ -21,7 +21,7 @@ from souverix.console.settings import ConsoleSettings, TlsSection
 from souverix.console.sign_in import RETURN_PATH, SignInAuthenticator
 from souverix.dial.proxies import httpx_options
 
-#: Open pages keep a connection. It is cut after this time when the program ends.
+#: Requests that still run are cut after this time when the program ends.
 GRACE_S = 1
 
 #: Longest wait for an answer of the provider.

@@ -34,3 +34,13 @@ async def if_implemented(answer: Awaitable[T]) -> T | None:
         if refused.code is not StatusCode.UNIMPLEMENTED:
             raise
     return None
+
+
+async def if_understood(answer: Awaitable[T]) -> T | None:
+    """Returns an answer, or None if the controller finds the request invalid, as an earlier one does a new field."""
+    try:
+        return await answer
+    except Refused as refused:
+        if refused.code is not StatusCode.INVALID_ARGUMENT:
+            raise
+    return None

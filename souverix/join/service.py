@@ -14,13 +14,18 @@ SETTINGS_DIRECTORY = Path("/etc/souverix")
 _SYSTEMD = Path("/run/systemd/system")
 
 
+def is_service(settings: Path) -> bool:
+    """Tells whether systemd runs, and the units of the packages read `settings`."""
+    return settings.absolute().parent == SETTINGS_DIRECTORY and _SYSTEMD.is_dir()
+
+
 def start_service(unit: str, settings: Path, *, restart: bool = False) -> bool:
     """Starts a unit, now and at each boot. Returns False if systemd does not run, or the unit would not read
     `settings`.
 
     Raises `JoinRefused` if systemd refuses.
     """
-    if settings.absolute().parent != SETTINGS_DIRECTORY or not _SYSTEMD.is_dir():
+    if not is_service(settings):
         return False
     for verb in ("enable", "restart" if restart else "start"):
         done = subprocess.run(

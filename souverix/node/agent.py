@@ -20,13 +20,14 @@ from souverix.node.errors import CommandRefused, DiskUnwritable, SequenceReset
 from souverix.node.host.inventory import Host
 from souverix.node.link import effects
 from souverix.node.link.authentication import Authenticator
-from souverix.node.link.certificates import AgentCertificate, sign_key_binding
+from souverix.node.link.certificates import AgentCertificate
 from souverix.node.link.connection import Connection, Dialler, new_dialler
 from souverix.node.link.dialling import DialPlan
 from souverix.node.link.fences import fence_text
 from souverix.node.link.link import HANDSHAKE_TIMEOUT_S, Link
 from souverix.node.link.link_states import LinkState, Trigger
 from souverix.node.link.link_status import LinkStatus, LinkWatch
+from souverix.node.link.proof import prove
 from souverix.node.link.replay import Replay
 from souverix.node.link.visits import Renew, Visits, keep_pause
 from souverix.node.logs import EventLog
@@ -37,6 +38,7 @@ from souverix.node.storage.identity import Identity
 from souverix.node.storage.ledger import Ledger
 from souverix.node.storage.statedir import Database
 from souverix.node.telemetry import BACKLOG, LINKED
+from souverix.node.tunnels.serving import NodeTunnels
 from souverix.node.updates.records import Update
 from souverix.node.version import AGENT_VERSION, PROGRAM
 from souverix.node.work import payloads
@@ -55,13 +57,7 @@ from souverix.node.work.scripts import Scripts
 from souverix.node.work.upcoming import UpcomingContent
 from souverix.payloads.download import download
 from souverix.telemetry.port import OFF, Telemetry
-from souverix.trust.agent_proofs import (
-    SIGNED_KINDS,
-    key_binding_message,
-    proof_attachments,
-    proof_message,
-    signed_frame_message,
-)
+from souverix.trust.agent_proofs import SIGNED_KINDS, signed_frame_message
 from souverix.trust.files import Credentials
 from souverix.v1 import node_pb2, reconnect_pb2, replica_pb2
 
@@ -94,6 +90,7 @@ class Agent:
         plan: DialPlan | None = None,
         learn: Callable[[replica_pb2.ReplicaAddresses], None] | None = None,
         certificate: AgentCertificate | None = None,
+        tunnels: NodeTunnels | None = None,
     ) -> None:
         """`credentials` returns the node's certificate and roots. Without them, the agent trusts whoever answers.
 
@@ -110,7 +107,7 @@ class Agent:
         self._restart_process = restart
         self._on_linked = linked
         self._learn = learn
-        self._certificate = certificate
+        self._certificate, self._tunnels = certificate, tunnels
         self._settings = settings
         self._clock = clock
         self._log = EventLog(node)
@@ -140,7 +137,9 @@ class Agent:
         )
         configuration = ConfigurationStore(config_directory, database, node)
         state_dir = config_directory.parent
-        self._components = Components(state_dir, settings.components, settings.component_type)
+        self._components = Components(
+            state_dir, settings.components, settings.component_type, settings.applications.updaters
+        )
         self._successions = OfferedSuccessions(state_dir)
         logs = CollectedLogs(settings.logs, state_dir)
         self._reporter = Reporter(
@@ -263,6 +262,8 @@ class Agent:
     def _apply(self, effect: effects.Effect) -> None:
         if isinstance(effect, effects.LinkClosed):
             self._link_watch.closed(effect, self._clock.monotonic_s())
+            if self._tunnels is not None:
+                self._tunnels.end_all()
         match effect:
             case effects.FrameAccepted():
                 self._handle_frame(effect.frame, effect.delay_s)
@@ -308,6 +309,8 @@ class Agent:
             case "trust" if self._certificate is not None:
                 self._certificate.refuse(frame.trust.withdrawn_keys)
                 self._certificate.follow(frame.trust)
+            case "tunnel" if self._tunnels is not None:
+                self._tunnels.receive(frame.tunnel)
             case "custody_offer":
                 self._replay = Replay.for_relay_store(self._backlog, self._identity)
                 self._log.info("store_and_forward_offered", waiting=self._backlog.waiting)
@@ -350,7 +353,9 @@ class Agent:
             case effects.SendHello():
                 return _frame(hello=self._build_hello())
             case effects.SendProof():
-                return _frame(proof=self._build_proof(send))
+                credentials = self._credentials() if self._credentials else None
+                node, key = self._settings.node, self._encryption_key()
+                return _frame(proof=prove(send, node, self._run, self._identity, key, credentials))
             case effects.SendReplayChunk():
                 return _frame(replay_chunk=self._replay and self._replay.next_chunk(send.max_bytes))
             case effects.SendHeartbeat():
@@ -408,18 +413,6 @@ class Agent:
             self._log.error("disk_write_failed", cause=error)
             return None
 
-    def _build_proof(self, send: effects.SendProof) -> nodelink_pb2.AgentProof:
-        identity = self._identity
-        fields = (send.controller, self._settings.node, identity.source, self._run)
-        key_binding = key_binding_message(*fields, identity.public_key, send.nonce)
-        message = proof_message(*fields, send.nonce)
-        proof = nodelink_pb2.AgentProof(encryption_key=self._encryption_key())
-        if self._credentials is not None:
-            proof.voucher.CopyFrom(sign_key_binding(self._credentials(), key_binding))
-            message += proof_attachments(proof)
-        proof.signature = identity.sign(message)
-        return proof
-
     def _build_hello(self) -> nodelink_pb2.AgentHello:
         hello = nodelink_pb2.AgentHello(
             node=self._settings.node,
@@ -439,8 +432,10 @@ class Agent:
             resumption=self._link.resumption,
             takes_heartbeat_timing=True,
             takes_releases=True,
-            takes_upcoming=bool(self._components.names) and not self._settings.connect_interval_s,
-            pin_successions_digest=self._successions.digest() if self._components.names else None,
+            takes_applications=True,
+            takes_tunnels=self._tunnels is not None,
+            takes_upcoming=self._components.is_used and not self._settings.connect_interval_s,
+            pin_successions_digest=self._successions.digest() if self._components.is_used else None,
             takes_replicas=self._learn is not None,
             handshake_timeout=duration(HANDSHAKE_TIMEOUT_S),
         )

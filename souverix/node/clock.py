@@ -8,14 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, TypeVar
 
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.timestamp_pb2 import Timestamp
-
-T = TypeVar("T")
 
 US_PER_S = 1_000_000
 
@@ -36,18 +33,6 @@ async def first_set(*events: asyncio.Event, timeout_s: float | None) -> None:
     finally:
         for wait in waits:
             wait.cancel()
-
-
-async def first_done(*works: Coroutine[Any, Any, T]) -> T:
-    """Runs coroutines until one of them ends, and cancels the others. Returns its result, or raises its exception."""
-    tasks = [asyncio.create_task(work) for work in works]
-    try:
-        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        return next(task for task in tasks if task.done()).result()
-    finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
 
 
 def timestamp(wall_us: int) -> Timestamp:

@@ -15,13 +15,14 @@ import click
 
 from souverix.join.errors import JoinRefused, JoinUnavailable
 from souverix.join.listener import Pinned
-from souverix.join.service import SETTINGS_DIRECTORY, start_service
+from souverix.join.service import SETTINGS_DIRECTORY, is_service, start_service
 from souverix.join.token import Token, given_token, token_options
 from souverix.node.errors import SettingsInvalid
 from souverix.node.link.joining import enroll_into, own_controller
 from souverix.node.settings import load_settings, split_addresses
 from souverix.node.status import link_status
 from souverix.node.updates.pin_files import pins_file_of
+from souverix.settings.applications import UPDATERS
 from souverix.settings.options import option
 from souverix.settings.toml_file import read_toml
 from souverix.trust.certificates import fingerprint
@@ -31,6 +32,7 @@ from souverix.trust.succession import must_renew
 from souverix.v1 import enrollment_pb2
 
 UNIT = "souverix-node"
+UPDATES_UNIT = "souverix-updates"
 
 #: How long the started agent has to reach its controller, and the pause between two looks, in seconds.
 LINK_TIMEOUT_S = 60.0
@@ -69,6 +71,13 @@ PAUSE_S = 0.5
     "--pins FILE",
     "The signers whose releases this node installs. The file is copied beside the settings. [it installs any release]",
     type=click.Path(path_type=Path, dir_okay=False),
+)
+@option(
+    "--allow-updater NAME",
+    f"Let policies add applications with this updater: {', '.join(UPDATERS)}. Repeatable. [they add none]",
+    "updaters",
+    type=click.Choice(UPDATERS),
+    multiple=True,
 )
 @option("--replace", "Get a new certificate, although there is one.")
 @option("--no-start", "Do not start the service.")
@@ -127,7 +136,11 @@ def join(
         raise SettingsInvalid(f"{error.filename} cannot be written: {error.strerror}") from error
     if no_start or not start_service(UNIT, config, restart=True):
         click.echo(f"start the agent with: souverix-node run --config {config}")
+        if settings.updates_by_service:
+            click.echo(f"and its updates with: systemctl enable --now {UPDATES_UNIT}")
         return
+    if options["updaters"] and settings.updates_by_service:
+        start_service(UPDATES_UNIT, config, restart=True)
     _wait_until_linked(state_dir)
     click.echo(f"{UNIT} runs, and has reached its controller")
 
@@ -163,13 +176,24 @@ def _missing_settings(
             raise SettingsInvalid(
                 f"{config} has {name} = {present[name]}, not {value}: remove that"
             )
-    defaults = {
+    defaults: dict[str, Any] = {
         "node": socket.gethostname().partition(".")[0].lower(),
         "controllers": list(token.details.addresses),
         "enrollment": list(token.details.enrollment_addresses),
         "state_dir": str(state_dir),
         "tls": str(state_dir / "tls"),
     }
+    if updaters := list(options["updaters"]):
+        defaults["applications"] = {"updaters": updaters}
+        match present.get("applications", defaults["applications"]):
+            case {"updaters": allowed} if allowed == updaters:
+                pass
+            case _:
+                raise SettingsInvalid(
+                    f"{config} has other [applications]: allow the updaters there"
+                )
+        if is_service(config):  # The agent's own unit may install nothing.
+            defaults["updates_by_service"] = True
     return {
         name: stated.get(name) or value for name, value in defaults.items() if name not in present
     }
@@ -204,8 +228,10 @@ def _is_replaced(own: Credentials, enrollment: Sequence[str]) -> bool:
 def _add_settings(config: Path, missing: dict[str, Any]) -> None:
     """Adds settings at the top of the file: further down they could become part of a section. Raises `OSError`."""
     if missing:
+        flat = dict(missing)
+        flat |= {f"applications.{k}": v for k, v in flat.pop("applications", {}).items()}
         lines = (
-            f"{name} = {json.dumps(value, ensure_ascii=False)}\n" for name, value in missing.items()
+            f"{name} = {json.dumps(value, ensure_ascii=False)}\n" for name, value in flat.items()
         )
         text = "# Written by souverix-node join.\n" + "".join(lines)
         if config.exists():

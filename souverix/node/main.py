@@ -21,7 +21,6 @@ from souverix.node.link.joining import enroll_into, pinned_roots, recover_in
 from souverix.node.link.link_status import LinkStatus
 from souverix.node.logs import set_up_logs
 from souverix.node.process import run_node
-from souverix.node.relay.process import run_relay
 from souverix.node.settings import (
     AGENT_REQUIRES,
     DEFAULT_HEARTBEAT_S,
@@ -248,6 +247,8 @@ def relay(config: Path | None, log_level: str, **options: Any) -> None:
       souverix-node run --node edge-7 --controller 127.0.0.1:7600 --state-dir /var/lib/souverix-node
     """
     set_up_logs(log_level)
+    from souverix.node.relay.process import run_relay  # An agent would keep it in its memory.
+
     asyncio.run(run_relay(load_settings(config, options, *RELAY_REQUIRES, kind="relay")))
 
 

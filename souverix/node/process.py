@@ -30,8 +30,9 @@ from souverix.node.storage.identity import Identity
 from souverix.node.storage.node_secrets import NodeSecrets
 from souverix.node.storage.statedir import StateDir, open_when_writable
 from souverix.node.telemetry import start_telemetry
-from souverix.node.work.components import supervise_updater
+from souverix.node.tunnels.serving import NodeTunnels
 from souverix.node.work.payloads import DeltaFetcher
+from souverix.node.work.supervision import supervise_updater
 from souverix.node.work.wiping import is_ordered, watch_for_order, wipe
 from souverix.telemetry.port import Telemetry
 from souverix.trust.errors import TrustError
@@ -85,7 +86,7 @@ async def run_node(settings: Settings, settings_file: Path | None = None) -> Non
             )
             async with telling_status(state.path, agent.link_status), asyncio.TaskGroup() as tasks:
                 renew: Renew = keep_pause
-                if settings.components and not settings.updates_by_service and settings_file:
+                if settings.takes_components and not settings.updates_by_service and settings_file:
                     tasks.create_task(supervise_updater(settings_file, state.path, stop))
                 if certificate is not None:
                     to_server, addresses = certificate.agent_tls, book.controllers
@@ -181,6 +182,7 @@ def host_agent(
         plan,
         learn,
         certificate,
+        NodeTunnels(settings, state.path, uplink.attach),
     )
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Annotated, Any
 
 from souverix.node.errors import SettingsInvalid
-from souverix.node.updates.declaration import Components
+from souverix.node.updates.declaration import ApplicationSettings, ComponentName, Components
 from souverix.payloads.link_limits import LinkLimits
 from souverix.settings.addresses import Address, host_of, is_loopback, shared_ports
 from souverix.settings.declaration import Rule, above_zero, from_table, max_entries, one_of
@@ -114,6 +114,22 @@ class DecommissioningSettings:
     timeout_s: Annotated[float, above_zero(86_400)] = 1_800.0
 
 
+_Port = Annotated[int, Rule("a port from 1 to 65535", lambda port: 1 <= port <= 65_535)]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TunnelSettings:
+    """What `souverixctl logs` and `port-forward` can reach (docs/how-to/look-into-a-node.md)."""
+
+    #: TCP ports of 127.0.0.1, by name, such as `{ ssh = 22 }`. Empty: none can be reached.
+    ports: Annotated[dict[_Id, _Port], _FEW] = field(default_factory=dict)
+    #: Logs by name: the path of a file, a systemd unit, or "container:NAME". They replace defaults of the same name.
+    logs: Annotated[dict[ComponentName, _Log], _FEW] = field(default_factory=dict)
+    #: True: also the agent's own log, those of components, and those that may be collected. Not set: these only
+    #: for callers whose role a controller has checked.
+    default_logs: bool | None = None
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
     """The settings of one node's agent, or of a relay and its node."""
@@ -155,6 +171,7 @@ class Settings:
     measured_files: Annotated[tuple[_File, ...], _FEW] = ()
     #: What the fleet configures and updates on this node (docs/how-to/manage-components.md).
     components: Components = field(default_factory=dict)
+    applications: ApplicationSettings = field(default_factory=ApplicationSettings)
     #: True: a service of its own updates the components (deploy/systemd/souverix-updates.service). Otherwise the agent
     #: starts this process.
     updates_by_service: bool = False
@@ -164,6 +181,7 @@ class Settings:
     scripts: Annotated[dict[_Id, _File], _FEW] = field(default_factory=dict)
     #: Logs that operators may collect: paths of files, and names of systemd units.
     logs: Annotated[tuple[_Log, ...], max_entries(16)] = ()
+    tunnels: TunnelSettings = field(default_factory=TunnelSettings)
     #: Unix socket on which programs of the node send events. Empty: they cannot.
     event_socket: _Socket = ""
     #: Connect only at intervals, and leave when nothing is left to do: the longest time between two visits, at most 30
@@ -179,6 +197,11 @@ class Settings:
     max_report_age_s: _Interval = DEFAULT_MAX_REPORT_AGE_S
     #: The option `--otlp-endpoint` sets `endpoint`.
     telemetry: TelemetrySettings = field(default_factory=TelemetrySettings)
+
+    @property
+    def takes_components(self) -> bool:
+        """Whether the node has components, or may get some."""
+        return bool(self.components or self.applications.updaters)
 
     @property
     def spec(self) -> node_pb2.NodeSpec:

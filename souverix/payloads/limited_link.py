@@ -1,4 +1,4 @@
-"""Keeps the transfers of payloads to the limits of a link. What was carried is remembered over restarts."""
+"""Keeps payloads and tunnels to the limits of a link. What was carried is remembered over restarts."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import asyncio
 import json
 import logging
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import aclosing
 from datetime import UTC, datetime
 from functools import partial
@@ -25,6 +25,9 @@ FILE_NAME = "uplink.json"
 
 #: Bytes after which the volume of the day is written down during a transfer. A crash forgets at most these.
 SAVE_EVERY_BYTES = MIB
+
+#: Counts bytes of a tunnel (`LimitedLink.carry`).
+Carry = Callable[[int], Awaitable[None]]
 
 _log = logging.getLogger(__name__)
 
@@ -63,6 +66,18 @@ class LimitedLink:
         finally:
             await self._save(self._saved.waits, 1)
 
+    async def carry(self, size_bytes: int) -> None:
+        """Counts bytes of a tunnel, and waits until the link may carry them. With 0, the usage is written down.
+
+        Raises `PayloadPostponed` if a limit forbids it, and `OSError`.
+        """
+        obstacle = self._budget.obstacle(datetime.now(UTC))
+        await self._save(self._saved.waits, SAVE_EVERY_BYTES if size_bytes else 1)
+        if obstacle:
+            raise PayloadPostponed(obstacle)
+        if size_bytes:
+            await asyncio.sleep(self._budget.carried(size_bytes, time.monotonic()))
+
     async def check(self, digest: str) -> None:
         """Raises `PayloadPostponed` if a limit forbids to fetch a payload now, and `OSError`."""
         obstacle = self._budget.obstacle(datetime.now(UTC))
@@ -78,16 +93,20 @@ class LimitedLink:
             await on_disk(write_durably, self._file, json.dumps(usage._asdict()).encode())
 
 
+async def carry_freely(size_bytes: int) -> None:
+    """The `Carry` of a link without limits."""
+
+
 def limited(
     source: Callable[..., Pieces], find_delta: FindDelta, limits: LinkLimits, directory: Path
-) -> tuple[Source, FindDelta]:
-    """Returns a source and its search for deltas that keep to the limits of their link.
+) -> tuple[Source, FindDelta, Carry]:
+    """Returns a source, its search for deltas, and a count for tunnels, which share the limits of their link.
 
     The given source gets the limits, too, as `souverix.payloads.download.download` does. `directory` is as for
     `LimitedLink`.
     """
     if limits == NO_LIMITS:
-        return source, find_delta
+        return source, find_delta, carry_freely
     link = LimitedLink(partial(source, limits=limits), limits, directory)
 
     async def find_if_open(digest: str, bases: Sequence[str]) -> Delta | None:
@@ -95,7 +114,7 @@ def limited(
         await link.check(digest)
         return await find_delta(digest, bases)
 
-    return link.fetch, find_if_open
+    return link.fetch, find_if_open, link.carry
 
 
 def read_usage(directory: Path) -> Usage:

@@ -15,11 +15,11 @@ KIB, MIB = 1024, 1024**2
 
 @dataclass(frozen=True, slots=True)
 class LinkLimits:
-    """Limits for payloads on the link to the controller above. Everything else is never held back."""
+    """Limits for payloads and tunnels on the link to the controller above. Everything else is never held back."""
 
-    #: Most bytes of payloads in a second, in KiB. 0: no limit.
+    #: Most bytes of payloads and tunnels in a second, in KiB. 0: no limit.
     max_kib_per_s: Annotated[float, at_least(0, 1_000_000)] = 0.0
-    #: Most bytes of payloads in a day, in MiB. The day begins at midnight in the window's time zone. 0: no limit.
+    #: Most bytes of both in a day, in MiB. The day begins at midnight in the window's time zone. 0: no limit.
     max_mib_per_day: float = 0.0
     #: When payloads are fetched, such as "Mon-Fri 01:00-05:00, Sat-Sun 00:00-24:00 Europe/Berlin". Without a time zone,
     #: it is UTC. Empty: always.

@@ -40,8 +40,14 @@ class ReceiveWindow:
     """
 
     def __init__(
-        self, offset: int, round_trip_s: float, max_piece_bytes: int, now_s: float
+        self,
+        offset: int,
+        round_trip_s: float,
+        max_piece_bytes: int,
+        now_s: float,
+        max_window_bytes: int = MAX_WINDOW_BYTES,
     ) -> None:
+        self._max_window_bytes = max_window_bytes
         self._round_trip_s = round_trip_s
         self._max_piece_bytes = max_piece_bytes or PIECE_BYTES
         self._piece_bytes = MIN_PIECE_BYTES
@@ -65,7 +71,7 @@ class ReceiveWindow:
             self._round = (start, end, now_s)
         elif position >= end or took_s > 2 * self._span_s:
             rate = (position - start) / took_s
-            largest = min(MAX_GROWTH * self._window_bytes, MAX_WINDOW_BYTES)
+            largest = min(MAX_GROWTH * self._window_bytes, self._max_window_bytes)
             self._window_bytes = int(min(max(rate * self._span_s, MIN_WINDOW_BYTES), largest))
             self._piece_bytes = int(max(min(rate * PIECE_S, largest / 2), MIN_PIECE_BYTES))
             self._round = (position, position + self._window_bytes, now_s)

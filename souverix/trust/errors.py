@@ -75,3 +75,7 @@ class FilesUnusable(TrustError):
 
 class SecretUnreadable(TrustError):
     """A secret value in a configuration cannot be decrypted on this node. The text says which one, and what to do."""
+
+
+class SecretNotDelivered(SecretUnreadable):
+    """The node does not have a domain's secret for its present key. Its controller can send it again."""

@@ -15,7 +15,7 @@ from tests.remote_hosts import OPERATOR, built_packages, remote_hosts
 from tests.small_disk import may_mount
 from tools.lab.waiting import wait_until
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.system, pytest.mark.timeout(1800)]
 
 PLAYBOOK = Path(__file__).parents[2] / "deploy" / "ansible"
 

@@ -16,24 +16,13 @@ from tests.conftest import find_program
 from tests.machine import Machine
 from tests.remote_hosts import built_packages
 from tests.small_disk import may_mount
+from tests.unit.node.updaters.containers import SETTINGS
 from tools.lab.waiting import wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(900)]
 
 PACKAGING = Path(__file__).resolve().parents[2] / "deploy"
 TOOLS = ("podman", "netavark", "aardvark-dns", "iptables", "mmdebstrap")
-
-# Containers have the machine's control group, and limits that every machine permits.
-SETTINGS = """\
-[containers]
-cgroups = "disabled"
-default_ulimits = ["nofile=1024:1024", "nproc=4096:4096"]
-[engine]
-cgroup_manager = "cgroupfs"
-events_logger = "file"
-[network]
-network_backend = "netavark"
-"""
 
 # Networks of containers are made in a network namespace, so that nothing changes outside.
 PREPARE = """

@@ -10,7 +10,7 @@ import httpx
 import pytest
 
 from souverix.v1 import domain_pb2
-from tests.e2e.consoles import showing
+from tests.console.consoles import showing
 from tests.e2e.ctl import Ctl
 from tests.forked_programs import CONSTANTS
 from tools.lab.clients import Clients
@@ -85,7 +85,7 @@ def _check_console(ctl: Ctl) -> None:
         with httpx.Client(base_url=host, follow_redirects=True, timeout=DEADLINE_S) as browser:
             browser.get(address)
             fleet = _text(browser.get("/").text)
-            assert re.search(r"\d+s\d+ events? pending", fleet)
+            assert re.search(r"(behind|unreachable for [^\n]+)\s+\d+ events? pending", fleet)
             page = browser.get(f"/domains/{ZONE}?window=hour").text
             assert "Events that wait here for the domain" in page
             assert re.search(r"<title>[^<]+ UTC: \d+s</title>", page)

@@ -11,7 +11,7 @@ import pytest
 
 from souverix.v1 import node_pb2, rollout_pb2
 from tests import earlier_release
-from tests.e2e.consoles import showing
+from tests.console.consoles import showing
 from tests.e2e.ctl import Ctl
 from tests.e2e.earlier_fleet import TOP, ZONE, linked_nodes, ping
 from tests.e2e.updated_nodes import Site

@@ -65,7 +65,7 @@ CLEAN = {
 }
 
 #: A write that is another controller's to make cannot be passed on while it is away, and payloads cannot be fetched.
-UNAVAILABLE_FOR = {"LINK_DOWN", "PAYLOAD_UNAVAILABLE"}
+UNAVAILABLE_FOR = {"LINK_DOWN", "PAYLOAD_UNAVAILABLE", "TUNNEL_FAILED"}
 
 
 @dataclass
@@ -222,6 +222,7 @@ async def fuzz(address: str, words: list[str], methods: list[MethodDescriptor], 
 
 def refusals_audited(clients: Clients) -> int:
     """Audit entries of refused attempts."""
+    refused = (audit_pb2.AUDIT_OUTCOME_DENIED, audit_pb2.AUDIT_OUTCOME_REJECTED)
     count, token = 0, ""
     while True:
         page: audit_pb2.ListAuditEntriesResponse = clients.stub.ListAuditEntries(
@@ -229,7 +230,7 @@ def refusals_audited(clients: Clients) -> int:
             timeout=DEADLINE_S,
             metadata=PRINCIPAL,
         )
-        count += sum(e.record.outcome != audit_pb2.AUDIT_OUTCOME_ALLOWED for e in page.entries)
+        count += sum(e.record.outcome in refused for e in page.entries)
         token = page.next_page_token
         if not token:
             return count
@@ -244,14 +245,15 @@ def test_every_method_bears_whatever_is_sent(federation: LocalFederation, seed: 
         methods = methods_of(address)
         began_s = time.monotonic()
         tally = asyncio.run(fuzz(address, words, methods, seed))
-        lasted_s = time.monotonic() - began_s
         controller = federation.processes[f"{DOMAIN}/r1"]
         again = f"repeat with: SOUVERIX_FUZZ_SEED={seed} SOUVERIX_FUZZ_REQUESTS={REQUESTS} pytest {__file__}"
         assert not tally.failures, "\n".join([again, *tally.failures[:20]])
         assert controller.process.poll() is None, again
         log = controller.log_path.read_text()
         assert '"level": "error"' not in log, again + log[-4000:]
-        assert refusals_audited(clients) <= REFUSALS_BURST + REFUSALS_PER_S * lasted_s + 1
+        audited = refusals_audited(clients)
+        # The time ends here, because the controller can refuse a call after its caller has given up.
+        assert 0 < audited <= REFUSALS_BURST + REFUSALS_PER_S * (time.monotonic() - began_s)
         clients.create_policy(DOMAIN, "afterwards", "v1")
     # Both kinds must come back: what is always refused, or never, tries nothing.
     assert tally.answered > len(methods)

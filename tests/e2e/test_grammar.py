@@ -81,9 +81,7 @@ def test_first_guesses_of_somebody_who_knows_kubectl(top: Ctl, tmp_path: Path) -
     [
         ("rollout list", "get rollouts"),
         ("cordon edge-7", "set lifecycle edge-7 enter-maintenance --duration 4h --reason TEXT"),
-        ("logs edge-7", "command collect-logs edge-7 --wait"),
-        ("get events", "get history NODE"),
-        ("get events edge-7", "get history edge-7"),
+        ("events", "get events"),
         ("attention --domain global", "get attention"),
         ("node show edge-7", "describe node edge-7"),
         ("describe nodes/edge-7", "describe node edge-7"),

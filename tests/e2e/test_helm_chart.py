@@ -13,17 +13,15 @@ import yaml
 
 from controller.config.file import load_config
 from souverix.console.settings import load_settings
+from tests.api_server import TOKEN, start_api_server
 from tests.conftest import find_program
-from tests.etcd_process import EtcdProcess
-from tests.processes import ProcessStarter, free_port
+from tests.processes import ProcessStarter
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
 
 HELM = Path(__file__).resolve().parents[2] / "deploy" / "helm"
 CHART = HELM / "souverix"
 EXAMPLES = {path.stem: path for path in HELM.glob("examples/*.yaml")}
-
-TOKEN = "secret"
 
 
 def call(*command: str | Path) -> str:
@@ -39,45 +37,8 @@ def helm(outside: None) -> Path:
 
 @pytest.fixture
 def cluster(tmp_path: Path, etcd_binary: Path, start_process: ProcessStarter) -> tuple[str, ...]:
-    """An API server without hosts: it checks and stores objects, and starts nothing. Returns options of helm."""
-    etcd = EtcdProcess(start_process, etcd_binary, tmp_path / "etcd")
-    etcd.start()
-    key, port = tmp_path / "accounts.key", free_port()
-    call("openssl", "genpkey", "-algorithm", "RSA", "-out", key)
-    tokens = tmp_path / "tokens"
-    tokens.write_text(f'{TOKEN},admin,admin,"system:masters"\n')
-    command: list[str | Path] = [
-        find_program("kube-apiserver"),
-        f"--etcd-servers=http://{etcd.endpoint}",
-        "--bind-address=127.0.0.1",
-        f"--secure-port={port}",
-        f"--cert-dir={tmp_path / 'certificates'}",
-        "--service-account-issuer=https://test",
-        f"--service-account-key-file={key}",
-        f"--service-account-signing-key-file={key}",
-        f"--token-auth-file={tokens}",
-        "--service-cluster-ip-range=10.96.0.0/16",
-        "--disable-admission-plugins=ServiceAccount",
-    ]
-    server = start_process("kube-apiserver", command)
-    address = f"https://127.0.0.1:{port}"
-    ready = (
-        "curl",
-        "--silent",
-        "--fail",
-        "--insecure",
-        "--header",
-        f"Authorization: Bearer {TOKEN}",
-    )
-
-    def is_ready() -> bool:
-        # The server makes its namespaces in the background, and may be ready before that.
-        return all(
-            subprocess.run([*ready, f"{address}/{path}"], capture_output=True).returncode == 0
-            for path in ("readyz", "api/v1/namespaces/default")
-        )
-
-    server.wait_until(is_ready, "the API server is ready", within_s=120)
+    """The options of helm for an API server."""
+    address = start_api_server(start_process, etcd_binary, tmp_path)
     return (
         f"--kube-apiserver={address}",
         f"--kube-token={TOKEN}",

@@ -13,7 +13,7 @@ import pytest
 
 from controller.rpc.past import MAX_PAST_NODES
 from souverix.v1 import node_pb2
-from tests.e2e.consoles import showing
+from tests.console.consoles import showing
 from tests.e2e.ctl import Ctl
 from tools.lab.clients import PRINCIPAL, Clients
 from tools.lab.federation import LocalFederation
@@ -96,11 +96,11 @@ def test_the_past_of_a_cut_is_told_after_it(
         httpx.Client(follow_redirects=True, timeout=DEADLINE_S) as browser,
     ):
         browser.get(address)
-        page = f"{address.partition('?')[0]}domains/{TOP}/topology"
+        page = f"{address.partition('?')[0]}domains/{TOP}/graph"
         drawn = [browser.get(page, params={"at": at}).text for at in (during, after)]
-    assert [re.findall(r'"link sync-([a-z]+)" d="M2', each) for each in drawn] == [
-        ["autonomous"],
-        ["live"],
+    assert [re.findall(r'"line is-([a-z]+) sync"', each) for each in drawn] == [
+        ["down"],
+        ["healthy"],
     ]
 
 

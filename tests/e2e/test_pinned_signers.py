@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-import io
-import tarfile
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from souverix.settings.config_files import FILES_KEY
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import command_pb2
+from tests.archives import tar_of
+from tests.console.consoles import console_of
 from tests.e2e.ctl import Ctl
 from tests.signers import Signer, pins
+from tests.tar_releases import application
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.waiting import wait_until
@@ -32,17 +34,15 @@ class Site:
     directory: Path
     top: Ctl
     zone: Ctl
+    more_files: dict[str, str] = field(default_factory=dict)
 
     def start_agent(self) -> None:
         self.federation.start_agent(ZONE, NODE, "--config", str(self.directory / "node.toml"))
 
     def pack(self, text: str) -> tuple[str, str]:
-        """Returns the path and the digest of an archive whose one file has a text."""
+        """Returns the path and the digest of an archive whose file `what` has a text."""
         archive = self.directory / f"{text}.tar"
-        with tarfile.open(archive, "w") as packed:
-            entry = tarfile.TarInfo("what")
-            entry.size = len(text)
-            packed.addfile(entry, io.BytesIO(text.encode()))
+        archive.write_bytes(tar_of({"what": text, **self.more_files}))
         return str(archive), sha256_digest(archive.read_bytes())
 
     def publish(self, version: str, *evidence: str) -> None:
@@ -64,10 +64,13 @@ class Site:
         if digest:
             desired.release.digest, desired.release.content.digest = digest, payload
             desired.release.signatures.extend(signatures)
+        self.send(desired, version)
+
+    def send(self, desired: command_pb2.ApplyConfig, name: str) -> None:
         draft = self.directory / "draft"
         draft.write_bytes(desired.SerializeToString())
         draft.replace(self.lie_file)
-        self.zone("label", "node", NODE, f"lie={version}")  # It then looks at the node again.
+        self.zone("label", "node", NODE, f"lie={name}")  # It then looks at the node again.
 
     @property
     def lie_file(self) -> Path:
@@ -77,6 +80,10 @@ class Site:
         found = self.top.run("get", "node", NODE, "-o", "json")
         state = found.json["node"].get("actualState", {}) if found.code == 0 else {}
         return state.get("components", [{}])[0].get("verification", {})
+
+    def update_states(self) -> list[str]:
+        state = self.zone("get", "node", NODE, "-o", "json").json["node"]["actualState"]
+        return [each["state"] for each in state["components"][0].get("updates", [])]
 
     def await_refusal(self, version: str, cause: str) -> None:
         item = f"was told to install app {version}, and refused: {cause}"
@@ -106,6 +113,8 @@ def site(tmp_path: Path) -> Iterator[Site]:
     directory.mkdir()
     (directory / "node.toml").write_text(
         f"[components.app]\nupdater = 'files'\nenvironment = {{ DIRECTORY = '{directory}' }}\nhealthy_s = 0.1\n"
+        f"config_directory = '{directory}/config'\ninspect_interval_s = 1\n"
+        f"[applications]\nupdaters = ['files']\ndirectory = '{tmp_path}/added'\nhealthy_s = 0.1\n"
     )
     (directory / "node.pins.toml").write_text(pins(*OWNERS, THIEF.pinned("app"), threshold=2))
     with LocalFederation(tmp_path, plans) as federation:
@@ -152,6 +161,8 @@ def test_a_node_follows_its_pins_and_refuses_what_its_controller_makes_up(site: 
     site.await_release("3", grade="VERIFICATION_GRADE_STATEMENT", counter=3, generation=3)
     shown = site.top("describe", "node", NODE, "--summary").out
     assert "statement by build, counter 3" in shown
+    with console_of(site.top) as person:
+        assert "statement by build, counter 3" in person.read(f"/nodes/{NODE}")
 
     (archive, evil), old, new = site.pack("evil"), site.pack("1")[1], site.pack("4")[1]
     site.zone("create", "payload", archive)
@@ -175,3 +186,85 @@ def test_a_node_follows_its_pins_and_refuses_what_its_controller_makes_up(site: 
     site.top("create", "envelope", f"{TOP}/app-1", permission)
     site.await_release("1", counter=1, highestCounter=3)
     wait_until(lambda: "refused" not in site.top("get", "attention").out, "the end of the item")
+
+
+def test_a_lying_controller_adds_only_what_is_signed_under_that_name(site: Site) -> None:
+    (site.directory / "node.pins.toml").write_text(pins(BUILD.pinned("app", "web")))
+    calls, archive = site.federation.directory / "added/calls", site.directory / "added.tar"
+
+    def add(name: str, version: str, named: str, signer: Signer) -> None:
+        archive.write_bytes(application(named, version))
+        site.zone("create", "payload", str(archive))
+        desired, digest = command_pb2.ApplyConfig(), sha256_digest(archive.read_bytes())
+        part = desired.components[name]
+        part.updater, part.target_version = "files", version
+        part.payload_digest = part.release.digest = part.release.content.digest = digest
+        part.release.signatures.append(signer.signature(digest))
+        site.send(desired, version)
+
+    def await_report(text: str) -> None:
+        wait_until(lambda: text in site.zone("get", "node", NODE, "-o", "json").out, text)
+
+    add("unnamed", "1", "unnamed", BUILD)
+    await_report("no signer is pinned for unnamed")
+    add("web", "2", "web", THIEF)
+    await_report("no signer who is pinned for web has signed it")
+    add("web", "3", "app", BUILD)
+    await_report("the release needs a souverix.toml with component")
+    add("web", "4", "web", BUILD)
+    await_report("UPDATE_STATE_SUCCEEDED")
+    assert calls.read_text() == "start web 4\n"
+
+
+def test_files_follow_the_signed_release_and_no_lie_about_them_runs_a_program(site: Site) -> None:
+    file, marker = site.directory / "config/app.conf", site.directory / "marker"
+    run = f"touch {marker}"
+
+    def await_file(text: str) -> None:
+        wait_until(lambda: file.exists() and file.read_text() == text, f"the file {text}")
+
+    def await_shown(text: str) -> None:
+        wait_until(lambda: text in site.zone("describe", "node", NODE).out, text)
+
+    # Like many programs, this one has a directive that runs another.
+    site.more_files = {
+        "souverix.toml": """
+            validate = "sed -n 's/^run //p' *.conf | sh && ! grep wrong app.conf"
+            policy_files = ["motd"]
+            files."app.conf".template = "app.j2"
+        """,
+        "app.j2": "name {{ values.name }} at {{ labels.site | default('none') }}",
+    }
+    signature = site.directory / "signature"
+    signature.write_bytes(THIEF.raw_signature(site.pack("2")[1]))
+    site.publish("2", "--payload-signature", str(signature))
+    site.zone("set", "desired-state", NODE, "--target-version", "2", "--config", "name=a")
+    await_file("name a at none")
+    site.zone("label", "node", NODE, "site=oslo")
+    await_file("name a at oslo")
+    wait_until(lambda: site.update_states()[:2] == ["UPDATE_STATE_SUCCEEDED"] * 2, "both updates")
+    file.write_text("by hand")
+    await_file("name a at oslo")
+
+    escape = f"{{{{ cycler.__init__.__globals__.os.system('{run}') }}}}"
+    lies: list[tuple[dict[str, Any], str]] = [
+        ({FILES_KEY: {"../current/souverix.toml": f"validate = '{run}'"}}, "a relative path"),
+        ({FILES_KEY: {"more.conf": f"run {run}"}}, "may not give the file more.conf"),
+        ({FILES_KEY: {"app.conf": f"run {run}"}}, "may not give the file app.conf"),
+        ({FILES_KEY: {"motd": escape}}, "motd, line 1"),
+        ({"name": f"a\nrun {run}\n"}, "values.name has a line break"),
+        ({"name": f"wrong $({run}) {escape}", "validate": run}, "not valid: name wrong $(touch"),
+    ]
+    for number, (values, cause) in enumerate(lies):
+        desired = command_pb2.ApplyConfig()
+        desired.document.update({"name": "a"} | values)
+        site.send(desired, str(number))
+        await_shown(cause)
+
+    site.more_files["souverix.toml"] = f"validate = '{run}'\nfiles.a.template = 'what'"
+    archive, unsigned = site.pack("evil")
+    site.zone("create", "payload", archive)
+    site.lie("6", unsigned)
+    site.await_refusal("6", "it is not signed")
+    assert not marker.exists()
+    assert [each.read_text() for each in file.parent.iterdir()] == ["name a at oslo"]

@@ -7,6 +7,9 @@ from __future__ import annotations
 
 import itertools
 import json
+import os
+import stat
+import tarfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -16,9 +19,12 @@ import pytest
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import command_pb2
 from tests.e2e.ctl import Ctl
+from tests.e2e.shipped_updaters import PACKAGES, updater_behind
 from tests.e2e.updated_nodes import CHECK, TOP, Node, Rollout, Site, new_site
 from tests.forked_programs import CONSTANTS
+from tests.machine import Machine
 from tests.signers import Signer
+from tests.small_disk import may_mount
 from tools.lab.clients import PRINCIPAL, STEADY_LEASE_TTL_S, Clients
 from tools.lab.federation import LocalFederation
 from tools.lab.waiting import DEADLINE_S, wait_until
@@ -320,6 +326,43 @@ def test_a_component_that_was_degraded_before_takes_a_good_version(site: Site) -
     site.await_nodes("health = DEGRADED AND version = 2.0", node)
 
 
+def test_phase_timeline_and_last_good_state_follow_real_updates(site: Site) -> None:
+    node = site.add_node("app", "modem")
+    site.offer("2.0")
+    site.offer("3.0")
+    site.await_nodes("phase = ACTIVE AND health = OK", node)
+
+    def good() -> tuple[list[str], bool]:
+        found = site.ctl("get", "node", node.id, "-o", "json").json["node"]["lastKnownGood"]
+        return [each["version"] for each in found["components"]], found.get("isLastReport", False)
+
+    def states(kind: str) -> list[str]:
+        reply = site.ctl("get", "events", "--domain", site.domain, "--kind", kind, "-o", "json")
+        return [each["state"] for each in reversed(reply.json["events"])]
+
+    site.roll_out("two", *TO_2).reaches("COMPLETED", succeeded=1)
+    wait_until(lambda: good() == (["2.0", "1.0"], True), "2.0 to be good")
+    assert states("drift")[-2:] == ["DRIFTING", "IN_SPEC"]
+
+    active = ("--filter", "phase = ACTIVE")
+    rollout = site.roll_out("three", "--target-version", "3.0", *active, soakTime="600s")
+    rollout.reaches("RUNNING", soaking=1)
+    site.await_nodes("phase = UPDATING AND version = 3.0", node)
+    site.take_away(node)
+    node.start()
+    site.await_nodes("phase = UPDATING AND mode = LIVE AND health = OK", node)
+    assert good() == (["2.0", "1.0"], False)
+
+    node.file("bad").touch()
+    site.await_nodes("phase = DEGRADED AND version = 2.0", node)
+    described = site.ctl("describe", "node", node.id, "--summary").out
+    assert "last known good: app 2.0, modem 1.0" in described
+    assert "app from 1.0 to 2.0" in described
+    site.ctl("set", "lifecycle", node.id, "recover")
+    assert states("update") == ["BEGAN", "SUCCEEDED", "BEGAN", "ROLLED_BACK"]
+    assert states("phase")[-4:] == ["ACTIVE", "UPDATING", "DEGRADED", "ACTIVE"]
+
+
 # Content and approval.
 
 
@@ -395,3 +438,46 @@ def test_an_approval_is_for_the_nodes_that_the_rollout_had(site: Site) -> None:
     at_bob.do("approve")
     rollout.reaches("COMPLETED", succeeded=2)
     assert first.starts() == second.starts() == ["app 2.0"]
+
+
+# Archives and packages.
+
+
+def test_odd_modes_in_archives_neither_block_updates_nor_give_rights(site: Site) -> None:
+    without_root = ("unshare", "--map-user=65534", "--map-group=65534") * (os.geteuid() == 0)
+    node = site.add_node(updater=updater_behind(site, "files", *without_root))
+    site.await_reports()
+    modes = {"./": 0o700, "lib/": 0o555, "lib/helper": 0o4755, "open": 0o666}
+    for major in "234":
+        with tarfile.open(archive := site.pack(f"{major}.0"), "a") as packed:
+            for name, mode in modes.items():
+                entry = tarfile.TarInfo(name)
+                entry.mode, entry.type = mode, tarfile.DIRTYPE if name[-1] == "/" else entry.type
+                packed.addfile(entry)
+        site.publish(archive, f"{major}.0")
+        site.roll_out(major, "--target-version", f"{major}.0").reaches("COMPLETED", succeeded=1)
+    assert node.runs() == "app 4.0"
+    assert [stat.S_IMODE(node.file(name).stat().st_mode) for name in modes] == [0o755] * 3 + [0o644]
+    wait_until(lambda: not (node.directory / "app/releases/2.0").exists(), "2.0 is removed")
+
+
+def test_packages_that_belong_together_fall_back_and_are_undone_together(site: Site) -> None:
+    if not may_mount(site.federation.directory):
+        pytest.skip("needs the permission to mount")
+    with Machine(site.federation.directory) as machine:
+
+        def installed() -> list[str]:
+            return machine.run("dpkg-query", "--show", "app", "app-common").split()[1::2]
+
+        machine.run("sh", "-ec", PACKAGES)
+        updater = updater_behind(site, "apt", *machine.enter, "env", "DIRECTORY=", "PACKAGE=app")
+        node = site.add_node(updater=updater, check="dpkg-query --show app | grep -v 3.0")
+        site.await_reports()
+        good = site.roll_out("good", *TO_2)
+        good.reaches("COMPLETED", succeeded=1)
+        assert installed() == ["2.0", "2.0"]
+        site.roll_out("bad", "--target-version", "3.0").reaches("PAUSED", failed=1)
+        assert installed() == ["2.0", "2.0"]
+        good.undo().reaches("COMPLETED", succeeded=1)
+        assert installed() == ["1.0", "1.0"]
+        node.stop()

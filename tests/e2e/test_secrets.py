@@ -4,9 +4,6 @@ bundles and audit exports, and in what the command line shows.
 
 from __future__ import annotations
 
-import base64
-import contextlib
-import hashlib
 import json
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -15,10 +12,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import zstandard
 
 from souverix.trust.identity import Kind
 from tests.e2e.ctl import Ctl
+from tests.e2e.secret_search import files_with, shows
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.waiting import wait_until
@@ -30,8 +27,6 @@ GATEWAY, SENSOR = "gw-1", "sensor-1"
 FIRST, SECOND = "correct horse battery", "staple it to the wall"
 #: A value that is not secret. The search must find it, or it would find no secret either.
 PUBLIC = "nothing to hide here"
-
-_ZSTD_FRAME = bytes.fromhex("28b52ffd")
 
 
 @dataclass
@@ -55,38 +50,6 @@ class Running:
     def is_configured(self, node: str, digest: str) -> bool:
         """Whether the node reports a configuration with this hash."""
         return bool(self.node(node).get("actualState", {}).get("configHash") == digest)
-
-    def files_with(self, text: str) -> set[str]:
-        """The files of the federation that contain a text or something from which it can be guessed."""
-        directory, found = self.federation.directory, set()
-        for file in directory.rglob("*"):
-            # Some are short-lived, like the mark of an updater that runs.
-            with contextlib.suppress(FileNotFoundError, IsADirectoryError):
-                if shows(file.read_bytes(), text):
-                    found.add(str(file.relative_to(directory)))
-        return found
-
-
-def shows(data: bytes, text: str) -> bool:
-    """Whether data contains a text, or its base64 or SHA-256, also in compressed parts."""
-    wanted = [text.encode()]
-    # In base64, a text has one of three forms, depending on what is before it.
-    for before in range(3):
-        form = base64.b64encode(bytes(before) + text.encode())
-        wanted.append(form[4 if before else 0 : -4])
-    for hashed in (text, json.dumps(text)):
-        digest = hashlib.sha256(hashed.encode())
-        wanted += [digest.digest(), digest.hexdigest().encode(), base64.b64encode(digest.digest())]
-    return any(form in part for part in (data, *decompressed(data)) for form in wanted)
-
-
-def decompressed(data: bytes) -> Iterator[bytes]:
-    at = data.find(_ZSTD_FRAME)
-    while at >= 0:
-        # It may only look like a frame, or need a dictionary.
-        with contextlib.suppress(zstandard.ZstdError):
-            yield zstandard.ZstdDecompressor().decompressobj().decompress(data[at:])
-        at = data.find(_ZSTD_FRAME, at + 1)
 
 
 @pytest.fixture(scope="module")
@@ -133,8 +96,8 @@ def test_only_the_nodes_programs_can_read_a_secret(running: Running, tmp_path: P
 
     read = {"gateway/config.json", f"agent-{SENSOR}/config/default.json"}
     handed_over = {f"agent-{GATEWAY}/components/gateway/config.json"}
-    assert running.files_with(SECOND) == read | handed_over
-    assert running.files_with(FIRST) == set()
+    assert files_with(running.federation.directory, SECOND) == read | handed_over
+    assert files_with(running.federation.directory, FIRST) == set()
     assert json.loads((running.component / "config.json").read_text())["db"]["password"] == SECOND
 
     export = ("bundle", "export", "--full", "--to", f"{ZONE}-control")
@@ -156,5 +119,5 @@ def test_only_the_nodes_programs_can_read_a_secret(running: Running, tmp_path: P
     assert shows(bundle.read_bytes(), PUBLIC), "the search looks into bundles"
     for domain in (TOP, ZONE):
         data_dir = running.federation.data_dir(domain).relative_to(running.federation.directory)
-        found = running.files_with(PUBLIC)
+        found = files_with(running.federation.directory, PUBLIC)
         assert any(file.startswith(str(data_dir)) for file in found), "and into logs"

@@ -122,7 +122,13 @@ class Site:
     ctl: Ctl
     nodes: list[Node] = field(default_factory=list)
 
-    def add_node(self, *components: str, check: str = CHECK, settings: str | None = None) -> Node:
+    def add_node(
+        self,
+        *components: str,
+        check: str = CHECK,
+        settings: str | None = None,
+        updater: str = "files",
+    ) -> Node:
         """Starts a machine that came with version 1.0 of its components, by default `app`."""
         node = Node(self.federation, f"{self.domain}-{len(self.nodes) + 1}")
         text = 'component_type = "app"\n' if settings is None else settings
@@ -133,7 +139,7 @@ class Site:
             (directory / "current").symlink_to("releases/1.0")
             text += f"""\
 [components.{component}]
-updater = "files"
+updater = "{updater}"
 inspect_interval_s = 0.5
 start_timeout_s = 1
 healthy_s = 0.1
@@ -171,10 +177,13 @@ RESTART = 'echo "$(cat current/what)" >> ../starts'
         return pack(archive, {"what": f"{component} {version}", **files})
 
     def offer(self, version: str, component: str = "app", *options: str, **files: str) -> None:
+        self.publish(self.pack(version, component, **files), version, component, *options)
+
+    def publish(self, payload: str, version: str, component: str = "app", *options: str) -> None:
         self.ctl(
             *("create", "artifact", f"{self.domain}/{component}-{version.replace('.', '-')}"),
             *("--kind", "files", "--component", component, "--component-version", version),
-            *("--payload", self.pack(version, component, **files), *options),
+            *("--payload", payload, *options),
         )
 
     def roll_out(self, name: str, *options: str, **spec: object) -> Rollout:

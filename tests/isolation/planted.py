@@ -20,7 +20,7 @@ from controller.rpc.facts import (
     supply_checks,
 )
 from controller.rpc.facts.rules import RULES, FactRule
-from souverix.internal.v1 import event_pb2
+from controller.rpc.walk import Walk
 from tests.isolation.guesses import FOREIGN_DIGESTS
 from tests.simulation.planted import planted
 
@@ -46,16 +46,15 @@ def _without(*modules: Any) -> Callable[[], AbstractContextManager[Any]]:
 
 @contextmanager
 def _tokens_name_any_event() -> Iterator[None]:
-    def decoded(reader: Any, place: Any, raw: bytes, offset: int, time_ms: int) -> Any:
-        event = event_pb2.Event.FromString(raw)
-        write = reader._state.decoder.decode(place.stream, place.dot.sequence, raw)  # noqa: SLF001
-        return node_past.PastEvent(place, write, event, offset, time_ms)
+    async def event(reader: Any, ref: Any) -> Any:
+        past = await reader.event_at(ref.stream, ref.dot.sequence)
+        return past and past._replace(ref=ref)
 
     def walk(reader: Any, starts: Any, sees: Any) -> Any:
-        return node_past.Walk(reader, starts, sees_all)
+        return Walk(reader, starts, sees_all)
 
     with (
-        patch.object(node_past.PastReader, "_decoded", decoded),
+        patch.object(node_past.PastReader, "event", event),
         patch.object(node_history, "Walk", walk),
     ):
         yield

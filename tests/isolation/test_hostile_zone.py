@@ -170,8 +170,10 @@ class HostileZone(RuleBasedStateMachine):
         name = f"nodes/{node}"
         self._try(who, at, "GetNode", name=name)
         self._try(who, at, "ExplainNode", name=name, field="configuration")
+        self._try(who, at, "PreviewNode", name=name)
         request = request_for("ListNodeEvents", {"name": name, "page_size": 1})
         self._turn_pages(who, at, "ListNodeEvents", request, random.Random(seed))
+        self._try(who, at, "ListEvents", node=node)
 
     @rule(
         who=writers, at=own_places, digest=st.sampled_from(FOREIGN_DIGESTS), declares=st.booleans()

@@ -7,9 +7,9 @@ from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import TypeVar
 
+from controller.fleet.audit.entries import write_audit
 from controller.fleet.pending_audit import PendingAudit
 from controller.pki.signing import Ed25519Signer
-from controller.replica.writes import write_audit
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Identity, StreamId
 from federation.sync.effects import Ingest

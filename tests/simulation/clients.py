@@ -8,7 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from controller.replica.writes import write_audit
+from controller.fleet.audit.entries import write_audit
 from federation.errors import AuthorityError, FederationError, NotFound
 from federation.events.aspects import ACTUAL_STATE, AUTHORITY, DOMAIN_SPEC, EXISTENCE
 from federation.events.causality import Context, join

@@ -113,8 +113,9 @@ class History:
                     self.writes[place] = write
                     continue
                 limit = stamp_of(built.commit.time_ms + MAX_AHEAD_MS + 1)
-                # Lost events that are appended again keep their timestamp.
-                if write.stamp > limit and not self.figures.restores:
+                # Lost events that are appended again keep their timestamp, and so do the copies of a move.
+                is_ahead = write.stamp > limit and not write.event().HasField("moved_from")
+                if is_ahead and not self.figures.restores:
                     raise InvariantViolated(
                         "I7", f"{place} is stamped {write.stamp >> 16} ms, at {limit >> 16} ms"
                     )

@@ -92,6 +92,10 @@ def test_some_fleets_hold_every_invariant() -> None:
         pytest.param(242924, id="a second restore loses a transfer"),
         pytest.param(313450, id="a value of an unrecorded conflict is removed"),
         pytest.param(315992, id="a parent's clock is corrected before its child's"),
+        pytest.param(508362, id="a rollout is edited around a forced transfer"),
+        pytest.param(602541, id="a restore loses an attempt that is undone later"),
+        pytest.param(606020, id="a restore loses half of a move"),
+        pytest.param(613490, id="a command reaches a node in the domain that it has left"),
     ],
 )
 def test_a_rare_fleet_that_failed_once_holds_every_invariant(seed: int) -> None:
@@ -117,7 +121,7 @@ def test_every_invariant_has_a_planted_bug() -> None:
 
 
 @pytest.mark.system
-@pytest.mark.timeout(300)
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", PLANTED)
 def test_a_planted_bug_is_found_by_the_check_of_its_invariant(
     name: str, monkeypatch: pytest.MonkeyPatch

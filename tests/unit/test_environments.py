@@ -57,6 +57,8 @@ def test_an_environment_has_what_its_programs_import(
         for program in programs
         for module in graph.find_upstream_modules(program, as_package=True)
     }
+    if "souverix.templates.rendering" in modules:  # it starts this one as a process
+        modules |= graph.find_upstream_modules("souverix.templates.sandbox")
     libraries = {module for module in modules if graph.is_module_squashed(module)}
     packages = {package_of(module) for module in modules - libraries} - IN_ALL | programs
     assert environment["packages"] == sorted(packages)

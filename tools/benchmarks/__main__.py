@@ -14,6 +14,7 @@ BENCHMARKS = {
     "zone": "tools.benchmarks.zone",
     "reports": "tools.benchmarks.reports",
     "commands": "tools.benchmarks.commands",
+    "domain-secrets": "tools.benchmarks.domain_secrets",
     "relay": "tools.benchmarks.relay",
     "attention": "tools.benchmarks.attention",
     "get-nodes": "tools.benchmarks.get_nodes",
@@ -37,6 +38,7 @@ BENCHMARKS = {
     "agent": "tools.benchmarks.agent",
     "sbom": "tools.benchmarks.sbom",
     "payload": "tools.benchmarks.payload",
+    "port-forward": "tools.benchmarks.port_forward",
     "rotation": "tools.benchmarks.rotation",
     "space": "tools.benchmarks.space",
 }

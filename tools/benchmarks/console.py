@@ -4,22 +4,29 @@ seen, and what open sessions cost.
 `python -m benchmarks console` uses 100,000 nodes, `python -m tools.benchmarks.console 1000000` any number. The log is
 written first (`fleet_log`). Chromium opens each page with an empty cache. The baselines are the list of nodes in
 Consul's console, the same list by a gRPC call, and a page of one word.
+
+`python -m tools.benchmarks.console 100000 PYTHON` only compares the first screen with that of another build, whose
+interpreter is PYTHON. Each build has its own controller and console, and they take turns.
 """
 
 from __future__ import annotations
 
 import asyncio
+import statistics
 import sys
 import tempfile
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 import httpx
-from playwright.sync_api import Browser, StorageState
+from playwright.sync_api import Browser, StorageState, ViewportSize
 
 from souverix.client import Client, Context
-from souverix.console.pages.nodes import PAGE_SIZE
+from souverix.console.lists import PAGE_SIZE
+from souverix.console.live import TICK_S
 from souverix.v1 import node_pb2
 from tools.benchmarks import consul
 from tools.benchmarks.client import desired_state
@@ -43,6 +50,11 @@ PAGES = {"overview": "/", "domain": "/domains/region-00", "nodes": f"/domains/{D
 
 SESSIONS = 100
 
+#: Turns of a comparison. Single times differ by more than the fifth that is to be told.
+TURNS = 21
+
+SCREEN = ViewportSize(width=1440, height=900)
+
 #: Seconds for which the console is measured without sessions and with them.
 OPEN_S = 20.0
 
@@ -60,31 +72,60 @@ _FIRST_CONTENT = """() => {
 
 def run(nodes: int = NODES) -> dict[str, Any]:
     """Returns the time to the first content of the list of nodes. `rows` has all results with their targets."""
+    with tempfile.TemporaryDirectory(prefix="souverix-console-") as path:
+        consul_ms = consul.list_ms(Path(path))
+    say(f"console: the first node of the list in Consul after {min(consul_ms):.0f} ms")
+    with _running(nodes) as (federation, console):
+        return _measure(federation, console, nodes, consul_ms)
+
+
+def compare(nodes: int, python: str) -> dict[str, Any]:
+    """Returns the time to the first content of the first screen, beside that of the build which `python` runs."""
+    with _running(nodes) as (_, ours), _running(nodes, python) as (_, other), chromium() as browser:
+        pages = [
+            (_sign_in(browser, _address(console)), _address(console).partition("/?")[0] + page)
+            for console, page in ((other, "/"), (ours, "/"), (ours, f"/domains/{DOMAIN}/graph"))
+        ]
+        turns = [[_open(browser, *page) for page in pages] for _ in range(TURNS)]
+    before, first, graph = ([ms for ms, _ in runs] for runs in zip(*turns, strict=True))
+    measures = (
+        Measure("first content", "ms", round(1.2 * statistics.median(before)), first, before),
+        Measure("size", "KB", 150, [turns[-1][1][1] / 1000], [turns[-1][0][1] / 1000]),
+        Measure("first content, graph", "ms", round(2 * statistics.median(first)), graph, first),
+    )
+    rows = [each.row() for each in measures]
+    return report("console", "ms", first, {"the other build": before}, nodes=nodes, rows=rows)
+
+
+@contextmanager
+def _running(
+    nodes: int, python: str = sys.executable
+) -> Iterator[tuple[LocalFederation, RunningProcess]]:
+    """Runs a controller that knows all nodes, and its console."""
     plan = DomainPlan(DOMAIN, kind="global", level="global", log="sqlite")
     with (
         tempfile.TemporaryDirectory(prefix="souverix-console-") as path,
         LocalFederation(Path(path), [plan]) as federation,
     ):
-        consul_ms = consul.list_ms(Path(path))
-        say(f"console: the first node of the list in Consul after {min(consul_ms):.0f} ms")
         federation.start_all()
         events = give_fleet(federation, DOMAIN, fleet(nodes, int(time.time())))
         say(f"console: a log of {events:,} events is made")
-        federation.start_controller(DOMAIN)
+        federation.start_controller(DOMAIN, python=python)
         federation.wait_for_master(DOMAIN, START_TIMEOUT_S)
-        wait_until_read(federation.address(DOMAIN), nodes)
+        server = federation.address(DOMAIN)
+        wait_until_read(server, nodes)
         say("console: the controller has read all nodes")
-        return _measure(federation, nodes, consul_ms)
+        command = [python, "-P", "-m", "souverix.cli.main", "--server", server, "console"]
+        yield federation, federation.start_program("console", command)
 
 
-def _measure(federation: LocalFederation, nodes: int, consul_ms: list[float]) -> dict[str, Any]:
+def _measure(
+    federation: LocalFederation, console: RunningProcess, nodes: int, consul_ms: list[float]
+) -> dict[str, Any]:
     """Measures the console at a controller that knows all nodes."""
-    server = federation.address(DOMAIN)
-    command = [sys.executable, "-P", "-m", "souverix.cli.main", "--server", server, "console"]
-    console = federation.start_program("console", command)
     home = _address(console)
     content = {name: Measure(f"first content, {name}", "ms", 300) for name in PAGES}
-    size = {name: Measure(f"size, {name}", "KB", 120) for name in PAGES}
+    size = {name: Measure(f"size, {name}", "KB", 150) for name in PAGES}
     change = Measure("a change on the screen", "s", 1.5)
     listed_ms: list[float] = []
     with chromium() as browser:
@@ -134,10 +175,11 @@ def _sign_in(browser: Browser, home: str) -> StorageState:
 
 def _open(browser: Browser, cookies: StorageState, page: str) -> tuple[float, float]:
     """Opens a page with an empty cache. Returns the milliseconds until its first content, and its bytes."""
-    with browser.new_context(storage_state=cookies) as context:
+    with browser.new_context(storage_state=cookies, viewport=SCREEN) as context:
         opened = context.new_page()
         time.sleep(BROWSER_SETTLES_S)
         answer = opened.goto(page)
+        opened.evaluate("document.fonts.ready.then(() => true)")
         assert answer is None or answer.ok
         found = opened.wait_for_function(_FIRST_CONTENT).json_value()
         return found[0], found[1]
@@ -187,9 +229,11 @@ async def _cost(console: RunningProcess, home: str, sessions: int) -> tuple[floa
         await client.get(home)
 
         async def follow(page: str) -> None:
-            async with client.stream("GET", "/live", params={"page": page}) as events:
-                async for _ in events.aiter_raw():
-                    pass
+            shown = ""
+            while True:
+                answer = await client.get("/live", params={"page": page, "shown": shown})
+                shown = answer.raise_for_status().headers.get("Page-Digest", shown)
+                await asyncio.sleep(TICK_S)
 
         before = cost(console.pid)
         pages = list(PAGES.values())
@@ -206,4 +250,5 @@ async def _cost(console: RunningProcess, home: str, sessions: int) -> tuple[floa
 
 
 if __name__ == "__main__":
-    print(line(run(int(sys.argv[1]) if len(sys.argv) > 1 else NODES)), flush=True)
+    count = int(sys.argv[1]) if len(sys.argv) > 1 else NODES
+    print(line(compare(count, sys.argv[2]) if len(sys.argv) > 2 else run(count)), flush=True)

@@ -7,6 +7,7 @@ from __future__ import annotations
 import os
 import re
 import resource
+import sys
 import tempfile
 import time
 from collections import Counter
@@ -64,13 +65,17 @@ class Deployment(LocalFederation):
         return _LAB_SETTINGS.sub("", LocalFederation._config(self, plan, replica))
 
     def start_controller(
-        self, domain: str, replica: int = 1, module: str = "controller.main"
+        self,
+        domain: str,
+        replica: int = 1,
+        module: str = "controller.main",
+        python: str = sys.executable,
     ) -> RunningProcess:
         """Starts one replica on its core."""
         position = self.plans.index(self.plan(domain))
         is_last = position == len(self.plans) - 1
         with _on_cores([_OWN_CORE if is_last else _OTHER_CORES[position % len(_OTHER_CORES)]]):
-            return LocalFederation.start_controller(self, domain, replica, module)
+            return LocalFederation.start_controller(self, domain, replica, module, python)
 
     def controller(self, domain: str, replica: int = 1) -> RunningProcess:
         """Returns the process of a replica."""

@@ -93,7 +93,7 @@ def _update_all(columns: NodeColumns, reports: Reports, spec: rollout_pb2.Rollou
     run, now_ms = facts_pb2.RolloutRun(), time.time_ns() // 1_000_000
     while run.state in (rollout_pb2.ROLLOUT_STATE_UNSPECIFIED, rollout_pb2.ROLLOUT_STATE_RUNNING):
         own = nodes.count(Snapshot(columns, now_ms, {}), _ZONE, ())
-        run, slots, _ = next_run(run, _CONTROLLER, rollout, own)
+        run, slots, *_ = next_run(run, _CONTROLLER, rollout, own)
         records = {}
         for node, wave in own.startable[:slots]:
             record = records[node] = facts_pb2.NodeAttempts(count=1)

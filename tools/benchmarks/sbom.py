@@ -202,7 +202,9 @@ def _ask(
 ) -> tuple[int, int, list[str]]:
     """Returns the number of nodes in the query, the number of affected nodes, and the first page."""
     found = store.find(read_question(question.package.purl(), question.text))
-    result = nodes.evaluate(DocumentRanks(found), {f"zone-{zone}" for zone in question.zones})
+    result = nodes.evaluate(
+        DocumentRanks(found), columns.in_domains({f"zone-{zone}" for zone in question.zones})
+    )
     affected = result == RANK[EXPOSURE_AFFECTED]
     rows = columns.ids.next_rows(affected, "", PAGE)
     return (

@@ -77,7 +77,12 @@ def running_demo(directory: Path) -> Iterator[Demo]:
     plans = [replace(plan, log="etcd" if uses_etcd else "sqlite") for plan in TREE]
     # Roles are off: the simulator reads its nodes' desired versions with a relay's certificate, which has no role.
     federation = LocalFederation(
-        directory, plans, LEASE_TTL_S, secured=True, heartbeat_interval_s=HEARTBEAT_INTERVAL_S
+        directory,
+        plans,
+        LEASE_TTL_S,
+        secured=True,
+        heartbeat_interval_s=HEARTBEAT_INTERVAL_S,
+        enrolling=[plan.domain for plan in plans],
     )
     with contextlib.ExitStack() as stack:
         links = {}

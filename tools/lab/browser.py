@@ -10,7 +10,7 @@ from playwright.sync_api import Browser, ViewportSize, sync_playwright
 
 from tools.lab.processes import find_program
 
-WIDE = ViewportSize(width=1280, height=800)
+WIDE = ViewportSize(width=1440, height=900)
 PHONE = ViewportSize(width=390, height=844)
 
 #: Without these, the browser looks for its maker's hosts.

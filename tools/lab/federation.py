@@ -11,6 +11,7 @@ import sys
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Self
 
@@ -58,6 +59,9 @@ class LocalFederation(LocalLayout):
             self.wait_for_master(plan.domain)
         for plan in self.plans:
             self.wait_for_authority(plan.domain)
+            for replica in range(2, plan.replicas + 1):
+                answers = partial(self.status, plan.domain, replica)
+                wait_until(answers, f"replica {replica} of {plan.domain} answers")
 
     def start_etcd(self, domain: str) -> RunningProcess | None:
         """Starts a domain's etcd. Returns None if the domain does not use one, or others start it."""
@@ -78,11 +82,15 @@ class LocalFederation(LocalLayout):
         return self._start(f"{domain}/etcd", command)
 
     def start_controller(
-        self, domain: str, replica: int = 1, module: str = "controller.main"
+        self,
+        domain: str,
+        replica: int = 1,
+        module: str = "controller.main",
+        python: str = sys.executable,
     ) -> RunningProcess:
-        """Starts one replica. `module` runs instead of the controller."""
+        """Starts one replica. `module` runs instead of the controller. `python` can be that of another build."""
         command = [
-            sys.executable,
+            python,
             "-P",
             "-m",
             module,

@@ -43,7 +43,7 @@ class RoleBindingMethods(ResourceMethods[access_pb2.RoleBinding]):
             if not is_member(member):
                 raise InvalidField(
                     f"spec.members[{number}]",
-                    "is not one such as user:alice, oidc:alice@corp or group:noc@corp; names "
+                    "must be written like user:alice, oidc:alice@corp or group:noc@corp; names "
                     f"take letters, digits and {SIGNS}",
                 )
         check_text(spec.reason, "spec.reason", MAX_REASON_BYTES)

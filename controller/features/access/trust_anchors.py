@@ -8,12 +8,12 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
+from controller.fleet.audit.entries import write_audit
 from controller.fleet.trust import audit_record, trust_key, trust_of
 from controller.pki.authority_files import position_of, read_authorities, unpublished_files
 from controller.replica.children import refused_children
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
-from controller.replica.writes import write_audit
 from federation.writes.proposal import Proposal
 from souverix.internal.v1.facts_pb2 import CertificateAuthority
 

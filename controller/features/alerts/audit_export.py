@@ -62,15 +62,22 @@ _HEADER_BYTES = 200
 
 
 def frame_of(entry: audit_pb2.AuditEntry) -> bytes:
-    """Returns an entry as a syslog message, whose text is JSON. An entry that is too long loses its details."""
+    """Returns an entry as a syslog message, whose text is JSON. One that is too long loses details, then changes."""
     name = f"{entry.domain}/{entry.controller}/{entry.incarnation}/{entry.sequence}"
     document: dict[str, Any] = {"id": name, **MessageToDict(entry)}
     text = json.dumps(document)
     if len(text) > MAX_MESSAGE_BYTES - _HEADER_BYTES:
         record = document["record"]
         record.pop("details", None)
-        record["message"] = record.get("message", "")[:SHORTENED]
-        text = json.dumps({**document, "shortened": True})
+        document["shortened"] = True
+        changes = record.get("changes", [])
+        for field in record.keys() & {"message", "justification", "resource"}:
+            record[field] = record[field][:SHORTENED]
+            while len(json.dumps(record[field])) > 3 * SHORTENED:
+                record[field] = record[field][:-1]  # JSON needs up to 12 bytes for a character.
+        while len(text := json.dumps(document)) > MAX_MESSAGE_BYTES - _HEADER_BYTES and changes:
+            del changes[len(changes) // 2 :]
+            record["changesCut"] = True
     severity = _SEVERITIES.get(entry.record.outcome, _INFORMATIONAL)
     return frame(severity, entry.time.ToMilliseconds(), entry.controller, text)
 

@@ -73,12 +73,12 @@ class AttentionService(Part):
             reader = await past_reader(self._replica, item_filter.domains(), now_ms)
         else:
             await self._feed.settle()
-        selected, left_out = reader.select(item_filter, now_ms)
+        selected = reader.select(item_filter, await item_filter.nodes(), now_ms)
         rest = [each for each in selected if after is None or each.order > after]
         on_page = takewhile(PageBudget().try_add, reader.messages(rest[: page.size]))
         reply = attention_pb2.ListAttentionItemsResponse(
             items=list(on_page),
-            left_out_count=left_out,
+            total_size=len(selected),
             complete=is_past or self._feed.complete,
             unknown_kinds=UNKNOWN_KINDS if is_past else (),
             as_of_time=timestamp(min(now_ms, freshness_of(self._replica).known_ms)),
@@ -166,6 +166,7 @@ def _forwarded_item(request: attention_pb2.MarkAttentionItemRequest) -> Item:
                 forwarded.next_step,
                 nodes=forwarded.node_count,
                 id=item_id(cause),
+                title=forwarded.title,
                 examples=tuple(forwarded.examples),
             )
     raise InvalidField("seen", "is not the item that name names; the controllers' versions differ")
@@ -202,8 +203,8 @@ class ItemWatch:
         self._filter = ItemFilter(replica, request)
         self._resume_token = request.resume_token
         self._query = query_digest(request, scope=boot)
-        #: The revision that was last shown, by item id.
-        self._sent_revisions: dict[str, int] = {}
+        #: The revision that was last shown, with the number of matching nodes, by item id.
+        self._sent_revisions: dict[str, tuple[int, int]] = {}
 
     async def steps(self) -> AsyncIterator[ItemStep]:
         """Yields all steps until the stream reaches its maximum age. Raises `InvalidWrite` or `ServiceError`."""
@@ -212,13 +213,16 @@ class ItemWatch:
             valid_revisions = range(queue.forgotten_revision, queue.revision + 1)
             since = resume_position(self._resume_token, self._query, int, valid_revisions)
         await self._feed.settle()
-        token = self._resume_token
+        token, nodes = self._resume_token, await self._filter.nodes()
         revision = queue.revision
         if since >= 0:
             for id_, domain in queue.ended_after(since).items():
                 if self._filter.covers(domain):
                     yield Step(token, item_name(id_))
-        for step in self._changes(token, since):
+            if nodes is not None:  # Other nodes may match now, and no revision says so.
+                known = filter(self._filter.may_hold, queue.items())
+                since, self._sent_revisions = -1, {item.id: (-1, 0) for item in known}
+        for step in self._changes(token, nodes, since):
             yield step
         token = self._token(revision)
         yield Step(token)
@@ -228,7 +232,7 @@ class ItemWatch:
             if queue.revision == revision:
                 await self._feed.changed(max(0.0, min(bookmark, end) - now()))
             revision = queue.revision
-            for step in self._changes(token):
+            for step in self._changes(token, await self._filter.nodes()):
                 yield step
             token = self._token(revision)
             if now() >= bookmark:
@@ -237,20 +241,20 @@ class ItemWatch:
             await asyncio.sleep(UPDATE_INTERVAL_S)
         yield Step(token)
 
-    def _changes(self, token: str, since: int = -1) -> Iterator[ItemStep]:
+    def _changes(self, token: str, nodes: set[str] | None, since: int = -1) -> Iterator[ItemStep]:
         """Yields items that are no longer shown, then those that changed after a revision, highest score first."""
-        selected, _ = self._reader.select(self._filter, wall_clock_ms())
+        selected = self._reader.select(self._filter, nodes, wall_clock_ms())
         revision_of = self._feed.queue.revision_of
         before, self._sent_revisions = (
             self._sent_revisions,
-            {e.item.id: revision_of(e.item.id) for e in selected},
+            {e.item.id: (revision_of(e.item.id), e.matching) for e in selected},
         )
         for id_ in sorted(before.keys() - self._sent_revisions.keys()):
             yield Step(token, item_name(id_))
         changed = [
             each
             for each in selected
-            if self._sent_revisions[each.item.id] > since
+            if self._sent_revisions[each.item.id][0] > since
             and before.get(each.item.id) != self._sent_revisions[each.item.id]
         ]
         for message in self._reader.messages(changed):

@@ -22,7 +22,9 @@ class AttentionKind:
     #: Default weight; 10 is normal. Threats to the control of the fleet weigh most, then nodes that cannot be trusted,
     #: then nodes with faults, and advance notices least.
     weight: float
-    #: Message of a group of such items, with `{count}` and `{domain}`.
+    #: What is wrong and where, in a few words, with `{id}` of the subject or `{domain}`.
+    title: str
+    #: Title of a group of such items, with `{count}` and `{domain}`.
     group: str
     #: Arguments of `souverixctl` that show the members of a group, with `{domain}`.
     group_step: str = "get nodes --domain {domain}"
@@ -72,6 +74,8 @@ class Condition:
     nodes: int = 0
     #: For a node that is away: the relay through which it was connected, as "nodes/{id}". Empty: none.
     relay: str = ""
+    #: The id for the title, if that of the subject tells people nothing.
+    about: str = ""
 
     @property
     def cause(self) -> Cause:

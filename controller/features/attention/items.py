@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator
-from heapq import nsmallest
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from operator import attrgetter
 from typing import Any, NamedTuple
 
@@ -26,17 +24,12 @@ from controller.fleet.facts import state_of as committed
 from controller.fleet.twin.freshness import Freshness
 from controller.replica.replica import Replica
 from controller.rpc.scopes import Scope
+from controller.rpc.selection import select_nodes
 from federation.errors import InvalidField
 from federation.events.aspects import ATTENTION_MARK
 from federation.events.codec import Write
 from federation.events.identifiers import Key
 from souverix.v1 import attention_pb2
-
-#: Maximum number of items per domain in an answer. Nobody works through a longer list.
-TOP_PER_DOMAIN = 100
-
-#: Maximum number of items in all pages of an answer.
-TOP_OF_ALL = 1000
 
 
 class ScoredItem(NamedTuple):
@@ -46,6 +39,8 @@ class ScoredItem(NamedTuple):
     score: Score
     state: MarkState
     mark: Write | None
+    #: How many of its nodes match the filter of nodes, if there is one.
+    matching: int = 0
 
     @property
     def order(self) -> tuple[float, str]:
@@ -57,6 +52,7 @@ class ItemFilter:
     """Selects the items of a list or a watch. Raises `InvalidWrite` or `NotFound` for an invalid query."""
 
     def __init__(self, replica: Replica, request: Any) -> None:
+        self._replica, self._request = replica, request
         self._scope = Scope(replica, request)
         self.domains, self.covers = self._scope.domains, self._scope.holds
         for name, valid_values in (("kinds", KINDS), ("states", MarkState)):
@@ -68,6 +64,12 @@ class ItemFilter:
         self._states = frozenset(request.states) or frozenset({MarkState.OPEN})
         self._min_score: float = request.min_score
 
+    async def nodes(self) -> set[str] | None:
+        """Returns the nodes that match, or None without a filter of nodes. Raises what `select_nodes` raises."""
+        if not self._request.node_filter:
+            return None
+        return await (await select_nodes(self._replica, self._request, self.domains())).subjects()
+
     def may_hold(self, item: Item) -> bool:
         """Tells whether an item can match, by its kind and domain."""
         if self._kinds and item.kind.number not in self._kinds:
@@ -76,7 +78,8 @@ class ItemFilter:
 
     def holds(self, scored: ScoredItem) -> bool:
         """Tells whether an item matches by its current state and score."""
-        return scored.state in self._states and scored.score.value >= self._min_score
+        least = self._min_score
+        return scored.state in self._states and (not least or scored.score.value >= least)
 
 
 class ItemReader:
@@ -94,30 +97,30 @@ class ItemReader:
         self._facts = facts
         self._freshness = freshness
 
-    def select(self, item_filter: ItemFilter, now_ms: int) -> tuple[list[ScoredItem], int]:
-        """Returns the matching items, highest score first and limited in number, and how many were left out."""
+    def select(
+        self, item_filter: ItemFilter, nodes: set[str] | None, now_ms: int
+    ) -> list[ScoredItem]:
+        """Returns the matching items, highest score first. Groups limit how many a domain can have.
+
+        `nodes` is from `ItemFilter.nodes`.
+        """
         freshness = self._freshness()
-        by_domain: dict[str, list[ScoredItem]] = defaultdict(list)
-        match_count = 0
+        selected = []
         for item in self._queue.items():
             if is_known(item, freshness) and item_filter.may_hold(item):
                 scored = self.score(item, now_ms, self._facts)
-                if item_filter.holds(scored):
-                    by_domain[item.domain].append(scored)
-                    match_count += 1
-        by_score = attrgetter("order")
-        tops = (
-            scored
-            for of_domain in by_domain.values()
-            for scored in nsmallest(TOP_PER_DOMAIN, of_domain, key=by_score)
-        )
-        selected = nsmallest(TOP_OF_ALL, tops, key=by_score)
-        return selected, match_count - len(selected)
+                if nodes is not None:
+                    scored = scored._replace(matching=self._queue.count_among(item, nodes))
+                if item_filter.holds(scored) and (nodes is None or scored.matching):
+                    selected.append(scored)
+        return sorted(selected, key=attrgetter("order"))
 
     def score(self, item: Item, now_ms: int, facts: Facts) -> ScoredItem:
         """Returns an item with its current score, state and mark."""
         mark = facts.winner(mark_key(item))
-        path = committed(facts).authority.path_of(item.domain) or (item.domain,)
+        path: Sequence[str] = ()
+        if self._weights.domains:  # Few fleets have any, and each list scores all items.
+            path = committed(facts).authority.path_of(item.domain) or (item.domain,)
         score = score_of(
             self._weights,
             item.kind,
@@ -160,10 +163,12 @@ def _message_of(
         severity=int(item.severity),  # type: ignore[arg-type]
         score=score.value,
         score_parts=attention_pb2.ScoreParts(**score._asdict()),
+        title=item.title,
         cause=item.message,
         since=timestamp(item.since_ms),
         next_step=item.next_step,
         node_count=item.nodes,
+        matching_node_count=scored.matching,
         examples=item.examples,
         state=int(scored.state),  # type: ignore[arg-type]
         etag=item_etag(facts, item),

@@ -171,7 +171,9 @@ class Fleet:
     def _stages(self) -> tuple[list[Stage], npt.NDArray[np.intp]]:
         """The stages that occur, and for each node the index of its stage among them."""
         states = self._columns.values["lifecycle_state"].values
-        pairs = self.column("phase").astype(np.int64) * len(states) + self.column("lifecycle_state")
+        pairs = self.column("recorded_phase").astype(np.int64) * len(states) + self.column(
+            "lifecycle_state"
+        )
         distinct, which = np.unique(pairs, return_inverse=True)
         parts = (divmod(pair, len(states)) for pair in distinct.tolist())
         recorded = (lifecycle_pb2.LifecycleState(phase=p, state=states[code]) for p, code in parts)

@@ -40,6 +40,7 @@ class Item(Condition):
     """One item of the queue. Two equal items have the same content."""
 
     id: str
+    title: str = ""
     #: For a group, the members with the oldest conditions. Empty: a single item.
     examples: tuple[str, ...] = ()
 
@@ -290,6 +291,14 @@ class AttentionQueue:
         """Returns an item, or None if the id is unknown."""
         return self._items.get(id_)
 
+    def count_among(self, item: Item, nodes: set[str]) -> int:
+        """Returns for how many of some nodes ("nodes/{id}") an item stands: itself, as a group, or as their relay."""
+        bucket = self._buckets.get((item.kind, item.domain)) if item.is_group else None
+        subjects = {item.subject} if bucket is None else bucket.members.keys()
+        relays = [item.subject] if bucket is None else {r for _, r in self._behind if r in subjects}
+        behind = (c for r in relays for c in self._causes_behind(Cause(item.kind, item.domain, r)))
+        return len(subjects & nodes) + sum(cause.subject in nodes for cause in behind)
+
     def revision_of(self, id_: str) -> int:
         """Returns the revision of an item's last change."""
         return self._revisions[id_]
@@ -376,7 +385,9 @@ def _single(condition: Condition, behind: Sequence[int]) -> Item:
             severity=Severity(max(condition.severity, *behind)),
         )
     content = {each.name: getattr(condition, each.name) for each in fields(Condition)}
-    return Item(**content, id=item_id(condition.cause))
+    about = condition.about or condition.subject.partition("/")[2].partition("/")[0]
+    title = condition.kind.title.format(id=about, domain=condition.domain)
+    return Item(**content, id=item_id(condition.cause), title=title)
 
 
 def _group(bucket_key: tuple[AttentionKind, str], bucket: _Bucket, behind: Sequence[int]) -> Item:
@@ -387,13 +398,15 @@ def _group(bucket_key: tuple[AttentionKind, str], bucket: _Bucket, behind: Seque
     count = len(bucket.members)
     since = datetime.fromtimestamp(since_ms // 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
     more = f"; {counted(len(behind), 'more node')} behind them cannot be reached" if behind else ""
+    title = kind.group.format(count=count, domain=domain)
     return Item(
         *cause,
         Severity(max([bucket.severity, *behind])),
         since_ms,
-        f"{kind.group.format(count=count, domain=domain)}, the first since {since}{more}",
+        f"{title}, the first since {since}{more}",
         f"souverixctl {kind.group_step.format(domain=domain)}",
         nodes=count + len(behind),
         id=item_id(cause),
+        title=title,
         examples=tuple(subject for _, subject in oldest),
     )

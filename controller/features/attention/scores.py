@@ -47,11 +47,14 @@ def score_of(
     path: Sequence[str],
 ) -> Score:
     """Returns the score of an item. `path` lists the domains from the root to the item's own."""
+    of_domain = 1.0
+    for domain in path:
+        of_domain = weights.domains.get(domain, of_domain)
     return Score(
         weight_of(weights, kind),
         weights.severities[severity],
         min(weights.age_cap, 1.0 + max(0.0, age_s) / weights.age_doubles_after_s),
         1.0 + math.log10(max(1, nodes)),
         1.0 + math.log10(max(1.0, extent)),
-        next((weights.domains[d] for d in reversed(path) if d in weights.domains), 1.0),
+        of_domain,
     )

@@ -12,7 +12,8 @@ import grpc
 from controller.auth.caller import Caller
 from controller.errors.exceptions import ServiceError
 from controller.eventlog.errors import HashUnknown, LogCorrupt
-from controller.features.audit.reading import AuditReading, entry_of, parse_cursor
+from controller.features.audit.query import Query
+from controller.features.audit.reading import AuditReading, cursor_at, entry_of, parse_cursor
 from controller.features.audit.verification import Verification
 from controller.readmodel.changes import Subscription
 from controller.replica.replica import Replica
@@ -25,6 +26,7 @@ from controller.rpc.watching import (
     ResumeTokens,
     settled_offset,
 )
+from federation.events.clock import wall_ms_of
 from federation.events.identifiers import Lane, StreamId
 from souverix.v1 import audit_pb2, stream_pb2
 
@@ -36,8 +38,11 @@ MAX_SCANNED = 20_000
 #: second.
 MAX_COMMITS_PER_PAGE = 256
 
-#: Number of entries examined before other tasks may run: about 1 ms.
-SLICE_ENTRIES = 256
+#: Time in seconds for which entries are examined before other tasks may run.
+LIST_SLICE_S = 0.001
+
+#: Begins a page token while no entry has had the name that is asked for.
+_NAME_UNKNOWN = "?"
 
 #: Bytes of the log that a verification reads at once.
 VERIFY_READ_BYTES = 1024 * 1024
@@ -60,32 +65,41 @@ class AuditService(Part):
     async def list_audit_entries(
         self, request: audit_pb2.ListAuditEntriesRequest, caller: Caller
     ) -> audit_pb2.ListAuditEntriesResponse:
-        """Returns a page of entries, newest first."""
+        """Returns a page of entries, newest first. Raises `NotFound` at the last page, for an unknown name."""
         covers = domain_filter(self._replica, request)
         page = page_of(request)
         reading = AuditReading(self._replica, covers)
         response = audit_pb2.ListAuditEntriesResponse()
-        scanned = 0
+        scanned, slice_end_s = 0, time.monotonic() + LIST_SLICE_S
         budget = PageBudget()
-        last = parse_cursor(page.after) if page.after else None
+        query = Query(self._state, request, self._replica.authorizer.sees(caller))
+        last = cursor_at(int(query.end_ms)) if request.HasField("end_time") else None
+        if page.after:
+            query.is_name_known |= not page.after.startswith(_NAME_UNKNOWN)
+            last = parse_cursor(page.after.removeprefix(_NAME_UNKNOWN))
         async with aclosing(reading.newest_first(last)) as entries:
             async for cursor, entry in entries:
-                matching = entry if entry is not None and _matches(entry.record, request) else None
+                if wall_ms_of(cursor.stamp) < query.start_ms:
+                    break
+                matching = entry if entry is not None and query.selects(entry) else None
                 is_full = (
                     len(response.entries) == page.size
                     or scanned == MAX_SCANNED
                     or reading.commits_read > MAX_COMMITS_PER_PAGE
                     or (matching is not None and not budget.try_add(matching))
                 )
-                if is_full and last is not None:
-                    response.next_page_token = page.token(last.text())
-                    break
+                if is_full and scanned and last is not None:
+                    prefix = "" if query.is_name_known else _NAME_UNKNOWN
+                    response.next_page_token = page.token(prefix + last.text())
+                    return response
                 if matching is not None:
                     response.entries.append(matching)
                 last = cursor
                 scanned += 1
-                if scanned % SLICE_ENTRIES == 0:
+                if time.monotonic() >= slice_end_s:
                     await asyncio.sleep(0)
+                    slice_end_s = time.monotonic() + LIST_SLICE_S
+        query.check_name()
         return response
 
     async def watch_audit_entries(
@@ -94,6 +108,8 @@ class AuditService(Part):
         """Streams entries as they take effect, from the token or from now, until the stream reaches its maximum age."""
         covers = domain_filter(self._replica, request)
         replica = self._replica
+        query = Query(self._state, request, replica.authorizer.sees(caller))
+        query.check_name()
         tokens = ResumeTokens(replica.state, request, replica.log_nonce, (Lane.AUDIT,))
         with replica.changes.subscribe() as subscription:
             token = tokens.at()
@@ -103,13 +119,16 @@ class AuditService(Part):
                 since = tokens.offset_of(request.resume_token)
                 async with aclosing(reading.since(since)) as entries:
                     async for offset, entry in entries:
-                        if entry is not None:
+                        if entry is None or not query.selects_in_time(entry):
+                            await asyncio.sleep(0)
+                        else:
                             yield audit_pb2.WatchAuditEntriesResponse(
                                 changed=entry, resume_token=tokens.of(min(settled, offset))
                             )
             yield audit_pb2.WatchAuditEntriesResponse(bookmark=True, resume_token=token)
             async for response in self._follow(covers, tokens, token, subscription):
-                yield response
+                if response.bookmark or query.selects_in_time(response.changed):
+                    yield response
 
     async def _follow(
         self,
@@ -242,15 +261,6 @@ async def _verify_page(verification: Verification, page: list[tuple[int, bytes]]
             if time.monotonic() >= slice_end_s:
                 await asyncio.sleep(0)
                 slice_end_s = time.monotonic() + SLICE_S
-
-
-def _matches(record: audit_pb2.AuditRecord, request: audit_pb2.ListAuditEntriesRequest) -> bool:
-    return (
-        request.principal in ("", record.principal)
-        and request.resource in ("", record.resource)
-        and request.reason in ("", record.reason)
-        and request.outcome in (audit_pb2.AUDIT_OUTCOME_UNSPECIFIED, record.outcome)
-    )
 
 
 def _progress(verification: Verification) -> audit_pb2.VerifyAuditResponse:

@@ -14,10 +14,12 @@ from bisect import bisect_left
 from collections.abc import AsyncGenerator, Callable, Iterator
 from typing import NamedTuple
 
+from controller.fleet.audit.names import canonical
+from controller.fleet.audit.verbs import verb_of
 from controller.fleet.facts import timestamp
 from controller.replica.replica import Replica
 from controller.rpc.paging import bad_token
-from federation.events.clock import wall_ms_of
+from federation.events.clock import stamp_of, wall_ms_of
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Lane, Origin, StreamId
 from federation.rules.streams import StreamState
@@ -47,6 +49,11 @@ class Cursor(NamedTuple):
         )
 
 
+def cursor_at(wall_ms: int) -> Cursor:
+    """Returns the position after which come the entries that were made before a time."""
+    return Cursor(stamp_of(wall_ms) - 1, StreamId("", Origin("", 0), Lane.AUDIT), 0)
+
+
 def parse_cursor(text: str) -> Cursor:
     """Decodes a cursor from a page token. Raises `InvalidWrite`."""
     parts = text.split("/")
@@ -59,8 +66,8 @@ def parse_cursor(text: str) -> Cursor:
 
 
 def entry_of(stream: StreamId, sequence: int, event: event_pb2.Event) -> audit_pb2.AuditEntry:
-    """Returns the message for an audit event."""
-    return audit_pb2.AuditEntry(
+    """Returns the message for an audit event, with its verb and the canonical name of its resource."""
+    entry = audit_pb2.AuditEntry(
         domain=stream.domain,
         controller=stream.origin.controller,
         incarnation=stream.origin.incarnation,
@@ -68,6 +75,12 @@ def entry_of(stream: StreamId, sequence: int, event: event_pb2.Event) -> audit_p
         time=timestamp(wall_ms_of(event.stamp)),
         record=event.audit,
     )
+    record = entry.record
+    record.verb = record.verb or verb_of(record.action)
+    # A refusal names a domain by its id.
+    is_domain = record.resource == stream.domain
+    record.resource = f"domains/{stream.domain}" if is_domain else canonical(record.resource)
+    return entry
 
 
 #: None stands for an event that this version cannot read.

@@ -4,31 +4,27 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-import logging
 from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing
 
 import grpc
 
 from controller.auth.caller import Caller
-from controller.errors.exceptions import JournalError, ServiceError
-from controller.eventlog.errors import LogError
+from controller.errors.exceptions import ServiceError
 from controller.features.backup.making import BackupMaker
 from controller.features.peers.bundles import X25519_BYTES
 from controller.replica.replica import Replica
-from controller.replica.writes import write_audit
+from controller.rpc.audited_calls import audit_or_log
 from controller.rpc.kept_data import check_reader
 from controller.rpc.services import Part
 from federation.errors import InvalidField
 from federation.state.data_policy import BLOBS, PAYLOADS
 from souverix.formats.backup.keys import is_recipient
 from souverix.trust.errors import TrustError
-from souverix.v1 import audit_pb2, backup_pb2
+from souverix.v1 import backup_pb2
 
 #: Most bytes of a file in one message: a quarter of the largest message.
 DATA_BYTES = 1024 * 1024
-
-_log = logging.getLogger(__name__)
 
 
 class BackupMethods(Part):
@@ -66,7 +62,13 @@ class BackupMethods(Part):
             try:
                 backup = self._new_backup(recipient, with_payloads=not request.without_payloads)
                 manifest = await backup.begin()
-                await self._audit(caller, manifest)
+                await audit_or_log(
+                    self._replica,
+                    caller,
+                    request,
+                    resource=f"controllers/{manifest.controller}",
+                    message=f"{manifest.commits} commits, for key {manifest.encryption.recipient or 'none'}",
+                )
                 yield backup_pb2.ExportBackupResponse(backup=manifest)
                 hasher = hashlib.sha256()
                 async with aclosing(backup.pieces()) as pieces:
@@ -82,26 +84,3 @@ class BackupMethods(Part):
                     "BACKUP_UNREADABLE",
                     f"a part of the backup cannot be read: {error}",
                 ) from error
-
-    async def _audit(self, caller: Caller, backup: backup_pb2.Backup) -> None:
-        """Audits a backup. If the log accepts no writes, it only logs an error, because that is when a backup is needed
-        most.
-        """
-        record = audit_pb2.AuditRecord(
-            principal=caller.principal,
-            action="souverix.v1.BackupService/ExportBackup",
-            resource=f"controllers/{backup.controller}",
-            source=caller.source,
-            issued_by=caller.issued_by,
-            outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
-            message=f"{backup.commits} commits, for key {backup.encryption.recipient or 'none'}",
-        )
-        try:
-            await self._replica.journal().submit(
-                lambda p: write_audit(p, record, domain=self._own_domain)
-            )
-        except (JournalError, LogError) as error:
-            _log.error(
-                "failed to audit a backup",
-                extra={"principal": caller.principal, "error": str(error)},
-            )

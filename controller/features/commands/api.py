@@ -6,6 +6,8 @@ import secrets
 from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import aclosing
 
+from google.protobuf.message import Message
+
 from controller.auth.authorizer import DomainVisibility, sees_all
 from controller.auth.caller import Caller
 from controller.features.commands.targets import forecast, matching_nodes
@@ -30,7 +32,9 @@ from controller.fleet.facts import Facts
 from controller.fleet.twin.fields import check_text, id_in_name
 from controller.readmodel.snapshot import Snapshot
 from controller.replica.node_rules import check_etag, freshness_of
+from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext, audit_override, check_repeat
+from controller.rpc.audited_calls import ReadAudit
 from controller.rpc.facts.freeze_checks import OVERRIDING_ROLE
 from controller.rpc.paging import listed
 from controller.rpc.scopes import Scope, domain_filter
@@ -49,9 +53,21 @@ from souverix.v1 import command_pb2
 #: Highest possible timestamp. Subtracting from it sorts the newest first.
 MAX_STAMP = 2**64 - 1
 
+#: With `failures_first`, these states follow all others.
+_RANKS = {
+    command_pb2.DELIVERY_STATE_PENDING: 1,
+    command_pb2.DELIVERY_STATE_DISPATCHED: 1,
+    command_pb2.DELIVERY_STATE_CANCELLED: 2,
+    command_pb2.DELIVERY_STATE_SUCCEEDED: 3,
+}
+
 
 class CommandService(Part):
     """The service of one replica."""
+
+    def __init__(self, replica: Replica) -> None:
+        super().__init__(replica)
+        self._reads = ReadAudit(replica)
 
     async def issue_command(
         self, request: command_pb2.IssueCommandRequest, caller: Caller
@@ -95,7 +111,7 @@ class CommandService(Part):
                     fact.override_domain = authorizer.topmost(OVERRIDING_ROLE, caller, domain)
                 context.write(domain, subject, COMMAND, fact)
             if request.override_constraints:
-                audit_override(context, next(iter(facts)), subject, request.override_constraints)
+                audit_override(context, caller, facts, subject, request.override_constraints)
 
         def show(current_facts: Facts, reply: command_pb2.IssueCommandResponse) -> None:
             reply.command.CopyFrom(_view(current_facts, command_id, facts, sees))
@@ -197,42 +213,71 @@ class CommandService(Part):
             for stamp, command_id in listed_commands(self._state, covers)
         )
         sees = self._replica.authorizer.sees(caller)
-        return listed(
+        reply: command_pb2.ListCommandsResponse = listed(
             request,
             sort_keys,
             lambda sort_key: self._listed(request, sort_key.partition("/")[2], sees),
         )
+        await self._audit_logs(caller, request, (each.delivery for each in reply.commands))
+        return reply
 
     async def list_deliveries(
         self, request: command_pb2.ListDeliveriesRequest, caller: Caller
     ) -> command_pb2.ListDeliveriesResponse:
-        """Returns a page of deliveries, by node. Raises `NotFound` if the command is unknown."""
+        """Returns a page of deliveries. Raises `NotFound` if the command is unknown."""
         command_id = id_in_name(request.name, "commands")
         targets = {each.node: each for each in targets_of(self._state, command_id)}
         if not targets:
             raise _not_found(command_id)
 
-        def show(node: str) -> command_pb2.Delivery | None:
-            delivery = delivery_to(self._state, targets[node])
+        if request.failures_first:
+            targets = {
+                f"{_RANKS.get(delivery_to(self._state, each).state, 0)}{node}": each
+                for node, each in targets.items()
+            }
+
+        def show(key: str) -> command_pb2.Delivery | None:
+            delivery = delivery_to(self._state, targets[key])
             return delivery if not request.states or delivery.state in request.states else None
 
-        return listed(request, sorted(targets), show)
+        reply: command_pb2.ListDeliveriesResponse = listed(request, sorted(targets), show)
+        await self._audit_logs(caller, request, reply.deliveries)
+        return reply
 
     async def watch_deliveries(
         self, request: command_pb2.WatchDeliveriesRequest, caller: Caller
     ) -> AsyncIterator[command_pb2.WatchDeliveriesResponse]:
         """Streams deliveries and their changes, until the command is done or the stream reaches its maximum age."""
         replica, command_id = self._replica, id_in_name(request.name, "commands")
-        target_count = _view(self._state, command_id).target_count
+        command = _view(self._state, command_id)
+        target_count, has_logs = command.target_count, command.action.HasField("collect_logs")
         view = _DeliveryView(self._state, command_id)
         watch = Watch(self._state, replica.changes, view, request, replica.log_nonce)
         has_sent_initial = False
         async with aclosing(watch.steps(request.resume_token)) as steps:
             async for step in steps:
-                yield reply_of(step, command_pb2.WatchDeliveriesResponse)
+                reply = reply_of(step, command_pb2.WatchDeliveriesResponse)
+                if has_logs:
+                    await self._audit_logs(caller, request, [reply.changed])
+                yield reply
                 has_sent_initial = has_sent_initial or not step.item
                 if has_sent_initial and len(view.finished) >= target_count:
                     return
+
+    async def _audit_logs(
+        self, caller: Caller, request: Message, deliveries: Iterable[command_pb2.Delivery]
+    ) -> None:
+        """Audits that the caller gets the logs that nodes have collected. Raises `JournalClosed` on a standby."""
+        read = {
+            (domain, subject_of_command(each.command_id))
+            for each in deliveries
+            if each.HasField("output")
+            for domain in self._state.domains_of_subject.get(f"nodes/{each.node}", ())
+        }
+        for domain, subject in sorted(read):
+            command = COMMAND.read(self._state, domain, subject)
+            if command is not None and command.action.HasField("collect_logs"):
+                await self._reads.note(caller, request, "read-logs", domain, subject)
 
     def _listed(
         self, request: command_pb2.ListCommandsRequest, command_id: str, sees: DomainVisibility

@@ -32,7 +32,7 @@ def matching_nodes(snapshot: Snapshot, domains: Collection[str], node_filter: st
 
     Raises `InvalidWrite` for a filter that cannot be read, and for too many nodes.
     """
-    predicate = compile_filter(node_filter)
+    predicate = compile_filter(node_filter, for_change=True)
     rows = np.flatnonzero(snapshot.columns.in_domains(set(domains)) & predicate(snapshot, ALL_ROWS))
     check_count(len(rows))
     return [snapshot.columns.ids.id_of(row) for row in rows.tolist()]

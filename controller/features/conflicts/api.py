@@ -71,14 +71,15 @@ class ConflictService(Part):
         return listed(
             request,
             newest_first,
-            lambda sort_key: _conflict_message(facts, sort_key.partition("/")[2]),
+            lambda sort_key: conflict_message(facts, sort_key.partition("/")[2]),
+            total_size=len(newest_first),
         )
 
     async def get_conflict(
         self, request: conflict_pb2.GetConflictRequest, caller: Caller
     ) -> conflict_pb2.GetConflictResponse:
         """Returns one conflict."""
-        conflict = _conflict_message(self._state, self._recorded(request.name)[0])
+        conflict = conflict_message(self._state, self._recorded(request.name)[0])
         return conflict_pb2.GetConflictResponse(conflict=conflict)
 
     async def watch_conflicts(
@@ -135,7 +136,7 @@ class ConflictService(Part):
             key.domain,
             f"domains/{key.domain}/{key.subject}",
             decide,
-            lambda _, reply: reply.conflict.CopyFrom(_conflict_message(state, conflict_id)),
+            lambda _, reply: reply.conflict.CopyFrom(conflict_message(state, conflict_id)),
             permissions=_first_permission(key, _event_of(state, key, chosen)),
         )
 
@@ -217,7 +218,7 @@ class _View:
         recorded = self._state.conflicts.recorded.get(item)
         if recorded is None or not self._covers(recorded[0].domain):
             return None
-        conflict = _conflict_message(self._state, item)
+        conflict = conflict_message(self._state, item)
         if conflict.state == conflict_pb2.CONFLICT_STATE_OPEN:
             self._open[recorded[0]] = item
         return conflict
@@ -230,7 +231,8 @@ def _state(facts: Facts, conflict_id: str) -> conflict_pb2.ConflictState:
     return conflict_pb2.CONFLICT_STATE_OPEN if is_open else conflict_pb2.CONFLICT_STATE_RESOLVED
 
 
-def _conflict_message(facts: Facts, conflict_id: str) -> conflict_pb2.Conflict:
+def conflict_message(facts: Facts, conflict_id: str) -> conflict_pb2.Conflict:
+    """Returns a recorded conflict as clients see it."""
     key, write = conflicts_in(facts).recorded[conflict_id]
     has_own_name = key.subject.startswith(("nodes/", "domains/"))
     conflict = conflict_pb2.Conflict(
@@ -266,6 +268,7 @@ def _value(facts: Facts, key: Key, recorded: facts_pb2.RecordedValue) -> conflic
     if event.WhichOneof("body") == key.aspect:
         body = getattr(event, key.aspect)
         remove_invalid(body)
+        value.value.SetInParent()  # An empty value is known, too.
         value.value.update(json_format.MessageToDict(body, preserving_proto_field_name=True))
     return value
 

@@ -6,7 +6,6 @@ domain itself.
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import (
     AsyncIterator,
     Awaitable,
@@ -27,6 +26,7 @@ from controller.features.domains.lag_api import controller_of, lag_message
 from controller.features.domains.lag_history import Lag
 from controller.features.domains.lag_recorder import LagRecorder
 from controller.features.domains.node_counts import NodeCountRecorder, NodeCounts
+from controller.features.domains.summaries import Summaries
 from controller.features.nodes.reads import fill_freshness
 from controller.fleet.facts import Facts, authority_in, state_of, timestamp
 from controller.fleet.twin.domain import (
@@ -43,10 +43,7 @@ from controller.fleet.twin.fields import check_domain_spec, check_id, check_text
 from controller.fleet.twin.freshness import Freshness
 from controller.readmodel.domain_summaries import (
     DomainSummaries,
-    DomainTree,
-    OldestReports,
     ScopeSums,
-    SummaryCache,
     cluster_state,
 )
 from controller.replica.children import why_reserved
@@ -54,8 +51,8 @@ from controller.replica.node_rules import NEW_ID, OPERATE, check_autonomy, check
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
 from controller.rpc.paging import listed
-from controller.rpc.past import columns_at, conflicts_at, domains_at, freshness_at, past_time_ms
-from controller.rpc.scopes import retired_since
+from controller.rpc.past import domains_at, freshness_at, past_time_ms
+from controller.rpc.scopes import asks_for_past, retired_since
 from controller.rpc.services import Part
 from controller.rpc.watching import Watch, reply_of
 from controller.sync.links import PeerView
@@ -87,11 +84,13 @@ class DomainReader:
     usual: Mapping[str, NodeCounts] = field(default_factory=dict)
 
     def show(self, domain: str) -> domain_pb2.Domain | None:
-        """Returns a domain, or None if it is deleted, retired or not known."""
+        """Returns a domain, or None if it is deleted, retired, not known, or has no node of the filter."""
         if domain not in authority_in(self.facts).records or not is_known(self.facts, domain):
             return None
         resource = compose_domain(self.facts, domain, self.freshness)
         if self.summaries is not None:
+            if self.summaries.is_filtered_out(domain):
+                return None
             self.summaries.fill(resource)
         lag = self.lags.get(controller_of(state_of(self.facts), domain))
         if lag is not None:
@@ -109,8 +108,8 @@ class DomainReader:
 
     def computed(self, domain: str) -> tuple[object, ...]:
         """Returns the parts of a domain that change without a write of it."""
-        summary = self.summaries.of(domain) if self.summaries is not None else None
-        return summary, self.freshness.reachable(domain)
+        sums = self.summaries and (self.summaries.of(domain), self.summaries.of_cluster(domain))
+        return sums, self.freshness.reachable(domain)
 
 
 class DomainView:
@@ -202,14 +201,14 @@ class DomainMethods(Part):
         self._peers = peers
         self._lags = lags
         self._counts = counts
-        self._summary_cache: SummaryCache = {}
+        self._summaries = Summaries(replica)
 
     async def get_domain(
         self, request: domain_pb2.GetDomainRequest, caller: Caller
     ) -> domain_pb2.GetDomainResponse:
         """Returns one domain, also a retired one. Raises `NotFound` if it is deleted or unknown."""
         domain = id_in_name(request.name, "domains")
-        reader = await self._reader(request, [domain])
+        reader = await self._reader(request, [domain], caller)
         if (retired := reader.show_retired(domain)) is not None:
             return domain_pb2.GetDomainResponse(domain=retired)
         resource = reader.show(domain)
@@ -228,14 +227,14 @@ class DomainMethods(Part):
     async def list_domains(
         self, request: domain_pb2.ListDomainsRequest, caller: Caller
     ) -> domain_pb2.ListDomainsResponse:
-        """Returns a page of domains, parents before children."""
+        """Returns a page of domains, by default parents before children. Raises `InvalidField`."""
         state = self._state
         known_domains = [
             domain
             for domain in domains_in_scope(state, request)
             if is_known(state, domain) or domain in state.authority.retired
         ]
-        reader = await self._reader(request, known_domains)
+        reader = await self._reader(request, known_domains, caller)
         show_domain = reader.show_retired if request.retired else reader.show
 
         def show(sort_key: str) -> domain_pb2.Domain | None:
@@ -245,7 +244,16 @@ class DomainMethods(Part):
             return resource if not request.kinds or resource.spec.kind in request.kinds else None
 
         sort_keys = [tree_sort_key(state, domain) for domain in known_domains]
-        reply = listed(request, sort_keys, show, as_of_time=reader.freshness.oldest(known_domains))
+        if request.drifting_first:
+            if reader.summaries is None:
+                raise InvalidField("drifting_first", "needs the view SUMMARY")
+            shares = map(reader.summaries.drifting_share, known_domains)
+            sort_keys = sorted(
+                f"{1 - share:.9f}\0{key}" for share, key in zip(shares, sort_keys, strict=True)
+            )
+        of_members = reader.summaries.cluster_domains.values() if reader.summaries else ()
+        as_of = reader.freshness.oldest(set(known_domains).union(*of_members))
+        reply = listed(request, sort_keys, show, as_of_time=as_of)
         if reader.summaries is not None and not request.HasField("as_of_time"):
             fill_freshness(reply.read_model, self._replica.nodes.freshness())
         return reply
@@ -255,7 +263,12 @@ class DomainMethods(Part):
     ) -> AsyncIterator[domain_pb2.WatchDomainsResponse]:
         """Yields all domains, then every change."""
         replica, state = self._replica, self._state
-        view = DomainView(state, request, lambda: self._current_reader(request.view))
+
+        def read() -> Awaitable[DomainReader]:
+            domains = [d for d in state.authority.records if is_in_scope(state, request, d)]
+            return self._reader(request, domains, caller)
+
+        view = DomainView(state, request, read)
         await view.refresh()
         watch = Watch(state, replica.changes, view, request, replica.log_nonce, view.refresh)
         async for step in watch.steps(request.resume_token):
@@ -384,41 +397,25 @@ class DomainMethods(Part):
 
         return await write_domain(self._replica, request, caller, domain, decide, parent)
 
-    async def _reader(self, request: Any, domains: Sequence[str]) -> DomainReader:
-        """Returns a reader of the present, or of the `as_of_time` of a request for some domains."""
-        if not request.HasField("as_of_time"):
-            return await self._current_reader(request.view)
-        time_ms = past_time_ms(request)
-        tree = DomainTree(self._state, retired_since(self._state, request))
-        facts = await domains_at(self._replica, domains, time_ms)
-        freshness = freshness_at(self._replica, facts, time_ms)
-        summaries = None
-        if request.view == domain_pb2.DOMAIN_VIEW_SUMMARY:
-            within = dict.fromkeys(each for domain in domains for each in tree.subtree(domain))
-            _, columns = await columns_at(self._replica, within, time_ms)
-            oldest = OldestReports(columns)
-            past_facts = await conflicts_at(self._replica, lambda _: True, time_ms)
-            conflicts = Counter(key.domain for key in past_facts.conflicts.open_keys)
-            summaries = DomainSummaries(columns, oldest, tree, freshness, {}, conflicts, {})
-        return DomainReader(facts, freshness, summaries)
-
-    async def _current_reader(self, view: domain_pb2.DomainView) -> DomainReader:
-        if view != domain_pb2.DOMAIN_VIEW_SUMMARY:
-            return DomainReader(self._state, freshness_of(self._replica), None)
-        nodes = self._replica.nodes
-        await nodes.caught_up()
-        freshness = freshness_of(self._replica)
-        summaries = DomainSummaries(
-            nodes.columns,
-            nodes.oldest_reports,
-            nodes.tree,
-            freshness,
-            self._summary_cache,
-            Counter(key.domain for key in self._state.conflicts.open_keys),
-            self._replica.connectivity.waiting(),
-        )
+    async def _reader(self, request: Any, domains: Sequence[str], caller: Caller) -> DomainReader:
+        """Returns a reader of the present, or of the `as_of_time` of a request, for some domains."""
+        replica, sees = self._replica, self._replica.authorizer.sees(caller)
+        is_basic = request.view != domain_pb2.DOMAIN_VIEW_SUMMARY
+        if is_basic and getattr(request, "node_filter", ""):
+            raise InvalidField("node_filter", "needs the view SUMMARY")
+        if asks_for_past(request):
+            time_ms = past_time_ms(request)
+            facts = await domains_at(replica, domains, time_ms)
+            freshness = freshness_at(replica, facts, time_ms)
+            past = (
+                None if is_basic else await self._summaries.past(request, domains, sees, freshness)
+            )
+            return DomainReader(facts, freshness, past)
+        if is_basic:
+            return DomainReader(self._state, freshness_of(replica), None)
+        summaries = await self._summaries.present(request, domains, sees)
         lags, usual = self._lags.latest, self._counts.usual
-        return DomainReader(self._state, freshness, summaries, lags, usual)
+        return DomainReader(self._state, summaries.freshness, summaries, lags, usual)
 
 
 def _require_own_controller(spec: domain_pb2.DomainSpec, controller: str) -> None:

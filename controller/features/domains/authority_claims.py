@@ -13,7 +13,8 @@ from controller.eventlog.errors import LogError
 from controller.fleet.facts import effective_ms, timestamp
 from controller.readmodel.lineage import refs_of
 from controller.replica.replica import Replica
-from controller.rpc.past import OutOfReach, PastReader, Walk
+from controller.rpc.past import OutOfReach, PastReader
+from controller.rpc.walk import Walk
 from controller.sync.links import PeerView
 from federation.events.codec import Term, stream_from_message
 from federation.sync.phases import Phase

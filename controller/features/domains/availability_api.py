@@ -32,6 +32,7 @@ from controller.replica.node_rules import freshness_of
 from controller.replica.replica import Replica
 from controller.rpc.past import PastReader
 from controller.rpc.scopes import Scope
+from controller.rpc.selection import Selection, select_nodes
 from controller.rpc.services import Part
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import InvalidField
@@ -71,6 +72,7 @@ class AvailabilityReports(Part):
             raise InvalidField("start_time", "is required")
         if start_ms >= end_ms:
             raise InvalidField("start_time", "is not before end_time, or in the future")
+        nodes = await select_nodes(self._replica, request, domains) if request.node_filter else None
         if self._is_busy:
             raise ServiceError(
                 grpc.StatusCode.RESOURCE_EXHAUSTED,
@@ -80,7 +82,7 @@ class AvailabilityReports(Part):
             )
         self._is_busy = True
         try:
-            report = _Report(self._replica, domains, start_ms, end_ms)
+            report = _Report(self._replica, domains, nodes, start_ms, end_ms)
             async for step in report.steps():
                 yield step
         finally:
@@ -88,15 +90,20 @@ class AvailabilityReports(Part):
 
 
 class _Report:
-    """One report. Times are in milliseconds since the epoch."""
+    """One report, of all nodes of the domains or only of `nodes`. Times are in milliseconds since the epoch."""
 
     def __init__(
-        self, replica: Replica, domains: Sequence[str], start_ms: int, end_ms: int
+        self,
+        replica: Replica,
+        domains: Sequence[str],
+        nodes: Selection | None,
+        start_ms: int,
+        end_ms: int,
     ) -> None:
         self._state = replica.state
         self._freshness = freshness_of(replica)
         self._reader = PastReader(replica, limited=False)
-        self._domains = domains
+        self._domains, self._nodes = domains, nodes
         self._start_ms, self._end_ms = start_ms, end_ms
         #: The nodes whose history is not read to the start of the period, each with its domain.
         self._tallies: dict[str, tuple[str, AvailabilityTally]] = {}
@@ -160,6 +167,8 @@ class _Report:
 
     def _begin(self, subjects: Sequence[tuple[str, str]]) -> None:
         """Adds the present state of some nodes, and finds the events before it."""
+        if self._nodes is not None:
+            subjects = [each for each in subjects if self._nodes.has(each[1])]
         scan = Scan(self._state, [subject for _, subject in subjects])
         for domain, subject in subjects:
             home, key = home_of(scan, subject), Key(domain, subject, LINK_STATE)

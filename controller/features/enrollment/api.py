@@ -77,19 +77,29 @@ class _IssuerMethods(ResourceMethods[M]):
 
         def decide_at_issuer(context: WriteContext) -> None:
             if self._issuer is None or domain != self._own_domain:
-                raise AuthorityNotHeld(
-                    f"machines of {domain} are enrolled by the controller that holds its certificate authority "
-                    f"([authority] in its configuration), and this one, of {self._own_domain}, does not",
-                    domain=domain,
-                    next_step=f"ask the controller of {domain}, which needs [authority]. A controller above forwards "
-                    "the call only while their link is open, and so not between periodic syncs",
-                )
+                raise self._not_held(domain)
             self._issuer.authority()
             decide(context)
 
         if self._issuer is not None and domain == self._own_domain:
             permissions = ()
         return await super().write(request, caller, domain, subject, decide_at_issuer, permissions)
+
+    def _not_held(self, domain: str) -> AuthorityNotHeld:
+        record = self._state.authority.record_of(domain)
+        if domain == self._own_domain:
+            cause = f"the controller of {domain} has no certificate authority, so it cannot enroll machines"
+            next_step = (
+                "add [tls], [authority] and listen.enrollment_address to its configuration, "
+                'as the guide "Enroll machines" says'
+            )
+        elif record is not None and not record.controller:
+            cause = f"domain {domain} has no controller of its own, so it cannot enroll machines"
+            next_step = "enroll the machine in the nearest domain above that has one, and then move the node"
+        else:
+            cause = f"only the controller of {domain} enrolls its machines, and the request cannot be passed on to it"
+            next_step = "do this at that controller, which also works while it is cut off"
+        return AuthorityNotHeld(cause, domain=domain, next_step=next_step)
 
 
 class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):

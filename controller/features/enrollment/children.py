@@ -10,6 +10,7 @@ from cryptography import x509
 
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.features.enrollment.renewal import key_in
+from controller.fleet.audit.entries import write_audit
 from controller.fleet.enrollment import tokens
 from controller.fleet.enrollment.errors import AuthorityNotHeld, EnrollmentRefused
 from controller.pki.issuing import Issuer
@@ -17,7 +18,6 @@ from controller.pki.root_of_trust import read_root_chain
 from controller.replica.children import children_of, why_taken
 from controller.replica.directory import ReplicaDirectory
 from controller.replica.replica import Replica
-from controller.replica.writes import write_audit
 from controller.sync.links import Links
 from federation.errors import InvalidField
 from federation.events.aspects import JOIN_TOKEN

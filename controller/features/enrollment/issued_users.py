@@ -11,9 +11,9 @@ from cryptography import x509
 
 from controller.errors.exceptions import JournalError
 from controller.eventlog.errors import LogError
+from controller.fleet.audit.entries import write_audit
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
-from controller.replica.writes import write_audit
 from souverix.trust.certificates import fingerprint, identity_of, parse_pem, to_pem
 from souverix.trust.errors import CertificateRefused
 from souverix.trust.files import write_file

@@ -29,6 +29,7 @@ from controller.features.enrollment.renewal import Renewals, key_in
 from controller.features.enrollment.replicas import ReplicaAdmission
 from controller.features.enrollment.users import UserAdmission
 from controller.features.enrollment.wiping import Wipes
+from controller.fleet.audit.entries import write_audit
 from controller.fleet.enrollment import enrollments, tokens
 from controller.fleet.enrollment.enrollments import Newcomer, OpenCounts, Outcome, admit
 from controller.fleet.enrollment.errors import EnrollmentRefused
@@ -37,7 +38,6 @@ from controller.fleet.facts import resource_name
 from controller.fleet.twin.fields import check_id
 from controller.pki.issuing import Issuer
 from controller.replica.replica import Replica
-from controller.replica.writes import write_audit
 from controller.rpc.services import Part
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import InvalidWrite
@@ -203,7 +203,7 @@ class JoinService(Part):
                 request.request,
                 request.signature,
                 "certificate.recovered",
-                caller.source,
+                caller,
             )
             return join_pb2.RecoverCertificateResponse(issued=issued)
 

@@ -14,11 +14,11 @@ from controller.auth.client_identity import CertificateAuthenticator, current_cl
 from controller.auth.identities import ClientIdentity
 from controller.errors.exceptions import ServiceError
 from controller.features.enrollment.attempts import Attempts
+from controller.fleet.audit.entries import write_audit
 from controller.fleet.enrollment.enrollments import certificate_of
 from controller.fleet.enrollment.errors import EnrollmentRefused, RequestRefused
 from controller.pki.issuing import Issuer
 from controller.replica.replica import Replica
-from controller.replica.writes import write_audit
 from controller.rpc.services import Part
 from souverix.agent.v1 import join_pb2, renewal_pb2
 from souverix.trust.authority import RENEWABLE_AT, renewal_time, requested_key
@@ -26,7 +26,6 @@ from souverix.trust.certificates import fingerprint, parse_der, parse_pem, to_de
 from souverix.trust.errors import CertificateRefused
 from souverix.trust.identity import Kind
 from souverix.trust.renewal import is_proven
-from souverix.v1 import audit_pb2
 
 #: Certificates that one machine may get: at once, and then per second (one in ten minutes). On a bad link
 #: some answers may be lost. A machine that asks more often is faulty, and each certificate adds an audit
@@ -66,7 +65,7 @@ class Renewals:
         request: bytes,
         signature: bytes,
         action: str,
-        source: str,
+        caller: Caller,
         user_life: timedelta | None = None,
     ) -> join_pb2.IssuedCertificate:
         """Returns a certificate for the same identity and the key in the request. Audits it as `action`.
@@ -101,14 +100,15 @@ class Renewals:
         self._check_rate(identity.principal)
         leaf = self._issuer.issue(key, identity.kind, identity.name, current, user_life)
         self._authenticator.of_presented(to_der(leaf))
-        record = audit_pb2.AuditRecord(
-            principal=identity.principal,
-            action=action,
+        record = caller._replace(principal=identity.principal).audit_record(
+            action,
             resource=f"domains/{identity.domain}/{identity.kind}s/{identity.name}",
-            source=source,
-            outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
             details={"fingerprint": fingerprint(leaf), "replaces": client.fingerprint},
         )
+        if identity.kind is Kind.USER:  # Machines renew often, and `details` has the same.
+            record.changes.add(
+                field="fingerprint", old_value=client.fingerprint, new_value=fingerprint(leaf)
+            )
         journal = self._replica.journal()
         # Count before waiting for the commit, so that parallel calls cannot exceed the rate.
         self._issues.note(identity.principal, time.monotonic())
@@ -169,7 +169,7 @@ class RenewalService(Part):
             request.request,
             request.signature,
             "certificate.renewed",
-            caller.source,
+            caller,
         )
         return renewal_pb2.RenewCertificateResponse(issued=issued)
 

@@ -18,6 +18,7 @@ from controller.eventlog.etcd_replicas import EtcdReplicas
 from controller.eventlog.local_log import is_shared
 from controller.eventlog.membership import Membership
 from controller.features.backup.making import BackupMaker, BackupSources
+from controller.fleet.audit.entries import write_audit
 from controller.fleet.enrollment import tokens
 from controller.fleet.enrollment.errors import EnrollmentRefused
 from controller.fleet.facts import Facts
@@ -25,7 +26,6 @@ from controller.pki.issuing import Issuer
 from controller.replica.configured_log import membership_of
 from controller.replica.directory import ReplicaDirectory
 from controller.replica.replica import Replica
-from controller.replica.writes import write_audit
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import InvalidField, WrongState
 from federation.events.aspects import JOIN_TOKEN

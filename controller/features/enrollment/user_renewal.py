@@ -54,7 +54,7 @@ class UserRenewal(Part):
             request.request,
             request.signature,
             "certificate.renewed",
-            caller.source,
+            caller,
             life,
         )
         return enrollment_pb2.RenewUserCertificateResponse(certificates=issued.certificates)

@@ -11,12 +11,12 @@ from controller.auth.client_identity import CertificateAuthenticator
 from controller.config.sections import ConfigError
 from controller.errors.exceptions import JournalClosed
 from controller.features.enrollment.renewal import key_in
+from controller.fleet.audit.entries import write_audit
 from controller.fleet.enrollment import tokens
 from controller.fleet.facts import resource_name, timestamp
 from controller.pki.issuing import Issuer
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
-from controller.replica.writes import write_audit
 from federation.events.aspects import CERTIFICATE_AUTHORITY, EXISTENCE, JOIN_TOKEN, ROLE_BINDING
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import join_pb2

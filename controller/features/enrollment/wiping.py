@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from controller.auth.active_calls import ClientRefused
 from controller.auth.client_identity import CertificateAuthenticator
+from controller.fleet.audit.entries import write_audit
 from controller.fleet.enrollment.errors import EnrollmentRefused
 from controller.fleet.facts import Facts, resource_name
 from controller.fleet.lifecycle.decommissioning import began_ms
@@ -18,7 +19,6 @@ from controller.fleet.lifecycle.transitions import TransitionRequest, transit
 from controller.fleet.revocation.nodes import certificate_owner
 from controller.fleet.twin.node import find_node
 from controller.replica.replica import Replica
-from controller.replica.writes import write_audit
 from controller.rpc.services import Part
 from federation.events.aspects import LIFECYCLE
 from federation.events.identifiers import Key

@@ -5,24 +5,23 @@ An edge is stored in the nearest domain that contains both its ends (docs/decisi
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
-from collections.abc import AsyncIterator, Callable, Hashable, Sequence
+from collections.abc import AsyncIterator, Callable, Hashable, Iterable, Sequence
 from functools import partial
 from typing import Any
 
 from controller.auth.authorizer import DomainVisibility, sees_all
 from controller.auth.caller import Caller
+from controller.features.graph.grouped import GroupedGraph
+from controller.features.graph.grouped_impact import add_impacts
 from controller.features.graph.health import fill_health
 from controller.features.graph.reads import GraphReads
-from controller.features.graph.surroundings import (
-    RELATIONSHIPS,
-    DeclaredEdges,
+from controller.features.graph.watches import GraphWatch
+from controller.fleet.edges import (
     declared_edge,
     read_all,
 )
-from controller.features.graph.watches import GraphWatch
-from controller.fleet.facts import Facts, home_of, resource_name, state_of
+from controller.fleet.facts import Facts, home_of, state_of
 from controller.fleet.resource import ResourceKind
 from controller.fleet.twin.fields import check_relationship
 from controller.fleet.vertices import CONTROLLERS, DOMAINS, NODES, ends_of
@@ -33,12 +32,12 @@ from controller.rpc.facts.checks import homes_of_ends
 from controller.rpc.past import everything_at, freshness_at, past_time_ms
 from controller.rpc.resources import ResourceMethods
 from controller.rpc.scopes import Scope
+from controller.rpc.selection import Selection, select_nodes
 from controller.sync.links import PeerView
 from federation.errors import InvalidField, NotFound
-from federation.events.aspects import RELATIONSHIP, RETIREMENT
+from federation.events.aspects import RELATIONSHIP
 from federation.events.identifiers import is_valid_id
 from federation.state.retirement import retired_after
-from federation.state.state import Applied
 from federation.sync.phases import Phase
 from federation.writes.placement import common_ancestor
 from souverix.v1 import graph_pb2
@@ -55,40 +54,6 @@ GENERATED_ID_DIGITS = 16
 CATCHING_UP_AFTER_MS = 10_000
 
 
-_PREFIX = f"{RELATIONSHIPS}/"
-
-
-class GraphIndex:
-    """The adjacency of the graph. The first use reads all edges; after that, only changed edges are read again."""
-
-    def __init__(self, replica: Replica) -> None:
-        self._state = replica.state
-        self._edges: DeclaredEdges | None = None
-        self._changed: set[tuple[str, str]] = set()
-        self._listening = contextlib.ExitStack()
-        self._listening.enter_context(replica.changes.listen(self._on_commit))
-
-    def edges(self) -> DeclaredEdges:
-        """Returns the current declared edges."""
-        if self._edges is None:
-            self._edges = read_all(self._state)
-        for domain, subject in self._changed:
-            edge = declared_edge(self._state, domain, subject)
-            self._edges.put(resource_name(domain, subject), edge)
-        self._changed.clear()
-        return self._edges
-
-    def _on_commit(self, applied: Applied) -> None:
-        if applied.of(RETIREMENT):
-            self._edges = None
-        if self._edges is not None:
-            self._changed.update(
-                (key.domain, key.subject)
-                for key in applied.except_nodes()
-                if key.subject.startswith(_PREFIX)
-            )
-
-
 class GraphService(ResourceMethods[graph_pb2.Relationship]):
     """The service of one replica. `peers` returns the state of its own links."""
 
@@ -98,7 +63,7 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
     def __init__(self, replica: Replica, peers: Callable[[], Sequence[PeerView]]) -> None:
         super().__init__(replica)
         self._peers = peers
-        self._index = GraphIndex(replica)
+        self._index = replica.nodes.graph
 
     async def create(self, request: Any, caller: Caller) -> Any:
         """Declares an edge. Without a domain or an id, both follow from the ends and the type."""
@@ -150,18 +115,40 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         """Returns the part of the graph around a vertex, now or as it was known at a past time."""
         sees = self._replica.authorizer.sees(caller)
         if not request.HasField("as_of_time"):
-            return self._reads(sees).surroundings_of(request)
+            return (await self._filtered_reads(request, sees)).surroundings_of(request)
         time_ms, domain = past_time_ms(request), self._domain_of(request.root)
         domains = DomainTree(self._state, retired_after(self._state, time_ms)).subtree(domain)
         facts = await everything_at(self._replica, domains, time_ms)
         freshness = freshness_at(self._replica, facts, time_ms)
-        return GraphReads(facts, read_all(facts), freshness, sees).surroundings_of(request)
+        nodes = await self._selection(request, domains, sees)
+        reads = GraphReads(facts, read_all(facts), freshness, sees, nodes=nodes)
+        return reads.surroundings_of(request)
+
+    async def get_grouped_graph(
+        self, request: graph_pb2.GetGroupedGraphRequest, caller: Caller
+    ) -> graph_pb2.GetGroupedGraphResponse:
+        """Returns the graph of a subtree with its nodes in groups, now or as it was known at a past time."""
+        replica, sees = self._replica, self._replica.authorizer.sees(caller)
+        request.domain = request.domain or replica.config.controller.domain
+        domains = Scope(replica, request).domains()
+        if request.HasField("as_of_time"):
+            facts = await everything_at(replica, domains, past_time_ms(request))
+            nodes = await select_nodes(replica, request, domains)
+            freshness = freshness_at(replica, facts, past_time_ms(request))
+            reads, pending = GraphReads(facts, read_all(facts), freshness, sees), 0
+        else:
+            nodes = await select_nodes(replica, request, domains)
+            reads, pending = self._reads(sees), replica.nodes.freshness().pending
+        graph = GroupedGraph(reads, nodes, domains)
+        add_impacts(graph, request.failing_vertex)
+        graph.reply.pending_node_count = pending
+        return graph.reply
 
     async def watch_graph(
         self, request: graph_pb2.WatchGraphRequest, caller: Caller
     ) -> AsyncIterator[graph_pb2.WatchGraphResponse]:
         """Streams the part of the graph around a vertex, then every change."""
-        reads = partial(self._reads, self._replica.authorizer.sees(caller))
+        reads = partial(self._filtered_reads, request, self._replica.authorizer.sees(caller))
         async for step in GraphWatch(reads, self._change_marker, request).steps(
             request.resume_token
         ):
@@ -179,9 +166,22 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         """Returns paths between two vertices."""
         return self._reads(self._replica.authorizer.sees(caller)).paths(request)
 
-    def _reads(self, sees: DomainVisibility) -> GraphReads:
+    async def _selection(
+        self, request: Any, domains: Iterable[str], sees: DomainVisibility
+    ) -> Selection | None:
+        if not request.node_filter:
+            return None
+        return await select_nodes(self._replica, request, [*filter(sees, domains)])
+
+    async def _filtered_reads(self, request: Any, sees: DomainVisibility) -> GraphReads:
+        nodes = await self._selection(request, self._state.authority.records, sees)
+        return self._reads(sees, nodes)
+
+    def _reads(self, sees: DomainVisibility, nodes: Selection | None = None) -> GraphReads:
         freshness = freshness_of(self._replica)
-        return GraphReads(self._state, self._index.edges(), freshness, sees, self._catching_up())
+        return GraphReads(
+            self._state, self._index.edges(), freshness, sees, self._catching_up(), nodes
+        )
 
     def _domain_of(self, vertex: str) -> str:
         """Returns the domain in which a vertex lives, or lived; for a domain, itself. By default, that of this

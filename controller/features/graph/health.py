@@ -12,7 +12,8 @@ from typing import NamedTuple
 
 from controller.features.graph.surroundings import Surroundings
 from controller.fleet.connectivity.spectrum import Mode
-from controller.fleet.facts import Facts, authority_in, state_of, timestamp
+from controller.fleet.edges import owner_of
+from controller.fleet.facts import Facts, authority_in, domains_of, state_of, timestamp
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.hops import Hop
 from controller.fleet.vertices import CONTROLLERS, NODES, Edge, EdgeType, id_of
@@ -51,6 +52,15 @@ _OUT_OF_SERVICE = {
 #: Modes in which a node has a link that does not work normally.
 _POORLY_LINKED = (Mode.DELAYED, Mode.EDGE_CACHED, Mode.RETURNING, Mode.REPLAYING)
 
+#: The health of the edge from a node to its relay or controller, by the node's mode.
+DELIVERY: dict[int, Health] = {
+    Mode.UNKNOWN: Health.UNKNOWN,
+    Mode.LIVE: Health.OK,
+    **dict.fromkeys(_POORLY_LINKED, Health.DEGRADED),
+    Mode.AUTONOMOUS: Health.DOWN,
+    Mode.DISCONNECTED: Health.DOWN,
+}
+
 #: Types of edges that carry traffic. Only these have a health.
 WITH_HEALTH = (EdgeType.SIGNALING, EdgeType.MEDIA, EdgeType.CONTROL, EdgeType.BYPASS)
 
@@ -72,15 +82,20 @@ class EdgeEvaluator:
         if edge.relationship:
             if end := self.surroundings.ambiguous_end(edge):
                 return Condition(Health.UNKNOWN, f"the id of {end} has an owner elsewhere")
-            return worst(self._end(edge.start), self._end(edge.end))
+            return worst(self._end(edge, edge.start), self._end(edge, edge.end))
         if edge.start.startswith(f"{CONTROLLERS}/"):
             return self._session(id_of(edge.start), id_of(edge.end))
         return self._delivery(edge.start)
 
     # The ends of declared edges.
 
-    def _end(self, vertex: str) -> Condition:
+    def _end(self, edge: Edge, vertex: str) -> Condition:
         if not self.surroundings.exists(vertex):
+            is_from_above = not authority_in(self.facts).is_within(
+                owner_of(edge), self.freshness.own_domain
+            )
+            if is_from_above and not domains_of(self.facts, vertex):  # It may be a neighbour's.
+                return Condition(Health.UNKNOWN, f"{vertex} is not known here")
             return Condition(Health.DOWN, f"{vertex} is deleted, or not known here")
         if not vertex.startswith(f"{NODES}/"):
             return self._unreachable_condition(vertex, id_of(vertex)) or FINE
@@ -120,11 +135,7 @@ class EdgeEvaluator:
         mode, since_ms = self._mode(node, domain)
         if mode is Mode.UNKNOWN:
             return Condition(Health.UNKNOWN, f"{node} was never heard of", since_ms)
-        if mode in (Mode.AUTONOMOUS, Mode.DISCONNECTED):
-            return Condition(Health.DOWN, f"{node} is {mode.name}")
-        if mode in _POORLY_LINKED:
-            return Condition(Health.DEGRADED, f"{node} is {mode.name}")
-        return FINE
+        return FINE if mode is Mode.LIVE else Condition(DELIVERY[mode], f"{node} is {mode.name}")
 
     def _session(self, child: str, parent: str) -> Condition:
         """Returns the condition of a session between controllers, as seen by the end that is nearer to here."""

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from controller.auth.authorizer import DomainVisibility
 from controller.features.graph.health import EdgeEvaluator, fill_health
-from controller.features.graph.surroundings import DeclaredEdges, Surroundings
+from controller.features.graph.surroundings import Surroundings
 from controller.features.graph.traversal import (
     MAX_VERTICES,
     Affected,
@@ -18,7 +18,9 @@ from controller.features.graph.traversal import (
     paths_between,
 )
 from controller.fleet.connectivity.spectrum import Mode
+from controller.fleet.edges import DeclaredEdges
 from controller.fleet.facts import Facts, timestamp
+from controller.fleet.lifecycle.updates import shown_lifecycle
 from controller.fleet.twin.connectivity import controller_mode, mode_now
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.vertices import (
@@ -34,6 +36,7 @@ from controller.fleet.vertices import (
     named,
 )
 from controller.rpc.paging import Page, PageBudget, bad_token, page_of
+from controller.rpc.selection import Selection
 from federation.errors import InvalidField, NotFound
 from federation.events.aspects import ACTUAL_STATE, DOMAIN_SPEC, LIFECYCLE, NODE_SPEC
 from federation.events.identifiers import is_valid_id
@@ -62,7 +65,7 @@ class GraphSnapshot(NamedTuple):
 
 class GraphReads:
     """Answers one request from the facts of the present or of a past time. `catching_up` holds the controllers whose
-    sessions here are not in sync.
+    sessions here are not in sync. With `nodes`, the surroundings of a vertex have no other nodes.
     """
 
     def __init__(
@@ -72,11 +75,13 @@ class GraphReads:
         freshness: Freshness,
         sees: DomainVisibility,
         catching_up: frozenset[str] = frozenset(),
+        nodes: Selection | None = None,
     ) -> None:
+        self._nodes = nodes
         self._facts = facts
         self._freshness = freshness
-        self._surroundings = Surroundings(facts, declared, sees)
-        self.evaluator = EdgeEvaluator(facts, self._surroundings, freshness, catching_up)
+        self.surroundings = Surroundings(facts, declared, sees)
+        self.evaluator = EdgeEvaluator(facts, self.surroundings, freshness, catching_up)
 
     def surroundings_of(self, request: Any) -> graph_pb2.GetGraphResponse:
         """Implements `GraphService.GetGraph`."""
@@ -92,7 +97,7 @@ class GraphReads:
             first + page.size,
         ):
             part = graph_pb2.GetGraphResponse()
-            self._fill_vertex(part.vertices.add(distance=distance), vertex)
+            self.fill_vertex(part.vertices.add(distance=distance), vertex)
             for edge in edges:
                 self._fill_edge(part.edges.add(), edge)
             if not budget.try_add(part):
@@ -113,7 +118,7 @@ class GraphReads:
         )
         for vertex, distance in zip(neighborhood.vertices, neighborhood.distances, strict=True):
             message = graph_pb2.Vertex(distance=distance)
-            self._fill_vertex(message, vertex)
+            self.fill_vertex(message, vertex)
             snapshot.vertices[vertex] = message
         for edge in edges[:max_edges]:
             edge_message = graph_pb2.Edge()
@@ -130,9 +135,11 @@ class GraphReads:
         types = _types(request.edge_types, tuple(EdgeType))
         kinds = _kinds(request.vertex_kinds)
         direction = _direction(request.direction)
-        surroundings = self._surroundings
+        surroundings = self.surroundings
 
         def shows(vertex: str) -> bool:
+            if self._nodes and vertex.startswith(f"{NODES}/") and not self._nodes.has(vertex):
+                return False
             return len(kinds) == len(VertexKind) or surroundings.kind_of(vertex) in kinds
 
         neighborhood = neighborhood_of(
@@ -147,7 +154,7 @@ class GraphReads:
         self._require(request.vertex, "vertex")
         depth = _bounded(request.depth, MAX_DEPTH, MAX_DEPTH, "depth")
         types = _types(request.edge_types, LOSABLE, LOSABLE)
-        failing = self._surroundings.within(request.vertex)
+        failing = self.surroundings.within(request.vertex)
         impacts: list[tuple[EdgeType, Affected]] = []
         truncated = False
         for type_ in types:
@@ -158,7 +165,7 @@ class GraphReads:
             impacts += [(type_, each) for each in affected]
         touched = {each.vertex for _, each in impacts} | failing
         end = first + page.size
-        reply = graph_pb2.GetImpactResponse(truncated=truncated or self._surroundings.truncated)
+        reply = graph_pb2.GetImpactResponse(truncated=truncated or self.surroundings.truncated)
         on_page = impacts[first:end]
         for type_, each in on_page:
             reply.impacts.add(
@@ -170,7 +177,7 @@ class GraphReads:
                 remaining=each.remaining,
                 bypasses=sum(
                     1
-                    for edge in self._surroundings.out_of(each.vertex, (EdgeType.BYPASS,))
+                    for edge in self.surroundings.out_of(each.vertex, (EdgeType.BYPASS,))
                     if edge.end not in touched
                 ),
             )
@@ -189,9 +196,9 @@ class GraphReads:
         types = _types(request.edge_types, FLOWING)
         direction = _direction(request.direction)
         found_paths, hit_limit = paths_between(
-            start, end, lambda v: self._surroundings.edges(v, types, direction), depth, limit
+            start, end, lambda v: self.surroundings.edges(v, types, direction), depth, limit
         )
-        reply = graph_pb2.FindPathsResponse(truncated=hit_limit or self._surroundings.truncated)
+        reply = graph_pb2.FindPathsResponse(truncated=hit_limit or self.surroundings.truncated)
         for edges in found_paths:
             path = reply.paths.add()
             for edge in edges:
@@ -201,14 +208,12 @@ class GraphReads:
     def _affected(
         self, failing: set[str], type_: EdgeType, depth: int, limit: int
     ) -> tuple[list[Affected], bool]:
-        surroundings = self._surroundings
+        surroundings = self.surroundings
         return affected_by(
             failing,
             lambda v: surroundings.into(v, (type_,)),
             lambda v: surroundings.out_of(v, (type_,)),
-            # Losses do not spread through a controller: it keeps working alone, so what it controls is not
-            # affected.
-            lambda v: not v.startswith(f"{CONTROLLERS}/"),
+            passes_on,
             depth,
             limit,
         )
@@ -221,14 +226,15 @@ class GraphReads:
                 f"{vertex[:160]!r} names no vertex; write one of "
                 + ", ".join(f'"{each}/{{id}}"' for each in COLLECTIONS),
             )
-        if not self._surroundings.exists(vertex):
+        if not self.surroundings.exists(vertex):
             raise NotFound(
                 f"{vertex} is deleted, or not known here; ask the controller of a domain above",
                 subject=vertex,
             )
 
-    def _fill_vertex(self, message: graph_pb2.Vertex, vertex: str) -> None:
-        surroundings = self._surroundings
+    def fill_vertex(self, message: graph_pb2.Vertex, vertex: str) -> None:
+        """Fills the message with a vertex and its state."""
+        surroundings = self.surroundings
         message.name = vertex
         message.kind = graph_pb2.VertexKind.Name(surroundings.kind_of(vertex))  # type: ignore[assignment]
         message.missing = not surroundings.exists(vertex)
@@ -263,7 +269,7 @@ class GraphReads:
             message.runtime_health = report.runtime.health
         lifecycle = LIFECYCLE.read(self._facts, domain, vertex)
         if lifecycle is not None:
-            message.phase = lifecycle.phase
+            message.phase = shown_lifecycle(lifecycle, report).phase
 
     def _fill_edge(self, message: graph_pb2.Edge, edge: Edge) -> None:
         setattr(message, "from", edge.start)
@@ -275,13 +281,18 @@ class GraphReads:
             fill_health(message.health, condition)
 
     def _fill_as_of(self, reply: Any, vertices: Iterable[str]) -> None:
-        surroundings = self._surroundings
+        surroundings = self.surroundings
         domains = {
             id_of(v) if v.startswith(f"{DOMAINS}/") else surroundings.domain_of(v) for v in vertices
         }
         oldest = self._freshness.oldest(domain for domain in domains if domain)
         if oldest is not None:
             reply.as_of_time.CopyFrom(oldest)
+
+
+def passes_on(vertex: str) -> bool:
+    """Tells whether a loss spreads through a vertex. A controller keeps working alone, for all that it controls."""
+    return not vertex.startswith(f"{CONTROLLERS}/")
 
 
 def _first_of(page: Page) -> int:
@@ -314,7 +325,7 @@ def _types(
 def _kinds(numbers: Sequence[int]) -> frozenset[VertexKind]:
     for number in numbers:
         if number not in set(VertexKind):
-            raise InvalidField("vertex_kinds", f"holds {number}, which is no kind")
+            raise InvalidField("vertex_kinds", f"holds {number}, which is no kind of this graph")
     return frozenset(VertexKind(number) for number in numbers) or frozenset(VertexKind)
 
 

@@ -11,12 +11,12 @@ from functools import cache
 from heapq import nsmallest
 
 from controller.features.graph.traversal import MAX_VERTICES
-from controller.fleet.facts import Facts, authority_in, domains_of, exists, resource_name, state_of
+from controller.fleet.edges import DeclaredEdges, owner_of
+from controller.fleet.facts import Facts, authority_in, domains_of, state_of
 from controller.fleet.twin.domain import is_known
 from controller.fleet.twin.node import NodeAt, find_node
 from controller.fleet.vertices import (
     CONTROLLERS,
-    DECLARABLE,
     DOMAINS,
     NODES,
     TRUST_DOMAINS,
@@ -24,82 +24,11 @@ from controller.fleet.vertices import (
     Edge,
     EdgeType,
     VertexKind,
-    ends_of,
     id_of,
     named,
 )
-from federation.events.aspects import LINK_STATE, NODE_SPEC, RELATIONSHIP
+from federation.events.aspects import LINK_STATE, NODE_SPEC
 from souverix.v1 import node_pb2
-
-#: Collection name of the subjects that are edges.
-RELATIONSHIPS = "relationships"
-
-
-def declared_edge(facts: Facts, domain: str, subject: str) -> Edge | None:
-    """Returns the edge as it is declared now, or None if it does not exist or its type is not known here."""
-    if not exists(facts, domain, subject):
-        return None
-    spec = RELATIONSHIP.read(facts, domain, subject)
-    if spec is None or spec.type not in DECLARABLE:
-        return None
-    start, end = ends_of(spec)
-    return Edge(start, end, EdgeType(spec.type), resource_name(domain, subject))
-
-
-def _owning_domain(edge: Edge) -> str:
-    """Returns the domain in which an edge is declared."""
-    return edge.relationship.split("/")[1]
-
-
-class DeclaredEdges:
-    """All declared edges known here."""
-
-    def __init__(self) -> None:
-        self._edges: dict[str, Edge] = {}
-        self._out: dict[str, set[Edge]] = {}
-        self._into: dict[str, set[Edge]] = {}
-
-    def __len__(self) -> int:
-        return len(self._edges)
-
-    def put(self, name: str, edge: Edge | None) -> None:
-        """Adds or replaces an edge. None removes it."""
-        previous = self._edges.pop(name, None)
-        if previous is not None:
-            _drop(self._out, previous.start, previous)
-            _drop(self._into, previous.end, previous)
-        if edge is not None:
-            self._edges[name] = edge
-            self._out.setdefault(edge.start, set()).add(edge)
-            self._into.setdefault(edge.end, set()).add(edge)
-
-    def out_of(self, vertex: str) -> list[Edge]:
-        """Returns the edges that start at a vertex, sorted."""
-        return sorted(self._out.get(vertex, ()))
-
-    def into(self, vertex: str) -> list[Edge]:
-        """Returns the edges that end at a vertex, sorted."""
-        return sorted(self._into.get(vertex, ()))
-
-    def ends(self) -> Iterator[str]:
-        """Yields the vertices at which a declared edge ends."""
-        return iter(self._into)
-
-
-def read_all(facts: Facts) -> DeclaredEdges:
-    """Returns all declared edges."""
-    edges = DeclaredEdges()
-    for domain, subject in state_of(facts).subjects_everywhere(RELATIONSHIPS):
-        edges.put(resource_name(domain, subject), declared_edge(facts, domain, subject))
-    return edges
-
-
-def _drop(index: dict[str, set[Edge]], vertex: str, edge: Edge) -> None:
-    edges = index[vertex]
-    edges.discard(edge)
-    if not edges:
-        del index[vertex]
-
 
 _KINDS = {
     DOMAINS: VertexKind.DOMAIN,
@@ -121,7 +50,7 @@ class Surroundings:
         self._sees = cache(sees)
         self._facts = facts
         self._authority = authority_in(facts)
-        self._declared = declared
+        self.declared = declared
         records = self._authority.records
         self._children: dict[str, list[str]] = {}
         self._served: dict[str, list[str]] = {}
@@ -201,7 +130,7 @@ class Surroundings:
 
     def out_of(self, vertex: str, types: Collection[EdgeType]) -> Iterator[Edge]:
         """Yields the edges that start at a vertex."""
-        yield from self._visible(self._declared.out_of(vertex), types)
+        yield from self.visible(self.declared.out_of(vertex), types)
         collection, _, vertex_id = vertex.partition("/")
         if EdgeType.CONTAINS in types and collection == DOMAINS:
             yield from self._contents(vertex, vertex_id)
@@ -216,7 +145,7 @@ class Surroundings:
 
     def into(self, vertex: str, types: Collection[EdgeType]) -> Iterator[Edge]:
         """Yields the edges that end at a vertex."""
-        yield from self._visible(self._declared.into(vertex), types)
+        yield from self.visible(self.declared.into(vertex), types)
         collection, _, vertex_id = vertex.partition("/")
         if EdgeType.CONTAINS in types and collection != TRUST_DOMAINS:
             holders = self._served.get(vertex_id, ()) if collection == CONTROLLERS else ()
@@ -229,13 +158,12 @@ class Surroundings:
         if EdgeType.TRUST in types and collection == TRUST_DOMAINS:
             yield from self._trusted_by(vertex, vertex_id)
 
-    def _visible(self, edges: Iterable[Edge], types: Collection[EdgeType]) -> Iterator[Edge]:
+    def visible(self, edges: Iterable[Edge], types: Collection[EdgeType]) -> Iterator[Edge]:
+        """Yields those of some declared edges that have one of the types, and that the reader may see."""
         return (
             edge
             for edge in edges
-            if edge.type in types
-            and self._sees(_owning_domain(edge))
-            and not self.ambiguous_end(edge)
+            if edge.type in types and self._sees(owner_of(edge)) and not self.ambiguous_end(edge)
         )
 
     def ambiguous_end(self, edge: Edge) -> str:
@@ -243,7 +171,7 @@ class Surroundings:
 
         Both ends were within the edge's domain when it was declared. What has never been there only has the same id.
         """
-        holder = _owning_domain(edge)
+        holder = owner_of(edge)
         for end in (edge.start, edge.end):
             domains = domains_of(self._facts, end)
             if domains and not any(self._authority.is_within(each, holder) for each in domains):
@@ -382,7 +310,7 @@ class Surroundings:
             record = table.records.get(domain)
             if record is not None and record.controller:
                 failing.add(named(CONTROLLERS, record.controller))
-        for end in self._declared.ends():
+        for end in self.declared.ends():
             if end.startswith(f"{NODES}/") and named(DOMAINS, self.domain_of(end)) in failing:
                 failing.add(end)
         return failing

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import AsyncIterator, Callable, Hashable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterator
 from typing import Any
 
 from controller.features.graph.reads import GraphReads, GraphSnapshot
@@ -35,7 +35,10 @@ class GraphWatch:
     """One watch. `reads` returns current answers. The value of `marker` changes when something has happened."""
 
     def __init__(
-        self, reads: Callable[[], GraphReads], marker: Callable[[], Hashable], request: Any
+        self,
+        reads: Callable[[], Awaitable[GraphReads]],
+        marker: Callable[[], Hashable],
+        request: Any,
     ) -> None:
         self._reads = reads
         self._change_marker = marker
@@ -47,7 +50,7 @@ class GraphWatch:
     ) -> AsyncIterator[graph_pb2.WatchGraphResponse]:
         """Yields steps until the stream reaches its maximum age. Raises `InvalidWrite`, `NotFound`, `ServiceError`."""
         resumed_digest = resume_position(resume_token, self._query, str) if resume_token else ""
-        marker, snapshot = self._change_marker(), self._snapshot()
+        marker, snapshot = self._change_marker(), await self._snapshot()
         if _digest(snapshot) != resumed_digest:
             for step in _changes(GraphSnapshot({}, {}, snapshot.bookmark), snapshot):
                 yield step
@@ -59,7 +62,7 @@ class GraphWatch:
             await asyncio.sleep(min(POLL_INTERVAL_S, end - now()))
             before = snapshot
             if self._change_marker() != marker or now() >= read_at_s + IDLE_POLL_INTERVAL_S:
-                read_at_s, marker, snapshot = now(), self._change_marker(), self._snapshot()
+                read_at_s, marker, snapshot = now(), self._change_marker(), await self._snapshot()
             changes = list(_changes(before, snapshot))
             for step in changes:
                 yield step
@@ -67,8 +70,10 @@ class GraphWatch:
                 bookmark = now() + BOOKMARK_INTERVAL_S
                 yield self._bookmark(snapshot)
 
-    def _snapshot(self) -> GraphSnapshot:
-        return self._reads().snapshot(self._request, MAX_WATCHED_VERTICES, MAX_WATCHED_EDGES)
+    async def _snapshot(self) -> GraphSnapshot:
+        return (await self._reads()).snapshot(
+            self._request, MAX_WATCHED_VERTICES, MAX_WATCHED_EDGES
+        )
 
     def _bookmark(self, snapshot: GraphSnapshot) -> graph_pb2.WatchGraphResponse:
         step = graph_pb2.WatchGraphResponse(bookmark=snapshot.bookmark)

@@ -126,13 +126,13 @@ class DecommissionReconciler(Reconciler[str]):
             reason=lifecycle_pb2.DecommissionStep.Name(due.step),
             details=due.evidence,
         )
-        self.audit(proposal, due.lifecycle.domain, record)
         reason = ", ".join(f"{name} {value}" for name, value in due.evidence.items())
         confirm = TransitionRequest(Trigger.CONFIRM_DECOMMISSION_STEP, reason, step=due.step)
         self._transition(proposal, due.lifecycle, confirm)
         if next_step(due.lifecycle.read(proposal)) is None:
             retire = TransitionRequest(Trigger.RETIRE, "the whole checklist is done")
             self._transition(proposal, due.lifecycle, retire)
+        self.audit(proposal, due.lifecycle.domain, record)
 
     def _transition(self, proposal: Proposal, key: Key, request: TransitionRequest) -> None:
         new_state = transit(key.read(proposal), request, proposal.wall_ms)

@@ -14,7 +14,7 @@ from federation.events.identifiers import Key
 from federation.state.scan import Scan
 from federation.state.state import Applied
 from federation.writes.proposal import Proposal
-from souverix.v1 import lifecycle_pb2
+from souverix.v1 import audit_pb2, lifecycle_pb2
 
 #: Longest time between two checks, in seconds. If the wall clock is set forward, this is noticed within that time.
 LONGEST_WAIT_S = 30.0
@@ -59,6 +59,10 @@ class MaintenanceExpiry(Reconciler[Key]):
         if new_state is not None:
             new_state.decided_by = self.principal
             proposal.write(*key, new_state, principal=self.principal)
+            record = audit_pb2.AuditRecord(
+                action="node.maintenance_ended", resource=key.subject, message=new_state.reason
+            )
+            self.audit(proposal, key.domain, record)
 
     def _recorded(self, facts: Facts, key: Key) -> lifecycle_pb2.LifecycleState | None:
         """Returns the state of a node, or None if it is gone, or another controller decides."""

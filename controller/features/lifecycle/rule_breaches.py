@@ -26,7 +26,7 @@ class RuleBreaches:
     def due(self, columns: NodeColumns, rules: Rules, now_s: float) -> Iterator[tuple[str, Breach]]:
         """Scans all nodes. Yields those ("nodes/{id}") that have been in breach for longer than is tolerated."""
         serving = columns.column("present") & (
-            np.isin(columns.column("phase"), [stage.phase for stage in SERVING])
+            np.isin(columns.column("recorded_phase"), [stage.phase for stage in SERVING])
             & np.isin(columns.column("mode"), list(CURRENT))
         )
         score = _by_row(columns, rules, lambda each: each.drift_score or math.inf)

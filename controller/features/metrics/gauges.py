@@ -16,6 +16,8 @@ from pathlib import Path
 
 from controller.errors.exceptions import JournalClosed
 from controller.eventlog.disk import space_at
+from controller.readmodel.domain_summaries import ScopeSums
+from controller.replica.node_rules import freshness_of
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.links import Links
@@ -140,12 +142,14 @@ class Gauges:
 
     def _node_gauges(self) -> Iterator[GaugeValue]:
         """Reads the totals that follow the log. The cost depends on the number of domains, not of nodes."""
-        columns = self._replica.nodes.columns
+        columns, freshness = self._replica.nodes.columns, freshness_of(self._replica)
         for domain in self._replica.state.authority.records:
-            code = columns.values["domain"].existing_code(domain)
-            sums = columns.totals.of([code]) if code is not None else None
-            if sums is not None and sums.nodes:
-                for number, count in enumerate(sums.by("mode")):
+            scope = ScopeSums(columns, [domain], freshness)
+            sums, modes = scope.sums, scope.modes
+            if sums.nodes:
+                yield catalogue.NODE_MODES, scope.unknown_nodes, domain, "unknown"
+                modes[0] -= scope.unknown_nodes
+                for number, count in enumerate(modes):
                     mode = enum_name(ConnectivityMode.DESCRIPTOR, number) or "unspecified"
                     yield catalogue.NODE_MODES, count, domain, mode.lower()
                 for number, count in enumerate(sums.by("drift_state")):

@@ -253,7 +253,9 @@ class MoveMethods(Part):
         if unable:
             yield left_behind(unable)
         demanding = approval_domain_of(state, move.source) or approval_domain_of(state, move.parent)
-        if demanding and any(each.field.endswith("target_version") for each in changes):
+        if demanding and any(
+            each.field.endswith(("target_version", "updater")) for each in changes
+        ):
             yield (
                 f"versions of nodes would change, for which {demanding} demands an approved rollout: give the nodes "
                 "versions that do not depend on the parent first"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from controller.features.nodes.batches import NodeBatches
 from controller.features.nodes.counts import NodeCounting
+from controller.features.nodes.events import FleetEvents
 from controller.features.nodes.explanations import NodeExplanations
 from controller.features.nodes.history import NodeHistory
 from controller.features.nodes.lifecycle import NodeLifecycle
@@ -24,9 +25,10 @@ def install(host: Host) -> None:
         NodeReads(replica),
         NodeCounting(replica),
         NodeWrites(replica),
-        NodeBatches(replica),
+        NodeBatches(host),
         NodeLifecycle(replica),
         NodeHistory(replica),
+        FleetEvents(replica),
         NodeExplanations(replica),
         BlobDownloads(replica, host.blobs),
         Reconnects(replica, host.node_links.link_manager),

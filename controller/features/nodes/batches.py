@@ -31,6 +31,7 @@ from controller.replica.writes import (
     fill_positions,
     item_request_id,
 )
+from controller.rpc.host import Host
 from controller.rpc.request_fields import check_enums
 from controller.rpc.services import Part
 from controller.rpc.writes import write
@@ -45,6 +46,9 @@ MAX_ITEMS = 500
 #: size takes in a commit, so other writes fit beside it.
 MAX_SUBMISSION_BYTES = 128 * 1024
 
+#: The items that this controller has refused, each after its error.
+_Refusals = list[tuple[FederationError, Any]]
+
 
 class _Item(NamedTuple):
     """One item of a batch, with its result."""
@@ -55,6 +59,10 @@ class _Item(NamedTuple):
 
 class NodeBatches(Part):
     """The batch writes of one replica."""
+
+    def __init__(self, host: Host) -> None:
+        super().__init__(host.replica)
+        self._note_refusal = host.local_calls.note_refusal
 
     async def batch_create_nodes(
         self, request: node_pb2.BatchCreateNodesRequest, caller: Caller
@@ -85,6 +93,7 @@ class NodeBatches(Part):
             )
         reply = response_to(request)
         groups: dict[tuple[str, Permissions], list[_Item]] = {}
+        refusals: _Refusals = []
         first_of: dict[str, int] = {}
         for number, message in enumerate(request.items):
             result = reply.results.add()
@@ -93,6 +102,7 @@ class NodeBatches(Part):
                 change = read(number, message)
             except FederationError as error:
                 result.status.CopyFrom(status_of_item(error))
+                refusals.append((error, message))
                 continue
             first = first_of.setdefault(change.subject, number)
             if first != number:
@@ -109,11 +119,16 @@ class NodeBatches(Part):
                 group, lambda item: item.change.request.ByteSize(), MAX_SUBMISSION_BYTES
             )
         ]
-        await asyncio.gather(*(self._submit(request, caller, part) for part in parts))
+        await asyncio.gather(*(self._submit(request, caller, part, refusals) for part in parts))
+        if not request.validate_only:
+            method = method_of(request)
+            await asyncio.gather(*(self._note_refusal(method, caller, *each) for each in refusals))
         return reply
 
-    async def _submit(self, batch: Any, caller: Caller, items: list[_Item]) -> None:
-        """Writes items of one domain, and fills their results."""
+    async def _submit(
+        self, batch: Any, caller: Caller, items: list[_Item], refusals: _Refusals
+    ) -> None:
+        """Writes items of one domain, fills their results, and adds to `refusals`."""
         domain, permissions = items[0].change.domain, items[0].change.permissions
         request = batch
         if len(items) < len(batch.items):
@@ -124,7 +139,7 @@ class NodeBatches(Part):
                 durable_at=batch.durable_at,
             )
         method = method_of(request)
-        refused: dict[str, Exception] = {}
+        refused: dict[str, FederationError] = {}
         repeated: dict[str, str] = {}
 
         def decide(context: WriteContext) -> None:
@@ -178,11 +193,14 @@ class NodeBatches(Part):
             for change, result in items:
                 result.status.CopyFrom(status_of_item(error))
                 result.name = change.subject
+                if isinstance(error, FederationError):
+                    refusals.append((error, change.request))
             return
         for (change, result), item_result in zip(items, reply.results, strict=True):
             result.CopyFrom(item_result)
             if change.subject in refused:
                 result.ClearField("receipt")
+                refusals.append((refused[change.subject], change.request))
             elif change.subject in repeated:
                 result.receipt.CopyFrom(self._earlier_receipt(caller, repeated[change.subject]))
 

@@ -16,8 +16,8 @@ from controller.fleet.twin.effective import (
     GOVERNED_FIELDS,
     EffectiveState,
     GovernedField,
+    PolicyAt,
     Step,
-    precedence_reason,
 )
 
 #: Most keys that one note names. It is one line of a table.
@@ -111,7 +111,7 @@ def _reason(effective: EffectiveState, winner: Step, other: Step) -> str:
     policies = {each.name: each for each in effective.policies}
     policy, rival = policies.get(winner.source), policies.get(other.source)
     if policy is not None and policy.spec.enforced:
-        reason = precedence_reason(policy, rival) if rival is not None else "it is enforced"
+        reason = _precedence_reason(policy, rival) if rival is not None else "it is enforced"
     elif winner.attempt is not None:
         brings = f"{winner.attempt.rollout} brings it" if policy is not None else "it is a rollout"
         reason = f"{brings}, which beats earlier declarations"
@@ -120,7 +120,7 @@ def _reason(effective: EffectiveState, winner: Step, other: Step) -> str:
     elif winner.after is not None and winner.after is not other.after:
         reason = f"it was written after {winner.after.rollout}"
     elif policy is not None and rival is not None:
-        reason = precedence_reason(policy, rival)
+        reason = _precedence_reason(policy, rival)
     else:
         reason = "it is nearer"
     replaces = isinstance(winner.value, Struct) and not winner.merges
@@ -129,3 +129,14 @@ def _reason(effective: EffectiveState, winner: Step, other: Step) -> str:
 
 def _overlap(one: Keys, other: Keys) -> bool:
     return is_within(one, other) or is_within(other, one)
+
+
+def _precedence_reason(winner: PolicyAt, other: PolicyAt) -> str:
+    """Returns why `winner` wins over `other`, where both policies apply to a node and set the same field."""
+    if winner.spec.enforced and not (other.spec.enforced and winner.domain == other.domain):
+        return "it is enforced"
+    if winner.domain != other.domain:
+        return "it is nearer"
+    if winner.spec.priority != other.spec.priority:
+        return f"its priority is higher, {winner.spec.priority} over {other.spec.priority}"
+    return "it was written later, with the same priority"

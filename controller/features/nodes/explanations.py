@@ -13,6 +13,8 @@ from controller.features.nodes.causes import causes_of
 from controller.features.nodes.history import event_message
 from controller.features.nodes.reads import whole_node
 from controller.fleet.layers.attempts import attempts_in, layers_of
+from controller.fleet.lifecycle.updates import shown_lifecycle
+from controller.fleet.trust_score import TRUST_ASPECTS
 from controller.fleet.twin.configuration_drift import read_path
 from controller.fleet.twin.drift_waivers import (
     COMPONENTS_FIELD,
@@ -41,6 +43,7 @@ from federation.events.aspects import (
     EXISTENCE,
     GENESIS,
     INVENTORY,
+    LIFECYCLE,
     LINK_STATE,
     NODE_ATTEMPTS,
     NODE_SPEC,
@@ -64,8 +67,15 @@ ASPECTS_BY_PART: dict[str, tuple[Aspect, ...]] = {
     "trust": (ATTESTATION,),
     "observations": (INVENTORY, ACTUAL_STATE),
     "drift_waivers": (DRIFT_WAIVER,),
+    "last_known_good": (ACTUAL_STATE,),
     "attempts": (NODE_ATTEMPTS,),
     "unconfirmed": DECLARED_ASPECTS,
+}
+
+#: Fields that are computed from several aspects.
+INPUTS_BY_PATH: dict[str, tuple[Aspect, ...]] = {
+    **dict.fromkeys(("trust.trust_score", "trust.reasons"), (*TRUST_ASPECTS, LINK_STATE)),
+    "supply_chain.hardware_check": (NODE_SPEC, INVENTORY),
 }
 
 #: The part that compares the policy a node should follow with the policy it follows.
@@ -132,6 +142,12 @@ class _Explainer:
             yield from self._key(self._node_key(ACTUAL_STATE), _INPUT)
             yield from self._followed() if path.startswith(POLICIES) else self._governing()
             yield from self._key(self._node_key(DRIFT_WAIVER), _INPUT)
+        elif path in INPUTS_BY_PATH:
+            for aspect in INPUTS_BY_PATH[path]:
+                yield from self._key(self._node_key(aspect), _INPUT)
+        elif part == LIFECYCLE and rest != "recorded_phase" and (reason := self._update_reason()):
+            yield from self._key(self._node_key(ACTUAL_STATE), _DECIDES, reason)
+            yield from self._key(self._node_key(LIFECYCLE), _INPUT)
         elif part == "authority":
             # The records of the domain and of those above it, nearest first.
             domain = self._node_at.home.domain
@@ -147,6 +163,14 @@ class _Explainer:
                 yield from self._key(self._node_key(aspect), _DECIDES)
             if len(aspects) == 1:
                 yield from self._earlier(self._node_key(aspects[0]))
+
+    def _update_reason(self) -> str:
+        """Returns the update from which the node's phase follows; empty if the phase is the recorded one."""
+        recorded = self._node_key(LIFECYCLE).read(self._state)
+        if recorded is None:
+            return ""
+        shown = shown_lifecycle(recorded, self._node_key(ACTUAL_STATE).read(self._state))
+        return "" if shown is recorded else shown.reason
 
     def _node_key(self, aspect: Aspect) -> Key:
         return Key(self._node_at.home.domain, self._node_at.subject, aspect)

@@ -16,8 +16,9 @@ from controller.replica.node_rules import freshness_of, required_node
 from controller.replica.replica import Replica
 from controller.replica.writes import caller_request_id
 from controller.rpc.paging import PageBudget, bad_token, page_of
-from controller.rpc.past import OutOfReach, PastReader, Walk
+from controller.rpc.past import OutOfReach, PastReader
 from controller.rpc.services import Part
+from controller.rpc.walk import Walk
 from federation.errors import InvalidField
 from federation.events.aspects import NODE_ATTEMPTS
 from federation.events.codec import UNKNOWN_ASPECTS, Write

@@ -21,6 +21,7 @@ from controller.replica.writes import WriteContext
 from controller.rpc.services import Part
 from federation.errors import InvalidField, InvalidWrite, WrongState
 from federation.events.aspects import (
+    ACTUAL_STATE,
     AGENT_KEY,
     ATTESTATION,
     ATTESTATION_BASELINE,
@@ -63,6 +64,7 @@ class NodeLifecycle(Part):
                 spec.hardware if spec.HasField("hardware") else None,
                 verified_ms=verified_ms(attested, proposal.wall_ms),
                 overrides_attestation=request.override_attestation,
+                report=ACTUAL_STATE.read(proposal, domain, subject),
             )
             recorded = LIFECYCLE.read(proposal, domain, subject)
             new_state = transit(recorded, transition_request, proposal.wall_ms)

@@ -15,14 +15,24 @@ from controller.auth.caller import Caller
 from controller.auth.methods import method_of
 from controller.features.nodes.basic_view import BASIC_FIELDS, fill_basic
 from controller.features.nodes.causes import sources_by_path
+from controller.features.nodes.clusters import Members, members_of
 from controller.fleet.facts import Facts, domains_of, home_of, set_span, set_time
-from controller.fleet.lifecycle.stages import legal_from, stage_of
+from controller.fleet.lifecycle.stages import Stage, Trigger, legal_from, stage_of
 from controller.fleet.resource import POLICY
 from controller.fleet.rollout.history import shown_attempts
 from controller.fleet.supply.admission_policy import AdmissionPolicy, main_component
+from controller.fleet.supply.hardware import check_hardware
 from controller.fleet.supply.releases import why_agent_cannot
+from controller.fleet.sync_debt import PendingUpdates, pending_updates
+from controller.fleet.trust_score import fill_trust, trust_with
 from controller.fleet.twin.change_rules import check_change_allowed
-from controller.fleet.twin.connectivity import fill_updates, reported_until_ms, synced_ms
+from controller.fleet.twin.compliance import Compliance
+from controller.fleet.twin.connectivity import (
+    explain_unknown,
+    reported_until_ms,
+    synced_ms,
+)
+from controller.fleet.twin.domain_rules import path_to
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.effective import effective_state, versions_in
 from controller.fleet.twin.field_masks import apply_read_mask, check_mask, keep_masked
@@ -39,7 +49,7 @@ from controller.fleet.twin.node import (
 )
 from controller.fleet.twin.resolution import resolved_release
 from controller.fleet.twin.supply_chain import fill_artifacts
-from controller.fleet.twin.updates import fill_update_history
+from controller.fleet.twin.updates import fill_last_known_good, fill_update_history
 from controller.readmodel.column_types import NEVER
 from controller.readmodel.drift_cache import UNKNOWN_FIELDS
 from controller.readmodel.filter import Mask, all_of, compile_filter
@@ -54,7 +64,7 @@ from controller.rpc.past import columns_at, facts_at, freshness_at, past_time_ms
 from controller.rpc.scopes import Scope
 from controller.rpc.services import Part
 from controller.rpc.watching import Watch, reply_of
-from federation.events.aspects import LOCAL_EVENT, POLICY_RANKS
+from federation.events.aspects import ACTUAL_STATE, LIFECYCLE, LOCAL_EVENT, POLICY_RANKS
 from federation.events.identifiers import Key
 from federation.state.state import Applied
 from souverix.v1 import node_pb2, reads_pb2
@@ -89,11 +99,25 @@ class NodeReads(Part):
         if not request.HasField("as_of_time"):
             local_events = self._replica.histories.of(subject, LOCAL_EVENT)
             fill_update_history(node, (write.body() for write in local_events))
-        transitions = legal_from(stage_of(node.lifecycle))
+            if with_drift:
+                self._fill_pending_rollouts(node, freshness.now_ms)
+        transitions = legal_from(stage_of(LIFECYCLE.read(facts, node.domain, subject)))
+        if stage_of(node.lifecycle) is Stage.DEGRADED:
+            transitions = sorted({*transitions, Trigger.RECOVER})
         return node_pb2.GetNodeResponse(
             node=apply_read_mask(request.read_mask, node),
             allowed_transitions=[f"LIFECYCLE_TRANSITION_{each.name}" for each in transitions],
         )
+
+    def _fill_pending_rollouts(self, node: node_pb2.Node, now_ms: int) -> None:
+        state, nodes = self._replica.state, self._replica.nodes
+        count = nodes.columns.pending_rollouts
+        path = path_to(state, node.domain)
+        if count and any(each for d in path for each in state.subjects_of(d, "rollouts")):
+            nodes.update_now([node.name])
+            row = nodes.columns.ids.row_of(node.id)
+            if row is not None and (pending := count(np.array([row]), now_ms).item()):
+                node.connectivity.sync_debt.backlog.pending_rollouts = pending
 
     async def list_nodes(
         self, request: node_pb2.ListNodesRequest, caller: Caller
@@ -101,6 +125,10 @@ class NodeReads(Part):
         """Returns a page of nodes, now or as they were known at a past time."""
         replica, query = self._replica, NodeQuery(self._replica, request)
         page = _NodePage(query, request)
+        if request.include_members:
+            await replica.nodes.caught_up()
+            sees = replica.authorizer.sees(caller)
+            query.members = await members_of(replica, query.domains(), sees)
         if request.HasField("as_of_time"):
             time_ms = past_time_ms(request)
             facts, columns = await columns_at(replica, query.domains(), time_ms)
@@ -157,8 +185,6 @@ def whole_node(
     node.effective_desired_state.desired_state.CopyFrom(effective.desired)
     node.effective_desired_state.decided_by.update(sources_by_path(effective))
     node.attempts.extend(shown_attempts(facts, node_at.home.domain, subject))
-    if node.connectivity.HasField("link"):
-        fill_updates(node.connectivity.sync_debt.backlog, effective.desired, node.actual_state)
     verdict = check_change_allowed(facts, node_at.home.domain, subject, effective, freshness.now_ms)
     if verdict.reasons:
         obstacle = node.effective_desired_state.change_obstacle
@@ -187,10 +213,16 @@ def whole_node(
                 component=declared.component,
             )
     fill_artifacts(node, supply_policy)
+    node.supply_chain.hardware_check.CopyFrom(check_hardware(node.spec, node.inventory))
+    fill_trust(node, facts, freshness)
+    explain_unknown(node.connectivity, node.domain)
     if with_drift:
         drift = analyzer.drift_of(node_at, effective)
         until_ms = reported_until_ms(node, drift.report_ms or 0, freshness)
+        until_ms = freshness.confirmed_ms(node.domain, until_ms)
         node.drift.CopyFrom(drift.message(details=True, until_ms=until_ms))
+        pending_updates(drift).fill(node)
+    fill_last_known_good(node, ACTUAL_STATE.read(facts, node.domain, subject), supply_policy)
     return node
 
 
@@ -198,13 +230,24 @@ class NodeSelection:
     """Selects nodes by domain and filter. Raises `InvalidWrite` or `NotFound` for an invalid request."""
 
     def __init__(self, replica: Replica, request: Any) -> None:
-        scope = Scope(replica, request)
-        self.domains, self.holds = scope.domains, scope.holds
-        self._filter = compile_filter(request.filter) if request.filter else all_of(())
+        self._scope = Scope(replica, request)
+        self.holds = self._scope.holds
+        #: Nodes that count although they live in other domains.
+        self.members: Members | None = None
+        text, for_change = request.filter, getattr(request, "for_change", False)
+        self._filter = compile_filter(text, for_change=for_change) if text else all_of(())
+
+    def domains(self) -> list[str]:
+        """Returns the domains in which the nodes may live."""
+        domains = self._scope.domains()
+        return domains if self.members is None else [*self.members.domains.union(domains)]
 
     def matching(self, snapshot: Snapshot) -> Mask:
         """Returns the rows of the matching nodes."""
-        return snapshot.columns.in_domains(set(self.domains())) & self._filter(snapshot, ALL_ROWS)
+        mask = snapshot.columns.in_domains(set(self._scope.domains()))
+        if self.members is not None:
+            mask |= self.members.mask(snapshot.columns)
+        return mask & self._filter(snapshot, ALL_ROWS)
 
     def matches(self, snapshot: Snapshot, row: int) -> bool:
         """Tells whether the node in a row matches, in whatever domain it lives."""
@@ -228,7 +271,13 @@ class NodeQuery(NodeSelection):
             governing.target_version = summary.effective_version
         if not self.shows_drift:
             return
+        PendingUpdates(
+            summary.version_updates, summary.config_updates, summary.policy_updates
+        ).fill(node)
         drift = node.drift
+        Compliance(
+            summary.compliance, summary.applying_policies, summary.rules, summary.violations
+        ).fill(drift.compliance)
         drift.state = summary.drift_state  # type: ignore[assignment]
         drift.score = summary.drift_score
         drift.drifting_object_count = summary.drift_objects
@@ -241,6 +290,7 @@ class NodeQuery(NodeSelection):
         set_time(drift.last_evaluated_time, freshness.now_ms)
         if summary.unchanged_until_ms != NEVER:
             until_ms = synced_ms(summary.unchanged_until_ms, summary.domain, freshness)
+            until_ms = freshness.confirmed_ms(summary.domain, until_ms)
             set_time(drift.last_sync_time, until_ms)
             set_span(drift.stale_by, max(0, freshness.now_ms - until_ms))
 
@@ -279,6 +329,7 @@ class _NodePage:
             rows.pop()
             reply.next_page_token = self._token_after(snapshot, rows[-1])
         summaries = snapshot.columns.summaries(np.array(rows, np.int64))
+        doubts = [] if self.is_basic else snapshot.doubts(np.array(rows, np.int64)).tolist()
         budget = PageBudget()
         for number, (row, (summary, _)) in enumerate(zip(rows, summaries, strict=True)):
             node_id = snapshot.columns.ids.id_of(row)
@@ -295,6 +346,8 @@ class _NodePage:
                 self._query.complete(node, summary, freshness)
                 if self.is_basic:
                     keep_masked(BASIC_FIELDS, node)
+                else:
+                    node.trust.MergeFrom(trust_with(doubts[number]))
             else:
                 continue
             keep_masked(self._read_mask, node)
@@ -366,6 +419,7 @@ class _NodeView:
             return None
         node = compose_node(self._state, node_at, freshness)
         self._query.complete(node, summary, freshness)
+        fill_trust(node, self._state, freshness)
         return node
 
     def explain_removal(self, reply: node_pb2.WatchNodesResponse, sees: DomainVisibility) -> None:
@@ -392,5 +446,6 @@ def snapshot_of(replica: Replica, freshness: Freshness, domains: list[str]) -> S
 
 
 def _wants_drift(mask: Any) -> bool:
-    """Tells whether a read of nodes needs their drift."""
-    return not mask.paths or any(path.partition(".")[0] in ("*", "drift") for path in mask.paths)
+    """Tells whether a read of nodes needs their drift. The sync debt and a caveat follow from it."""
+    parts = ("*", "drift", "connectivity", "last_known_good")
+    return not mask.paths or any(path.partition(".")[0] in parts for path in mask.paths)

@@ -286,6 +286,7 @@ async def write_node(
         if with_drift:
             drift = DriftAnalyzer(facts, freshness.now_ms).drift_of(node_at)
             until_ms = reported_until_ms(reply.node, drift.report_ms or 0, freshness)
+            until_ms = freshness.confirmed_ms(reply.node.domain, until_ms)
             reply.node.drift.CopyFrom(drift.message(details=True, until_ms=until_ms))
 
     return await write(

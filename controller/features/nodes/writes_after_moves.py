@@ -10,7 +10,13 @@ from functools import partial
 
 from controller.replica.reconciler import Outcome, Reconciler
 from federation.state.state import Applied
-from federation.writes.placement import carry_late_writes, is_settled, late_writes
+from federation.writes.placement import (
+    carry_late_writes,
+    finish_moves,
+    half_moves,
+    is_settled,
+    late_writes,
+)
 from federation.writes.proposal import Proposal
 from souverix.v1 import audit_pb2
 
@@ -36,6 +42,8 @@ class WritesAfterMoves(Reconciler[str]):
 
     async def reconcile(self, key: str) -> Outcome:
         """See `Reconciler.reconcile`."""
+        if half_moves(self.state, self.me, key):
+            return partial(finish_moves, subject=key)
         late = late_writes(self.state, self.me, key)
         if not late:
             return None

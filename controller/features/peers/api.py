@@ -11,6 +11,7 @@ from typing import Final
 from controller.auth.caller import Caller
 from controller.config.history import HistoryRetention
 from controller.eventlog.errors import LogError
+from controller.features.peers.site import site_of
 from controller.fleet.facts import optional_timestamp, set_span, timestamp
 from controller.replica.children import refused_children
 from controller.replica.replica import Replica
@@ -66,6 +67,20 @@ class ControllerService(Part):
         self._replica.journal()
         peers = [await self._peer(view) for view in self._links.peers()]
         return controller_pb2.ListPeersResponse(peers=peers)
+
+    async def backlog_for(self, controller: str) -> connectivity_pb2.SyncBacklog | None:
+        """Returns what a peer has not acknowledged; None if that is not known."""
+        view = next((each for each in self._links.peers() if each.controller == controller), None)
+        if view is None or not self._replica.is_master:
+            return None
+        peer = await self._peer(view)
+        return peer.lag.backlog if peer.HasField("lag") else None
+
+    async def get_site(
+        self, request: controller_pb2.GetSiteRequest, caller: Caller
+    ) -> controller_pb2.GetSiteResponse:
+        """Returns this controller's place in the federation."""
+        return site_of(self._replica, self._replica.authorizer.sees(caller))
 
     async def get_status(
         self, request: controller_pb2.GetStatusRequest, caller: Caller
@@ -220,7 +235,8 @@ class ControllerService(Part):
                 if field.name in _EXCHANGED
             },
         )
-        if view.next_sync_ms is not None and debt is not None:  # Nothing is being sent.
+        is_sending = view.phase is not Phase.CLOSED and view.next_sync_ms is None
+        if debt is not None and not is_sending:
             peer.lag.ClearField("estimated_duration")
             peer.lag.ClearField("replay_eta")
         if view.skew_ms is not None:

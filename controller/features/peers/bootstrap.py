@@ -17,11 +17,11 @@ from controller.config.differences import is_left_over
 from controller.config.sections import ChildSection, ConfigError
 from controller.config.upstream import SyncSection
 from controller.features.access.trust_anchors import publish_missing
+from controller.fleet.audit.entries import write_audit
 from controller.pki.root_of_trust import is_genesis_waiting
 from controller.replica.children import refused_children
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
-from controller.replica.writes import write_audit
 from federation.events.aspects import (
     AUTHORITY,
     CHILD_CONTROLLER,

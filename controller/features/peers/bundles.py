@@ -16,10 +16,10 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from controller.auth.caller import Caller
 from controller.errors.exceptions import DataKept, JournalError, ServiceError
 from controller.eventlog.errors import LogError
+from controller.fleet.audit.entries import write_audit
 from controller.replica.blobs import BlobStore
 from controller.replica.owners import Owned
 from controller.replica.replica import Replica
-from controller.replica.writes import write_audit
 from controller.rpc.blobs import check_digest
 from controller.rpc.services import Part
 from controller.scheduling.steady_clock import wall_clock_ms
@@ -42,7 +42,7 @@ from souverix.formats.bundle.writer import MIN_VOLUME_BYTES
 from souverix.formatting import enum_name
 from souverix.internal.v1 import bundle_pb2
 from souverix.payloads.transfers import Payloads
-from souverix.v1 import audit_pb2, controller_pb2, payload_pb2
+from souverix.v1 import controller_pb2, payload_pb2
 
 _log = logging.getLogger(__name__)
 
@@ -331,13 +331,9 @@ class BundleMethods(Part):
     async def _audit(
         self, caller: Caller, method: str, resource: str, message: str, *, reason: str = ""
     ) -> None:
-        record = audit_pb2.AuditRecord(
-            principal=caller.principal,
-            action=f"souverix.v1.ControllerService/{method}",
+        record = caller.audit_record(
+            f"souverix.v1.ControllerService/{method}",
             resource=resource,
-            source=caller.source,
-            issued_by=caller.issued_by,
-            outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
             reason=reason,
             message=message,
         )

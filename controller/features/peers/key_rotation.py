@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
+from controller.auth.caller import Caller
+from controller.fleet.audit.entries import write_audit
 from controller.pki.key_sharing import POLL_INTERVAL_S
 from controller.pki.key_store import NEXT_SIGNING_KEY
 from controller.pki.signing import Ed25519Signer
 from controller.replica.reconciler import Outcome, Reconciler
 from controller.replica.replica import Replica
-from controller.replica.writes import write_audit
 from federation.writes.proposal import Proposal
-from souverix.v1 import audit_pb2
 
 
 class KeyRotation(Reconciler[str]):
@@ -35,10 +35,10 @@ class KeyRotation(Reconciler[str]):
         replica.follow_keys()
         offered = replica.signer.offered(self.state, key)
         if offered is not None and not replica.signing_blocked:
-            await self.rotate(offered, self.principal, "file")
+            await self.rotate(offered, Caller(self.principal, "file", client=""))
         return POLL_INTERVAL_S
 
-    async def rotate(self, key: Ed25519Signer, principal: str, source: str) -> str:
+    async def rotate(self, key: Ed25519Signer, caller: Caller) -> str:
         """Gives a key to all replicas, and puts it in force. Returns the id of the key that it replaces.
 
         Raises core errors, journal errors, `LogError` and `TrustError`.
@@ -49,20 +49,19 @@ class KeyRotation(Reconciler[str]):
             await journal.submit(lambda _: None)
             old_key_id = self.replica.signer.key_id
             await keys.share(journal, {NEXT_SIGNING_KEY: key.pem})
-            await journal.submit(partial(self._write, key=key, principal=principal, source=source))
+            await journal.submit(partial(self._write, key=key, caller=caller))
             await keys.settle(journal)
             return old_key_id
 
-    def _write(self, proposal: Proposal, key: Ed25519Signer, principal: str, source: str) -> None:
+    def _write(self, proposal: Proposal, key: Ed25519Signer, caller: Caller) -> None:
         if proposal.state.keys.knows(self.me, key.key_id):
             return
-        record = audit_pb2.AuditRecord(
-            principal=principal,
-            action="key.rotated",
+        old_key_id = self.replica.signer.key_id
+        record = caller.audit_record(
+            "key.rotated",
             resource=f"controllers/{self.me}",
-            source=source,
-            outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
-            details={"old_key_id": self.replica.signer.key_id, "key_id": key.key_id},
+            changes=[{"field": "key_id", "old_value": old_key_id, "new_value": key.key_id}],
+            details={"old_key_id": old_key_id, "key_id": key.key_id},
         )
         write_audit(proposal, record, domain=self.replica.config.controller.domain)
-        proposal.succeed(key.public_key, principal=principal)
+        proposal.succeed(key.public_key, principal=caller.principal)

@@ -11,12 +11,12 @@ import time
 from collections.abc import Callable
 
 from controller.fleet import set_back
+from controller.fleet.audit.entries import add_overruled, write_audit
 from controller.fleet.pending_audit import PendingAudit
 from controller.replica.reconciler import Outcome, Reconciler
 from controller.replica.replica import Replica
-from controller.replica.writes import write_audit
 from federation.events.aspects import AUTHORITY_RELEASE, CONFLICT
-from federation.events.identifiers import Identity, Key
+from federation.events.identifiers import Dot, Identity, Key, Origin
 from federation.events.merge import WIN_EXPLANATIONS
 from federation.state.conflicts import conflict_record, win_reason_of
 from federation.state.state import Applied
@@ -186,7 +186,13 @@ class FederationReconciler(Reconciler[str]):
             record = conflict_record(due, self.state.rank, resolved=not is_open)
             subject = f"conflicts/{record.conflict_id}"
             proposal.write(record.domain, subject, CONFLICT, record, principal=self.principal)
-            self.audit(proposal, record.domain, _conflict_audit(record))
+            entry = _conflict_audit(record)
+            writes = (
+                due.siblings.get(Dot(Origin(s.controller, s.incarnation), s.sequence))
+                for s in record.siblings
+            )
+            add_overruled(entry, list(filter(None, writes)))
+            self.audit(proposal, record.domain, entry)
             if proposal.full:
                 return
 
@@ -252,5 +258,7 @@ def _conflict_audit(record: facts_pb2.ConflictRecord) -> audit_pb2.AuditRecord:
     return audit_pb2.AuditRecord(
         action="conflict.recorded",
         resource=f"domains/{record.domain}/{record.subject}",
+        message=details.get("why"),
+        way=audit_pb2.AUDIT_WAY_CONFLICT,
         details=details,
     )

@@ -70,7 +70,7 @@ class SigningKeyService(Part):
                     reply.key_id, reply.public_key = offered.key_id, offered.public_key
                 return reply
             key = offered or Ed25519Signer.generate()
-            reply.old_key_id = await self._rotation.rotate(key, caller.principal, caller.source)
+            reply.old_key_id = await self._rotation.rotate(key, caller)
         except (OSError, TrustError) as error:
             raise WrongState(f"the file of the next signing key cannot be used: {error}") from error
         reply.key_id, reply.public_key = key.key_id, key.public_key

@@ -5,17 +5,28 @@ from __future__ import annotations
 from typing import Any
 
 from controller.auth.caller import Caller
+from controller.auth.methods import method_of
+from controller.auth.roles import Role
 from controller.features.nodes.reads import snapshot_of
 from controller.features.policies.advice import advise
+from controller.features.policies.effects import effects_of, groups_in
+from controller.features.policies.preview import as_written, preview
 from controller.fleet.layers.modes import with_mode
 from controller.fleet.resource import POLICY
-from controller.fleet.twin.effective import policies_of
-from controller.fleet.twin.fields import check_policy_spec
+from controller.fleet.twin.domain import check_domain
+from controller.fleet.twin.effective import PolicyAt, policies_of, policies_of_node
+from controller.fleet.twin.fields import check_policy_spec, id_in_name
 from controller.readmodel.filter import Mask, compile_filter
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
-from controller.replica.node_rules import freshness_of
+from controller.replica.node_rules import freshness_of, required_node
+from controller.rpc.facts.rank_checks import renewed_path
+from controller.rpc.request_fields import check_enums
 from controller.rpc.resources import ResourceMethods
+from federation.errors import InvalidField
 from souverix.v1 import policy_pb2
+
+#: Most policies that a preview assumes. They are merged on the event loop.
+MAX_ASSUMED_POLICIES = 256
 
 
 class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
@@ -54,6 +65,67 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         )
         reply.advice, reasons = advise(reply, freshness.why_unknown(subtree))
         reply.reasons.extend(reasons)
+        return reply
+
+    async def preview_policy(
+        self, request: policy_pb2.PreviewPolicyRequest, caller: Caller
+    ) -> policy_pb2.PreviewPolicyResponse:
+        """Says what a write of a policy would change. Raises `AccessDenied`, `InvalidWrite`, `NotFound`."""
+        state, nodes, written = self._state, self._replica.nodes, None
+        domain, subject = self.kind.named(request.name)
+        check_domain(state, domain)
+        check_enums(request)
+        await nodes.caught_up()
+        freshness, subtree = freshness_of(self._replica), state.authority.subtree_of(domain)
+        if request.HasField("spec"):
+            self._validate(request.spec)
+            policy = PolicyAt(domain, subject.partition("/")[2], request.spec)
+            renewed = [renewed_path(each) for each in request.renewed_fields]
+            written = as_written(state, policy, freshness.now_ms, renewed)
+
+        def check_uncovered(policy: PolicyAt) -> None:
+            if policy.spec.tags:
+                self._replica.authorizer.require(
+                    Role.VIEWER, method_of(request), caller, policy.domain
+                )
+
+        outdated = nodes.outdated()
+        groups, node_count = await groups_in(nodes.columns, set(subtree), outdated or ())
+        reply = await effects_of(state, request.name, written, groups, check_uncovered)
+        reply.node_count = node_count
+        reply.warnings.extend(freshness.why_unknown(subtree))
+        if outdated is None or outdated:
+            reply.warnings.append("this controller is still reading some nodes")
+        if not state.authority.is_within(domain, freshness.own_domain):
+            reply.warnings.append(
+                f"only the nodes of {freshness.own_domain} and below are known here"
+            )
+        return reply
+
+    async def preview_node(
+        self, request: policy_pb2.PreviewNodeRequest, caller: Caller
+    ) -> policy_pb2.PreviewNodeResponse:
+        """Returns what a node's templates would be filled from. Raises `AccessDenied`, `InvalidField`, `NotFound`."""
+        state, authorizer = self._state, self._replica.authorizer
+        request.name = f"nodes/{id_in_name(request.name, 'nodes')}"
+        domain = required_node(state, request.name).home.domain
+        if len(request.policies) > MAX_ASSUMED_POLICIES:
+            raise InvalidField("policies", f"has more than {MAX_ASSUMED_POLICIES} entries")
+        assumed = []
+        for policy in request.policies:
+            owner, subject = self.kind.named(policy.name)
+            if state.authority.is_within(domain, owner):
+                check_policy_spec(policy.spec)
+                assumed.append(PolicyAt(owner, subject.partition("/")[2], policy.spec))
+        effective, reply = preview(
+            state, domain, request, assumed, self._replica.steady_clock.now_ms()
+        )
+        if assumed or request.HasField("spec") or request.HasField("desired_state"):
+            # A change can uncover values. An operator could do that by a write, too.
+            is_operator = authorizer.allows(Role.OPERATOR, caller, domain)
+            shown = policies_of_node(state, domain, request.name) if is_operator else []
+            for each in (*assumed, *(p for p in effective.policies if p not in shown)):
+                authorizer.require(Role.VIEWER, method_of(request), caller, each.domain)
         return reply
 
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from controller.auth.caller import Caller
 from controller.eventlog.errors import LogError
 from controller.features.replicas.content import ContentMethods
+from controller.fleet.audit.entries import write_audit
 from controller.replica.directory import ReplicaDirectory
 from controller.replica.replica import Replica
-from controller.replica.writes import write_audit
 from controller.rpc.services import Part
 from federation.errors import NotFound, WrongState
-from souverix.v1 import audit_pb2, replica_pb2
+from souverix.v1 import replica_pb2
 
 
 class ReplicaMethods(Part):
@@ -63,13 +63,10 @@ class ReplicaMethods(Part):
                 raise WrongState(
                     f"etcd has not removed the member of {name} ({error}); start the other replicas, and try again"
                 ) from error
-        record = audit_pb2.AuditRecord(
-            principal=caller.principal,
-            action="souverix.v1.ReplicaService/DeleteReplica",
+        record = caller.audit_record(
+            "souverix.v1.ReplicaService/DeleteReplica",
             resource=f"controllers/{config.controller.id}",
-            source=caller.source,
-            issued_by=caller.issued_by,
-            outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
+            changes=[{"field": "replica", "old_value": name}],
             details={"replica": name, "address": found.address},
         )
         await journal.submit(lambda p: write_audit(p, record, domain=self._own_domain))

@@ -7,6 +7,7 @@ from functools import partial
 from controller.features.rollouts.api import RolloutMethods
 from controller.features.rollouts.content import ContentAhead
 from controller.features.rollouts.gauges import rollout_gauges
+from controller.features.rollouts.pending import pending_rollouts
 from controller.features.rollouts.reconciler import RolloutReconciler
 from controller.features.rollouts.reports import RolloutReports
 from controller.rpc.host import Host
@@ -20,3 +21,5 @@ def install(host: Host) -> None:
     host.run_on_master(RolloutReconciler(replica))
     host.run_on_master(ContentAhead(replica, host.node_links.link_manager, host.payloads))
     host.add_gauges(partial(rollout_gauges, replica.state))
+    columns = replica.nodes.columns
+    columns.pending_rollouts = partial(pending_rollouts, replica.state, columns)

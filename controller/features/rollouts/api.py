@@ -5,10 +5,13 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from controller.auth.caller import Caller
 from controller.features.rollouts.accounts import budget_of, slots_taken
 from controller.features.rollouts.nodes import check_filters
 from controller.features.rollouts.run import Run
+from controller.features.rollouts.shares import share_named, share_of, shares_in
 from controller.fleet.command.issuing import check_action
 from controller.fleet.facts import Facts
 from controller.fleet.layers.modes import with_target_mode
@@ -21,8 +24,11 @@ from controller.fleet.twin.fields import (
     check_size,
     check_text,
 )
+from controller.replica.node_rules import freshness_of
 from controller.replica.writes import WriteContext
+from controller.rpc.paging import listed
 from controller.rpc.resources import ResourceMethods
+from controller.rpc.scopes import Scope
 from federation.errors import InvalidField
 from federation.events.aspects import ROLLOUT, ROLLOUT_ORDER, ROLLOUT_RUN
 from souverix.internal.v1 import facts_pb2
@@ -30,6 +36,15 @@ from souverix.v1 import node_pb2, rollout_pb2
 
 #: Most waves of a rollout. People plan with fewer than ten.
 MAX_WAVES = 32
+
+#: The order of `active_first`. Running and new rollouts have the place 0.
+_PLACES = {
+    rollout_pb2.ROLLOUT_STATE_PAUSED: 1,
+    rollout_pb2.ROLLOUT_STATE_WAITING: 1,
+    rollout_pb2.ROLLOUT_STATE_TAIL: 2,
+    rollout_pb2.ROLLOUT_STATE_COMPLETED: 3,
+    rollout_pb2.ROLLOUT_STATE_ABORTED: 3,
+}
 
 
 class RolloutMethods(ResourceMethods[rollout_pb2.Rollout]):
@@ -94,6 +109,46 @@ class RolloutMethods(ResourceMethods[rollout_pb2.Rollout]):
         resource.state_time.CopyFrom(run.state_time)
         resource.waves.extend(run.waves)
         resource.used.CopyFrom(slots_taken(run.waves))
+
+    def required(self, name: str) -> rollout_pb2.Rollout:
+        """Returns a rollout, or a domain's share of one. Raises `InvalidWrite`, `NotFound`."""
+        if (run := share_named(name)) is None:
+            owner, subject = self.kind.named(name)
+            run = Run(owner, owner, subject)
+        elif run not in shares_in(self._state, run.domain):
+            raise self.kind.missing(*name.split("/", 2)[1:])
+        return self._shown(run)
+
+    async def list(self, request: Any, caller: Caller) -> Any:
+        """Returns a page of rollouts. Only those on the page are read in full."""
+        state = self._state
+        runs = [
+            Run(domain, domain, subject)
+            for domain in Scope(self._replica, request).domains()
+            for subject in state.subjects_of(domain, "rollouts")
+            if self.kind.exists(state, domain, subject)
+        ]
+        runs += shares_in(state, request.domain) if request.include_shares else ()
+        by_key = {self._urgency(run) if request.active_first else run.name: run for run in runs}
+        return listed(
+            request, sorted(by_key), lambda key: self._shown(by_key[key]), total_size=len(runs)
+        )
+
+    def _urgency(self, run: Run) -> str:
+        """Returns the sort key of `active_first`."""
+        record = run.key_in(run.owner).read(self._state)
+        if record is None:
+            return f"0 0 {run.name}"
+        newest_first = 10**15 - record.state_time.ToMilliseconds()
+        return f"{_PLACES.get(record.state, 0)} {newest_first:016} {run.name}"
+
+    def _shown(self, run: Run) -> rollout_pb2.Rollout:
+        shown, freshness = super().required(run.name), freshness_of(self._replica)
+        if run.domain != run.owner:
+            shown = share_of(self._state, run, shown, is_cut_off=bool(freshness.lost([run.domain])))
+        if cut_off := freshness.cut_off([run.owner, run.domain]):
+            shown.unreachable_since_time.FromMilliseconds(min(cut_off.values()))
+        return shown
 
     async def control_rollout(
         self, request: rollout_pb2.ControlRolloutRequest, caller: Caller

@@ -113,12 +113,13 @@ class Engine:
         before = run.key_in(run.domain).read(state) or facts_pb2.RolloutRun()
         holder = holder_of(before, state, run.domain, origin)
         counts = added_up([own.waves, unheard]) if rollout.unheard else own.waves
-        record, slots, released = next_run(before, holder, rollout, own._replace(waves=counts))
+        own = own._replace(waves=counts)
+        record, slots, released, is_covered = next_run(before, holder, rollout, own)
         # A broken node does not wait for its wave: its slot may be the one that the first wave needs.
         starting = [
             (node, wave, False)
             for node, wave, is_broken in own.takeovers
-            if wave < released or (released and is_broken)
+            if (wave < released and is_covered) or (released and is_broken)
         ]
         starting += [
             (node, wave, True) for node, wave in own.startable if slots and wave < released
@@ -159,7 +160,8 @@ class Engine:
                 proposal.write(run.domain, subject, NODE_ATTEMPTS, attempts, principal=principal)
                 if attempts.attempts[-1].state == facts_pb2.ROLLOUT_ATTEMPT_STATE_UPDATING:
                     slots -= needs_slot
-                    command.nodes.append(node)
+                    if attempts.attempts[-1].command_id == command.command_id:
+                        command.nodes.append(node)
         if command.command_id and command.nodes:
             _write_command(proposal, run.domain, command, principal)
         return (

@@ -30,6 +30,8 @@ from controller.fleet.rollout.evidence import (
 from controller.fleet.rollout.history import attempts_of, place_of, spec_of
 from controller.fleet.rollout.orders import strictest_order
 from controller.fleet.rollout.wanted import Wanted, is_declared, keeps_values, report_of, wanted_of
+from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.config_files import OTHER_LABELS, file_drifts, may_have_files
 from controller.fleet.supply.installed import has_other_content
 from controller.fleet.twin.effective import EffectiveState, effective_state
 from federation.events.aspects import LINK_STATE, ROLLOUT_ORDER
@@ -251,11 +253,29 @@ class _Node:
     def _has_other_content(self, attempt: Attempt) -> bool:
         own = self._report.own_component
         versions = {each.name or own: each.version for each in attempt.wanted if each.version}
-        return has_other_content(self._facts, self._domain, self._report.actual, versions)
+        is_other = has_other_content(self._facts, self._domain, self._report.actual, versions)
+        return is_other or bool(self._other_files(attempt))
+
+    def _other_files(self, attempt: Attempt) -> str:
+        """Says which files are not those of the target; empty if all are. A later label is no fault of a rollout."""
+        actual, own = self._report
+        if not (may_have_files(actual) and self._report.has(attempt.wanted, "")):
+            return ""
+        wanted = {each.name or own for each in attempt.wanted}
+        supply_policy, desired = AdmissionPolicy(self._facts, 0), self._effective().desired
+        return "; ".join(
+            f"{drift.field}: {drift.impact} ({drift.actual})"
+            for name, drift in file_drifts(
+                supply_policy, self._domain, self._subject, desired, actual
+            )
+            if name in wanted and drift.impact != OTHER_LABELS
+        )
 
     def _details(self, attempt: Attempt, observation: Observation) -> str:
         if observation is not Observation.TARGET_LOST:
-            return reported_reason(attempt, self._report)
+            return reported_reason(attempt, self._report) or self._other_files(attempt)
+        if files := self._other_files(attempt):
+            return files
         for each in attempt.wanted:
             version, _ = self._report.release(each.name)
             if each.version not in ("", version):

@@ -14,7 +14,7 @@ import numpy as np
 from google.protobuf.struct_pb2 import Struct
 
 from controller.features.rollouts.nodes import Rows
-from controller.fleet.facts import Facts
+from controller.fleet.facts import Facts, state_of
 from controller.fleet.layers.documents import Keys, changes, value_at
 from controller.fleet.rollout.attempts import State
 from controller.fleet.rollout.demands import Declaration
@@ -25,7 +25,9 @@ from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.configuration_drift import spell_path
 from controller.fleet.twin.drift_waivers import CONFIGURATION_FIELD
 from controller.fleet.twin.effective import EffectiveState, GovernedField, effective_state
+from controller.readmodel.filter import reads_inventory
 from controller.readmodel.snapshot import Snapshot
+from federation.state.data_policy import OBSERVATIONS, restricting_domain
 from souverix.formatting import counted
 from souverix.internal.v1 import facts_pb2
 
@@ -38,7 +40,7 @@ MAX_NAMED: Final = 8
 
 #: Nodes count as equal if these columns are, and "installed" and "inputs".
 _COMPARED: Final = (
-    "domain_inputs", "release", "main_component", "attempts", "policy", "target_version",
+    "domain_inputs", "release", "main_component", "attempts", "declared",
     "effective_version", "governing_policy",
 )  # fmt: skip
 
@@ -60,7 +62,7 @@ class Forecast:
     def warnings(self, snapshot: Snapshot, rows: Rows) -> list[str]:
         """Returns what may not work as expected, for people. `rows` are the nodes that are still to get the target."""
         if self._rollout.spec.HasField("action"):
-            return []
+            return self._of_filters()
         numbers: Counter[str] = Counter()
         examples: dict[str, str] = {}
         unexamined, columns = len(rows), snapshot.columns
@@ -85,7 +87,18 @@ class Forecast:
                 f"{unexamined} of {counted(len(rows), 'node')} not examined: a plan reads at most {MAX_SAMPLES} "
                 "that differ, and none that another rollout is updating"
             )
-        return warnings
+        return self._of_filters() + warnings
+
+    def _of_filters(self) -> list[str]:
+        state, spec, owner = state_of(self._facts), self._rollout.spec, self._rollout.owner
+        texts = (spec.node_filter, spec.condition, *(wave.node_filter for wave in spec.waves))
+        domains = state.authority.subtree_of(owner) if any(map(reads_inventory, texts)) else []
+        keepers = {restricting_domain(state, OBSERVATIONS, each, owner) for each in domains} - {""}
+        warning = (
+            f"a filter on firmware or reported_model matches no node in {_listed(sorted(keepers))}, where a data "
+            "policy keeps these values; start a rollout there"
+        )
+        return [warning] if keepers else []
 
     def _of_node(self, domain: str, subject: str, record: facts_pb2.NodeAttempts) -> Iterator[str]:
         """Yields the warnings for a node whose last attempt is the one on trial."""
@@ -95,7 +108,13 @@ class Forecast:
             yield f"{outcome}: {attempt.reason}"
             return
         report = report_of(facts, domain, subject)
+        applications = [each.name for each in report.actual.components if each.is_application]
         for part in attempt.wanted:
+            if applications and not part.name and report.component("") is None:
+                yield (
+                    f"it has no main component, and what names no component does not reach {_listed(applications)}; "
+                    "use --target-component, --secret NAME:KEY, or target.components in a file"
+                )
             running, config_hash = report.release(part.name)
             if part.version not in ("", running):
                 yield from self._of_version(domain, report, part)
@@ -126,7 +145,9 @@ class Forecast:
         if reason := why_no_way_back(supply_policy, domain, [(component, part.version)]):
             yield reason
         elif not running:
-            yield f"no way back: no version{of} is reported"
+            # An application that the rollout adds goes back by its removal.
+            if not part.updater or (reported and not reported.is_application):
+                yield f"no way back: no version{of} is reported"
         elif self._rollout.spec.undoes:
             return
         elif not supply_policy.admits(domain, running, component):

@@ -25,7 +25,7 @@ from controller.fleet.rollout.history import in_progress, last_of, undone_by
 from controller.fleet.rollout.laying import is_due
 from controller.fleet.twin.change_rules import Level, check_levels
 from controller.readmodel.column_types import NEVER
-from controller.readmodel.filter import Filter, all_of, compile_filter
+from controller.readmodel.filter import rollout_filter
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot, is_one_of
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import rollout_pb2
@@ -40,6 +40,9 @@ MAX_BEGUN: Final = 128
 _REACHABLE: Final = (Mode.LIVE, Mode.DELAYED, Mode.EDGE_CACHED)
 
 _READY, _DEFERRED, _SUPERSEDED = map(NODE_STATES.index, ("ready", "deferred", "superseded"))
+
+#: For each of `NODE_STATES`: whether such a node is still to get the target.
+IS_DUE: Final = np.isin(NODE_STATES, ("ready", "deferred"))
 
 #: The field of `RolloutWaveCounts` for each state of an attempt. Nothing is known of a node in any other state.
 _COUNTED_AS: Final = {
@@ -108,10 +111,10 @@ class RolloutNodes:
         spec = rollout.spec
         self.rollout, self.later = rollout, list(later)
         self._node_filter, self._condition = (
-            _filter_of(spec.node_filter),
-            _filter_of(spec.condition),
+            rollout_filter(spec.node_filter, rollout.owner),
+            rollout_filter(spec.condition, rollout.owner),
         )
-        self._waves = [_filter_of(wave.node_filter) for wave in spec.waves]
+        self._waves = [rollout_filter(wave.node_filter, rollout.owner) for wave in spec.waves]
         #: The standing for each code of the column `attempts`, one row for each field.
         self._standings = np.empty((len(_Standing._fields), 0), np.int64)
         #: For each row, a number from 0 to 99; -1 until it is needed.
@@ -159,6 +162,12 @@ class RolloutNodes:
     ) -> Selection:
         """Returns the rollout's nodes in some domains. Without `above`, none of them is ready."""
         rows = np.flatnonzero(snapshot.columns.in_domains(set(domains)))
+        return self.select_among(snapshot, rows, above)
+
+    def select_among(
+        self, snapshot: Snapshot, rows: Rows, above: Sequence[Level] | None
+    ) -> Selection:
+        """Like `select`, among some rows."""
         standing = self._standing(snapshot, rows)
         selection = np.asarray(standing.selection)
         matches = (selection > 0) | (self._node_filter(snapshot, ALL_ROWS)[rows] & (selection == 0))
@@ -171,10 +180,10 @@ class RolloutNodes:
         for number, other in enumerate(self.later):
             if len(due):
                 spec = other.spec
-                is_left = _filter_of(spec.node_filter)(snapshot, rows[due])
+                is_left = rollout_filter(spec.node_filter, other.owner)(snapshot, rows[due])
                 is_left = is_left & (np.asarray(standing.without_later)[due] >> number & 1 == 0)
                 if not spec.undoes:
-                    is_left &= _filter_of(spec.condition)(snapshot, rows[due])
+                    is_left &= rollout_filter(spec.condition, other.owner)(snapshot, rows[due])
                 states[due[is_left]] = _SUPERSEDED
                 due = due[~is_left]
         if len(due):
@@ -274,7 +283,3 @@ class RolloutNodes:
 def check_filters(spec: rollout_pb2.RolloutSpec) -> None:
     """Raises `InvalidWrite` for a filter that cannot be read."""
     RolloutNodes(Declaration("", "", spec, facts_pb2.RolloutOrder()))
-
-
-def _filter_of(text: str) -> Filter:
-    return compile_filter(text) if text else all_of(())

@@ -16,6 +16,8 @@ import numpy as np
 from controller.features.rollouts.engine import Engine, Step
 from controller.features.rollouts.following import follow
 from controller.features.rollouts.run import Run
+from controller.fleet.audit.changes import changes_between
+from controller.fleet.audit.entries import add_changes
 from controller.fleet.connectivity.timing import LATE_INTERVALS
 from controller.fleet.facts import Facts
 from controller.fleet.rollout.attempts import UNAVAILABLE
@@ -152,8 +154,11 @@ class RolloutReconciler(Reconciler[Run | str]):
                 resource=run.name,
                 reason=rollout_pb2.RolloutState.Name(current.state),
                 message=current.reason,
+                way=audit_pb2.AUDIT_WAY_ROLLOUT,
                 details={"released_waves": str(current.released_waves)},
             )
+            # Below the owner, the run is not a fact of the rollout itself.
+            add_changes(record, changes_between("rollout_run", before, current))
             self.audit(proposal, run.domain, record)
         return None if rest is None else partial(self._write, step=rest)
 

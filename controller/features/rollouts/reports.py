@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 
 import numpy as np
@@ -11,15 +12,17 @@ from controller.features.nodes.reads import snapshot_of
 from controller.features.rollouts.accounts import NODE_STATES, added, budget_of, slots_taken
 from controller.features.rollouts.api import RolloutMethods
 from controller.features.rollouts.forecast import Forecast
-from controller.features.rollouts.nodes import RolloutNodes, Selection
+from controller.features.rollouts.nodes import IS_DUE, RolloutNodes, Selection
 from controller.features.rollouts.plan import obstacles, shortest_time_s
 from controller.features.rollouts.progress import State
 from controller.features.rollouts.run import Run, added_up
 from controller.features.rollouts.verdict import advise, why_unsafe
+from controller.fleet.command.delivery import Target
 from controller.fleet.command.desired_state import DesiredStates
+from controller.fleet.command.messages import delivery_to
 from controller.fleet.facts import exists
 from controller.fleet.layers.modes import with_target_mode
-from controller.fleet.rollout.attempts import UNAVAILABLE
+from controller.fleet.rollout.attempts import UNAVAILABLE, Observation
 from controller.fleet.rollout.demands import Declaration, declaration_of, demands_along, levels_for
 from controller.fleet.rollout.edits import order_after_edit
 from controller.fleet.rollout.evidence import reported_reason
@@ -33,7 +36,7 @@ from controller.readmodel.snapshot import Snapshot
 from controller.replica.node_rules import freshness_of
 from controller.replica.replica import Replica
 from controller.rpc.facts.freeze_checks import OVERRIDING_ROLE
-from controller.rpc.paging import size_of
+from controller.rpc.paging import page_of
 from controller.rpc.request_fields import check_enums
 from controller.rpc.services import Part
 from federation.events.aspects import ACTUAL_STATE
@@ -52,9 +55,6 @@ _PLACES = np.array([_PROBLEMS_FIRST.index(e) if e in _PROBLEMS_FIRST else -1 for
 _PLACES_IF_CUT_OFF = np.where(
     np.isin(NODE_STATES, ("updating", "soaking")), _PROBLEMS_FIRST.index("deferred"), _PLACES
 )
-
-#: For each of `NODE_STATES`: whether such a node is still to get the target.
-_IS_DUE = np.isin(NODE_STATES, ("ready", "deferred"))
 
 
 class RolloutReports(Part):
@@ -84,13 +84,15 @@ class RolloutReports(Part):
         waves_by_domain: list[Sequence[rollout_pb2.RolloutWaveCounts]] = []
         update_s = np.zeros(len(spec.waves) + 1)
         due_rows = []
-        for domain, nodes, selection in self._selected(planned, snapshot, is_newest=not is_edit):
+        for domain, nodes, selection in self._selected(
+            planned, snapshot, subtree, is_newest=not is_edit
+        ):
             waves = nodes.counts(selection)
             ready, deferred = sum(w.ready for w in waves), sum(w.deferred for w in waves)
             if ready or deferred:
                 reply.domains.add(domain=domain, ready=ready, deferred=deferred)
             waves_by_domain.append(waves)
-            is_due = _IS_DUE[selection.states]
+            is_due = IS_DUE[selection.states]
             due_rows.append(selection.rows[is_due])
             usual_s = snapshot.column("usual_update_s", due_rows[-1])
             update_s += np.bincount(selection.waves[is_due], usual_s, len(waves))
@@ -111,10 +113,10 @@ class RolloutReports(Part):
     async def explain_rollout(
         self, request: rollout_pb2.ExplainRolloutRequest, caller: Caller
     ) -> rollout_pb2.ExplainRolloutResponse:
-        """Says whether the next wave may begin, and which nodes are not updated."""
-        self._rollouts.required(request.name)
-        owner, subject = self._rollouts.kind.named(request.name)
-        subtree = self._state.authority.subtree_of(owner)
+        """Says whether the next wave may begin, and which nodes are not updated. A share gets no advice."""
+        named = self._rollouts.required(request.name)
+        owner, subject = named.domain, self._rollouts.kind.subject(named.id)
+        subtree = self._state.authority.subtree_of(named.share_domain or owner)
         await self._replica.nodes.caught_up()
         run = Run(owner, owner, subject).key_in(owner).read(self._state)
         reply = rollout_pb2.ExplainRolloutResponse()
@@ -125,18 +127,28 @@ class RolloutReports(Part):
             freshness_of(self._replica),
         )
         unreachable = freshness.lost(subtree)
-        reply.advice, reasons = advise(rollout, run, freshness.why_unknown(subtree))
-        reply.reasons.extend(reasons)
+        if not named.share_domain:
+            reply.advice, reasons = advise(rollout, run, freshness.why_unknown(subtree))
+            reply.reasons.extend(reasons)
         snapshot = snapshot_of(self._replica, freshness, subtree)
         pending = []
-        for domain, _, (rows, waves, states, _) in self._selected(rollout, snapshot):
+        for domain, _, (rows, waves, states, _) in self._selected(rollout, snapshot, subtree):
             is_cut_off = domain in unreachable
             reply.domains.extend(self._domain(rollout, run, domain, unreachable=is_cut_off))
             places = (_PLACES_IF_CUT_OFF if is_cut_off else _PLACES)[states]
             pending.append(np.stack([places, waves, rows])[:, places >= 0])
         places, waves, rows = table = np.concatenate(pending, axis=1)
         reply.node_count, columns = len(rows), snapshot.columns
-        first = np.lexsort((columns.ids.column(rows), waves, places))[: size_of(request)]
+        ids, page = columns.ids.column(rows), page_of(request)
+        order = np.lexsort((ids, waves, places))
+
+        def key_of(index: int) -> str:
+            return f"{places[index]} {waves[index]:03} {columns.ids.id_of(rows[index])}"
+
+        start = bisect_right(order, page.after, key=key_of)
+        first = order[start : start + page.size]
+        if start + page.size < len(order):
+            reply.next_page_token = page.token(key_of(first[-1]))
         desired = DesiredStates(self._state)
         lacking = {each.domain for each in reply.domains if each.lacking.ByteSize()}
         for place, wave, row in table[:, first].T.tolist():
@@ -179,11 +191,16 @@ class RolloutReports(Part):
         return Declaration(owner, subject, spec, order), is_edit
 
     def _selected(
-        self, rollout: Declaration, snapshot: Snapshot, *, is_newest: bool = False
+        self,
+        rollout: Declaration,
+        snapshot: Snapshot,
+        domains: Sequence[str],
+        *,
+        is_newest: bool = False,
     ) -> Iterator[tuple[str, RolloutNodes, Selection]]:
-        """Yields the nodes of a rollout in each domain, parents first."""
+        """Yields the nodes of a rollout in each of some domains."""
         nodes = RolloutNodes(rollout)
-        for domain in self._state.authority.subtree_of(rollout.owner):
+        for domain in domains:
             later = [] if is_newest else later_than(rollout, rollouts_reaching(self._state, domain))
             if later != nodes.later:
                 nodes = RolloutNodes(rollout, later)
@@ -225,6 +242,9 @@ class RolloutReports(Part):
         if node.state in ("updating", "silent"):
             said = reported_reason(attempt, report_of(self._state, node.domain, subject))
             return ": ".join(filter(None, (attempt.reason, said)))
+        if attempt.reason == Observation.NOT_DONE.value:
+            delivery = delivery_to(self._state, Target(node.domain, attempt.command_id, node.node))
+            return ": ".join(filter(None, (attempt.reason, delivery.error_message)))
         if node.state == "stuck" and attempt.has_succeeded:
             newest = next(each for each in reversed(attempts) if each.has_succeeded)
             if newest.rollout != attempt.rollout:

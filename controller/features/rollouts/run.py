@@ -76,6 +76,8 @@ class RunDecision(NamedTuple):
     slots: int
     #: Number of waves whose nodes may begin. 0: none may.
     released_waves: int
+    #: Whether the domain has a slot for each open attempt. Another holder, or a larger budget, may have begun them.
+    is_covered: bool
 
 
 def holder_of(before: facts_pb2.RolloutRun, state: State, domain: str, origin: Origin) -> str:
@@ -210,7 +212,8 @@ def next_run(
     # After the budget was reduced, the domains below give back what they have, and get less.
     is_reduced = above is not None and owner_run.uncovered.unavailable > 0
     ready = 0 if is_reduced else sum(own.needing_slots[:released])
-    return RunDecision(run, settle_slots(run, rollout, own.used, ready), released)
+    slots = settle_slots(run, rollout, own.used, ready)
+    return RunDecision(run, slots, released, not (is_reduced or run.uncovered.unavailable))
 
 
 def _progress(

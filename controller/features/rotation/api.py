@@ -20,13 +20,14 @@ from controller.features.rotation import phases
 from controller.features.rotation.people import People
 from controller.features.rotation.phases import Step
 from controller.features.rotation.status import request_of, status_of
+from controller.fleet.audit.entries import write_audit
 from controller.fleet.command.targets import delivering_controller
 from controller.fleet.facts import Facts, optional_ms, some_of
 from controller.fleet.trust import DomainTrust, audit_record, chain_above, trust_key, trust_of
 from controller.fleet.twin.fields import check_id
 from controller.replica.node_rules import freshness_of
 from controller.replica.replica import Replica
-from controller.replica.writes import Forwarder, WriteContext, write_audit
+from controller.replica.writes import Forwarder, WriteContext
 from controller.rpc.request_fields import check_enums
 from controller.rpc.services import Part
 from controller.rpc.writes import generated_id, write
@@ -208,6 +209,7 @@ class RotationService(Part):
                 _check_caller(client, fact)
             context.write(*trust_key(domain), fact)
             record = audit_record(fact, context.principal, caller.source, left_behind)
+            record.MergeFrom(caller.audit_record(record.action))
             write_audit(proposal, record, domain=parent or domain)
 
         def show(facts: Facts, reply: Any) -> None:

@@ -14,6 +14,7 @@ from cryptography import x509
 from controller.features.rotation import phases
 from controller.features.rotation.status import report_key, request_of
 from controller.features.rotation.stragglers import StragglerSearch
+from controller.fleet.audit.entries import write_audit
 from controller.fleet.revocation.targets import Issued
 from controller.fleet.trust import (
     DomainTrust,
@@ -28,7 +29,6 @@ from controller.pki.issuing import Issuer
 from controller.pki.key_store import AUTHORITY, authority_pem
 from controller.replica.reconciler import Outcome, Reconciler
 from controller.replica.replica import Replica
-from controller.replica.writes import write_audit
 from federation.events.aspects import CERTIFICATE_AUTHORITY, TRUST_REPORT
 from federation.state.state import Applied
 from federation.writes.proposal import Proposal

@@ -5,9 +5,9 @@ from __future__ import annotations
 from functools import partial
 
 from controller.features.rotation import phases
+from controller.fleet.audit.entries import write_audit
 from controller.fleet.trust import DomainTrust, audit_record, trust_key, trust_of
 from controller.replica.reconciler import Outcome, Reconciler
-from controller.replica.writes import write_audit
 from federation.events.aspects import CERTIFICATE_AUTHORITY
 from federation.state.moves import is_in_time
 from federation.state.state import Applied

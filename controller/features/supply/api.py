@@ -12,11 +12,10 @@ from controller.auth.caller import Caller
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.installed import WORST_FIRST, Installed, verdict_on
 from controller.readmodel.columns import NodeColumns
-from controller.replica.node_rules import freshness_of
 from controller.rpc.paging import page_of
 from controller.rpc.scopes import Scope
+from controller.rpc.selection import select_nodes
 from controller.rpc.services import Part
-from controller.scheduling.steady_clock import wall_clock_ms
 from souverix.v1 import artifact_pb2
 from souverix.v1.supply_chain_pb2 import (
     COMPONENT_VERDICT_UNKNOWN,
@@ -35,10 +34,8 @@ class SupplyQueries(Part):
         """Lists the nodes with a component that is not verified, or not measured."""
         page = page_of(request)
         domains = Scope(self._replica, request).domains()
-        await self._replica.nodes.caught_up()
-        columns = self._replica.nodes.columns
-        selected = columns.in_domains(set(domains))
-        supply_policy = AdmissionPolicy(self._state, wall_clock_ms())
+        facts, freshness, columns, selected = await select_nodes(self._replica, request, domains)
+        supply_policy = AdmissionPolicy(facts, freshness.now_ms)
         findings, of_row = _findings(columns, supply_policy, selected)
         verdicts = np.array([each.verdict for each in findings] or [COMPONENT_VERDICT_UNSPECIFIED])[
             of_row
@@ -49,7 +46,7 @@ class SupplyQueries(Part):
             verified_count=count[COMPONENT_VERDICT_VERIFIED],
             unverified_count=count[COMPONENT_VERDICT_UNVERIFIED],
             unknown_count=count[COMPONENT_VERDICT_UNKNOWN] + count[COMPONENT_VERDICT_UNSPECIFIED],
-            as_of_time=freshness_of(self._replica).oldest(domains),
+            as_of_time=freshness.oldest(domains),
         )
         is_listed = np.isin(verdicts, (COMPONENT_VERDICT_UNVERIFIED, COMPONENT_VERDICT_UNKNOWN))
         rows = columns.ids.next_rows(selected & is_listed, page.after, page.size + 1).tolist()

@@ -21,7 +21,7 @@ from controller.features.supply.fields import (
     check_supply_policy,
 )
 from controller.features.supply.sboms.sbom import MAX_SBOM_BYTES, read_sbom
-from controller.features.supply.uploads import owner_of_upload, record_owner
+from controller.features.supply.uploads import audit_upload, owner_of_upload, record_owner
 from controller.features.supply.verifier import ArtifactVerifier
 from controller.fleet.command.targets import delivering_controller
 from controller.fleet.facts import Facts
@@ -214,8 +214,11 @@ class DocumentUploads(Part):
         async with self._slot():
             content, owner = await self._receive(requests, caller, "SBOM", MAX_SBOM_BYTES)
             sbom = await _parsed("SBOM", partial(read_sbom, content))
+            blob = await self._store(content, owner, "sbom", sbom.media_type)
+            request = artifact_pb2.UploadSbomRequest()
+            await audit_upload(self._replica, caller, request, owner, f"blobs/{blob.digest}")
             return artifact_pb2.UploadSbomResponse(
-                sbom=await self._store(content, owner, "sbom", sbom.media_type),
+                sbom=blob,
                 spec_version=sbom.spec_version,
                 component_count=sbom.component_count,
                 unidentified_count=sbom.unidentified_count,
@@ -231,6 +234,8 @@ class DocumentUploads(Part):
             )
             await _parsed("envelope", partial(read_envelope, content, MAX_ATTESTATION_BYTES))
             blob = await self._store(content, owner, "envelope", "application/json")
+            request = artifact_pb2.UploadEnvelopeRequest()
+            await audit_upload(self._replica, caller, request, owner, f"blobs/{blob.digest}")
             return artifact_pb2.UploadEnvelopeResponse(blob=blob)
 
     @asynccontextmanager

@@ -14,13 +14,14 @@ import grpc
 from controller.auth.caller import Caller
 from controller.auth.methods import METHODS, method_of
 from controller.errors.exceptions import AccessDenied, ContentNotCopied, ServiceError
-from controller.features.supply.uploads import owner_of_upload, record_owner
+from controller.features.supply.uploads import audit_upload, owner_of_upload, record_owner
 from controller.fleet.command.targets import delivered_domains, delivering_controller
 from controller.fleet.facts import home_of
 from controller.fleet.supply.other_releases import other_releases
 from controller.replica.additions import why_incomplete
 from controller.replica.blobs import BlobStore
 from controller.replica.replica import Replica
+from controller.rpc.audited_calls import audit_or_log
 from controller.rpc.blobs import check_digest
 from controller.rpc.facts.content_use import use_of_payload
 from controller.rpc.kept_data import check_reader
@@ -71,6 +72,7 @@ class PayloadMethods(Part):
         if first is None:
             raise InvalidField("digest", "is missing: the stream is empty")
         check_digest(first.digest, "digest")
+        self._replica.journal()  # A standby could not audit it.
         owner = owner_of_upload(self._replica, first.domain)
 
         async def pieces(digest: str, held_bytes: int) -> Pieces:
@@ -90,6 +92,7 @@ class PayloadMethods(Part):
         await self._payloads.take(first.digest, pieces)
         lacking = self._payloads.additions.lacking()
         await record_owner(self._rights.owners, owner, [first.digest])
+        await audit_upload(self._replica, caller, first, owner, f"payloads/{first.digest}")
         await self._blobs.additions.copied()
         return payload_pb2.UploadPayloadResponse(
             payload=await self._payloads.stat(first.digest), lacking_replicas=lacking
@@ -240,7 +243,15 @@ class PayloadMethods(Part):
                 f"payload {request.digest} is in use: {use}; delete it with force if you mean it",
                 digest=request.digest,
             )
+        self._replica.journal()  # A standby could not audit it.
         await self._payloads.delete(request.digest)
+        await audit_or_log(
+            self._replica,
+            caller,
+            request,
+            resource=f"payloads/{request.digest}",
+            changes=[{"field": "held", "old_value": "true"}],
+        )
         return payload_pb2.DeletePayloadResponse()
 
 

@@ -5,12 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 import grpc
+from google.protobuf.message import Message
 
+from controller.auth.caller import Caller
 from controller.errors.exceptions import ServiceError
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_id
 from controller.replica.owners import Owned, Owners
 from controller.replica.replica import Replica
+from controller.rpc.audited_calls import audit_call
 
 
 def owner_of_upload(replica: Replica, domain: str) -> str:
@@ -34,3 +37,11 @@ async def record_owner(owners: Owners, domain: str, digests: Iterable[str]) -> N
             "VALUES_FULL",
             f"the owner of the content cannot be recorded ({error.strerror}); make room on the disk of the blobs",
         ) from error
+
+
+async def audit_upload(
+    replica: Replica, caller: Caller, request: Message, owner: str, resource: str
+) -> None:
+    """Audits that a domain has got some content. Raises journal errors and `LogError`."""
+    changes = [{"field": "owner", "new_value": owner}]
+    await audit_call(replica, caller, request, domain=owner, resource=resource, changes=changes)

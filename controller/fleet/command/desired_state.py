@@ -262,6 +262,7 @@ class DesiredStates:
         _fill(apply, desired)
         for name, spec in desired.components.items():
             _fill(apply.components[name], spec)
+            apply.components[name].updater = spec.updater
         self._add_releases(apply, domain, subject)
         # All documents of a policy are stored under one name. Only a node's own document may have its own name.
         apply.config_name = effective.document_name

@@ -142,6 +142,9 @@ def _fields_of(level: Level) -> Iterator[tuple[Keys, str | Struct]]:
             yield (component, "target_version"), holder.target_version
         if holder.HasField("configuration"):
             yield (component, "configuration"), holder.configuration
+    for component, spec in level.components.items():
+        if spec.updater:
+            yield (component, "updater"), spec.updater
 
 
 def _changed(old: dict[Keys, str | Struct], new: dict[Keys, str | Struct]) -> Iterator[Keys]:

@@ -18,8 +18,9 @@ from controller.fleet.lifecycle.stages import (
     legal_from,
     stage_of,
 )
+from controller.fleet.lifecycle.updates import failed_updates, shown_lifecycle
 from federation.errors import InvalidWrite, WrongState
-from souverix.v1 import lifecycle_pb2, supply_chain_pb2
+from souverix.v1 import lifecycle_pb2, node_pb2, supply_chain_pb2
 
 _T = Trigger
 
@@ -77,6 +78,8 @@ class TransitionRequest:
     #: caller skips this requirement.
     verified_ms: int | None = None
     overrides_attestation: bool = False
+    #: For a recovery: the node's last report, whose failed updates it accepts.
+    report: node_pb2.ActualState | None = None
 
 
 def transit(
@@ -86,6 +89,11 @@ def transit(
     `WrongState` if the transition is not possible now.
     """
     _check_details(request, now_ms)
+    accepted = {} if recorded is None else dict(recorded.accepted_failures)
+    if request.transition is _T.RECOVER and recorded is not None and request.report is not None:
+        accepted = {name: each.start_time for name, each in failed_updates(request.report).items()}
+        shown = shown_lifecycle(recorded, request.report)
+        recorded = shown if stage_of(shown) is Stage.DEGRADED else recorded
     before = stage_of(recorded)
     transition = TRANSITIONS.get((before, request.transition))
     if transition is None:
@@ -104,6 +112,7 @@ def transit(
         last_transition_time=timestamp(now_ms),
         reason=request.reason,
         decided_by=request.decided_by,
+        accepted_failures=accepted,
     )
     if recorded is not None:
         new_state.previous_phase = recorded.phase

@@ -10,7 +10,8 @@ known. The certificates of an identity live at most `MAX_LEAF_LIFETIME`. So do t
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
+from itertools import pairwise
 from typing import Final, NamedTuple
 
 from cryptography import x509
@@ -22,6 +23,7 @@ from souverix.trust.authority import BACKDATED, MAX_LEAF_LIFETIME
 from souverix.trust.certificates import fingerprint, identity_of, is_pem, parse_der, parse_pem
 from souverix.trust.errors import CertificateRefused, NameInvalid
 from souverix.trust.identity import Kind, check_identity_name
+from souverix.trust.lineage import lineage_of
 from souverix.trust.renewal import MAX_RECOVERY
 from souverix.v1 import revocation_pb2
 
@@ -54,6 +56,17 @@ class Issued(NamedTuple):
             (self.domain, subject_of_fingerprint(self.fingerprint)),
             (self.domain, f"{COLLECTION}/serial-{self.serial}"),
         )
+
+
+def issued_along(chain: Iterable[x509.Certificate]) -> Iterator[Issued]:
+    """Yields the certificates of a chain without the last one, the root, each with its issuer's domain."""
+    for certificate, authority in pairwise(chain):
+        domain = identity_of(authority).domain
+        yield Issued(domain, fingerprint(certificate), f"{certificate.serial_number:x}")
+        if identity_of(certificate).kind is Kind.AUTHORITY:
+            # The revocation of an authority also covers the certificates by which its key was signed again.
+            for earlier in lineage_of(certificate).renewed_from:
+                yield Issued(domain, earlier.hex(), "")
 
 
 def subject_of_fingerprint(fingerprint: str) -> str:

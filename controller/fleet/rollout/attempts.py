@@ -40,9 +40,7 @@ class Observation(enum.Enum):
     OVERRULED = "a later rollout or declaration decides"
     DONE = "the node has carried out the command"
     NOT_DONE = "the node has not carried out the command"
-    RESULT_LOST = (
-        "the node was moved, and it is not known here whether it has carried out the command"
-    )
+    RESULT_LOST = "after a move or a restore, it is not known here whether the node has carried out the command"
     UNHEALTHY = "the node is not healthy"
     OVERDUE = "the node was not heard of in time"
     TARGET_LOST = "the node does not have the target any more"

@@ -13,7 +13,7 @@ from controller.fleet.rollout.orders import declared, revision_of, strictest_ord
 from controller.fleet.supply.admitted_content import names_software
 from controller.fleet.twin.change_rules import Level, freezes_above, levels_above
 from controller.fleet.twin.domain_rules import approval_domain_of, demanding_approval, path_to
-from controller.fleet.twin.effective import versions_in
+from controller.fleet.twin.software import releases_in
 from federation.events.aspects import ROLLOUT, ROLLOUT_ORDER, ROLLOUT_RUN
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
@@ -60,7 +60,7 @@ def declaration_of(facts: Facts, owner: str, subject: str) -> Declaration:
 
 def changes_software(spec: rollout_pb2.RolloutSpec) -> bool:
     """Tells whether a rollout can bring nodes under another version. A policy, an undo and a command can, too."""
-    declares = bool(versions_in(spec.target) or spec.target.policy or spec.undoes)
+    declares = bool(releases_in(spec.target) or spec.target.policy or spec.undoes)
     return declares or names_software(spec.action)
 
 

@@ -15,9 +15,9 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from controller.fleet.connectivity.schedule import visit_within_ms
 from controller.fleet.connectivity.spectrum import VISIT_COMPLETE
 from controller.fleet.layers.attempts import Attempt, id_of
+from controller.fleet.lifecycle.updates import is_replaced_soak
 from controller.fleet.rollout.attempts import Limits, Observation, State
 from controller.fleet.rollout.wanted import Report, fits
-from controller.fleet.twin.updates import is_replaced_soak
 from souverix.v1 import command_pb2, connectivity_pb2, node_pb2
 
 #: Time after which a linked node has received its desired state, and has reported that it begins to change, if it does.

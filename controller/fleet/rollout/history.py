@@ -102,7 +102,10 @@ def shown_attempts(facts: Facts, domain: str, subject: str) -> Iterator[node_pb2
             )
             for part in each.wanted:
                 shown.components.add(
-                    name=part.name, version=part.version, config_hash=part.config_hash
+                    name=part.name,
+                    version=part.version,
+                    config_hash=part.config_hash,
+                    updater=part.updater,
                 )
             yield shown
 

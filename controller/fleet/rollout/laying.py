@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from controller.fleet.facts import Facts, set_time
+from controller.fleet.facts import Facts, set_time, state_of
 from controller.fleet.layers.attempts import Attempt, belongs_to, rank_of
 from controller.fleet.rollout.attempts import UNAVAILABLE, UNSUCCESSFUL, Observation, State
 from controller.fleet.rollout.demands import Declaration
@@ -19,15 +19,18 @@ from controller.fleet.rollout.undoing import (
 )
 from controller.fleet.rollout.wanted import Report, Wanted, report_of, steps_of, wanted_of
 from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.applications import why_impossible
 from controller.fleet.twin.domain_rules import approval_domain_of
+from controller.fleet.twin.drift_waivers import UPDATER_FIELD
 from controller.fleet.twin.effective import (
     EffectiveState,
+    declared_in,
     effective_state,
     policies_along,
     versions_in,
 )
-from controller.fleet.twin.software import releases_in
-from federation.events.aspects import ROLLOUT
+from controller.fleet.twin.software import releases_in, uncovered_purge
+from federation.events.aspects import PLACEMENT, ROLLOUT
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import node_pb2
 
@@ -54,7 +57,8 @@ class Laying:
     def begin(self, subject: str, wave: int, command_id: str = "") -> facts_pb2.NodeAttempts | None:
         """Returns the attempts of a node ("nodes/{id}") with the new one last; None if it cannot begin now.
 
-        The new one is UPDATING, SKIPPED or SUPERSEDED. A rollout of a command gives its `command_id`.
+        The new one is UPDATING, SKIPPED or SUPERSEDED. A rollout of a command gives its `command_id`. If the node's
+        former domain has sent that command, its attempt is the new one.
         """
         rollout = self._rollout
         record = attempts_of(self._facts, self._domain, subject)
@@ -64,6 +68,10 @@ class Laying:
             return None
         if (rollout.spec.undoes and undone is None) or not is_due(earlier, rollout):
             return None
+        if command_id and earlier is None and (sent := self._sent_by_former_domain(subject)):
+            record.attempts.append(sent)
+            record.count += 1
+            return record
         waves = rollout.spec.waves
         attempt = Attempt(
             rollout=rollout.name,
@@ -107,6 +115,15 @@ class Laying:
         record.attempts.append(attempt)
         record.count += 1
         return record
+
+    def _sent_by_former_domain(self, subject: str) -> Attempt | None:
+        """Returns an attempt from a domain that had not heard of the node's move. The mover will copy it only later."""
+        placement = PLACEMENT.read(self._facts, self._domain, subject)
+        former = placement.moved_from_domain if placement else ""
+        if former not in state_of(self._facts).authority.records:
+            return None
+        last = last_of(attempts_of(self._facts, former, subject).attempts, self._rollout)
+        return None if is_due(last, self._rollout) else last
 
     def _lay(
         self,
@@ -156,8 +173,18 @@ class Laying:
         for field, version in versions_in(layer.state).items():
             if (attempt.rollout, field) in new.held_back:
                 yield f"domain {self._domain} admits no version without a verified artifact, and {version} has none"
+        for part in attempt.wanted:
+            spec = new.desired.components.get(part.name, node_pb2.ComponentSpec())
+            if part.updater or (spec.updater and report.component(part.name) is None):
+                yield why_impossible(report.actual, part.name, spec.updater)
         steps = list(steps_of(new, attempt))
+        yield uncovered_purge(old, new, {step.source for _, step in steps})
         if not (attempt.wanted or attempt.wanted_policy or layer.clears_policy):
+            for field in sorted(set(declared_in(layer.state)) - {each for each, _ in steps}):
+                if field.name == UPDATER_FIELD:
+                    yield f"an enforced policy declares {field.component}"
+                elif removal := new.steps.get(field._replace(name=UPDATER_FIELD)):
+                    yield f"{removal[-1].source} removes {field.component}"
             if not steps and layer.restores:
                 yield "it is not known what it had before"
             for field, _ in steps:
@@ -177,7 +204,7 @@ class Laying:
             return ""
         had, has = (releases_in(each.desired, report.own_component) for each in (old, new))
         if added := has - had:
-            return f"it would get version {min(added).version}, and domains/{self._demanding} demands approval for that"
+            return f"it would get {min(added)}, and domains/{self._demanding} demands approval for that"
         return ""
 
     def _why_not_back(

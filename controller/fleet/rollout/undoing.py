@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Sequence
+from typing import Final
 
 from google.protobuf.struct_pb2 import NULL_VALUE, Struct
 
@@ -11,7 +13,8 @@ from controller.fleet.layers.documents import changes, is_within, leaves, merge,
 from controller.fleet.layers.sources import steps_by_key
 from controller.fleet.rollout.wanted import Report, steps_of
 from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.fleet.twin.drift_waivers import VERSION_FIELD
+from controller.fleet.supply.applications import reported_updater
+from controller.fleet.twin.drift_waivers import CONFIGURATION_FIELD, UPDATER_FIELD, VERSION_FIELD
 from controller.fleet.twin.effective import (
     EffectiveState,
     GovernedField,
@@ -21,7 +24,14 @@ from controller.fleet.twin.effective import (
 )
 from controller.fleet.twin.versions import read_version, version_difference
 from souverix.internal.v1 import facts_pb2
+from souverix.settings.applications import REMOVALS, REMOVED
 from souverix.v1 import node_pb2
+
+#: Versions that dpkg orders, and Semantic Versioning does not: with an epoch, a tilde, or a distribution's revision.
+_PACKAGE_VERSION: Final = re.compile(r"\d+:.+|\d.*(~|\+deb\d|ubuntu\d).*")
+
+#: Versions of firmware often have more than three numbers. dpkg orders these, too.
+_LONG_VERSION: Final = re.compile(r"\d+(\.\d+){3,}")
 
 
 def layer_before(
@@ -42,8 +52,14 @@ def layer_before(
         if field not in keys and had == has:
             continue
         if field.name == VERSION_FIELD:
-            if version := report.release(field.component)[0] or had:
+            if version := _version_before(attempt, field.component, report) or had:
                 field.holder_in(layer.state).target_version = version
+        elif field.name == UPDATER_FIELD:
+            spec = field.holder_in(layer.state)
+            updater = reported_updater(report.actual, field.component) or had or REMOVED
+            spec.updater = REMOVED if updater in REMOVALS else updater  # An undo deletes no data.
+            if has in REMOVALS:
+                spec.target_version = report.release(field.component)[0]
         elif (
             isinstance(has, Struct)
             and (document := _document_before(field, had, report)) is not None
@@ -62,8 +78,8 @@ def with_earlier(before: facts_pb2.Layer, earlier: facts_pb2.Layer) -> None:
         before.state.policy, before.clears_policy = earlier.state.policy, earlier.clears_policy
     for field in declared_in(earlier.state):
         holder, source = field.holder_in(before.state), field.holder_in(earlier.state)
-        if field.name == VERSION_FIELD:
-            holder.target_version = source.target_version
+        if field.name != CONFIGURATION_FIELD:
+            setattr(holder, field.name, getattr(source, field.name))
         else:
             holder.configuration.SetInParent()
             merge(holder.configuration, source.configuration, keeps_nulls=True)
@@ -77,7 +93,7 @@ def layer_undoing(undone: Attempt, effective: EffectiveState) -> facts_pb2.Layer
     layer = facts_pb2.Layer()
     layer.CopyFrom(undone.before)
     for field in declared_in(layer.state):
-        if field.name != VERSION_FIELD:
+        if field.name == CONFIGURATION_FIELD:
             patch = field.holder_in(layer.state).configuration
             _spare_others(patch, effective.steps.get(field, ()), undone.rollout)
     if undone.is_pinned:
@@ -108,6 +124,14 @@ def is_downgrade(running: str, wanted: str) -> bool:
 
     "7.2-1" may be a pre-release of 7.2, or a distribution's first revision of it. So it is not known to be earlier.
     """
+    both = (running, wanted)
+    if any(map(_PACKAGE_VERSION.fullmatch, both)) or all(map(_LONG_VERSION.fullmatch, both)):
+        from univers.debian import Version  # Imported here, because it would slow down every start.
+
+        try:
+            return bool(Version.from_string(wanted) < Version.from_string(running))
+        except ValueError:
+            return False
     difference = version_difference(wanted, running)
     old, new = read_version(running), read_version(wanted)
     if not (difference and old and new) or difference.impact != "ahead_of_desired":
@@ -140,6 +164,16 @@ def _value_in(effective: EffectiveState, field: GovernedField) -> str | Struct |
         return None
     value: str | Struct = getattr(field.holder_in(effective.desired), field.name)
     return value
+
+
+def _version_before(attempt: Attempt, name: str, report: Report) -> str:
+    """Returns the version that a component ran before a target. A restored log may have lost that the node got it."""
+    version, component = report.release(name)[0], report.component(name)
+    for update in component.updates if component else ():
+        is_own = update.attempt.startswith(f"{attempt.rollout}/{attempt.target}/")
+        if is_own and update.version == version:
+            version = update.previous_version or version
+    return version
 
 
 def _document_before(field: GovernedField, declared: object, report: Report) -> Struct | None:

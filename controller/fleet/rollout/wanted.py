@@ -9,11 +9,13 @@ from controller.fleet.facts import Facts
 from controller.fleet.layers.attempts import Attempt, id_of
 from controller.fleet.layers.documents import leaves, value_at
 from controller.fleet.supply.admission_policy import main_component
+from controller.fleet.supply.applications import reported_updater
 from controller.fleet.twin.configuration_drift import configuration_hash
-from controller.fleet.twin.drift_waivers import CONFIGURATION_FIELD, VERSION_FIELD
+from controller.fleet.twin.drift_waivers import CONFIGURATION_FIELD, UPDATER_FIELD, VERSION_FIELD
 from controller.fleet.twin.effective import EffectiveState, GovernedField, Step
 from federation.events.aspects import ACTUAL_STATE, NODE_SPEC
 from souverix.internal.v1 import facts_pb2
+from souverix.settings.applications import REMOVALS, is_as_declared
 from souverix.v1 import node_pb2
 
 Wanted = Sequence[facts_pb2.WantedComponent]
@@ -43,12 +45,19 @@ class Report(NamedTuple):
 
     def lacks(self, name: str) -> bool:
         """Tells whether the node has components, but not this one. Its agent ignores what is declared for it."""
-        return bool(name and self.actual.components) and self.component(name) is None
+        component = self.component(name)
+        return bool(name and self.actual.components) and (
+            component is None or component.updater in REMOVALS
+        )
 
     def has(self, wanted: Wanted, policy: str) -> bool:
         """Tells whether the node reports all that is wanted."""
         for each in wanted:
             if not fits(each, *self.release(each.name)):
+                return False
+            if each.updater and not is_as_declared(
+                each.updater, reported_updater(self.actual, each.name)
+            ):
                 return False
         return policy in ("", self.actual.policy)
 
@@ -85,16 +94,19 @@ def wanted_of(effective: EffectiveState, attempt: Attempt, report: Report) -> tu
     }
     for field, step in steps_of(effective, attempt):
         holder = field.holder_in(desired)
-        if _is_in_force(step, getattr(holder, field.name)) and not report.lacks(field.component):
+        is_ignored = report.lacks(field.component) and not holder.updater
+        if _is_in_force(step, getattr(holder, field.name)) and not is_ignored:
             part = parts.setdefault(
                 field.component, facts_pb2.WantedComponent(name=field.component)
             )
             if field.name == VERSION_FIELD:
                 part.version = holder.target_version
+            elif field.name == UPDATER_FIELD:
+                part.updater = holder.updater
             else:
                 part.config_hash = configuration_hash(holder.configuration)
     policy = attempt.layer.state.policy
-    wanted = [each for each in parts.values() if each.version or each.config_hash]
+    wanted = [each for each in parts.values() if each.version or each.config_hash or each.updater]
     return wanted, policy if policy == desired.policy else ""
 
 

@@ -114,9 +114,9 @@ def main_component(spec: node_pb2.NodeSpec | None, actual: node_pb2.ActualState 
         return spec.component_type
     if actual is None:
         return ""
-    return actual.main_component or (
-        actual.components[0].name if len(actual.components) == 1 else ""
-    )
+    if actual.main_component or len(actual.components) != 1:
+        return actual.main_component
+    return "" if actual.components[0].is_application else actual.components[0].name
 
 
 class Coverage(NamedTuple):

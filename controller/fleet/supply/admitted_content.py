@@ -15,10 +15,17 @@ def parts_of(apply: command_pb2.ApplyConfig, own_component: str) -> list[tuple[s
     return [(own_component, apply), *sorted(apply.components.items())]
 
 
+def names_updater(apply: command_pb2.ApplyConfig) -> bool:
+    """Tells whether a component is to be added or removed."""
+    return any(part.updater for part in apply.components.values())
+
+
 def names_software(action: command_pb2.Action) -> bool:
-    """Tells whether an action names a version or a content itself."""
+    """Tells whether an action names a version, a content or an updater itself."""
     parts = (part for _, part in parts_of(action.apply_config, ""))
-    return any(p.target_version or p.payload_digest or p.HasField("release") for p in parts)
+    return names_updater(action.apply_config) or any(
+        p.target_version or p.payload_digest or p.HasField("release") for p in parts
+    )
 
 
 def why_not_admitted(

@@ -260,3 +260,13 @@ def _sort_key(leaf: Leaf) -> str:
     if number is not None:
         return repr(number + 0.0)
     return leaf if isinstance(leaf, str) else json.dumps(leaf, sort_keys=True)
+
+
+def difference_message(difference: FieldDifference) -> drift_pb2.ConfigDifference:
+    """Returns a difference as clients see it."""
+    return drift_pb2.ConfigDifference(
+        field=difference.field,
+        desired=value_of(difference.desired),
+        actual=value_of(difference.actual),
+        severity=difference.severity,
+    )

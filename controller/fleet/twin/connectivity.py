@@ -12,6 +12,7 @@ from controller.fleet.connectivity.table import Measured
 from controller.fleet.facts import Facts, Winners, set_span, set_time
 from controller.fleet.twin.freshness import Freshness
 from federation.events.aspects import LINK_STATE
+from souverix.formatting import is_linked
 from souverix.v1 import connectivity_pb2, node_pb2
 
 _LINKED = (connectivity_pb2.CONNECTIVITY_MODE_LIVE, connectivity_pb2.CONNECTIVITY_MODE_DELAYED)
@@ -85,10 +86,42 @@ def fill_recorded_link(node: node_pb2.Node, winners: Winners) -> None:
     """Fills the recorded link state, if any, after the declared and the reported state of `node` are filled."""
     if node.actual_state.HasField("link_quality"):
         node.connectivity.quality.CopyFrom(node.actual_state.link_quality)
+        node.connectivity.quality.ClearField("rtt")
         node.actual_state.ClearField("link_quality")
     write = winners.get(LINK_STATE)
     if write is not None:
         node.connectivity.link.CopyFrom(write.body())
+
+
+def explain_unknown(view: connectivity_pb2.Connectivity, domain: str) -> None:
+    """Says for each time or estimate that applies to a node, and is absent, why it is not known."""
+    is_cut_off, link = view.HasField("last_known"), view.link
+    if not is_cut_off and not view.HasField("link"):
+        return
+    is_away = not is_cut_off and not is_linked(link)
+    elsewhere = f"only the master of {domain} measures it, and does not record it"
+    if not view.HasField("last_seen_time") and not is_away:
+        view.unknown["last_seen_time"] = f"{elsewhere}; last_heartbeat_time may be much older"
+    if not view.quality.HasField("rtt"):
+        why = "it is not measured yet" if view.HasField("last_seen_time") else elsewhere
+        view.unknown["quality.rtt"] = "the node is not linked" if is_away else why
+    if is_cut_off:
+        why = f"the present state of {domain} is not known here"
+        view.unknown["sync_debt.estimated_duration"] = why
+        if not view.HasField("return_eta"):
+            view.unknown["return_eta"] = why
+        if not view.HasField("next_sync_time"):
+            view.unknown["next_sync_time"] = (
+                "a link on the way is down or overdue, or has no schedule"
+            )
+    elif is_away:
+        view.unknown["sync_debt.estimated_duration"] = "the node tells its backlog when it returns"
+        if link.mode != connectivity_pb2.CONNECTIVITY_MODE_EDGE_CACHED:
+            why = "is overdue" if link.HasField("return_time") else "has announced no return"
+            view.unknown["return_eta"] = f"the node {why}"
+    elif link.mode in _BEHIND and not view.sync_debt.HasField("estimated_duration"):
+        why = "no report has arrived yet" if view.HasField("last_seen_time") else elsewhere
+        view.unknown["sync_debt.estimated_duration"] = why
 
 
 def fill_present_link(node: node_pb2.Node, freshness: Freshness) -> None:
@@ -102,7 +135,7 @@ def fill_present_link(node: node_pb2.Node, freshness: Freshness) -> None:
         set_span(view.last_known_age, max(0, freshness.now_ms - unreachable_since_ms))
         _fill_debt(view, view.last_known, None, unreachable_since_ms, freshness, is_known=False)
         return
-    if measured is not None and measured.rtt_s is not None:
+    if measured is not None and measured.linked and measured.rtt_s is not None:
         view.quality.rtt.FromMicroseconds(int(measured.rtt_s * 1_000_000))
     _fill_debt(view, view.link, measured, freshness.as_of_ms(node.domain), freshness, is_known=True)
 
@@ -145,13 +178,13 @@ def _fill_debt(
     """Fills the sync debt: until when the data is complete, how much waits, and how long that will take."""
     debt, now_ms, mode = view.sync_debt, freshness.now_ms, link.mode
     set_time(debt.as_of_time, freshness.known_ms)
-    backlog = link.backlog_messages if measured is None else measured.backlog
-    in_sync = is_known and mode in _LINKED and not backlog
+    backlog = recorded_backlog(link) if measured is None else measured.backlog
+    in_sync = mode in _LINKED and not backlog
     synced_ms = _last_sync_ms(link, measured, as_of_ms, freshness, in_sync=in_sync)
     if synced_ms is not None:
         set_time(view.last_sync_time, synced_ms)
         set_time(debt.last_sync_time, synced_ms)
-        set_span(debt.behind, 0 if in_sync else max(0, now_ms - synced_ms))
+        set_span(debt.behind, 0 if in_sync and is_known else max(0, now_ms - synced_ms))
     debt.backlog.messages = backlog
     debt.replay_required = is_known and mode in _BEHIND
     if measured is None or not measured.replay_total:
@@ -183,20 +216,8 @@ def _last_sync_ms(
     return None
 
 
-def fill_updates(
-    backlog: connectivity_pb2.SyncBacklog,
-    desired: node_pb2.DesiredState,
-    actual: node_pb2.ActualState,
-) -> None:
-    """Counts what is desired of a node and is not in force there yet, according to its last report. A node that
-    does not report its policy may follow the declared one, so the policy is not counted then.
+def recorded_backlog(link: connectivity_pb2.LinkState) -> int:
+    """Returns how many messages wait at a node, by its recorded link state. The few with which a node became LIVE
+    were sent at once, and no later event says so.
     """
-    backlog.config_updates = int(desired.config_hash not in ("", actual.config_hash))
-    backlog.policy_updates = int(bool(actual.policy) and desired.policy not in ("", actual.policy))
-    backlog.version_updates = int(desired.target_version not in ("", actual.reported_version))
-    if desired.components:
-        installed = {each.name: each.version for each in actual.components}
-        backlog.version_updates += sum(
-            spec.target_version not in ("", installed.get(name))
-            for name, spec in desired.components.items()
-        )
+    return 0 if link.mode == connectivity_pb2.CONNECTIVITY_MODE_LIVE else link.backlog_messages

@@ -8,35 +8,36 @@ normalised and compared in `configuration_drift.py`, software in `software_drift
 from __future__ import annotations
 
 import sys
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from controller.fleet.facts import Facts, effective_ms, set_span, set_time, timestamp
-from controller.fleet.layers.sources import steps_by_key
 from controller.fleet.supply.admission_policy import AdmissionPolicy, main_component
+from controller.fleet.supply.applications import compare_updater
+from controller.fleet.supply.config_files import compare_files
 from controller.fleet.supply.installed import installed_in, own_installed
+from controller.fleet.twin.compliance import Compliance, ComplianceChecker
 from controller.fleet.twin.configuration_drift import (
     DIFFERS_SEVERITY,
     ComparisonRules,
     FieldDifference,
     Leaf,
-    Path,
     compare_fields,
     configuration_hash,
+    difference_message,
     fields_of,
     join_rules,
-    value_of,
 )
 from controller.fleet.twin.drift_waivers import (
     CONFIGURATION_FIELD,
     MEASURED_FIELD,
     POLICY_FIELD,
+    UPDATER_FIELD,
     VERSION_FIELD,
     Waivers,
 )
 from controller.fleet.twin.effective import (
     EffectiveState,
-    GovernedField,
     PolicyAt,
     declared_in,
     effective_state,
@@ -91,14 +92,17 @@ class DriftObject:
         | drift_pb2.ComponentDrift
     )
 
-
-@dataclass(frozen=True, slots=True)
-class Compliance:
-    """How well a node fulfils the policies that apply to it."""
-
-    rules: int = 0
-    violations: int = 0
-    severity: drift_pb2.DriftSeverity = drift_pb2.DRIFT_SEVERITY_UNSPECIFIED
+    @property
+    def kind(self) -> str:
+        """What differs, as in `DomainSummary.drift_kinds`."""
+        match self.detail:
+            case drift_pb2.PolicyDrift():
+                return "policy"
+            case drift_pb2.ValueDrift():
+                return "limits"
+            case FieldDifference():
+                return "configuration"
+        return "configuration" if self.field.endswith((".configuration", ".files")) else "software"
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,6 +128,8 @@ class NodeDrift:
     valid_until_ms: int
     #: What the report was compared with.
     effective: EffectiveState
+    #: The components whose configuration files were compared, by the field of these files.
+    files: Mapping[str, str]
 
     @property
     def state(self) -> drift_pb2.DriftState:
@@ -157,6 +163,7 @@ class NodeDrift:
             unknown_fields=self.unknown,
             last_evaluated_time=timestamp(self.now_ms),
         )
+        self.compliance.fill(drift.compliance)
         if self.report_ms is not None:
             synced_ms = self.report_ms if until_ms is None else until_ms
             set_time(drift.last_sync_time, synced_ms)
@@ -178,7 +185,7 @@ class NodeDrift:
             config = drift.config_drift
             config.objects = len(differences)
             config.severity = _worst(each.severity for each in differences)
-            config.details.extend(map(_difference_message, differences[:MAX_DETAILS]))
+            config.details.extend(map(difference_message, differences[:MAX_DETAILS]))
             config.last_sync_time.CopyFrom(drift.last_sync_time)
             config.stale_by.CopyFrom(drift.stale_by)
         in_force = [e.detail for e in self.objects if isinstance(e.detail, drift_pb2.PolicyDrift)]
@@ -190,8 +197,7 @@ class NodeDrift:
             policy.violations = self.compliance.violations
             policy.values.extend(values[:MAX_DETAILS])
             if self.compliance.rules:
-                fulfilled = self.compliance.rules - self.compliance.violations
-                policy.compliance_score = fulfilled / self.compliance.rules
+                policy.compliance_score = drift.compliance.score
         for waived, waiver in self.waived[:MAX_DETAILS]:
             drift.waived.append(_waived_message(waived, waiver))
 
@@ -208,7 +214,7 @@ class DriftAnalyzer:
         #: Domains with limits for measured values. Nodes of other domains skip this check.
         self._domains_with_limits: set[str] = set()
         self._supply_policy = AdmissionPolicy(facts, now_ms)
-        self._policy_fields: dict[str, dict[Path, Leaf]] = {}
+        self._compliance = ComplianceChecker()
 
     def policies_along(self, domain: str) -> list[PolicyAt]:
         """Returns all policies on the path of a domain, from the root down."""
@@ -250,6 +256,15 @@ class DriftAnalyzer:
             )
             differences.extend(differing)
             unknown.extend(missing)
+        files = {}
+        if actual is not None:
+            compared = compare_files(
+                self._supply_policy, domain, subject, effective.desired, actual
+            )
+            for component, file in compared:
+                files[file.field] = component
+                if file.impact:
+                    differences.append(DriftObject(file.field, file.severity, file.actual, file))
         bundle = effective.desired.policy
         if (policy.policy and actual is None) or (bundle and not policy.policy):
             unknown.append(POLICY_FIELD)
@@ -270,19 +285,21 @@ class DriftAnalyzer:
                 objects.append(each)
             else:
                 waived.append((each, waiver))
+        severities = {each.field: each.severity for each in objects}
         return NodeDrift(
             self.now_ms,
             report_ms,
             tuple(objects),
             tuple(waived),
             tuple(unknown),
-            self._compliance(effective, actual, objects, unknown, len(limits)),
+            self._compliance.check(effective, severities, unknown, files, limits),
             policy,
             effective.desired.target_version,
             effective.desired.constraints.SerializeToString(deterministic=True),
             bool(limits),
             min(next_ms, waivers.next_end_ms()),
             effective,
+            files,
         )
 
     def _version(
@@ -347,53 +364,6 @@ class DriftAnalyzer:
                 drift.stale_by.FromMilliseconds(max(0, self.now_ms - since_ms))
         return drift
 
-    def _compliance(
-        self,
-        effective: EffectiveState,
-        actual: node_pb2.ActualState | None,
-        objects: list[DriftObject],
-        unknown: list[str],
-        limits: int,
-    ) -> Compliance:
-        """Counts only rules that policies set. The node's own declaration does not count. `limits` is the number of
-        limits for measured values.
-        """
-        if actual is None:
-            return Compliance()
-        rules = limits
-        violated = []
-        if limits:
-            violated += [each for each in objects if isinstance(each.detail, drift_pb2.ValueDrift)]
-        for name, source in effective.decided_by.items():
-            if name == CONFIGURATION_FIELD and name not in unknown:
-                fields = self._fields_of_policies(effective)
-                rules += len(fields)
-                violated += [
-                    each
-                    for each in objects
-                    if isinstance(each.detail, FieldDifference) and each.detail.path in fields
-                ]
-            elif "/policies/" in source and name != "constraints" and name not in unknown:
-                rules += 1
-                violated += [each for each in objects if each.field == name]
-        return Compliance(rules, len(violated), _worst(each.severity for each in violated))
-
-    def _fields_of_policies(self, effective: EffectiveState) -> Collection[Path]:
-        """Returns the fields of the node's own configuration that policies decide."""
-        steps, digest = (
-            effective.steps[GovernedField(CONFIGURATION_FIELD)],
-            effective.desired.config_hash,
-        )
-        by_policy = ["/policies/" in step.source for step in steps]
-        if not any(by_policy):
-            return ()
-        if (fields := self._policy_fields.get(digest)) is None:
-            fields = self._policy_fields[digest] = fields_of(effective.desired.configuration)
-        if all(by_policy):
-            return fields
-        decided = steps_by_key(steps).items()
-        return fields.keys() & {keys for keys, step in decided if "/policies/" in step.source}
-
 
 def _worst(severities: Iterable[drift_pb2.DriftSeverity]) -> drift_pb2.DriftSeverity:
     return max(severities, default=drift_pb2.DRIFT_SEVERITY_UNSPECIFIED)
@@ -404,11 +374,8 @@ def _differences(
 ) -> list[FieldDifference]:
     if desired.config_hash and desired.config_hash == actual.config_hash:
         return []
-    desired_fields, actual_fields = (
-        fields_of(desired.configuration),
-        fields_of(actual.configuration),
-    )
-    return compare_fields(desired_fields, actual_fields, _rules_of(policies))
+    wanted, found = fields_of(desired.configuration), fields_of(actual.configuration)
+    return compare_fields(wanted, found, _rules_of(policies))
 
 
 def _compare_components(
@@ -424,8 +391,17 @@ def _compare_components(
         if not declared.component:
             continue
         spec = declared.holder_in(desired)
-        component = reported.get(declared.component, node_pb2.ComponentState())
+        component = reported.get(
+            declared.component, node_pb2.ComponentState(name=declared.component)
+        )
         drift = drift_pb2.ComponentDrift(field=str(declared))
+        if declared.name == UPDATER_FIELD:
+            drift.desired = spec.updater
+            if actual is None or not compare_updater(actual, component, drift):
+                unknown.append(drift.field)
+            elif drift.severity:
+                differences.append(DriftObject(drift.field, drift.severity, drift.actual, drift))
+            continue
         if declared.name == VERSION_FIELD:
             drift.desired, drift.actual = spec.target_version, component.version
             difference = software_difference(
@@ -461,10 +437,8 @@ def _policy_object(
     rules are checked, not its name and version.
     """
     other_bundle = actual.policy not in ("", policy.policy)
-    other_version = policy.policy_version and actual.policy_version not in (
-        "",
-        policy.policy_version,
-    )
+    version = policy.policy_version
+    other_version = version and actual.policy_version not in ("", version)
     if not policy.policy or not (other_bundle or other_version):
         return []
     severity = drift_pb2.DRIFT_SEVERITY_HIGH if other_bundle else drift_pb2.DRIFT_SEVERITY_MEDIUM
@@ -473,15 +447,6 @@ def _policy_object(
     drift.severity = severity
     actual_value = f"{actual.policy}/{actual.policy_version}"
     return [DriftObject(POLICY_FIELD, severity, actual_value, drift)]
-
-
-def _difference_message(difference: FieldDifference) -> drift_pb2.ConfigDifference:
-    return drift_pb2.ConfigDifference(
-        field=difference.field,
-        desired=value_of(difference.desired),
-        actual=value_of(difference.actual),
-        severity=difference.severity,
-    )
 
 
 def _waived_message(each: DriftObject, waiver: drift_pb2.DriftWaiver) -> drift_pb2.WaivedDrift:
@@ -493,4 +458,4 @@ def _waived_message(each: DriftObject, waiver: drift_pb2.DriftWaiver) -> drift_p
         return drift_pb2.WaivedDrift(waiver=waiver, value=each.detail)
     if isinstance(each.detail, drift_pb2.ComponentDrift):
         return drift_pb2.WaivedDrift(waiver=waiver, component=each.detail)
-    return drift_pb2.WaivedDrift(waiver=waiver, configuration=_difference_message(each.detail))
+    return drift_pb2.WaivedDrift(waiver=waiver, configuration=difference_message(each.detail))

@@ -22,6 +22,7 @@ POLICY_FIELD = "policy_version"
 CONFIGURATION_FIELD = "configuration"
 MEASURED_FIELD = "measured"
 COMPONENTS_FIELD = "components"
+UPDATER_FIELD = "updater"
 
 #: Most waivers of one node. If more differences are acceptable, the desired state should be changed instead.
 MAX_WAIVERS = 64

@@ -27,14 +27,20 @@ from controller.fleet.layers.ranks import POLICY_PATH, Ranks, ranks_of, written_
 from controller.fleet.layers.ranks import Level as Level
 from controller.fleet.supply.admission_policy import AdmissionPolicy, main_component
 from controller.fleet.twin.configuration_drift import configuration_hash, spell_path
-from controller.fleet.twin.drift_waivers import COMPONENTS_FIELD, CONFIGURATION_FIELD, VERSION_FIELD
+from controller.fleet.twin.drift_waivers import (
+    COMPONENTS_FIELD,
+    CONFIGURATION_FIELD,
+    UPDATER_FIELD,
+    VERSION_FIELD,
+)
 from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, NODE_SPEC, POLICY
 from federation.events.codec import Write
 from federation.events.identifiers import Key
+from souverix.settings.applications import PURGED, REMOVALS, REMOVED
 from souverix.v1 import artifact_pb2, node_pb2, policy_pb2
 
-#: The names of the fields that are decided separately. Other components have the first two of them.
-GOVERNED_FIELDS = ("target_version", "configuration", "constraints")
+#: The names of the fields that are decided separately. Other components have an updater, and no constraints.
+GOVERNED_FIELDS = ("target_version", "configuration", "constraints", "updater")
 
 
 class GovernedField(NamedTuple):
@@ -321,7 +327,7 @@ class _Declarations:
                 hiding = [s for f, s, _ in base[place:] if f == other and s.source != self._subject]
                 if not later or not all(each.merges for each in hiding):
                     continue
-                if declared.name == VERSION_FIELD:
+                if declared.name != CONFIGURATION_FIELD:
                     yield other, earlier._replace(after=attempt)
                 elif patch := part_of(earlier.value, _shared(later, step.keys())):
                     hidden = [keys for each in hiding for keys in each.keys()]  # noqa: SIM118
@@ -352,13 +358,16 @@ def _steps_of(
     merges, steps = level.configuration_mode == node_pb2.CONFIGURATION_MODE_MERGE, []
     for declared in declared_in(level):
         value = getattr(declared.holder_in(level), declared.name)
+        if attempt and attempt.has_succeeded and (declared.name, value) == (UPDATER_FIELD, PURGED):
+            value = REMOVED  # It has purged. Any data is now that of a later installation.
         is_patch = merges and declared.name == CONFIGURATION_FIELD
         steps.append((declared, Step(source, level, value, is_patch, attempt)))
     return steps
 
 
 def _unnamed(declared: GovernedField, own_type: str) -> GovernedField:
-    return GovernedField(declared.name) if own_type and declared.component == own_type else declared
+    is_own = own_type and declared.component == own_type and declared.name != UPDATER_FIELD
+    return GovernedField(declared.name) if is_own else declared
 
 
 def _shared(ones: Sequence[Keys], others: Sequence[Keys]) -> Iterator[Keys]:
@@ -378,10 +387,12 @@ def _applied(
 ) -> EffectiveState:
     """Carries out the steps of all fields."""
     document_name = ""
+    for declared in [each for each in steps if each.name == UPDATER_FIELD]:
+        _decide_removal(steps, declared, policies)
     for declared, field_steps in steps.items():
         holder, last = declared.holder_in(desired), field_steps[-1]
-        if declared.name == VERSION_FIELD:
-            holder.target_version = last.value
+        if isinstance(last.value, str):
+            setattr(holder, declared.name, last.value)
         elif declared == _CONSTRAINTS:
             desired.constraints.CopyFrom(last.value)
         else:
@@ -398,6 +409,22 @@ def _applied(
     return EffectiveState(
         desired, decided_by, tuple(policies), held_back, steps, document_name, named_by
     )
+
+
+def _decide_removal(steps: _Steps, updater: GovernedField, policies: Sequence[PolicyAt]) -> None:
+    """Drops the other fields of a removed component. If its software is enforced, only that policy can remove it."""
+    software = {updater, updater._replace(name=VERSION_FIELD)}
+    if naming := [e.name for e in _enforced(policies) if software & set(declared_in(e.spec))]:
+        steps[updater] = [
+            each
+            for each in steps[updater]
+            if each.value not in REMOVALS or each.source == naming[-1]
+        ]
+    if not steps[updater]:
+        del steps[updater]
+    elif steps[updater][-1].value in REMOVALS:
+        for name in (VERSION_FIELD, CONFIGURATION_FIELD):
+            steps.pop(updater._replace(name=name), None)
 
 
 def _fill(document: Struct, steps: Sequence[Step]) -> None:
@@ -427,17 +454,6 @@ def policies_of(facts: Facts, domain: str) -> list[tuple[str, Write, policy_pb2.
     levels = [level for _, level in ranked]
     enforced = [level for level in reversed(levels) if level[2].enforced]
     return enforced + [level for level in levels if not level[2].enforced]
-
-
-def precedence_reason(winner: PolicyAt, other: PolicyAt) -> str:
-    """Returns why `winner` wins over `other`, where both policies apply to a node and set the same field."""
-    if winner.spec.enforced and not (other.spec.enforced and winner.domain == other.domain):
-        return "it is enforced"
-    if winner.domain != other.domain:
-        return "it is nearer"
-    if winner.spec.priority != other.spec.priority:
-        return f"its priority is higher, {winner.spec.priority} over {other.spec.priority}"
-    return "it was written later, with the same priority"
 
 
 def declared_in(level: Level) -> list[GovernedField]:
@@ -470,4 +486,4 @@ def _has_only_rules(spec: policy_pb2.PolicySpec) -> bool:
     return has_rules and not declared_in(spec)
 
 
-_VERSION, _CONFIGURATION, _CONSTRAINTS = map(GovernedField, GOVERNED_FIELDS)
+_VERSION, _CONFIGURATION, _CONSTRAINTS = map(GovernedField, GOVERNED_FIELDS[:3])

@@ -14,6 +14,7 @@ from controller.fleet.twin.configuration_drift import configuration_hash
 from controller.fleet.twin.value_limits import check_value_limits
 from federation.errors import InvalidWrite
 from federation.events.identifiers import is_valid_id
+from souverix.settings.applications import REMOVALS, UPDATERS
 from souverix.settings.time_windows import read_windows
 from souverix.v1 import domain_pb2, drift_pb2, graph_pb2, node_pb2, policy_pb2
 
@@ -186,9 +187,14 @@ def check_components(components: Mapping[str, node_pb2.ComponentSpec], field: st
             raise _invalid_field(
                 field, f"has the name {name[:80]!r}, which no component has: {rule}"
             )
-        if not (spec.target_version or spec.HasField("configuration")):
-            detail = "declares nothing: set target_version or configuration, or leave it out"
+        if not (spec.target_version or spec.updater or spec.HasField("configuration")):
+            detail = (
+                "declares nothing: set target_version, configuration or updater, or leave it out"
+            )
             raise _invalid_field(f"{field}.{name}", detail)
+        if spec.updater not in ("", *UPDATERS, *REMOVALS):
+            detail = f"must be one of {', '.join((*UPDATERS, *REMOVALS))}"
+            raise _invalid_field(f"{field}.{name}.updater", detail)
         check_text(spec.target_version, f"{field}.{name}.target_version", MAX_WORD_BYTES)
         configuration_hash(spec.configuration)
 

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Protocol
 
 from google.protobuf.timestamp_pb2 import Timestamp
@@ -28,10 +29,12 @@ from controller.fleet.twin.hops import (
     Hop,
     hops_between,
     is_kept_open,
+    is_manual,
     recorded_down_since_ms,
     recorded_link,
     schedule_in,
 )
+from federation.events.clock import wall_ms_of
 from federation.state.data_policy import BLOBS, OBSERVATIONS, restricting_domain
 from federation.state.state import State
 from souverix.internal.v1 import facts_pb2
@@ -114,6 +117,12 @@ class Freshness:
         """Returns the result of `as_of_ms` as a message."""
         as_of_ms = self.as_of_ms(domain)
         return timestamp(as_of_ms) if as_of_ms is not None else None
+
+    def confirmed_ms(self, domain: str, time_ms: int) -> int:
+        """Limits a time (ms since the epoch) to that up to which the links to a domain are seen to have been up."""
+        if self._live_view is None or not self.reachable(domain):
+            return time_ms
+        return min(time_ms, self.as_of_ms(domain) or time_ms)
 
     def oldest(self, domains: Iterable[str]) -> Timestamp | None:
         """Returns the oldest as-of time of several domains, or None if one of them is not known at all."""
@@ -239,7 +248,34 @@ class Freshness:
                 heard_ms = max(heard_ms, min(schedule.last_ms, self.known_ms))
             return max(heard_ms, self._known_until_ms(self._live_view, hop.far, report_delay_s))
         up_before_ms = self.now_ms - int(report_delay_s * 1000)
-        return recorded_down_since_ms(self._state, hop, up_before_ms)
+        since_ms = recorded_down_since_ms(self._state, hop, up_before_ms)
+        return max(since_ms or 0, self._carried_until_ms(hop)) or since_ms
+
+    def _is_carried(self, hop: Hop) -> bool:
+        """Tells whether a hop is a manual link that is closed now."""
+        if self._past is not None or not is_manual(self._state.authority, hop):
+            return False
+        return recorded_link(self._state, hop).state != facts_pb2.PEER_LINK_STATE_UP
+
+    def _carried_until_ms(self, hop: Hop) -> int:
+        """Returns when the newest event from beyond a closed manual link was made; 0 for other links, or without one.
+
+        Bundles leave no record of the link, and their events may have waited at other links since.
+        """
+        if not self._is_carried(hop):
+            return 0
+        return min(self._last_made_ms.get(hop.far, 0), self._last_heard().get(hop.far, 0))
+
+    @cached_property
+    def _last_made_ms(self) -> dict[str, int]:
+        made: dict[str, int] = {}
+        for stream, held in self._state.streams.items():
+            time_ms, writer = (
+                wall_ms_of(held.index.made_by(len(held.index) - 1)),
+                stream.origin.controller,
+            )
+            made[writer] = max(time_ms, made.get(writer, 0))
+        return made
 
     def _cut_off_since_ms(self, domain: str) -> int | None:
         """Returns the earliest time at which a hop on the path failed. Nothing beyond that hop was known after it."""
@@ -261,7 +297,11 @@ class Freshness:
             link = recorded_link(self._past or self._state, hop)
             if (schedule := schedule_in(link)) is not None:
                 schedules.append(schedule)
-            elif link.state == facts_pb2.PEER_LINK_STATE_DOWN or self._is_seen_down(hop):
+            elif (
+                link.state == facts_pb2.PEER_LINK_STATE_DOWN
+                or self._is_seen_down(hop)
+                or self._is_carried(hop)
+            ):
                 return ()
         return schedules
 

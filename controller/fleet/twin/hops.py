@@ -66,6 +66,12 @@ def is_kept_open(table: AuthorityTable, hop: Hop) -> bool:
     return record is None or record.sync.mode in CONTINUOUS
 
 
+def is_manual(table: AuthorityTable, hop: Hop) -> bool:
+    """Tells whether events cross a link only by bundles, or when somebody asks for a sync."""
+    record = table.records.get(hop.domain)
+    return record is not None and record.sync.mode == authority_pb2.SYNC_MODE_MANUAL
+
+
 def link_key(hop: Hop) -> Key[facts_pb2.PeerLink]:
     """Returns the key under which the nearer end records the hop."""
     return Key(hop.domain, f"controllers/{hop.far}", PEER_LINK)

@@ -1,12 +1,6 @@
 """Composes `Node`, the twin of a node as clients see it. Drift is computed in `drift.py`.
 
 All values are read through `Facts`. So the result of a write that is only validated can be shown, too.
-
-The trust score of a node depends on its attestation:
-
-    FAILED              0
-    VERIFIED            1 - age / (2 x max age): falls from 1 to 0.5 until the verification expires
-    EXPIRED, UNKNOWN    0.25
 """
 
 from __future__ import annotations
@@ -16,7 +10,6 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from controller.fleet.attestation.record import state_at, state_in
-from controller.fleet.attestation.states import Integrity
 from controller.fleet.facts import (
     Facts,
     Home,
@@ -34,6 +27,8 @@ from controller.fleet.facts import (
     updated_ms,
     winners_of,
 )
+from controller.fleet.lifecycle.updates import shown_lifecycle
+from controller.fleet.supply.hardware import REPORTED_FIELDS
 from controller.fleet.twin.connectivity import (
     fill_present_link,
     fill_recorded_link,
@@ -66,18 +61,12 @@ from federation.state.table import Aspects
 from souverix.internal.v1 import aspect_pb2, facts_pb2
 from souverix.v1 import attestation_pb2, authority_pb2, node_pb2
 
-#: Score of a verification at the moment when it expires.
-MIN_VERIFIED_SCORE = 0.5
-
-#: Score if there is no valid evidence for or against the node.
-UNDECIDED_SCORE = 0.25
-
 #: How long dropped reports need attention, so that somebody sees them the next day. Then the counts begin again.
 DROPS_MATTER_S = 86_400.0
 
 
 def fill_attestation(node: node_pb2.Node, winners: Winners, now_ms: int) -> None:
-    """Fills `trust.runtime_attestation` and `trust.trust_score`. Both stay empty for a node that was never attested."""
+    """Fills `trust.runtime_attestation`. It stays empty for a node that was never attested."""
     write = winners.get(ATTESTATION)
     if write is None:
         return
@@ -93,19 +82,6 @@ def fill_attestation(node: node_pb2.Node, winners: Winners, now_ms: int) -> None
         if recorded.HasField(field):
             getattr(attestation, field).CopyFrom(getattr(recorded, field))
     attestation.failed_registers.extend(each.register for each in recorded.findings)
-    node.trust.trust_score = score(recorded, state, now_ms)
-
-
-def score(recorded: attestation_pb2.NodeAttestation, state: Integrity, now_ms: int) -> float:
-    """Returns the trust score of a node, from 0 to 1."""
-    if state is Integrity.FAILED:
-        return 0.0
-    if state is not Integrity.VERIFIED:
-        return UNDECIDED_SCORE
-    verified_ms = recorded.last_verified_time.ToMilliseconds()
-    validity_ms = recorded.expire_time.ToMilliseconds() - verified_ms
-    age = min(1.0, max(0.0, (now_ms - verified_ms) / validity_ms)) if validity_ms > 0 else 1.0
-    return 1.0 - (1.0 - MIN_VERIFIED_SCORE) * age
 
 
 def fill_authority(
@@ -132,6 +108,9 @@ def fill_supply_chain(node: node_pb2.Node, winners: Winners) -> None:
     """Fills `supply_chain` and `trust.sbom_lineage`, after the declared and the reported state of `node`."""
     if node.spec.HasField("hardware"):
         node.supply_chain.hardware.CopyFrom(node.spec.hardware)
+        names = (field.name for field, _ in node.spec.hardware.ListFields())
+        if declared := ", ".join(name for name in names if name not in REPORTED_FIELDS):
+            node.supply_chain.hardware_caveat = f"declared, and not verified: {declared}"
     write = winners.get(NODE_SBOM)
     if write is None:
         return
@@ -264,17 +243,20 @@ def fill_present(node: node_pb2.Node, facts: Facts, winners: Winners, freshness:
 def _fill_last_contact(
     node: node_pb2.Node, facts: Facts, winners: Winners, freshness: Freshness
 ) -> None:
-    """Advances heartbeat time and uptime to the last contact, because nodes do not report their changes."""
+    """Advances heartbeat time and uptime to the last contact that is known here. Nodes do not report their changes."""
     report = winners.get(ACTUAL_STATE)
     if report is None:
         return
     runtime = node.actual_state.runtime
     report_ms = effective_ms(facts, Key(node.domain, node.name, ACTUAL_STATE), report)
-    until_ms = reported_until_ms(node, report_ms, freshness)
-    if node.connectivity.HasField("last_seen_time"):
-        runtime.last_heartbeat_time.CopyFrom(node.connectivity.last_seen_time)
-    elif until_ms > report_ms:
-        set_time(runtime.last_heartbeat_time, until_ms)
+    view = node.connectivity
+    link = view.last_known if view.HasField("last_known") else view.link
+    if view.HasField("last_seen_time"):
+        runtime.last_heartbeat_time.CopyFrom(view.last_seen_time)
+    elif link.last_seen_time.ToMilliseconds() > report_ms:
+        runtime.last_heartbeat_time.CopyFrom(link.last_seen_time)
+    contact_ms = runtime.last_heartbeat_time.ToMilliseconds()
+    until_ms = min(reported_until_ms(node, report_ms, freshness), contact_ms)
     if runtime.HasField("uptime") and until_ms > report_ms:
         uptime_ms = max(0, runtime.uptime.ToMilliseconds()) + until_ms - report_ms
         set_span(runtime.uptime, min(uptime_ms, MAX_DURATION_SECONDS * 1000))
@@ -309,6 +291,11 @@ def _fill_reported(node: node_pb2.Node, winners: Winners) -> None:
         winner = winners.get(aspect)
         if winner is not None:
             getattr(node, aspect).CopyFrom(winner.body())
+    if node.actual_state.HasField("last_known_good"):
+        node.actual_state.ClearField("last_known_good")
+    if recorded_phase := node.lifecycle.phase:
+        node.lifecycle.CopyFrom(shown_lifecycle(node.lifecycle, node.actual_state))
+        node.lifecycle.recorded_phase = recorded_phase
     trust_chain = winners.get(TRUST_CHAIN)
     if trust_chain is not None:
         node.trust.certificate_chain.extend(trust_chain.body().certificates)

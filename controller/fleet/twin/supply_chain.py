@@ -41,7 +41,7 @@ def _fill_firmware(node: node_pb2.Node, supply_policy: AdmissionPolicy) -> None:
     if artifact is None:
         return
     firmware.artifact, spec, verdict = artifact
-    if spec.HasField("payload_signature"):
+    if any(each.holds and each.evidence == "payload_signature" for each in verdict.findings):
         firmware.signature = f"payload:{spec.payload_signature.signature.hex()[:SIGNATURE_DIGITS]}"
         firmware.signature_chain.extend(chain_of(spec.payload_signature.certificates))
     if provenance := _provenance_in(verdict):

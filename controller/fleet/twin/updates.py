@@ -1,27 +1,17 @@
-"""The history of a node's updates: the firmware at delivery, then the updates that its agent reported."""
+"""The history of a node's updates: the firmware at delivery, the reported updates, and the last good state."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Final
 
-from souverix.v1 import node_pb2, observation_pb2
+from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.installed import installed_on, verdict_on
+from souverix.known_good import good_state_of
+from souverix.v1 import drift_pb2, node_pb2, observation_pb2
+from souverix.v1.supply_chain_pb2 import COMPONENT_VERDICT_VERIFIED
 
 #: The program of the agent's own events.
 AGENT = "souverix-node"
-
-#: How an update can end without success, and what this means for the component. `{}` is what it was to get.
-UNSUCCESSFUL_STATES: Final = {
-    node_pb2.UPDATE_STATE_STUCK: "did not work with {}, and the previous state could not be put back",
-    node_pb2.UPDATE_STATE_ROLLED_BACK: "did not work with {}, and it was rolled back",
-    node_pb2.UPDATE_STATE_FAILED: "did not get {}",
-    node_pb2.UPDATE_STATE_UNDONE: "does not keep {}",
-}
-
-
-def is_replaced_soak(update: node_pb2.ComponentUpdate) -> bool:
-    """Tells whether an update has ended only because another one began in its soak time. That is no fault."""
-    return update.state == node_pb2.UPDATE_STATE_UNDONE and update.HasField("soak_start_time")
 
 
 def is_installation(event: observation_pb2.LocalEvent) -> bool:
@@ -38,12 +28,8 @@ def fill_update_history(
 ) -> None:
     """Fills `supply_chain.update_history`. `installations` are the installation events, oldest first."""
     hardware, history = node.spec.hardware, node.supply_chain.update_history
-    if hardware.firmware_baseline or hardware.qc_signature:
-        history.add(
-            version=hardware.firmware_baseline,
-            signature=hardware.qc_signature,
-            time=node.create_time,
-        )
+    if hardware.firmware_baseline:
+        history.add(version=hardware.firmware_baseline, time=node.create_time)
     for event in installations:
         history.add(
             component=event.values.get("component", ""),
@@ -56,3 +42,31 @@ def fill_update_history(
     current_version = node.inventory.firmware_version
     if current_version not in ("", last_version):
         history.add(version=current_version, previous_version=last_version)
+
+
+def fill_last_known_good(
+    node: node_pb2.Node, report: node_pb2.ActualState | None, supply_policy: AdmissionPolicy
+) -> None:
+    """Fills `last_known_good` from a node's last report, unless its trust score is 0. Trust and drift come first."""
+    if report is None or not node.trust.trust_score:
+        return
+    good = good_state_of(report)
+    if good is not None or report.HasField("last_known_good"):
+        node.last_known_good.CopyFrom(good or report.last_known_good)
+        node.last_known_good.is_last_report = good is not None
+        node.last_known_good.caveat = "; ".join(_caveats(node, supply_policy))
+
+
+def _caveats(node: node_pb2.Node, supply_policy: AdmissionPolicy) -> Iterable[str]:
+    """Yields what the node could not know when it called a state good."""
+    good = node.last_known_good
+    state = node_pb2.ActualState(reported_version=good.version)
+    for each in good.components:
+        state.components.add(name=each.name, version=each.version, digest=each.digest)
+    if any(
+        verdict_on(supply_policy, node.domain, installed)[0] != COMPONENT_VERDICT_VERIFIED
+        for installed in installed_on(node.spec, state)
+    ):
+        yield "not all of its software is verified"
+    if good.is_last_report and node.drift.state == drift_pb2.DRIFT_STATE_DRIFTING:
+        yield "it differs from the desired state"

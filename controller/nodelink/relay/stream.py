@@ -119,6 +119,7 @@ class RelayStream:
     ) -> None:
         self.relay = hello.relay
         self.source = hello.source
+        self.takes_tunnels = hello.takes_tunnels
         self.heard_s = now_s
         self.flow: Flow[Response, Request] = Flow(
             Response, PathEstimate(), new_reassembler(MAX_MESSAGE_BYTES)

@@ -226,12 +226,17 @@ class AgentSession:
             link_manager.links.timing,
         )
         link.takes_timing, link.takes_replicas = hello.takes_heartbeat_timing, hello.takes_replicas
+        link.takes_tunnels = hello.takes_tunnels
         link.takes_releases = hello.takes_releases
+        link.takes_applications = hello.takes_applications
         link.peer, link.relay, link.certificate_owner = self._peer, self._relay, certificate_owner
         client = current_client()
         if certificate_owner is not None and client is not None:
             is_own = client.fingerprint == certificate_owner.fingerprint
             link.relayed_certificate = None if is_own else certificate_owner
+        # Without an exchange key, the agent's proof does not cover this key, and a relay could put its own there.
+        if hello.exchange_key or link.relayed_certificate is None:
+            link.encryption_key = encryption_key.public_key
         link.backlog_reports, link.handshake_rtt_s = backlog, self._rtt_s
         link.flow.path.note_round_trip(self._rtt_s, now_s)
         if hello.HasField("resumption"):

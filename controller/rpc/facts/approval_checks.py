@@ -26,7 +26,7 @@ from controller.fleet.twin.effective import (
 from controller.fleet.twin.node import find_node
 from controller.fleet.twin.software import may_change_versions, releases_in, releases_of
 from controller.readmodel.columns import NodeColumns
-from controller.readmodel.filter import compile_filter
+from controller.readmodel.filter import rollout_filter
 from controller.readmodel.node_samples import laid_below
 from controller.readmodel.node_summary import summarise
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
@@ -55,7 +55,7 @@ def check_node(change: FactChange) -> None:
         # Also a version that an enforced policy overrules at present.
         current = change.key.read(change.before) or node_pb2.DesiredState()
         if added := releases_in(change.new) - releases_in(current):
-            raise _refused(approval_domain, f"{subject} would get version {min(added).version}")
+            raise _refused(approval_domain, f"{subject} would get {min(added)}")
     if exists(change.before, domain, subject):
         _check_same_software(change, domain, approval_domain)
 
@@ -80,7 +80,7 @@ def check_command(change: FactChange[facts_pb2.CommandFact]) -> None:
     if names_software(change.written.action) and (
         approval_domain := _approval_domain(change, change.key.domain)
     ):
-        raise _refused(approval_domain, "the command names a version or its content")
+        raise _refused(approval_domain, "the command names a version or its content, or an updater")
 
 
 def check_policy(change: FactChange[policy_pb2.PolicySpec]) -> None:
@@ -92,7 +92,7 @@ def check_policy(change: FactChange[policy_pb2.PolicySpec]) -> None:
     laid = laid_below(domain, change.after.state, change.nodes)
     # A new policy can hide one that a layer has brought, and so let an earlier version count again.
     if change.old is None and subject.partition("/")[2] not in laid.policies:
-        is_refused = bool(versions_in(change.written))
+        is_refused = bool(releases_in(change.written))
     else:
         old, new = (policies_along(facts, domain) for facts in (change.before, change.after))
         is_refused = may_change_versions(old, new, laid)
@@ -162,7 +162,7 @@ def _check_same_software(change: FactChange, target: str, approval_domain: str) 
     source, subject, _ = change.key
     old_releases = releases_of(change.before, source, subject)
     if added := releases_of(change.after, target, subject) - old_releases:
-        raise _refused(approval_domain, f"{subject} would get version {min(added).version}")
+        raise _refused(approval_domain, f"{subject} would get {min(added)}")
     policy = named_policy(change.after, target, subject)
     own_component = component_type_of(change.after, target, subject)
     now_ms = change.after.wall_ms
@@ -207,11 +207,11 @@ def _matches(
     node = find_node(facts, subject, within=domain)
     if node is None or rollout.owner not in path_to(facts, domain):
         return False, False
-    columns = NodeColumns()
+    columns = NodeColumns(facts)
     columns.put(subject.partition("/")[2], summarise(facts, DriftAnalyzer(facts, now_ms), node))
     row = Snapshot(columns, now_ms, {})
     is_selected, is_eligible = (
-        not text or bool(compile_filter(text)(row, ALL_ROWS)[0])
+        bool(rollout_filter(text, rollout.owner)(row, ALL_ROWS)[0])
         for text in (rollout.spec.node_filter, rollout.spec.condition)
     )
     return is_selected, is_eligible

@@ -15,9 +15,9 @@ from controller.fleet.layers.ranks import VERSION_PATH
 from controller.fleet.lifecycle.stages import Stage, stage_of
 from controller.fleet.rollout.demands import declaration_of
 from controller.fleet.supply.admitted_content import names_software
-from controller.fleet.twin.drift_waivers import VERSION_FIELD
-from controller.fleet.twin.effective import policies_along, versions_in
-from controller.fleet.twin.software import Laid, may_change_versions, releases_of
+from controller.fleet.twin.drift_waivers import UPDATER_FIELD, VERSION_FIELD
+from controller.fleet.twin.effective import policies_along
+from controller.fleet.twin.software import Laid, may_change_versions, releases_in, releases_of
 from controller.readmodel.node_samples import laid_below
 from controller.replica.node_rules import (
     OPERATE,
@@ -63,13 +63,13 @@ def _versions_if(is_changed: bool) -> Permissions:
 
 
 def _sets_versions(change: FactChange) -> bool:
-    declared = versions_in(change.old) if change.old is not None else {}
-    return change.new is not None and versions_in(change.new) != declared
+    declared = releases_in(change.old) if change.old is not None else frozenset()
+    return change.new is not None and releases_in(change.new) != declared
 
 
 def _renews_version(change: FactChange) -> bool:
     """A version that is set to the value it had can beat a layer."""
-    return any(path[1] == VERSION_FIELD for path in raised_paths(change))
+    return any(path[1] in (VERSION_FIELD, UPDATER_FIELD) for path in raised_paths(change))
 
 
 def _laid(change: FactChange) -> Laid:

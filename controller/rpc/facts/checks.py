@@ -44,7 +44,7 @@ def check_binding(change: FactChange[access_pb2.RoleBindingSpec]) -> None:
             f"fleet-admin is bound in the root domain only; over {domain} and below it is domain-admin",
             field="spec.role",
         )
-    role = Role(max(spec.role for spec in specs))
+    role = max(Role(spec.role).given_by for spec in specs)
     if not change.has_role(role, domain):
         raise AccessDenied(
             f"{change.caller.principal} has not the role {role.label} over domain {domain}, and may not give or "

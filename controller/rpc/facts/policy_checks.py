@@ -41,6 +41,7 @@ from controller.readmodel.node_samples import samples_for
 from controller.rpc.facts.change import FactChange
 from federation.state.scan import Scan
 from souverix.internal.v1 import facts_pb2
+from souverix.settings.applications import REMOVALS
 from souverix.v1 import artifact_pb2, command_pb2, node_pb2, policy_pb2, rollout_pb2
 
 #: A node: its domain and its subject.
@@ -290,7 +291,11 @@ def _governed(change: FactChange, nodes: Iterable[_Node] | None = None) -> Itera
 
 
 def _contradicts(apply: command_pb2.ApplyConfig, policy: PolicyAt, own_component: str) -> bool:
-    """Tells whether a command sets a version, its content or a configuration in place of those of a policy."""
+    """Tells whether a command sets a version, its content, a configuration or an updater against a policy."""
+    for name in set(apply.components) & set(policy.spec.components):
+        sent, enforced = apply.components[name].updater, policy.spec.components[name].updater
+        if sent not in ("", enforced) and (enforced or sent in REMOVALS):
+            return True
     parts: list[tuple[str, Any]] = [(own_component, apply), *apply.components.items()]
     for declared in declared_in(policy.spec):
         wanted = declared.holder_in(policy.spec)

@@ -16,7 +16,12 @@ from controller.fleet.layers.ranks import (
     seen_rank,
 )
 from controller.fleet.twin.configuration_drift import read_path
-from controller.fleet.twin.drift_waivers import COMPONENTS_FIELD, CONFIGURATION_FIELD, VERSION_FIELD
+from controller.fleet.twin.drift_waivers import (
+    COMPONENTS_FIELD,
+    CONFIGURATION_FIELD,
+    UPDATER_FIELD,
+    VERSION_FIELD,
+)
 from controller.rpc.facts.change import FactChange
 from federation.errors import InvalidField
 from federation.events.aspects import POLICY
@@ -68,16 +73,17 @@ def _named(change: FactChange[Level]) -> Iterator[Keys]:
         is_set = bool(value) and not (mask or resource.id)
         if is_set or f"{part}.{path[1]}" in mask:
             yield path
-    yield from map(_path_of, request.renewed_fields)
+    yield from map(renewed_path, request.renewed_fields)
 
 
-def _path_of(field: str) -> Keys:
+def renewed_path(field: str) -> Keys:
+    """Returns the path of one of `renewed_fields`. Raises `InvalidField`."""
     try:
         names = read_path(field)
     except ValueError as error:
         raise InvalidField("renewed_fields", str(error)) from error
     path = names[1:] if names[:1] == (COMPONENTS_FIELD,) else ("", *names)
-    if path[1:] != (VERSION_FIELD,) and path[1:2] != (CONFIGURATION_FIELD,):
+    if path[1:] not in ((VERSION_FIELD,), (UPDATER_FIELD,)) and path[1:2] != (CONFIGURATION_FIELD,):
         raise InvalidField(
             "renewed_fields", f"names {field[:80]!r}, which is no version and no configuration"
         )

@@ -37,7 +37,7 @@ def check_edit(change: FactChange[rollout_pb2.RolloutSpec]) -> None:
     if new.override_constraints:
         override_domain = change.authorizer.topmost(OVERRIDING_ROLE, change.caller, domain)
         check_override(change, override_domain)
-        audit_override(change.context, domain, name, new.override_constraints)
+        audit_override(change.context, change.caller, [domain], name, new.override_constraints)
     order = order_after_edit(
         change.before,
         declared,

@@ -28,9 +28,11 @@ from controller.rpc.facts import (
     autonomy_checks,
     freeze_checks,
     policy_checks,
+    purge_checks,
     rank_checks,
     release_checks,
     rollout_checks,
+    secret_checks,
     supply_checks,
 )
 from controller.rpc.facts import checks as fact_checks
@@ -75,17 +77,20 @@ class FactRule(NamedTuple):
 
 #: The checks of the aspects that have some.
 CHECKS: Final[dict[Aspect, tuple[Check, ...]]] = {
-    NODE_SPEC: (policy_checks.check_node_spec, approval_checks.check_node),
+    NODE_SPEC: (policy_checks.check_node_spec, approval_checks.check_node, purge_checks.check_node),
     DESIRED_STATE: (
         supply_checks.check_desired_state,
         policy_checks.check_desired_state,
         approval_checks.check_node,
+        purge_checks.check_node,
+        secret_checks.check_domains,
     ),
     PLACEMENT: (
         fact_checks.check_move,
         policy_checks.check_move,
         freeze_checks.check_move,
         approval_checks.check_move,
+        purge_checks.check_node,
     ),
     LIFECYCLE: (fact_checks.check_lifecycle,),
     COMMAND: (
@@ -107,12 +112,15 @@ CHECKS: Final[dict[Aspect, tuple[Check, ...]]] = {
         policy_checks.check_policy,
         approval_checks.check_policy,
         approval_checks.check_named_policy,
+        purge_checks.check_policy,
+        secret_checks.check_domains,
     ),
     ROLLOUT: (
         supply_checks.check_rollout,
         policy_checks.check_rollout,
         rollout_checks.check_undo,
         rollout_checks.check_edit,
+        secret_checks.check_domains,
     ),
     ROLLOUT_ORDER: (rollout_checks.check_order,),
     DOMAIN_SPEC: (fact_checks.check_domain_existence,),

@@ -69,13 +69,13 @@ def read_declarations(path: Path) -> tuple[str, list[Declaration]]:
         raise BadInput(f"{path} does not exist", "write it with: souverixctl export DIR")
     owners: dict[str, str] = {}
     declarations: dict[str, Declaration] = {}
-    for file in _files_below(path):
+    for file in files_below(path):
         for where, document in read_documents(str(file), _refuse_secret):
             with placed(where):
                 if set(document) == {"owner"}:
                     owners[_owner(document["owner"])] = where
                     continue
-                declared = _declaration(document, where)
+                declared = declaration_in(document, where)
                 other = declarations.setdefault(declared.resource.name, declared)
                 if other is not declared:
                     raise BadInput(
@@ -120,7 +120,7 @@ def _parts(kind: Resource) -> Sequence[str]:
     return ("domain", *kind.writable) if kind is NODES else kind.writable
 
 
-def _files_below(path: Path) -> Iterator[Path]:
+def files_below(path: Path) -> Iterator[Path]:
     """Yields the files to read, in a stable order. Hidden directories, such as .github, are left out."""
     if path.is_file():
         yield path
@@ -133,7 +133,7 @@ def _files_below(path: Path) -> Iterator[Path]:
 def _refuse_secret(text: str, names: tuple[str, ...]) -> str:
     raise BadInput(
         f"{'.'.join(names)} is a secret in clear text, which does not belong into a repository",
-        "encrypt it with `souverixctl set desired-state NODE --secret KEY=FILE`, then export the node",
+        "encrypt it with `souverixctl create secrets -f FILE`",
     )
 
 
@@ -143,7 +143,7 @@ def _owner(name: Any) -> str:
     return name
 
 
-def _declaration(document: Mapping[str, Any], where: str) -> Declaration:
+def declaration_in(document: Mapping[str, Any], where: str) -> Declaration:
     """Reads a resource in the form of `get … -o yaml`. Raises BadInput."""
     field, content = next(iter(document.items()), ("", None))
     kind = KINDS.get(field)

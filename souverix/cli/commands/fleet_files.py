@@ -71,6 +71,7 @@ def diff(session: Session, path: Path, prune: bool, take_over: bool) -> None:
 @click.command("apply", cls=Verb)
 @_diff_options
 @yes_option
+@options.reason_of_calls
 def apply(session: Session, path: Path, prune: bool, take_over: bool, yes: bool) -> None:
     """Make the fleet match the files in a directory. It shows the changes first, as `diff` does.
 

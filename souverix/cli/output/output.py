@@ -64,11 +64,12 @@ def as_document(message: Message) -> dict[str, Any]:
 class Output:
     """Prints results in one format to stdout, and everything else to stderr."""
 
-    def __init__(self, format: Format, *, color: bool = True) -> None:
+    def __init__(self, format: Format, *, color: bool = True, file: TextIO | None = None) -> None:
+        """`file` takes the place of both streams."""
         self.format = format
         use_color = color and "NO_COLOR" not in os.environ and os.environ.get("TERM") != "dumb"
-        self.stdout = _console(sys.stdout, use_color, RESULT_WIDTH)
-        self.stderr = _console(sys.stderr, use_color, None)
+        self.stdout = _console(file or sys.stdout, use_color, RESULT_WIDTH)
+        self.stderr = _console(file or sys.stderr, use_color, None)
         self._printed_documents = 0
         self._has_printed_rows = False
         #: True for names and CSV. Programs read them, so all other text goes to stderr.

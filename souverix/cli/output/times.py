@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, date, datetime, timedelta
 
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.timestamp_pb2 import Timestamp
@@ -43,6 +43,20 @@ def time_ago(text: str) -> Timestamp:
                 "write a time such as 2026-02-27T03:45:00Z, or how long ago, such as 2h",
             ) from error
     return _timestamp(time)
+
+
+def day_of(text: str) -> tuple[Timestamp, Timestamp]:
+    """Returns the start and the end of a day in UTC: a date, today, yesterday, or a past weekday. Raises BadInput."""
+    days = [datetime.now(UTC).date() - timedelta(days=ago) for ago in range(8)]
+    named = {"today": days[0], "yesterday": days[1], **{f"{day:%A}".lower(): day for day in days}}
+    try:
+        day = named.get(text.lower()) or date.fromisoformat(text)
+        return parse_time(str(day)), parse_time(str(day + timedelta(days=1)))
+    except (ValueError, OverflowError) as error:
+        raise BadInput(
+            f"{text!r} is not a day",
+            "write a date such as 2026-02-24, a weekday, today or yesterday",
+        ) from error
 
 
 def parse_time(text: str) -> Timestamp:

@@ -1,60 +1,158 @@
-"""Everything that needs attention, and conflicts between domains."""
+"""Everything that needs attention, and where the next step for each item leads."""
 
 from __future__ import annotations
 
-import asyncio
+import re
+import shlex
 from collections.abc import Mapping
-
-from google.protobuf.json_format import MessageToDict
+from typing import NamedTuple
+from urllib.parse import quote, urlencode
 
 from souverix.client import AsyncClient
-from souverix.console.display import parse_time
+from souverix.console.display import label, parse_time, sentence, short_name, words
+from souverix.console.forms.action import denial_reasons
+from souverix.console.lists import Columns, paged
 from souverix.console.view import View
-from souverix.v1 import attention_pb2, conflict_pb2
-
-#: Entries on a page.
-PAGE_SIZE = 100
+from souverix.v1 import attention_pb2
 
 #: States of items that somebody has put aside.
 MARKED = (attention_pb2.ATTENTION_STATE_ACKNOWLEDGED, attention_pb2.ATTENTION_STATE_SNOOZED)
 
 
+class Step(NamedTuple):
+    """The button for the next step. In `STEPS`, an address without a leading slash is below the item's domain."""
+
+    text: str
+    address: str
+
+
+_NODE = Step("Open the node", "/nodes/{id}")
+_AUTHORITY = Step("See who decides", "authority")
+_AUDIT = Step("Read the audit log", "audit")
+_CONTROLLERS = Step("See the controllers", "graph")
+
+#: By the label of the kind. Other kinds are about a node, and lead to it.
+STEPS = {
+    "node drift": Step("See what differs", "/nodes/{id}"),
+    "node quarantined": Step("Release", "/do/release-from-quarantine?name=nodes/{id}&back={back}"),
+    "maintenance overdue": Step(
+        "End maintenance", "/do/leave-maintenance?name=nodes/{id}&back={back}"
+    ),
+    "command unsuccessful": Step("See the answers", "/commands/{id}"),
+    "conflict open": Step("Settle it", "conflicts?id={id}"),
+    "rollout held": Step("See why", "rollouts/{id}"),
+    "enrollment pending": Step("Review", "enrollments"),
+    "artifact held back": Step("See the artifacts", "artifacts"),
+    "revoked caller": Step("See the revocations", "revocations"),
+    "log set back": Step("See the conflicts", "conflicts"),
+    "name clash": Step("See the nodes", "nodes"),
+    "controller cut off": Step("See the link", "graph"),
+    "events dropped": Step("See what was dropped", "audit?reason=EVENTS_DROPPED"),
+    "provider keys stale": Step("See refused sign-ins", "audit?reason=TOKEN_KEY_UNKNOWN"),
+    "writes not moved": Step("See the late changes", "/domains/{id}/audit"),
+    "authority mismatch": _AUTHORITY,
+    "authority transfer pending": _AUTHORITY,
+    "settings differ": _AUTHORITY,
+    "domain retired": _AUDIT,
+    "move not closed": _AUDIT,
+    "stream quarantined": _AUDIT,
+    # These are put right on a controller's host, where a console can do nothing.
+    "backup overdue": _CONTROLLERS,
+    "certificate ending": _CONTROLLERS,
+    "child limit": _CONTROLLERS,
+    "child refused": _CONTROLLERS,
+    "controller clock off": _CONTROLLERS,
+    "controller sync debt": _CONTROLLERS,
+    "copies missing": _CONTROLLERS,
+    "disk full": _CONTROLLERS,
+    "root superseded": _CONTROLLERS,
+    "stream waiting": _CONTROLLERS,
+}
+
+#: For groups, where the step of a single item does not fit.
+_GROUP_STEPS = {
+    "command unsuccessful": Step("See the commands", "commands"),
+    "conflict open": Step("Settle them", "conflicts"),
+    "rollout held": Step("See the rollouts", "rollouts"),
+    "writes not moved": _AUDIT,
+}
+
+
+def title_of(item: attention_pb2.AttentionItem) -> str:
+    """Returns what is wrong and where, also if a controller of an earlier release gives no title."""
+    return item.title or f"{label(item, 'kind').capitalize()}: {short_name(item.resource)}"
+
+
+def cause_of(item: attention_pb2.AttentionItem) -> str:
+    """Returns the cause in words, without a beginning that repeats the title."""
+    cause = item.cause.removeprefix(f"{item.title}, ")
+    start, _, rest = cause.partition(": ")
+    if rest and item.title.endswith(start.removeprefix("the rollout")):
+        cause = rest
+    cause = re.sub(r"(policy of )?\bpolicies/", "policy ", cause)
+    return re.sub(r"(?<!\S)[a-z]+(_[a-z]+)+(?=[,; ]|$)", lambda m: words(m[0]), sentence(cause))
+
+
+def step_of(item: attention_pb2.AttentionItem, back: str) -> Step:
+    """Returns the button for the next step. An action returns to the page `back`; without one, none is offered."""
+    kind, base = label(item, "kind"), f"/domains/{item.domain}/"
+    is_of_nodes = all(each.startswith("nodes/") for each in item.examples or [item.resource])
+    if is_of_nodes and (item.examples or item.node_count > 1):
+        text, selected = "See the nodes", _filter_of(item)
+        if not selected:
+            text = "See the first nodes"
+            selected = " OR ".join(f"id = {short_name(each)}" for each in item.examples)
+        query = urlencode({"filter": f"domain = {item.domain} AND ({selected})"})
+        return Step(text, f"{base}nodes?{query}")
+    step = (_GROUP_STEPS.get(kind) if item.examples else None) or STEPS.get(kind, _CONTROLLERS)
+    if is_of_nodes and (step is _CONTROLLERS or (step.address.startswith("/do/") and not back)):
+        step = _NODE
+    address = step.address.format(id=quote(short_name(item.resource)), back=quote(back))
+    return Step(step.text, address if address.startswith("/") else base + address)
+
+
+def _filter_of(item: attention_pb2.AttentionItem) -> str:
+    """Returns the filter for the nodes of a group or behind a relay; empty if no filter can tell them."""
+    if item.kind == attention_pb2.ATTENTION_KIND_NODE_DRIFT:
+        return "drift.state = DRIFTING"
+    return next(iter(shlex.split(item.next_step.partition(" --filter ")[2])), "")
+
+
+COLUMNS: Columns = {
+    "Severity": lambda item: label(item, "severity"),
+    "Title": title_of,
+    "Kind": lambda item: label(item, "kind"),
+    "Domain": lambda item: item.domain,
+    "Resource": lambda item: item.resource,
+    "Since": lambda item: item.since,
+    "Cause": lambda item: item.cause,
+    "Next step": lambda item: item.next_step,
+    "Domain not heard since": lambda item: item.unreachable_since_time,
+    "State": lambda item: label(item, "state"),
+    "Marked by": lambda item: item.mark_principal,
+    "Reason": lambda item: item.mark.reason,
+}
+
+
 async def list_items(
     client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
 ) -> View:
-    """Shows what needs attention in a domain and below, the most urgent first, and then what was put aside."""
-    past = parse_time(query.get("at", ""))
-    reply, marked = await asyncio.gather(*(
-        client.call(
-            attention_pb2.ListAttentionItemsRequest(
-                domain=path["domain"],
-                include_subtree=True,
-                states=states,
-                page_size=PAGE_SIZE,
-                as_of_time=past,
-            )
-        )
-        for states in ([attention_pb2.ATTENTION_STATE_OPEN], MARKED)
-    ))  # fmt: skip
-    values = {"reply": reply, "marked": marked, "past": past}
-    return View("attention", "Needs attention", values, (path["domain"],))
-
-
-async def list_conflicts(
-    client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
-) -> View:
-    """Shows the open conflicts of a domain, with all values side by side."""
-    past = parse_time(query.get("at", ""))
-    request = conflict_pb2.ListConflictsRequest(
-        domain=path["domain"],
-        states=[conflict_pb2.CONFLICT_STATE_OPEN],
-        page_size=PAGE_SIZE,
-        as_of_time=past,
+    """Shows what needs attention in a domain and below, or what was put aside, the most urgent first."""
+    domain, past = path["domain"], parse_time(query.get("at", ""))
+    state = query.get("state", "")
+    request = attention_pb2.ListAttentionItemsRequest(
+        domain=domain, include_subtree=True, states=MARKED if state else (), as_of_time=past
     )
-    reply = await client.call(request)
-    conflicts = [
-        (conflict, [(value, MessageToDict(value.value)) for value in conflict.values])
-        for conflict in reply.conflicts
-    ]
-    values = {"conflicts": conflicts, "past": past}
-    return View("conflicts", "Conflicts", values, (path["domain"],))
+    found = await paged(client, request, query, COLUMNS)
+    denied = await denial_reasons(
+        client, "AttentionService/MarkAttentionItem", domain, {each.domain for each in found.rows}
+    )
+    values = {
+        "domain": domain,
+        "found": found,
+        "state": state,
+        "denied": denied,
+        "cause_of": cause_of,
+        "past": past,
+    }
+    return View("attention", "Needs attention", values, (domain,))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime
-from typing import NamedTuple
 
 from markupsafe import Markup, escape
 
@@ -21,40 +20,19 @@ HEIGHT = 100
 MIN_WIDTH = 4
 
 
-class ModePeriod(NamedTuple):
-    """A time in which a node was in one connectivity mode."""
-
-    mode: int
-    begin: datetime
-    end: datetime
-
-
 def mode_bar(counts: Iterable[ModeCount]) -> Markup:
     """Draws the nodes by connectivity mode as one bar. Its label has the numbers."""
     by_mode: dict[int, int] = {each.mode: each.node_count for each in counts if each.node_count}
     shown = [(mode, by_mode[mode]) for mode in MODES if mode in by_mode]
     total = sum(by_mode.values())
     text = ", ".join(f"{MODES[mode].label} {format_percent(count, total)}" for mode, count in shown)
-    return _bar([(_style(mode), count, "") for mode, count in shown], text or "no nodes")
+    return _bar([(_style(mode), count) for mode, count in shown], text or "no nodes")
 
 
-def timeline_bar(periods: Sequence[ModePeriod]) -> Markup:
-    """Draws the connectivity of one node over time."""
-    parts = [
-        (
-            _style(each.mode),
-            (each.end - each.begin).total_seconds(),
-            f"{MODES[each.mode].label} from {each.begin:%d %b %H:%M} to {each.end:%d %b %H:%M} UTC",
-        )
-        for each in periods
-    ]
-    return _bar(parts, "; ".join(title for _, _, title in parts) or "nothing is known")
-
-
-def progress(done: int, failed: int, total: int) -> Markup:
-    """Draws how many nodes are updated, and how many failed."""
-    left = total - done - failed
-    parts = [("done", done, ""), ("failed", failed, ""), ("left", left, "")]
+def progress(done: int, failed: int, busy: int, total: int) -> Markup:
+    """Draws how many nodes are updated, how many failed, and how many are being updated."""
+    left = total - done - failed - busy
+    parts = [("done", done), ("failed", failed), ("arrived", busy), ("left", left)]
     return _bar(parts, f"{done} of {total} updated, {failed} failed")
 
 
@@ -62,13 +40,13 @@ def replay(applied: int, arrived: int, total: int) -> Markup:
     """Draws how much of a node's backlog has taken effect, and how much has only arrived."""
     waiting = max(0, arrived - applied)
     left = max(0, total - applied - waiting)
-    parts = [("done", applied, ""), ("arrived", waiting, ""), ("left", left, "")]
+    parts = [("done", applied), ("arrived", waiting), ("left", left)]
     return _bar(parts, f"{applied} of {total} reports are in effect, {waiting} more have arrived")
 
 
 def share(part: int, whole: int) -> Markup:
     """Draws a number beside another one, such as the largest of a table. The number itself stands in the table."""
-    return _bar([("done", part, ""), ("left", whole - part, "")], f"{part}")
+    return _bar([("arrived", part), ("left", whole - part)], f"{part}")
 
 
 def trend(
@@ -109,30 +87,29 @@ def trend(
             )
         )
     return Markup(
-        '<div class="trend"><span>{}</span><svg viewBox="0 0 {} {}" preserveAspectRatio="none" role="img"'
+        '<div class="trend verbatim"><span>{}</span><svg viewBox="0 0 {} {}" preserveAspectRatio="none" role="img"'
         ' aria-label="{}">{}</svg><span>0</span></div>'
     ).format(
         format_value(top), WIDTH, HEIGHT, f"at most {format_value(most)}", Markup("").join(drawn)
     )
 
 
-def _bar(parts: Sequence[tuple[str, float, str]], label: str) -> Markup:
-    """Draws parts side by side: the style, the size and the title of each."""
-    total = sum(size for _, size, _ in parts) or 1
-    wanted = [max(MIN_WIDTH, WIDTH * size / total) if size else 0.0 for _, size, _ in parts]
+def _bar(parts: Sequence[tuple[str, float]], label: str) -> Markup:
+    """Draws parts side by side: the style and the size of each."""
+    total = sum(size for _, size in parts) or 1
+    wanted = [max(MIN_WIDTH, WIDTH * size / total) if size else 0.0 for _, size in parts]
     scale = WIDTH / (sum(wanted) or WIDTH)
-    drawn, at = [], 0.0
-    for (style, _, title), width in zip(parts, wanted, strict=True):
-        tooltip = Markup("<title>{}</title>").format(title) if title else ""
-        drawn.append(
-            Markup('<rect class="{}" x="{:.1f}" width="{:.1f}" height="24">{}</rect>').format(
-                style, at * scale, width * scale, tooltip
-            )
+    # `Markup.format` is too slow for a page with hundreds of bars.
+    drawn, at = "", 0.0
+    for (style, _), width in zip(parts, wanted, strict=True):
+        drawn += (
+            f'<rect class="{style}" x="{at * scale:.1f}" width="{width * scale:.1f}" height="24"/>'
         )
         at += width
-    return Markup(
-        '<svg class="bar" viewBox="0 0 {} 24" preserveAspectRatio="none" role="img" aria-label="{}">{}</svg>'
-    ).format(WIDTH, escape(label), Markup("").join(drawn))
+    return Markup(  # noqa: S704 - Only the label is not ours, and it is escaped.
+        f'<svg class="bar" viewBox="0 0 {WIDTH} 24" preserveAspectRatio="none" role="img"'
+        f' aria-label="{escape(label)}">{drawn}</svg>'
+    )
 
 
 def _style(mode: int) -> str:

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Mapping
 
 from google.protobuf.json_format import MessageToDict
 
 from souverix.client import AsyncClient
-from souverix.console.actions import Offer
+from souverix.console.display import label
+from souverix.console.forms.action import Offer
+from souverix.console.lists import Columns, paged
 from souverix.console.view import View
 from souverix.v1 import command_pb2
-
-#: Nodes on a page.
-PAGE_SIZE = 100
 
 
 async def show_command(
@@ -21,27 +19,25 @@ async def show_command(
 ) -> View:
     """Shows a command, and its nodes: all, or those in one state."""
     name, state = f"commands/{path['command']}", query.get("state", "")
-    found, listed = await asyncio.gather(
-        client.call(command_pb2.GetCommandRequest(name=name)),
-        client.call(
-            command_pb2.ListDeliveriesRequest(
-                name=name,
-                states=[f"DELIVERY_STATE_{state.upper()}"] if state else [],
-                page_size=PAGE_SIZE,
-                page_token=query.get("page", ""),
-            )
-        ),
+    command = (await client.call(command_pb2.GetCommandRequest(name=name))).command
+    counts = {field.name: count for field, count in command.deliveries.ListFields()}
+    request = command_pb2.ListDeliveriesRequest(
+        name=name,
+        states=[f"DELIVERY_STATE_{state.upper()}"] if state else [],
+        # An export goes by node, so that it misses none whose state changes meanwhile.
+        failures_first=not (state or "export" in query),
     )
-    command = found.command
+    total = counts.get(state, 0) if state else command.target_count
+    deliveries = await paged(client, request, query, COLUMNS, total=lambda _: total)
     ended = (
         "it is done" if command.done else "asked for already" if command.cancel_requested else ""
     )
     values = {
         "command": command,
         "action": format_action(command.action),
-        "counts": [(field.name, count) for field, count in command.deliveries.ListFields()],
+        "counts": counts.items(),
         "state": state,
-        "listed": listed,
+        "deliveries": deliveries,
         "offers": [Offer("cancel-command", ended)],
     }
     return View("command", f"Command: {format_action(command.action)}", values)
@@ -66,3 +62,11 @@ def answer_of(delivery: command_pb2.Delivery) -> str:
         if value not in ("", None) and not name.endswith(("_time", "_hash"))
     )
     return delivery.error_message or text or delivery.reason.replace("_", " ").lower()
+
+
+COLUMNS: Columns = {
+    "Node": lambda delivery: delivery.node,
+    "State": lambda delivery: label(delivery, "state"),
+    "Since": lambda delivery: delivery.update_time,
+    "Answer": answer_of,
+}

@@ -111,7 +111,7 @@ def _component(component: drift_pb2.ComponentDrift) -> Row:
 
 def _actual(drift: drift_pb2.VersionDrift | drift_pb2.ComponentDrift) -> str:
     """Returns what the node has. The desired version differs by its content."""
-    is_content = drift.impact in ("damaged", "other_content")
+    is_content = drift.impact in ("damaged", "other_content", "changed")
     return f"{drift.actual}, {drift.impact.replace('_', ' ')}" if is_content else drift.actual
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from souverix.client import AsyncClient
+from souverix.console.lists import Columns
 from souverix.v1 import node_pb2
 
 #: The fields that are offered, with their labels. Any other field of filters can be typed in.
@@ -19,6 +20,16 @@ FIELDS = {
     "tags": "tag",
 }
 
+#: The most that the API names. The nodes of all others are counted together.
+MAX_GROUPS = 1000
+
+GROUP_COLUMNS: Columns = {
+    "Value": lambda group: group.value,
+    "Nodes": lambda group: group.counts.node_count,
+    "Drifting": lambda group: group.counts.drifting_node_count,
+    "Not live": lambda group: group.counts.not_live_node_count,
+}
+
 
 async def count_nodes(
     client: AsyncClient, domain: str, group_by: str, selected: str, past: Timestamp | None
@@ -31,6 +42,7 @@ async def count_nodes(
         domain=domain,
         include_subtree=True,
         filter=selected,
+        max_groups=MAX_GROUPS,
         as_of_time=past,
     )
     return await client.call(request)

@@ -1,69 +1,103 @@
-"""A domain and everything below it. The page of the root domain shows the whole fleet."""
+"""The first screen: a domain and everything below it."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Mapping
+from dataclasses import replace
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from souverix.client import AsyncClient
 from souverix.console.display import MODES, format_number, parse_time
+from souverix.console.forms.action import denial_reason
+from souverix.console.pages import heat_map
 from souverix.console.pages.lag import WINDOWS, load_lag
+from souverix.console.pages.rollouts import rollouts_of
 from souverix.console.view import View, if_implemented
-from souverix.v1 import attention_pb2, conflict_pb2, domain_pb2, rollout_pb2
+from souverix.v1 import attention_pb2, controller_pb2, domain_pb2, node_pb2
 from souverix.v1.connectivity_pb2 import ConnectivityMode
 
-#: Most rows of each list on the page. Each list links to the whole one.
-PREVIEW_ROWS = 8
+#: As many as fit beside the heat map on a screen that is 900 pixels high. Each list links to the whole one.
+SHOWN_ITEMS, SHOWN_ROLLOUTS = 5, 3
 
-#: Most domains in the table. With more, only those directly below are shown.
-MAX_ROWS = 40
-
-_OPEN = attention_pb2.ATTENTION_STATE_OPEN
 _ABSENT = (
     ConnectivityMode.CONNECTIVITY_MODE_AUTONOMOUS,
     ConnectivityMode.CONNECTIVITY_MODE_DISCONNECTED,
 )
 
+#: The nodes that `DomainSummary.healths` counts as OK.
+_HEALTHY = "health = OK AND (mode = LIVE OR mode = DELAYED OR mode = EDGE_CACHED)"
 
-async def show_fleet(
-    client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
-) -> View:
-    """Shows the topmost domain that the user may see."""
+
+async def site_of(client: AsyncClient) -> controller_pb2.GetSiteResponse:
+    """Returns where the controller is, and the domain to begin with. Of an earlier release, only that is known."""
+    site = await if_implemented(client.call(controller_pb2.GetSiteRequest()))
+    if site is not None:
+        return site
     listed = await client.call(domain_pb2.ListDomainsRequest(page_size=1))
-    if not listed.domains:
-        return View("empty", "No domain", {})
-    return await show_domain(client, {"domain": listed.domains[0].id}, query)
+    top = [each.id for each in listed.domains]
+    return controller_pb2.GetSiteResponse(visible_domains=top, home_domain="".join(top))
 
 
 async def show_domain(
     client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
 ) -> View:
-    """Shows one domain, those below it, and what needs attention there."""
-    name, past = path["domain"], parse_time(query.get("at", ""))
-    (domains, is_complete), problems, present = await asyncio.gather(
-        _domains(client, name, past),
-        _problems(client, name, past),
-        _present(client, name, query.get("window", "day")) if past is None else _nothing(),
+    """Shows a domain, those below it, and what needs attention there. By default, it is the site's own domain."""
+    site = await site_of(client)
+    name, past = path.get("domain", site.home_domain), parse_time(query.get("at", ""))
+    if not name:
+        return View("empty", "No domain", {})
+    request = domain_pb2.ListDomainsRequest(
+        domain=name, view=domain_pb2.DOMAIN_VIEW_SUMMARY, as_of_time=past, page_size=1
     )
-    if not domains:
+    found, below, attention, rollouts, denied = await asyncio.gather(
+        client.call(request),
+        heat_map.list_domains(client, name, query),
+        _attention(client, name, past),
+        rollouts_of(client, name, SHOWN_ROLLOUTS) if past is None else asyncio.sleep(0),
+        denial_reason(client, "EnrollmentService/CreateJoinToken", name),
+    )
+    if not found.domains:
         return View("empty", name, {"past": past})
-    domain, *below = domains
+    domain, lag = found.domains[0], None
+    if domain.controller_mode and past is None:
+        lag = await if_implemented(load_lag(client, name, query.get("window", "day")))
+    if below.total is None and not query.get("below"):
+        below = replace(below, total=domain.summary.subtree_domain_count + 1)
     counts: dict[int, domain_pb2.ModeCount] = {each.mode: each for each in domain.summary.modes}
     values = {
+        "site": site,
         "domain": domain,
-        "modes": [counts[mode] for mode in MODES if mode in counts and counts[mode].node_count],
+        "modes": [counts[mode] for mode in MODES if mode in counts],
+        "healths": _healths(domain.summary),
         "below": below,
+        "heat_map": heat_map,
         "unusual": unusual,
-        "is_complete": is_complete,
         "past": past,
-        "problems": problems,
-        "present": present,
+        "attention": attention,
+        "rollouts": rollouts,
+        "may_add": not denied,
+        # A busy fleet always has a few such nodes. After a start, it can be all.
+        "is_counting": 100 * found.read_model.pending_node_count
+        > domain.summary.subtree_node_count,
+        "lag": lag,
         "windows": WINDOWS,
     }
-    return View("domain", name, values, tuple(domain.path))
+    first = next((n for n, each in enumerate(domain.path) if each in site.visible_domains), -1)
+    return View("domain", name, values, tuple(domain.path[first:]))
+
+
+def _healths(summary: domain_pb2.DomainSummary) -> list[tuple[str, int, str]]:
+    """Returns each health as a word, its number of nodes, and the filter that finds them."""
+    counts = {each.health: each.node_count for each in summary.healths}
+    known = [
+        ("healthy", counts.get(node_pb2.RUNTIME_HEALTH_OK, 0), _HEALTHY),
+        ("degraded", counts.get(node_pb2.RUNTIME_HEALTH_DEGRADED, 0), "health = DEGRADED"),
+        ("failed", counts.get(node_pb2.RUNTIME_HEALTH_FAILED, 0), "health = FAILED"),
+    ]
+    others = summary.subtree_node_count - sum(count for _, count, _ in known)
+    return [*known, ("unknown", others, " AND ".join(f"NOT ({text})" for _, _, text in known))]
 
 
 def unusual(domain: domain_pb2.Domain) -> list[str]:
@@ -83,67 +117,26 @@ def unusual(domain: domain_pb2.Domain) -> list[str]:
     ]
 
 
-async def _domains(
+async def _attention(
     client: AsyncClient, name: str, past: Timestamp | None
-) -> tuple[Sequence[domain_pb2.Domain], bool]:
-    """Returns a domain and all below it, or only those directly below if there are too many; and whether it is all."""
-    request = domain_pb2.ListDomainsRequest(
-        domain=name, view=domain_pb2.DOMAIN_VIEW_SUMMARY, as_of_time=past
+) -> attention_pb2.ListAttentionItemsResponse:
+    request = attention_pb2.ListAttentionItemsRequest(
+        domain=name,
+        include_subtree=True,
+        states=[attention_pb2.ATTENTION_STATE_OPEN],
+        page_size=SHOWN_ITEMS,
+        as_of_time=past,
     )
-    found = await client.fetch_all(request)
-    count = found.domains[0].summary.subtree_domain_count if found.domains else 0
-    if len(found.domains) <= count <= MAX_ROWS:
-        request.include_subtree = True
-        found = await client.fetch_all(request)
-    return found.domains, len(found.domains) > count
-
-
-async def _problems(client: AsyncClient, name: str, past: Timestamp | None) -> dict[str, Any]:
-    """Returns what needs attention, and conflicts, as known now or in the past."""
-    attention, conflicts = await asyncio.gather(
-        client.call(
-            attention_pb2.ListAttentionItemsRequest(
-                domain=name,
-                include_subtree=True,
-                states=[_OPEN],
-                page_size=PREVIEW_ROWS,
-                as_of_time=past,
-            )
-        ),
-        client.call(
-            conflict_pb2.ListConflictsRequest(
-                domain=name,
-                states=[conflict_pb2.CONFLICT_STATE_OPEN],
-                page_size=PREVIEW_ROWS,
-                as_of_time=past,
-            )
-        ),
-    )
-    return {"attention": attention, "conflicts": conflicts.conflicts}
-
-
-async def _present(client: AsyncClient, name: str, window: str) -> dict[str, Any]:
-    """Returns what is only known of the present: rollouts, and how far the domain is behind."""
-    request = rollout_pb2.ListRolloutsRequest(
-        domain=name, include_subtree=True, page_size=PREVIEW_ROWS
-    )
-    rollouts, lag = await asyncio.gather(
-        if_implemented(client.call(request)), if_implemented(load_lag(client, name, window))
-    )
-    return {"rollouts": rollouts, "lag": lag}
-
-
-async def _nothing() -> None:
-    """The past has none of these."""
+    return await client.call(request)
 
 
 async def show_children(client: AsyncClient, name: str, at: str, reason: str) -> View:
-    """Lists the domains below one that had too many nodes to be shown as it was. Without a name, it is the topmost
-    one.
+    """Lists the domains below one that had too many nodes to be shown as it was. Without a name, it is the site's
+    own.
     """
-    past = parse_time(at)
+    name, past = name or (await site_of(client)).home_domain, parse_time(at)
     reply = await client.call(domain_pb2.ListDomainsRequest(domain=name, as_of_time=past))
     domain, *others = reply.domains
     below = [each for each in others if each.parent == domain.id]
     values = {"domain": domain, "below": below, "reason": reason, "past": past}
-    return View("past-too-large", domain.id, values, tuple(domain.path))
+    return View("past-too-large", domain.id, values, (domain.id,))

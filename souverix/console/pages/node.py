@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Iterable, Mapping
-from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
 from google.protobuf.json_format import MessageToDict, ParseDict
@@ -13,12 +13,16 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from souverix.client import AsyncClient
 from souverix.client.aspects import UNKNOWN_ASPECTS
 from souverix.client.software import brought_by, software_of
-from souverix.console.actions import COMMANDS, TRANSITIONS, Offer, denial_reason
 from souverix.console.display import label, parse_time
-from souverix.console.pages.charts import ModePeriod
+from souverix.console.forms.action import Offer, denial_reason
+from souverix.console.forms.node_actions import COMMANDS, TRANSITIONS
+from souverix.console.lists import Columns, paged
 from souverix.console.pages.comparison import compare
-from souverix.console.pages.rollouts import FINISHED
-from souverix.console.view import View, if_implemented
+from souverix.console.pages.nodes import quoted
+from souverix.console.pages.rollouts import rollouts_of
+from souverix.console.pages.time_bars import SPANS, Axis, Change
+from souverix.console.view import View
+from souverix.formatting import counted
 from souverix.v1 import (
     aspect_names,
     command_pb2,
@@ -35,7 +39,10 @@ from souverix.v1 import (
 #: Entries of each list on the page.
 MAX_EVENTS = 20
 
-#: Most rollouts of the fleet that are looked through.
+#: Changes in the bar of connectivity. An open page reads them from the log each second.
+MAX_MODE_CHANGES = 100
+
+#: Most rollouts that are looked through. Those that are not finished come first.
 MAX_ROLLOUTS = 1000
 
 #: What people, policies and controllers changed. Connectivity, lifecycle and the node's own events are shown apart.
@@ -64,8 +71,8 @@ class Present(NamedTuple):
     commands: list[command_pb2.Command]
     #: Its return after an absence, with a backlog.
     replay: reconnect_pb2.Reconnect | None
-    #: Those that are not finished, and may still change what it should have.
-    rollouts: list[rollout_pb2.Rollout]
+    #: Those of its domain and above, by their names. Of those above, it is the share of its domain.
+    rollouts: dict[str, rollout_pb2.Rollout]
 
 
 async def show_node(client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]) -> View:
@@ -75,7 +82,7 @@ async def show_node(client: AsyncClient, path: Mapping[str, str], query: Mapping
         _node(client, name, past),
         _events(client, name, DECLARED_ASPECTS, past),
         _events(client, name, (aspect_names.LIFECYCLE,), past),
-        _events(client, name, (aspect_names.LINK_STATE,), past),
+        _events(client, name, (aspect_names.LINK_STATE,), past, MAX_MODE_CHANGES),
         _events(client, name, (aspect_names.LOCAL_EVENT,), past),
     )
     writers = (each.principal for each in declared if each.aspect == aspect_names.DESIRED_STATE)
@@ -89,11 +96,9 @@ async def show_node(client: AsyncClient, path: Mapping[str, str], query: Mapping
         "events": [event_row(event) for event in declared],
         "stages": [(each, _content(each, lifecycle_pb2.LifecycleState())) for each in stages],
         "local_events": [_content(each, observation_pb2.LocalEvent()) for each in local_events],
-        "timeline": mode_periods(
-            links,
-            past.ToDatetime(UTC) if past else datetime.now(UTC),
-            node.connectivity.unreachable_since_time,
-        ),
+        **_over_time(node, links, stages, query.get("span", ""), past),
+        "quoted": quoted,
+        "counted": counted,
         "past": past,
     }
     return View("node", node.id, values, (node.domain,))
@@ -119,22 +124,17 @@ async def _node(
     return node, Present(_offers(found, disabled_reason), list(commands.commands), replay, rollouts)
 
 
-async def _rollouts(client: AsyncClient, node: node_pb2.Node) -> list[rollout_pb2.Rollout]:
-    """Returns the rollouts that may still change what a node should have."""
+async def _rollouts(client: AsyncClient, node: node_pb2.Node) -> dict[str, rollout_pb2.Rollout]:
     listed, placed = await asyncio.gather(
-        if_implemented(client.call(rollout_pb2.ListRolloutsRequest(page_size=MAX_ROLLOUTS))),
+        rollouts_of(client, node.domain, MAX_ROLLOUTS),
         client.call(domain_pb2.ListDomainsRequest(domain=node.domain, page_size=1)),
     )
     above = {domain for each in placed.domains for domain in each.path}
-    done = {each.rollout for each in node.attempts if each.state in ("succeeded", "superseded")}
-    return [
-        each
+    return {
+        f"domains/{each.domain}/rollouts/{each.id}": each
         for each in (listed.rollouts if listed else ())
         if each.domain in above
-        and each.name not in done
-        and not each.spec.HasField("action")
-        and label(each, "state") not in FINISHED
-    ]
+    }
 
 
 def _offers(found: node_pb2.GetNodeResponse, disabled_reason: str) -> list[Offer]:
@@ -151,13 +151,33 @@ def _offers(found: node_pb2.GetNodeResponse, disabled_reason: str) -> list[Offer
 
 
 async def _events(
-    client: AsyncClient, name: str, aspects: Iterable[str], past: Timestamp | None
+    client: AsyncClient,
+    name: str,
+    aspects: Iterable[str],
+    past: Timestamp | None,
+    limit: int = MAX_EVENTS,
 ) -> list[history_pb2.NodeEvent]:
     """Returns the newest events of a node, as known now or in the past."""
     request = node_pb2.ListNodeEventsRequest(
-        name=name, aspects=aspects, end_time=past, page_size=MAX_EVENTS
+        name=name, aspects=aspects, end_time=past, page_size=limit
     )
     return list((await client.call(request)).events)
+
+
+async def list_history(
+    client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
+) -> View:
+    """Lists all events of which the node's page shows the newest."""
+    node = (await client.call(node_pb2.GetNodeRequest(name=f"nodes/{path['node']}"))).node
+    aspects = (aspect_names.LIFECYCLE, aspect_names.LINK_STATE, aspect_names.LOCAL_EVENT)
+    request = node_pb2.ListNodeEventsRequest(name=node.name, aspects=(*DECLARED_ASPECTS, *aspects))
+    columns: Columns = {
+        "When": lambda event: event.write_time,
+        "What": lambda event: event_row(event)["text"],
+        "Who": lambda event: event.principal,
+    }
+    values = {"node": node, "events": await paged(client, request, query, columns)}
+    return View("node-history", f"History of {node.id}", values, (node.domain,))
 
 
 async def explain_value(
@@ -176,23 +196,26 @@ async def explain_value(
     return View("why", "Why", values)
 
 
-def mode_periods(
-    events: Iterable[history_pb2.NodeEvent], now: datetime, unreachable_since: Timestamp
-) -> list[ModePeriod]:
-    """Returns the connectivity of a node over time from its events, which come newest first. It is unknown since its
-    controller is unreachable, if `unreachable_since` is set.
-    """
-    periods: list[ModePeriod] = []
-    end = now
-    if unreachable_since.seconds:
-        end = min(unreachable_since.ToDatetime(tzinfo=UTC), now)
-        periods.append(ModePeriod(connectivity_pb2.CONNECTIVITY_MODE_UNSPECIFIED, end, now))
-    for event in events:
-        state = _content(event, connectivity_pb2.LinkState())
-        begin = min(event.write_time.ToDatetime(tzinfo=UTC), end)
-        periods.append(ModePeriod(state.mode, begin, end))
-        end = begin
-    return periods[::-1]
+def _over_time(
+    node: node_pb2.Node,
+    links: Iterable[history_pb2.NodeEvent],
+    stages: Iterable[history_pb2.NodeEvent],
+    span: str,
+    past: Timestamp | None,
+) -> dict[str, Any]:
+    """Returns the bars of connectivity and lifecycle. Both are unknown since the node's controller is unreachable."""
+    cut_s = node.connectivity.unreachable_since_time.seconds
+
+    def changes(events: Iterable[history_pb2.NodeEvent], kind: Any, field: str) -> list[Change]:
+        known = [(each.write_time.seconds, label(_content(each, kind()), field)) for each in events]
+        return [*([(cut_s, "unknown")] if cut_s else []), *known]
+
+    modes = changes(links, connectivity_pb2.LinkState, "mode")
+    phases = changes(stages, lifecycle_pb2.LifecycleState, "phase")
+    now_s = past.seconds if past else time.time()
+    axis = Axis.of(span, modes[-1][0] if modes else now_s, now_s)
+    bars = {"Connectivity": axis.periods(modes), "Lifecycle": axis.periods(phases)}
+    return {"axis": axis, "bars": bars, "spans": SPANS}
 
 
 def _content(event: history_pb2.NodeEvent, message: Any) -> Any:

@@ -5,9 +5,11 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Mapping
+from contextlib import aclosing
 from typing import NamedTuple
 
 from souverix.client import AsyncClient
+from souverix.console.lists import Columns, sliced
 from souverix.console.view import View
 from souverix.v1 import node_pb2
 
@@ -17,8 +19,11 @@ MAX_BYTES = 8 * 1024 * 1024
 #: SBOMs that are cached. They have their digest as name, so they never change.
 MAX_CACHED = 4
 
-#: Most packages on the page.
-MAX_ROWS = 200
+COLUMNS: Columns = {
+    "Package": lambda each: each.name,
+    "Version": lambda each: each.version,
+    "Package URL": lambda each: each.purl,
+}
 
 
 class Package(NamedTuple):
@@ -44,22 +49,26 @@ async def find_packages(
     values = {
         "node": node,
         "text": text,
-        "found": found[:MAX_ROWS],
-        "found_count": len(found),
-        "package_count": len(packages),
+        "found": sliced(found, query, COLUMNS),
+        "has_packages": bool(packages),
     }
     return View("packages", "Packages", values, (node.domain,), is_live=False)
 
 
 async def _packages(client: AsyncClient, digest: str) -> list[Package]:
     """Returns the packages in an SBOM. Raises `ClientError`, and `ValueError` if it cannot be used."""
+    request = node_pb2.DownloadBlobRequest(digest=digest)
+    if digest in _cache:
+        # People share the cache, but the controller must allow and audit each one's read.
+        async with aclosing(client.stream(request)) as chunks:
+            await anext(chunks)
     if digest not in _cache:
         content = bytearray()
-        async for chunk in client.stream(node_pb2.DownloadBlobRequest(digest=digest)):
+        async for chunk in client.stream(request):
             content += chunk.data
             if chunk.size_bytes > MAX_BYTES:
                 raise ValueError(
-                    "The SBOM is too large for this page. Get it with souverixctl get blob NODE --name sbom."
+                    "The SBOM is too large for this page. The page Software still finds its packages."
                 )
         if f"sha256:{hashlib.sha256(content).hexdigest()}" != digest:
             raise ValueError("The SBOM is damaged: it does not match its digest.")

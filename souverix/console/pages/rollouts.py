@@ -1,22 +1,24 @@
-"""The rollouts of all domains, and one of them in full."""
+"""The rollouts that concern a domain, and one of them in full."""
 
 from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Mapping
+import re
+from collections.abc import Awaitable, Callable, Mapping
+from typing import TypeVar
 
 from google.protobuf.json_format import MessageToDict
 
 from souverix.client import AsyncClient
-from souverix.client.rollouts import cut_off_notes, describe_content, without_pending
-from souverix.console.actions import Offer, denial_reason
-from souverix.console.display import label
-from souverix.console.view import View
-from souverix.v1 import rollout_pb2
+from souverix.client.rollouts import describe_content, nodes_in, not_updated_in
+from souverix.console.display import label, sentence
+from souverix.console.forms.action import Offer, denial_reason
+from souverix.console.lists import Columns, paged
+from souverix.console.view import View, if_implemented
+from souverix.v1 import advice_pb2, rollout_pb2
 
-#: Most nodes that are shown, of those that are not updated.
-MAX_NODES = 50
+T = TypeVar("T")
 
 #: States in which a rollout changes nothing any more.
 FINISHED = ("completed", "aborted")
@@ -24,47 +26,104 @@ FINISHED = ("completed", "aborted")
 #: In which states of a rollout each action makes sense.
 ACTION_STATES = {
     "approve-rollout": ("waiting", "running", "paused", "tail", "completed"),
-    "pause-rollout": ("running", "tail"),
+    "pause-rollout": ("", "running", "tail"),
     "resume-rollout": ("paused",),
     "retry-rollout": ("running", "paused", "tail", "completed"),
-    "abort-rollout": ("new", "waiting", "running", "paused", "tail", "completed"),
     "undo-rollout": ("running", "paused", "tail", *FINISHED),
+    "abort-rollout": ("", "waiting", "running", "paused", "tail", "completed"),
 }
+
+_COLUMNS: Columns = {
+    "Rollout": lambda each: each.id,
+    "Domain": lambda each: each.domain,
+    "Counted in": lambda each: each.share_domain or each.domain,
+    "State": lambda each: label(each, "state"),
+    "Since": lambda each: each.state_time,
+    "Version": lambda each: each.spec.target.target_version,
+    "Nodes": lambda each: nodes_in(*each.waves),
+    "Updated": lambda each: sum(wave.succeeded for wave in each.waves),
+    "Others": lambda each: not_updated_in(each.waves),
+    "Reason": lambda each: each.reason,
+}
+_NODE_COLUMNS: Columns = {
+    "Node": lambda each: each.node,
+    "Domain": lambda each: each.domain,
+    "Wave": lambda each: each.wave,
+    "State": lambda each: each.state,
+    "Reason": lambda each: each.reason,
+}
+
+
+async def rollouts_of(
+    client: AsyncClient, domain: str, count: int
+) -> rollout_pb2.ListRolloutsResponse | None:
+    """Returns the first `count` rollouts that concern a domain; None if the controller's release has no rollouts."""
+    return await if_implemented(read_rollouts(domain, client.call, count))
+
+
+async def list_rollouts(
+    client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
+) -> View:
+    """Lists the rollouts of a domain and below, and those above that update its nodes. Running ones come first."""
+    domain = path["domain"]
+    rollouts, denial = await asyncio.gather(
+        read_rollouts(domain, lambda request: paged(client, request, query, _COLUMNS)),
+        denial_reason(client, "RolloutService/CreateRollout", domain),
+    )
+    values = {"domain": domain, "rollouts": rollouts, "offers": [Offer("start-rollout", denial)]}
+    return View("rollouts", "Rollouts", values, (domain,))
+
+
+async def read_rollouts(
+    domain: str, send: Callable[[rollout_pb2.ListRolloutsRequest], Awaitable[T]], count: int = 0
+) -> T:
+    """Lists the rollouts of a domain by `send`. An earlier controller knows no shares, and orders by name."""
+    plain = rollout_pb2.ListRolloutsRequest(domain=domain, include_subtree=True, page_size=count)
+    request = rollout_pb2.ListRolloutsRequest(include_shares=True, active_first=True)
+    request.MergeFrom(plain)
+    return await if_implemented(send(request)) or await send(plain)
 
 
 async def show_rollout(
     client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
 ) -> View:
-    """Shows the waves of a rollout, whether it is safe to go on, and which nodes are not updated."""
+    """Shows how far a rollout or a share is, why it has paused, what helps, and which nodes are not updated."""
     name = f"domains/{path['domain']}/rollouts/{path['rollout']}"
-    found, report, disabled_reason = await asyncio.gather(
-        client.call(rollout_pb2.GetRolloutRequest(name=name)),
-        client.call(rollout_pb2.ExplainRolloutRequest(name=name, page_size=MAX_NODES)),
-        denial_reason(client, "RolloutService/ControlRollout", path["domain"]),
-    )
-    offers = [
-        Offer(action, disabled_reason or _inapplicable_reason(action, found.rollout))
-        for action in ACTION_STATES
-    ]
-    values = {
-        "rollout": found.rollout,
-        "report": report,
-        "content": json.dumps(
-            MessageToDict(found.rollout.spec, preserving_proto_field_name=True),
-            indent=2,
-            ensure_ascii=False,
-            sort_keys=True,
+    rollout = (await client.call(rollout_pb2.GetRolloutRequest(name=name))).rollout
+    method = "GetRollout" if rollout.share_domain else "ControlRollout"
+    nodes, denial = await asyncio.gather(
+        paged(
+            client,
+            rollout_pb2.ExplainRolloutRequest(name=name),
+            query,
+            _NODE_COLUMNS,
+            rows=lambda reply: reply.nodes,
+            total=lambda reply: reply.node_count,
         ),
-        "offers": offers,
-        "contents": list(map(describe_content, found.rollout.contents)),
-        "cut_off": cut_off_notes(report.domains),
-        "without_pending": without_pending(report),
+        denial_reason(client, f"RolloutService/{method}", rollout.domain),
+    )
+    report = nodes.reply
+    spec = MessageToDict(rollout.spec, preserving_proto_field_name=True)
+    values = {
+        "rollout": rollout,
+        "report": report,
+        "nodes": nodes,
+        "content": json.dumps(spec, indent=2, ensure_ascii=False, sort_keys=True),
+        "contents": list(map(describe_content, rollout.contents)),
+        "denial": denial,
+        "actions": [each for each in ACTION_STATES if not why_in_vain(each, rollout, report)],
     }
-    return View("rollout", f"Rollout {path['rollout']}", values, (path["domain"],))
+    return View("rollout", f"Rollout {rollout.id}", values, (path["domain"],))
 
 
-def _inapplicable_reason(action: str, rollout: rollout_pb2.Rollout) -> str:
-    """Returns why an action makes no sense for a rollout as it is, or an empty text."""
+def why_in_vain(
+    action: str, rollout: rollout_pb2.Rollout, report: rollout_pb2.ExplainRolloutResponse
+) -> str:
+    """Returns why one of `ACTION_STATES` would do nothing for a rollout as it is, or an empty text."""
+    if label(rollout, "state") not in ACTION_STATES[action]:
+        return f"it is {state_of(rollout).lower()}"
+    if action == "resume-rollout" and report.advice == advice_pb2.ADVICE_UNSAFE:
+        return f"it would stay paused. {cause_in(report.reasons[0])}"
     if action == "undo-rollout" and rollout.spec.HasField("action"):
         return "what its nodes did cannot be undone"
     if action == "approve-rollout" and not rollout.awaits_approval:
@@ -72,6 +131,21 @@ def _inapplicable_reason(action: str, rollout: rollout_pb2.Rollout) -> str:
     if action == "retry-rollout" and not any(
         w.failed or w.stuck or w.skipped for w in rollout.waves
     ):
-        return "no node has failed, is stuck or was skipped"
-    state = label(rollout, "state") or "new"
-    return "" if state in ACTION_STATES[action] else f"not while it is {state}"
+        return "no node has failed, is unhealthy or was skipped"
+    return ""
+
+
+def state_of(rollout: rollout_pb2.Rollout) -> str:
+    """Returns the state of a rollout for people."""
+    state = label(rollout, "state")
+    words = {"": "starting", "waiting": "awaiting approval", "tail": "waiting for the last nodes"}
+    return words.get(state, state)
+
+
+def cause_in(reason: str) -> str:
+    """Returns a controller's reason as a sentence, without the advice for which a page has buttons."""
+    cause = re.split(r"; (?:declare another target|resume it$|see `|use --)", sentence(reason))[0]
+    # Other reasons begin with an id, whose case matters.
+    if re.match(r"(all|another|at|its?|no|node|the|wave) ", cause):
+        cause = cause[0].upper() + cause[1:]
+    return cause and f"{cause.rstrip('.')}."

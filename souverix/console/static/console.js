@@ -1,8 +1,8 @@
-// Shows times in the zone of the reader, and says so when the console itself is unreachable.
+// Keeps a page up to date, says so when the console itself is unreachable, and shows times in the zone of the reader.
 "use strict";
 
+const TICK_MS = 1000;
 const MAX_SILENCE_MS = 5000;
-let lastMessageAt = Date.now();
 
 function localTimes(root) {
   for (const time of root.querySelectorAll("time[datetime]:not([title])")) {
@@ -11,9 +11,30 @@ function localTimes(root) {
   }
 }
 
-function onMessage() {
-  lastMessageAt = Date.now();
-  document.body.classList.remove("lost");
+// Asks again and again, and holds no connection: a browser has only six to one host, for all of its windows.
+async function follow(page) {
+  let shown = "";
+  for (;;) {
+    await new Promise((resume) => setTimeout(resume, TICK_MS));
+    if (document.hidden) continue;
+    try {
+      const answer = await fetch(`${page.dataset.live}&shown=${shown}`, {signal: AbortSignal.timeout(MAX_SILENCE_MS)});
+      // Who may not see the page any more is told so by the page itself.
+      if (answer.status === 403) return location.reload();
+      const text = await answer.text();
+      // Rows must not move under somebody who is choosing among them.
+      const isChoosing = page.querySelector("table :checked") !== null;
+      document.body.classList.toggle("lost", !answer.ok);
+      document.body.classList.toggle("choosing", isChoosing);
+      if (answer.status !== 200 || isChoosing) continue;
+      await htmx.swap({text, sourceElement: page, target: page, swap: "innerMorph ignoreTitle:true"});
+      shown = answer.headers.get("Page-Digest");
+      localTimes(page);
+      page.dispatchEvent(new Event("updated", {bubbles: true}));
+    } catch {
+      document.body.classList.add("lost");
+    }
+  }
 }
 
 // Who looks back begins at the present, and changes only what differs. The field is in UTC.
@@ -24,15 +45,5 @@ document.addEventListener("focusin", ({target}) => {
 document.addEventListener("DOMContentLoaded", () => {
   localTimes(document);
   const page = document.getElementById("page");
-  if (!page || !page.hasAttribute("hx-sse:connect")) return;
-  page.addEventListener("alive", onMessage);
-  page.addEventListener("htmx:sse:after:message", () => { onMessage(); localTimes(page); });
-  // Who may not see the page any more is told so by the page itself.
-  const leave = (status) => { if (status === 403) location.reload(); };
-  page.addEventListener("htmx:response:error", (event) => leave(event.detail.ctx.response.status)); // at first
-  page.addEventListener("htmx:sse:error", (event) => leave(event.detail.status)); // when it connects again
-  setInterval(() => {
-    if (!document.hidden && Date.now() - lastMessageAt > MAX_SILENCE_MS) document.body.classList.add("lost");
-  }, 1000);
-  document.addEventListener("visibilitychange", () => { lastMessageAt = Date.now(); });
+  if (page.dataset.live && window.htmx) follow(page);
 });

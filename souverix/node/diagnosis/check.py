@@ -24,6 +24,7 @@ from souverix.node.settings import (
     load_settings,
 )
 from souverix.node.storage.statedir import check_owner, open_to_read
+from souverix.node.updates.pin_files import why_unprotected
 from souverix.settings.toml_file import read_toml
 from souverix.telemetry.port import TelemetryUnavailable
 from souverix.telemetry.started import import_exporters
@@ -114,9 +115,23 @@ def warnings_about(settings: Settings) -> Iterator[Finding]:
             yield Finding(
                 Step.SETTINGS, Outcome.WARNING, message, "install it, or correct the path"
             )
+    if settings.applications.updaters and (problem := _why_no_applications(settings)):
+        message = f"applications.directory: no application can be added: {problem}"
+        cure = (
+            "name a directory that only the updating process can write, or set updates_by_service"
+        )
+        yield Finding(Step.SETTINGS, Outcome.WARNING, message, cure)
     if settings.tls is not None and (problem := why_unwritable(settings.tls.certificate.parent)):
         message = f"tls: the certificate cannot be renewed: {problem}"
         yield Finding(Step.SETTINGS, Outcome.WARNING, message, "give the directory to that user")
+
+
+def _why_no_applications(settings: Settings) -> str:
+    directory = Path(settings.applications.directory)
+    existing = next(filter(os.path.exists, (directory, *directory.parents)))
+    if settings.updates_by_service:
+        return why_unprotected(existing)
+    return why_unwritable(directory) or why_unprotected(existing, os.geteuid())
 
 
 def _agent_keys(state_dir: Path) -> dict[str, bytes]:

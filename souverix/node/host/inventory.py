@@ -60,6 +60,8 @@ def observe(host: Host, now_us: int) -> Observed:
     """Inspect the host. Blocks on the disk."""
     inventory = host.inventory()
     inventory.observe_time.CopyFrom(timestamp(now_us))
+    if hardware := host.hardware():
+        inventory.hardware.CopyFrom(hardware)
     packages = host.packages()
     chunks: dict[str, bytes] = {}
     package_count = len(packages.debian) + len(packages.python)

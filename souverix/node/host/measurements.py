@@ -27,13 +27,16 @@ PROGRAM_PACKAGES = (
     "dial",
     "formats",
     "join",
+    "manifest",
     "node",
     "payloads",
     "settings",
     "state_machine",
     "telemetry",
+    "templates",
     "transport",
     "trust",
+    "tunnels",
     "v1",
 )
 """The packages within `souverix` that the agent runs. It has the modules beside them, too."""

@@ -27,6 +27,7 @@ from souverix.trust.errors import CertificateRefused, FilesUnusable, TrustError
 from souverix.trust.files import Credentials, ReloadedCredentials, TrustFiles, write_file
 from souverix.trust.identity import Identity, Kind, nodes_name_of
 from souverix.trust.keys import sign_with_tls_key
+from souverix.trust.secret_messages import confirmed
 from souverix.trust.succession import (
     MAX_WITHDRAWN_KEYS,
     adopted,
@@ -120,15 +121,8 @@ class AgentCertificate:
 
     def confirmed(self, public_key: bytes) -> reconnect_pb2.EncryptionKey:
         """A key for secret values, confirmed by the current certificate for everybody who trusts its root."""
-        credentials = self.current()
         message = encryption_key_message(self.identity.name, public_key)
-        return reconnect_pb2.EncryptionKey(
-            public_key=public_key,
-            certificates=[
-                to_der(each) for each in credentials.certificates if each not in credentials.roots
-            ],
-            signature=sign_with_tls_key(credentials.key, message),
-        )
+        return confirmed(public_key, message, self.current())
 
     def replace(self, credentials: Credentials) -> None:
         """Replaces the roots, and key and chain both or neither. Raises FilesUnusable, CertificateRefused."""

@@ -120,6 +120,7 @@ _ALWAYS = frozenset(
         "heartbeat_timing",
         "replicas",
         "trust",
+        "tunnel",
         "report_ack",
         "result_ack",
         "want_values",

@@ -21,6 +21,7 @@ from souverix.payloads.files import Pieces
 from souverix.payloads.limited_link import limited
 from souverix.payloads.link_limits import NO_LIMITS, LinkLimits
 from souverix.trust.channels import ClientTls
+from souverix.tunnels.attaching import Attacher, Work
 from souverix.v1 import node_pb2, payload_pb2
 
 MIN_SAMPLE_BYTES = 1024 * 1024
@@ -83,9 +84,15 @@ class Uplink:
         self._loss = Loss()
         self._kbps = 0
         #: They fetch payloads and name deltas (`Source` and `FindDelta` of `souverix.payloads.download`).
-        self.fetch, self.find_delta = limited(
+        self.fetch, self.find_delta, carry = limited(
             self._fetch, self._find_delta, settings.uplink, state_dir
         )
+        self._attacher = Attacher(settings.node, tls, carry)
+
+    async def attach(self, node: str, id: bytes, work: Work) -> None:
+        """Attaches to a tunnel (`Attacher.attach`)."""
+        addresses = dict.fromkeys(filter(None, (self._preferred, *self._controllers)))
+        await self._attacher.attach(list(addresses), node, id, work)
 
     def prefer(self, address: str) -> None:
         """Fetches payloads from this address first, because the controller has answered there.

@@ -22,10 +22,10 @@ from souverix.dial.limits import CONNECT_TIMEOUT_S
 from souverix.dial.proxies import split
 from souverix.dial.routes import Route
 from souverix.join.listener import CALL_TIMEOUT_S, OPTIONS, refusal_text
-from souverix.node.clock import first_done
 from souverix.node.errors import AddressUnavailable
 from souverix.node.logs import EventLog
 from souverix.settings.addresses import NOT_BOUND
+from souverix.tasks import first_done
 from souverix.trust.channels import ClientTls
 
 MAX_CARRIED = 8

@@ -30,6 +30,7 @@ from souverix.node.relay.enrollment import EnrollmentTunnel
 from souverix.node.relay.payloads import RelayPayloads
 from souverix.node.relay.server import RelayRenewal, RelayServer
 from souverix.node.relay.store import VERSIONS, RelayStore
+from souverix.node.relay.tunnels import RelayTunnels
 from souverix.node.relay.who_am_i import who_am_i_handler
 from souverix.node.settings import Settings
 from souverix.node.storage.identity import Identity
@@ -48,7 +49,7 @@ from souverix.settings.open_files import allow_connections
 from souverix.telemetry.port import OFF, Telemetry
 from souverix.transport.pending_calls import PENDING_CALL_OPTIONS
 from souverix.trust.identity import Kind
-from souverix.v1 import node_pb2, payload_pb2_grpc
+from souverix.v1 import node_pb2, payload_pb2_grpc, tunnel_pb2_grpc
 
 STOP_GRACE_S = 1.0
 """How long agents' streams may take to end when the relay stops."""
@@ -134,6 +135,8 @@ async def _run_parts(
     )
     log = EventLog(node)
     server = _listener(relay, payloads, settings.listen, certificate)
+    tunnels = RelayTunnels(node, uplink, certificate)
+    tunnel_pb2_grpc.add_TunnelServiceServicer_to_server(tunnels, server)
     await server.start()
     log.info("relay_started", version=AGENT_VERSION, kept=store.kept_reports)
     writing = asyncio.create_task(relay.run())

@@ -24,7 +24,7 @@ from souverix.agent.v1 import (
     renewal_pb2_grpc,
 )
 from souverix.join.listener import CALL_TIMEOUT_S, DETAILS
-from souverix.node.clock import Clock, duration, first_done, first_set
+from souverix.node.clock import Clock, duration, first_set
 from souverix.node.errors import StateUnavailable
 from souverix.node.link.certificates import AgentCertificate
 from souverix.node.link.dialling import MAX_PAUSE_S, MAX_SPREAD_S, DialPlan
@@ -33,6 +33,7 @@ from souverix.node.logs import EventLog
 from souverix.node.relay.session import AgentStream, RelaySession, RelaySessionFull, unsealed
 from souverix.node.relay.store import RelayStore, StoredBatch, StoredWelcome
 from souverix.node.relay.upstream import Upstream
+from souverix.tasks import first_done
 from souverix.trust.agent_proofs import MAX_CUSTODY_REPORTS
 
 UNAVAILABLE_RETRY_S = 1.0

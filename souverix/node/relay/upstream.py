@@ -16,7 +16,7 @@ import grpc.aio
 from souverix.agent.v1 import nodelink_pb2, relay_pb2, relay_pb2_grpc
 from souverix.dial.dialer import Dialer
 from souverix.dial.routes import Route
-from souverix.node.clock import Clock, first_done, first_set
+from souverix.node.clock import Clock, first_set
 from souverix.node.link.certificates import AgentCertificate
 from souverix.node.link.connection import channel_options
 from souverix.node.link.dialled_call import DialledCall
@@ -30,6 +30,7 @@ from souverix.node.relay.session import (
     new_flow,
 )
 from souverix.node.version import AGENT_VERSION
+from souverix.tasks import first_done
 from souverix.transport.flow import resumption_of
 from souverix.trust.channels import ClientTls
 
@@ -149,6 +150,7 @@ class Upstream:
             relay=self.relay,
             source=self.source,
             relay_version=AGENT_VERSION,
+            takes_tunnels=True,
             resumption=resumption_of(flow.reassembler),
         )
         async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):

@@ -61,7 +61,7 @@ class ConfigurationStore:
         self._directory = directory
         self._database = database
         self._node = node
-        self._secrets = NodeSecrets(directory.parent)
+        self.secrets = NodeSecrets(directory.parent)
         #: The last shown configuration, so that a value that somebody has changed is always shown in the same way.
         self._last_encrypted = ""
 
@@ -77,7 +77,7 @@ class ConfigurationStore:
         config = canonical.decode()
         target = self._directory / f"{name}.json"
         try:
-            readable = self._secrets.decrypted(config)
+            readable = self.secrets.decrypted(config)
             self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             self._remember_declared(name, config)
             write_durably(target, readable.encode())
@@ -126,6 +126,14 @@ class ConfigurationStore:
         digest = sha256_digest(self._last_encrypted.encode())
         return Configuration(row["config_name"], document, digest, row["config_time_us"])
 
+    def declared(self) -> list[str]:
+        """The stored documents as they were declared, in canonical JSON, as far as they can be read."""
+        found: list[str] = []
+        for file in self._directory.glob(".*.json"):
+            with contextlib.suppress(OSError, ValueError):
+                found += json.loads(file.read_bytes())
+        return found
+
     def _without_secrets(self, name: str) -> str:
         """A stored document in canonical JSON, with its secret values encrypted.
 
@@ -136,7 +144,7 @@ class ConfigurationStore:
             declared = json.loads(self._declared_file(name).read_bytes())
         except FileNotFoundError:  # An earlier release has stored it.
             declared = []
-        return self._secrets.hidden(canonical, [*declared, self._last_encrypted])
+        return self.secrets.hidden(canonical, [*declared, self._last_encrypted])
 
     def _remember_declared(self, name: str, config: str) -> None:
         """Stores how the secret values are declared, before the document itself changes. Raises OSError.

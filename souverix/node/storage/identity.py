@@ -11,6 +11,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from souverix.agent.v1.nodelink_pb2 import Fence
 from souverix.node.storage.statedir import Database
+from souverix.v1.node_pb2 import KnownGoodState
 
 SOURCE_BYTES = 6
 """Random bytes in a source id, so that two state directories of one node never have the same one.
@@ -87,9 +88,15 @@ class Identity:
         """The fingerprint of the last state put in the backlog (`reported_state.py`). Empty: none was."""
         return self._database.node(self.node)["reported_state"] or ""
 
-    def store_reported_state(self, fingerprint: str) -> None:
-        """Store the fingerprint of a state that was put in the backlog."""
-        self._database.change_node(self.node, reported_state=fingerprint)
+    def known_good(self) -> KnownGoodState | None:
+        """The last good state put in the backlog, or None."""
+        stored = self._database.node(self.node)["known_good"]
+        return KnownGoodState.FromString(stored) if stored else None
+
+    def store_reported_state(self, fingerprint: str, good: KnownGoodState | None) -> None:
+        """Store the fingerprint of a state that was put in the backlog, and the last good state."""
+        stored = None if good is None else good.SerializeToString()
+        self._database.change_node(self.node, reported_state=fingerprint, known_good=stored)
 
     def renew_source(self) -> None:
         """Take a new source id, because the numbering of reports begins again.

@@ -6,10 +6,13 @@ it, so this module must not import gRPC, protobuf or asyncio.
 
 from __future__ import annotations
 
+import base64
 import json
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
+from urllib.parse import quote
 
 import rfc8785
 
@@ -29,6 +32,20 @@ FIELDS_FILE = "secret-fields.json"
 MAX_FIELDS_BYTES = 256 * 1024
 """Largest list of these fields: as large as a configuration. Then it starts over with the newest configuration."""
 
+KEPT_FILE = "secrets.json"
+"""The secrets that the node was sent, encrypted for its key: by id, the names of the field and the text."""
+
+MAX_UNUSED_BYTES = 64 * 1024
+"""How much is kept of the secrets that are no longer in use, to mask them in logs: about 300 passwords."""
+
+MASK = "[secret]"
+
+MIN_MASKED_LINE = 8
+"""A single line of a secret is masked from this many characters on. Shorter ones, such as "}", are everywhere."""
+
+#: Secrets by id: the names of the field, and the value, encrypted for the node.
+Kept = Mapping[str, tuple[secret_values.Names, str]]
+
 
 class NodeSecrets:
     """The secret values of the node with this state directory. Configurations are canonical JSON."""
@@ -42,7 +59,7 @@ class NodeSecrets:
         """The configuration with its secret values in clear. Raises SecretUnreadable, OSError."""
         if secret_values.PREFIX not in config:
             return config
-        readable = secret_values.decrypted(_read(config), self._key())
+        readable = secret_values.decrypted(_read(config), self._key(), (), self._delivered())
         self._secret_fields([config])
         return _canonical(readable)
 
@@ -58,8 +75,65 @@ class NodeSecrets:
         if not fields:
             return config
         return _canonical(
-            secret_values.hidden(_read(config), fields, [*map(_read, known)], self._key())
+            secret_values.hidden(
+                _read(config), fields, [*map(_read, known)], self._key(), (), self._delivered()
+            )
         )
+
+    def keep(self, sent: Kept, in_use: Callable[[], Iterable[str]]) -> None:
+        """Stores secrets that the node was sent. Only the agent calls it. Raises OSError.
+
+        `in_use` returns the configurations that the node has, or may go back to. Their secrets stay.
+        """
+        kept = self._kept()
+        if sent.items() <= kept.items():
+            return
+        used = {
+            secret_values.id_of(text)
+            for config in filter(None, in_use())
+            for _, text in secret_values.secrets_in(_read(config))
+        }
+        newest_first, room_bytes = dict(sent), MAX_UNUSED_BYTES
+        for secret_id, entry in kept.items():
+            if secret_id not in sent:
+                room_bytes -= 0 if secret_id in used else len(json.dumps(entry))
+                if secret_id in used or room_bytes >= 0:
+                    newest_first[secret_id] = entry
+        self._files.write(KEPT_FILE, json.dumps(newest_first).encode())
+
+    def masked(self, text: str) -> str:
+        """What a program has printed, without the secrets that the node keeps and can decrypt."""
+        return self.masker()(text) if text else text
+
+    def masker(self) -> Callable[[str], str]:
+        """Returns `masked` for the present secrets, which it decrypts only once."""
+        forms: set[str] = set()
+        for names, text in self._kept().values():
+            with suppress(SecretUnreadable):
+                forms.update(_forms_of(secret_values.decrypted(text, self._key(), names)))
+
+        def mask(text: str) -> str:
+            for form in sorted(filter(None, forms), key=len, reverse=True):
+                text = MASK.join(part.replace(form, MASK) for part in text.split(MASK))
+            return text
+
+        return mask
+
+    def _kept(self) -> Kept:
+        """A damaged file counts as empty: the next configuration replaces it."""
+        try:
+            found = json.loads(self._files.read(KEPT_FILE))
+            return {
+                key: (tuple(map(str, names)), str(text)) for key, (names, text) in found.items()
+            }
+        except (OSError, ValueError, TypeError, AttributeError):
+            return {}
+
+    def _delivered(self) -> dict[str, str]:
+        for_own_key = secret_values.PREFIX + self.key_id()
+        return {
+            each: text for each, (_, text) in self._kept().items() if text.startswith(for_own_key)
+        }
 
     def _secret_fields(self, declared: Iterable[str]) -> secret_values.Fields:
         """The fields that are secret in these configurations, or ever were in earlier ones. They are written down, so
@@ -116,6 +190,15 @@ class NodeSecrets:
                 f"the node's key for secrets cannot be read: {error}; to get another one, move {self._file} away, "
                 "restart the agent, and set the secrets again"
             ) from error
+
+
+def _forms_of(value: Json) -> Iterator[str]:
+    """Yields a secret as programs print it: plain, in JSON, in a URL, in base64, or one of its lines."""
+    text = value if isinstance(value, str) else _canonical(value)
+    raw = text.encode(errors="replace")
+    yield from (text.strip(), quote(raw, safe=""), base64.b64encode(raw).decode())
+    yield from (json.dumps(text, ensure_ascii=each)[1:-1] for each in (True, False))
+    yield from (line for line in map(str.strip, text.splitlines()) if len(line) >= MIN_MASKED_LINE)
 
 
 def _read(config: str) -> Json:

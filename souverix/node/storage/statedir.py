@@ -7,6 +7,7 @@ own rows. Rows have the node as key, so that the nodes of a simulated fleet can 
     DIR/agent.db                  identity, key, fence, backlog, ledger (SQLite, WAL, synchronous=FULL)
     DIR/attestation.key           key that signs the node's measurements, made when it is first needed
     DIR/secrets.key               key for secret values in configurations
+    DIR/secrets.json              the secrets that the node was sent, encrypted for that key
     DIR/config/NAME.json          configuration documents
 """
 
@@ -73,7 +74,8 @@ CREATE TABLE node (
     policy    TEXT,
     policy_version   TEXT,
     linked_program   TEXT,
-    reported_state   TEXT
+    reported_state   TEXT,
+    known_good       BLOB
 ) WITHOUT ROWID;
 
 CREATE TABLE report (
@@ -128,6 +130,8 @@ _VERSIONS = (
     "ALTER TABLE node ADD COLUMN reported_state TEXT;",
     # Agents took fences from relays in version 6. A forged one would keep the controller out for good.
     "UPDATE node SET fence = NULL;",
+    # Agents did not remember their last good state in version 7.
+    "ALTER TABLE node ADD COLUMN known_good BLOB;",
 )
 """The script for a new file, then those that turn each earlier version into the next.
 

@@ -20,8 +20,9 @@ from pathlib import Path
 
 from souverix.node.logs import set_up_logs
 from souverix.node.storage.agent_files import AgentFiles
+from souverix.node.updates.applications import Applications
 from souverix.node.updates.component import Component
-from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, components_in
+from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, declared_in
 from souverix.node.updates.pin_files import pins_file_of
 from souverix.node.updates.work_directory import take_over, take_over_counters
 from souverix.trust.durable_files import make_private_directory
@@ -48,23 +49,25 @@ def main(arguments: Sequence[str]) -> None:
     directory.create()
     with directory.open("lock", create=True) as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        declared = components_in(settings_file)
+        declared = declared_in(settings_file)
         take_over_counters(state_dir, work_dir)
-        take_over(directory, declared, work_dir)
+        take_over(directory, declared.components, work_dir)
         pins_file = pins_file_of(settings_file)
         components: dict[str, Component] = {}
-        for name, each in declared.items():
+        for name, each in declared.components.items():
             components[name] = Component(
                 name, each, state_dir, work_dir, pins_file=pins_file, members=components
             )
-        run([*components.values()], with_agent=with_agent)
+        applications = Applications(declared, state_dir, work_dir, pins_file)
+        run(components, applications, with_agent=with_agent)
 
 
-def run(components: Sequence[Component], *, with_agent: bool) -> None:
+def run(components: dict[str, Component], applications: Applications, *, with_agent: bool) -> None:
     """Steps one component after the other, because two installations at a time may block each other."""
     ended = False
     while not ended:
-        pause_s = min([POLL_S, *(component.step() for component in components)])
+        applications.refresh(components)
+        pause_s = min([POLL_S, *(component.step() for component in components.values())])
         if with_agent:
             ended = _input_ends(pause_s)
         else:

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import secrets
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from functools import cache
 from pathlib import Path
 from types import MappingProxyType
+from typing import TYPE_CHECKING
 
 from souverix.node.logs import EventLog
 from souverix.node.storage.agent_files import AgentFiles
@@ -24,11 +27,16 @@ from souverix.node.updates.updater import (
     TIMED_OUT,
     CallResult,
     call,
+    failure_of,
     measured_in,
 )
 from souverix.node.updates.verification import ReleaseGate
 from souverix.node.updates.work_directory import ImageRefused, PayloadUnusable, WorkDirectory
-from souverix.trust.errors import SecretUnreadable
+from souverix.settings.config_files import FILES_KEY, MANIFEST_FILE
+from souverix.trust.errors import SecretNotDelivered, SecretUnreadable
+
+if TYPE_CHECKING:
+    from souverix.node.updates.config_files.generations import ConfigFiles
 
 INSPECT_TIMEOUT_S = 30.0
 """How long an inspection may take, and the answer of a hook."""
@@ -55,6 +63,8 @@ class Calls:
         self._files = FileChecker(monotonic_s)
         #: Why the component could not be inspected the last time; empty if it could.
         self.problem = ""
+        #: The labels on which the result of the last `stage` depends.
+        self.label_names: tuple[str, ...] = ()
 
     def measure(self, expected: Target, target: Target, record: Record) -> Measured | None:
         """Inspects the component, which should be like `expected`. None: nothing is known of it now."""
@@ -62,7 +72,9 @@ class Calls:
         measured, problem = None, result.reason
         if result.exit_code == 0:
             try:
-                found = measured_in(result.output, self._files)
+                found = self._measured_in(result)
+                if files := self._config_files(result.release_directory, found.config):
+                    found = files.measure(found, result.release_directory, record)
                 measured = self._without_secrets(found, expected, record)
                 problem = ""
             except (ValueError, SecretUnreadable) as error:
@@ -71,6 +83,10 @@ class Calls:
             self._log.warning("inspect_failed", reason=problem)
         self.problem = problem
         return measured
+
+    def _measured_in(self, result: CallResult) -> Measured:
+        masker = cache(self._secrets.masker)  # Most inspections have no text to mask.
+        return measured_in(result.output, self._files, lambda text: text and masker()(text))
 
     def _without_secrets(self, measured: Measured, expected: Target, record: Record) -> Measured:
         """Encrypts the secret values in a measured configuration, because it is written down and reported.
@@ -89,6 +105,7 @@ class Calls:
         Raises PayloadUnusable while staging. Later, the agent may have deleted the content, and most updaters have
         their own copy.
         """
+        self.label_names = ()
         if not desired.payload:
             if state is State.STAGING and desired.version and desired.requires_content:
                 return CallResult(EXIT_REFUSED, "the version has no content, and must have one")
@@ -111,7 +128,8 @@ class Calls:
         try:
             config = self._secrets.decrypted(desired.config)
         except SecretUnreadable as error:
-            return CallResult(EXIT_REFUSED, str(error))
+            may_wait = isinstance(error, SecretNotDelivered) and update.state is State.STAGING
+            return CallResult(EXIT_TEMPFAIL if may_wait else EXIT_REFUSED, str(error))
         run = secrets.token_hex(8)
         self._shared.write(RUNNING_FILE, run.encode())
         if config:
@@ -119,9 +137,68 @@ class Calls:
         more = {RUN_VARIABLE: run}
         if update.state is State.ROLLING_BACK and update.is_first_config:
             more["SOUVERIX_REMOVE_CONFIG"] = "1"
-        result = self._call(verb, desired, update, self._settings.verb_timeout_s, more)
+        result = self._write_files(desired, update, more)
+        # The release goes back even if its files cannot.
+        if not result.exit_code or update.state is State.ROLLING_BACK:
+            called = self._call(verb, desired, update, self._settings.verb_timeout_s, more)
+            result = result if result.exit_code else called
+        if update.state is State.STAGING and not (result.exit_code or desired.is_restart):
+            try:
+                result = self._stage_files(desired, update, result.release_directory, more)
+            except (ValueError, SecretUnreadable) as error:
+                result = failure_of(error)
         self._shared.remove(RUNNING_FILE)
         return result
+
+    def _config_files(self, release: Path | None = None, config: str = "") -> ConfigFiles | None:
+        """Returns None if the component never had templates or a manifest. Raises ValueError."""
+        has_manifest = release is not None and os.path.lexists(release / MANIFEST_FILE)
+        if not (has_manifest or f'"{FILES_KEY}":' in config or self._work.generations.exists()):
+            return None
+        # Imported here, so that other nodes need no memory for it.
+        from souverix.node.updates.config_files.generations import ConfigFiles
+
+        return ConfigFiles(self._settings, self._work.generations)
+
+    def _stage_files(
+        self, desired: Target, update: Update, release: Path | None, more: Mapping[str, str]
+    ) -> CallResult:
+        """Prepares the files for a staged release, or for the one in force. Raises ValueError and SecretUnreadable."""
+        config = desired.config or update.previous.config
+        files = self._config_files(release, config)
+        if files is None:
+            return CallResult(0, "")
+        if not desired.version:
+            inspected = self._call("inspect", desired, update, INSPECT_TIMEOUT_S)
+            if inspected.exit_code:
+                return replace(inspected, exit_code=EXIT_TEMPFAIL)
+            release = inspected.release_directory
+            if release and (damage := self._measured_in(inspected).damage):
+                raise ValueError(f"the release is damaged, so install it again: {damage}")
+
+        def run(script: Path, directory: Path, variables: dict[str, str]) -> CallResult:
+            settings, name = self._settings, {"SOUVERIX_COMPONENT": self._name}
+            environment = {**settings.environment, **name, **more, **variables}
+            ran = call(Path("sh"), str(script), environment, directory, settings.verb_timeout_s)
+            return replace(ran, output=self._secrets.masked(ran.output))
+
+        config = self._secrets.decrypted(config)
+        result = files.stage(desired, update, release, config, run, is_pinned=self._gate.is_pinned)
+        self.label_names = files.label_names
+        return result
+
+    def _write_files(self, desired: Target, update: Update, more: dict[str, str]) -> CallResult:
+        """Writes the files that `apply` or `rollback` needs, and adds to the updater's variables."""
+        try:
+            if files := self._config_files():
+                if update.state is State.APPLYING:
+                    more |= files.apply(desired)
+                elif update.state is State.ROLLING_BACK and not update.target.is_restart:
+                    files.restore(desired.generation)
+                more["SOUVERIX_CONFIG_PRIVATE"] = "1" if files.is_private else "0"
+        except (OSError, ValueError) as error:
+            return failure_of(error)
+        return CallResult(0, "")
 
     def adopt(self, target: Target) -> None:
         """Has the updater compare what is installed with the content of a target."""
@@ -144,6 +221,7 @@ class Calls:
         }
         hook, directory = Path(self._settings.before_change), self._work.updater_directory()
         result = call(hook, "before-change", environment, directory, INSPECT_TIMEOUT_S)
+        result = replace(result, output=self._secrets.masked(result.output))
         if result.exit_code in (EXIT_TEMPFAIL, TIMED_OUT):
             last_line = replace(result, output=result.output.strip().rpartition("\n")[2])
             return f"{self._name} says not now: {last_line.reason}"
@@ -173,4 +251,7 @@ class Calls:
             **content_variables(verb, desired, self._gate.trusted(update, desired)),
             **more,
         }
-        return call(self._settings.program, verb, environment, directory, timeout_s)
+        result = call(self._settings.program, verb, environment, directory, timeout_s)
+        if verb in ("inspect", "stage") and result.exit_code == 0:
+            return result  # A short secret can be a part of a version or a path in it.
+        return replace(result, output=self._secrets.masked(result.output))

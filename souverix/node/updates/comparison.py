@@ -6,6 +6,7 @@ from dataclasses import replace
 
 from souverix.node.updates.records import Measured, Record, Target, Update
 from souverix.node.updates.states import State
+from souverix.settings.applications import REMOVALS, REMOVED, is_as_declared
 
 MAX_REPEATS = 5
 """Most updates to the same target within an hour, so that two programs that undo each other's changes do not restart
@@ -27,7 +28,7 @@ def is_needed(target: Target, record: Record, gate_inputs: str, now_us: int) -> 
     if soaking is not None and soaking.target.is_same_change(target):
         # A release that does not stay as it was installed has failed its soak, and is not repaired.
         is_done = bool(target.command) and soaking.target.key == target.key
-        if is_done or target.config in ("", measured.config):
+        if is_done or measured.has_config(target):
             return False
     last = record.last_try(target)
     if last is None:
@@ -46,6 +47,7 @@ def is_undone_often(target: Target, record: Record, now_us: int) -> bool:
     done = (
         update.target.key == target.key
         and update.has_come_up
+        and update.has_labels_of(target)
         # An update with a later time began when the clock was wrong.
         and now_us - HOUR_US < update.start_us <= now_us
         for update in record.history
@@ -70,6 +72,8 @@ def new_update(target: Target, record: Record, now_us: int) -> Update:
         payload=source.payload,
         release=source.release,
         config=measured.config,
+        generation=measured.files.generation if measured.files else "",
+        updater=REMOVED if measured.updater in REMOVALS else "",
     )
     return Update(
         target=target,
@@ -88,17 +92,22 @@ def difference(measured: Measured, update: Update) -> str:
     if update.state is State.ROLLING_BACK:
         # What was there before can have been damaged already, and its content need not be known.
         desired = replace(update.previous, payload=update.previous_digest, release=None)
-        measured = replace(measured, damage="")
+        files = measured.files and replace(measured.files, is_stale=False)
+        measured = replace(measured, damage="", files=files)
         if update.is_first_config and measured.config == update.target.config:
             return "it still has the configuration"
     if update.state is State.SOAKING:
         desired = replace(desired, config="")  # Another one may have been asked for since.
+        measured = replace(measured, files=None)
+    if not is_as_declared(desired.updater, measured.updater):
+        return "it is still there" if desired.is_removal else "it is not installed"
     if desired.version not in ("", measured.version):
         return f"version {measured.version or 'none'} is there, not {desired.version}"
     if not measured.has_release(desired):
         return measured.damage or f"{measured.digest} is there, not {desired.installed_digest}"
     if not measured.fits(desired):
-        return "it does not use the configuration"
+        of_files = measured.files.difference(desired.labels) if measured.files else ""
+        return of_files or "it does not use the configuration"
     # It need only be as well as before. On the way back, there is nothing better to go to.
     may_be_degraded = update.was_unwell or update.state is State.ROLLING_BACK
     healthy = ("", "ok", "degraded") if may_be_degraded else ("", "ok")
@@ -109,6 +118,8 @@ def difference(measured: Measured, update: Update) -> str:
 
 def why_no_way_back(update: Update) -> str:
     """Says why an update that was applied cannot be taken back; empty if it can."""
+    if update.target.is_removal:
+        return "the node does not take a removal back"
     if update.no_way_back:
         return f"there is no way back from {update.target.version}: {update.no_way_back}"
     only_configures = update.is_first_config and not update.target.version

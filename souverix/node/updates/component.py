@@ -83,6 +83,7 @@ class Component:
         monotonic_s: Callable[[], float] = lambda: time.monotonic(),
         pins_file: Path | None = None,
         members: Mapping[str, Member] = MappingProxyType({}),
+        calls: Callable[..., Calls] = Calls,
     ) -> None:
         """`members` are the node's components, by name. Raises OSError."""
         self.name = name
@@ -97,7 +98,7 @@ class Component:
         self.record = self._read(Record) or Record()
         self._gate = ReleaseGate(name, pins_file, state_dir, work_dir, self.record.verification)
         self._record_version = self._shared.version_of(RECORD_FILE)
-        self._calls = Calls(name, settings, self._shared, self._work, self._gate, monotonic_s)
+        self._calls = calls(name, settings, self._shared, self._work, self._gate, monotonic_s)
         self._calls.problem = self.record.problem
         self._target: Target | None = None
         self._target_version: tuple[int, int] | None = None
@@ -291,6 +292,8 @@ class Component:
                 self._work.discard_fetched(desired)
                 return self._wait(update, desired, str(damage))
             result = CallResult(EXIT_REFUSED, str(damage))
+        if update.state is State.STAGING:
+            update = replace(update, label_names=self._calls.label_names)
         # Whoever killed the updater, such as a kernel without memory, has nothing against the version.
         is_retryable = result.exit_code == EXIT_TEMPFAIL or result.exit_code < 0
         may_wait_long = result.exit_code == EXIT_TEMPFAIL and not desired.command
@@ -313,8 +316,10 @@ class Component:
         if update.state is State.APPLYING:
             measured = self._measure(update.target)
             is_applied = measured is not None and measured.fits(update.target)
-            # A component that has not restarted looks the same.
-            is_proven = is_applied and not update.target.is_restart
+            # A component that has not restarted looks the same. So do the files, which this process has written.
+            changes_config = update.target.config not in ("", update.previous.config)
+            is_visible = (update.changes_release or changes_config) and not update.target.is_restart
+            is_proven = is_applied and is_visible
             outcome = Outcome.FAILED if failed and not is_proven else Outcome.DONE
             self._end_state(replace(update, reason=reason), outcome)
         elif failed:

@@ -18,7 +18,10 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Annotated, Any, TypeVar
 
+from souverix.node.updates.file_states import MeasuredFiles
 from souverix.node.updates.states import State
+from souverix.settings.applications import REMOVALS, is_as_declared
+from souverix.settings.config_files import labels_among
 from souverix.settings.declaration import Rule, from_table
 from souverix.trust.durable_files import write_durably
 
@@ -106,17 +109,23 @@ class Target:
     #: Why the node must not go back from this version by itself. Empty: it may.
     #: It is not in `release`, where earlier versions refuse a new field.
     no_way_back: str = ""
+    #: The node's labels, for templates. None: not known, so those of the files in force stay.
+    labels: dict[str, str] | None = None
+    #: Only of a way back: the `MeasuredFiles.generation` to restore.
+    generation: str = ""
+    #: Adds or removes an application (`souverix.settings.applications`). Empty: neither.
+    updater: str = ""
 
     @property
     def key(self) -> str:
         """Equal for targets that are the same to the component. A failed one is not tried again."""
         parts = (self.version, self.payload, self.config_hash, self.command)
-        return hashlib.sha256("\0".join(parts).encode()).hexdigest()
+        return hashlib.sha256(("\0".join(parts) + self.updater).encode()).hexdigest()
 
     def is_same_change(self, other: Target) -> bool:
         """Whether another target wants the same of the component, whoever asks for it."""
         mine, others = (
-            (each.version, each.payload, each.config_hash, each.is_restart)
+            (each.version, each.payload, each.config_hash, each.is_restart, each.updater)
             for each in (self, other)
         )
         return mine == others
@@ -159,9 +168,14 @@ class Target:
         return self.command.startswith(RESTART)
 
     @property
+    def is_removal(self) -> bool:
+        """Whether the component should not be installed."""
+        return self.updater in REMOVALS
+
+    @property
     def is_empty(self) -> bool:
         """Whether nothing is desired."""
-        return not (self.version or self.config or self.is_restart)
+        return not (self.version or self.config or self.is_restart or self.updater)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -175,19 +189,30 @@ class Measured:
     damage: str = ""
     #: The updater does not know the digest, but can compare what is installed with a content.
     is_adoptable: bool = False
+    #: As in `Target`. Empty: it is no application.
+    updater: str = ""
     #: In canonical JSON. Empty: there is none.
     config: str = ""
     #: "ok", "degraded" or "failed". Empty: the component has no health of its own.
     health: str = ""
     reason: str = ""
     values: dict[str, str] = field(default_factory=dict)
+    #: None: it has no templates, or the updating process is of a version that fills none.
+    files: MeasuredFiles | None = None
 
     def fits(self, target: Target) -> bool:
         """Whether release and configuration are those of the target."""
-        return self.has_release(target) and target.config in ("", self.config)
+        return self.has_release(target) and self.has_config(target)
+
+    def has_config(self, target: Target) -> bool:
+        """Whether the configuration is that of the target, also in its files. A restart writes none."""
+        differs = self.files and not target.is_restart and self.files.difference(target.labels)
+        return target.config in ("", self.config) and not differs
 
     def has_release(self, target: Target) -> bool:
         """Whether the version is that of the target, and nothing shows that the content is another."""
+        if not is_as_declared(target.updater, self.updater):
+            return False
         if not target.version:
             return True
         digest = target.installed_digest
@@ -232,6 +257,13 @@ class Update:
     made_in: tuple[str, ...] = ()
     #: Key of the last target that wanted its version and was in force while it soaked. It is a try of that one, too.
     stands_for: str = ""
+    #: The labels that its templates can read.
+    label_names: tuple[str, ...] = ()
+
+    def has_labels_of(self, target: Target) -> bool:
+        """Whether its templates would get the same labels from another target."""
+        names = () if target.command else self.label_names
+        return labels_among(names, self.target.labels) == labels_among(names, target.labels)
 
     @property
     def attempts(self) -> tuple[str, ...]:
@@ -240,8 +272,9 @@ class Update:
 
     @property
     def changes_release(self) -> bool:
-        """Whether it installs something."""
-        return self.reinstalls or self.target.version not in ("", self.previous.version)
+        """Whether it installs or removes something."""
+        is_other = self.target.version not in ("", self.previous.version)
+        return is_other or self.reinstalls or self.target.is_removal
 
     @property
     def no_way_back(self) -> str:
@@ -261,7 +294,8 @@ class Update:
 
     def summary(self) -> Update:
         """The update without its configurations and signatures."""
-        target, previous = self.target, self.previous
+        labels = labels_among(self.label_names, self.target.labels) or None
+        target, previous = replace(self.target, labels=labels), self.previous
         release = target.release and replace(target.release, signatures=(), platform_list="")
         return replace(
             self,
@@ -359,7 +393,7 @@ class Record:
             is_left_over = bool(tried.attempt) and not target.command
             return tried.key == target.key or (is_left_over and tried.is_same_change(target))
 
-        return next(filter(counts, self.history), None)
+        return next((u for u in self.history if counts(u) and u.has_labels_of(target)), None)
 
 
 #: The fields that every version knows. Never add one.

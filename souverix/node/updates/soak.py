@@ -73,7 +73,8 @@ def is_replaced_by(soaking: Update, later: Update, measured: Measured | None) ->
     if later.state is not State.COMMITTING:
         is_for_good = later.state is State.STUCK and bool(later.no_way_back)
         return is_for_good or later.state is State.SOAKING
-    is_in_force = soaking.changes_release or (measured and measured.fits(soaking.target))
+    with_any_labels = replace(soaking.target, labels=None)
+    is_in_force = soaking.changes_release or (measured and measured.fits(with_any_labels))
     return later.changes_release or not is_in_force
 
 
@@ -103,7 +104,8 @@ def standing_for(
     if soaking is None or measured is None or not measured.fits(target):
         return soaking
     if target.version and not target.command:
-        soaking = replace(soaking, stands_for=target.key)
+        relabelled = replace(soaking.target, labels=target.labels)
+        soaking = replace(soaking, target=relabelled, stands_for=target.key)
     if not target.attempt:
         return soaking
     reported = replace(soaking.target, attempt=target.attempt, soak_s=target.soak_s)

@@ -9,7 +9,7 @@ import re
 import signal
 import subprocess
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryFile
@@ -72,10 +72,26 @@ class CallResult:
     def reason(self) -> str:
         """The last lines of the output, as one."""
         lines = [line.strip() for line in self.output.splitlines() if line.strip()]
+        lines = [line for line in lines if not line.startswith("release_directory=")]
         tail = "; ".join(lines[-3:])[-MAX_REASON:]
         if self.exit_code == TIMED_OUT:
             return f"it took too long, and was stopped. {tail}".strip()
         return tail or f"exit code {self.exit_code}"
+
+    @property
+    def release_directory(self) -> Path | None:
+        """Where the release is unpacked, if `inspect` or `stage` has printed that."""
+        found = re.findall(r"^release_directory=(/.*)", self.output, re.MULTILINE)
+        return Path(found[0]) if found else None
+
+
+def failure_of(error: Exception) -> CallResult:
+    """Returns an error of this process as the result of a verb."""
+    if not isinstance(error, OSError):
+        return CallResult(EXIT_REFUSED, str(error))
+    is_temporary = error.errno in (*_TEMPORARY, errno.ENOSPC, errno.EDQUOT)
+    reason = f"{error.filename or 'a file'}: {error.strerror}"
+    return CallResult(EXIT_TEMPFAIL if is_temporary else EXIT_REFUSED, reason)
 
 
 def call(
@@ -150,15 +166,17 @@ def _end(process: subprocess.Popen[bytes]) -> None:
     process.wait()
 
 
-def measured_in(output: str, checker: FileChecker) -> Measured:
+def measured_in(output: str, checker: FileChecker, mask: Callable[[str], str] = str) -> Measured:
     """What `inspect` printed. Lines that are not of the form `name=value` are ignored.
+
+    `mask` takes secrets out of free text before that is shortened, because a part of one is not recognised.
 
     A component with a damaged configuration has failed, and has none. So it gets the declared one again. Raises
     ValueError if the configuration or the list of files cannot be read.
     """
     fields = dict(line.split("=", 1) for line in output.splitlines() if "=" in line)
     values = {
-        name.removeprefix("value."): value[:MAX_REASON]
+        name.removeprefix("value."): mask(value)[:MAX_REASON]
         for name, value in fields.items()
         if name.startswith("value.")
     }
@@ -167,13 +185,14 @@ def measured_in(output: str, checker: FileChecker) -> Measured:
         damage = checker.damage(FileList(fields["file_list"], fields.get("file_root", "/")))
     if damage and fields.get("file_changes") == "allowed":
         digest, damage = "", ""
+    damage = damage or mask(fields.get("damage", "").strip())
     measured = Measured(
         version=fields.get("version", "").strip()[:MAX_REASON],
         digest=digest if _DIGEST.fullmatch(digest) and not damage else "",
         damage=damage[-MAX_REASON:],
         is_adoptable=digest == "unknown",
         health=fields.get("health", "").strip(),
-        reason=fields.get("reason", "").strip()[:MAX_REASON],
+        reason=mask(fields.get("reason", "").strip())[:MAX_REASON],
         values=dict(sorted(values.items())[:MAX_VALUES]),
     )
     config_file = fields.get("config_file", "")
@@ -185,7 +204,7 @@ def measured_in(output: str, checker: FileChecker) -> Measured:
             raise ValueError(f"it is larger than {MAX_CONFIG_BYTES} bytes")
         return replace(measured, config=canonical_object(data))
     except ValueError as error:
-        return replace(measured, health="failed", reason=f"{config_file} is damaged: {error}")
+        return replace(measured, health="failed", reason=mask(f"{config_file} is damaged: {error}"))
 
 
 def _content(file: Path) -> bytes | None:

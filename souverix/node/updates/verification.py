@@ -109,6 +109,8 @@ class ReleaseGate:
     ) -> None:
         """`reported` is the last report before this process started."""
         self._component = component
+        #: True: any pins apply to it, also those that do not name it.
+        self.is_application = False
         self._pins_file = pins_file
         self._agent_files = AgentFiles(state_dir)
         self._is_service = work_dir != state_dir
@@ -126,6 +128,11 @@ class ReleaseGate:
         self._retry_s = math.inf
         #: `inputs_of` the last target that was found installed.
         self._recognised = ""
+
+    @property
+    def is_pinned(self) -> bool:
+        """Whether the component gets verified releases only."""
+        return self._pins.is_pinned
 
     def refresh(self) -> bool:
         """Finds out which pins are in force, if one of their files has changed. Returns whether they are others now."""
@@ -268,6 +275,8 @@ class ReleaseGate:
 
     def _way_back(self, desired: Target, change: _Change) -> Target:
         """Admits the version from before the update, and only the content that ran as this version."""
+        if desired.is_removal and not change.previous_version:  # Its first release has not run.
+            self._write(replace(self._ledger, change=replace(change, is_applied=False)))
         if not desired.version or desired.version != change.previous_version:
             return _without_release(desired)
         self._write(replace(self._ledger, change=replace(change, is_applied=False)))
@@ -317,6 +326,9 @@ class ReleaseGate:
                 self._store(self._accepted_file, encode_successions((*accepted, *new)))
             except OSError as error:
                 raise VerifyLater(f"a succession cannot be stored: {error.strerror}") from error
+        if self.is_application and not answer.pins.is_pinned:
+            refusal = f"no signer is pinned for {self._component}"
+            return replace(answer, pins=replace(answer.pins, is_pinned=True), refusal=refusal)
         return answer
 
     def _read_own_files(self) -> tuple[str, ...]:

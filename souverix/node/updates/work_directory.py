@@ -48,6 +48,8 @@ class WorkDirectory:
         self._is_separate = path != shared.path
         self._fetched = shared.below(PAYLOADS_DIRECTORY)
         self.config_file = path / "config.json"
+        #: Exists once the component has had templates or a manifest (`config_files`).
+        self.generations = path / "generations"
 
     def updater_directory(self) -> Path:
         """Returns the directory for the updater's own files, and creates it if necessary. Raises OSError."""

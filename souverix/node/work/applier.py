@@ -17,7 +17,7 @@ from pathlib import Path
 
 from google.protobuf.struct_pb2 import Struct
 
-from souverix.node.clock import first_done, first_set, timestamp
+from souverix.node.clock import first_set, timestamp
 from souverix.node.errors import AgentError, CommandRefused, UpdateFailed
 from souverix.node.logs import EventLog
 from souverix.node.storage.configuration import DEFAULT_NAME, Policy, check_document
@@ -28,6 +28,7 @@ from souverix.node.work.components import Components
 from souverix.node.work.local_events import WARNING
 from souverix.node.work.payloads import held_bytes
 from souverix.node.work.reporter import Reporter
+from souverix.node.work.sent_secrets import SentSecrets
 from souverix.payloads.errors import (
     PayloadAbsent,
     PayloadError,
@@ -35,7 +36,9 @@ from souverix.payloads.errors import (
     PayloadUnavailable,
 )
 from souverix.payloads.files import is_digest
-from souverix.trust.documents import Json, document_of, message_digest, sha256_digest
+from souverix.tasks import first_done
+from souverix.trust.documents import Json, document_of, sha256_digest
+from souverix.trust.secret_messages import desired_state_digest
 from souverix.v1 import command_pb2
 
 CHECK_S = 30.0
@@ -74,6 +77,7 @@ class Applier:
     ) -> None:
         self.reporter = reporter
         self._components = components
+        self._secrets = SentSecrets(reporter.configuration, components)
         self._fetch = fetch
         self._is_linked = is_linked
         self._log = EventLog(reporter.identity.node)
@@ -92,7 +96,7 @@ class Applier:
     @property
     def desired_state_digest(self) -> bytes:
         """The digest of the desired state that was received last; empty if none was since the start."""
-        return b"" if self._desired is None else message_digest(self._desired)
+        return b"" if self._desired is None else desired_state_digest(self._desired)
 
     @property
     def is_working(self) -> bool:
@@ -104,11 +108,15 @@ class Applier:
 
         Raises CommandRefused, StateUnavailable, UpdateFailed.
         """
-        known = self._targets(request, command)
         has_files = not self._components.main and (request.HasField("document") or request.policy)
-        if not (known or has_files):
-            raise UpdateFailed("this node has no component whose version could change")
         async with self._lock:
+            refusal = self._admit_applications(request)
+            known = self._targets(request, command)
+            if not (known or has_files or any(e.updater for e in request.components.values())):
+                raise UpdateFailed("this node has no component whose version could change")
+            self._secrets.take(request)
+            for target in known.values():
+                self._check_secrets(target.config)
             if has_files:
                 self._store_files(request)
             # No member of a group can begin without the content of the others.
@@ -116,6 +124,8 @@ class Applier:
                 {name: each for name, each in known.items() if each.group}, self._fetched
             )
             await _for_each(known, self._update)
+        if refusal:
+            raise UpdateFailed(refusal)
         return self._output(request)
 
     async def restart(self, name: str, command: str) -> None:
@@ -165,17 +175,32 @@ class Applier:
 
     async def _reconcile(self, desired: command_pb2.ApplyConfig) -> None:
         """Brings the node to its desired state where it differs."""
+        self._secrets.take(desired)
         if not self._components.main:
             self._reconcile_files(desired)
+        refusal = self._admit_applications(desired)
         targets = self._targets(desired)
         request = {name: targets.get(name, Target()) for name in self._components.names}
         await _for_each(request, self._set_target)
+        if refusal:
+            raise UpdateFailed(refusal)
+
+    def _admit_applications(self, request: command_pb2.ApplyConfig) -> str:
+        """Takes the components that are to be added. Returns why some cannot be added or removed; empty if all can."""
+        wanted = {name: each.updater for name, each in request.components.items() if each.updater}
+        self._components.forget_purged({name: Target(updater=e) for name, e in wanted.items()})
+        refusal = self._components.applications.admit(wanted)
+        for name, updater in wanted.items():
+            if self._components.followed(name, Target(updater=updater)) == Target():
+                refusal = refusal or f"{name}: it is installed by another updater: remove it first"
+        return refusal
 
     def _targets(self, request: command_pb2.ApplyConfig, command: str = "") -> dict[str, Target]:
         """What those components should be that this node has, with the terms of a rollout. Raises CommandRefused."""
         main, terms = self._components.main, request.terms
         wanted = targets_of(request, main, command)
-        targets = {name: wanted[name] for name in self._components.names if name in wanted}
+        followed = {name: self._components.followed(name, wanted[name]) for name in sorted(wanted)}
+        targets = {name: each for name, each in followed.items() if each is not None}
         named = dict.fromkeys(name or main for name in terms.components)
         group = tuple(name for name in named if name in targets and not targets[name].is_empty)
         for name in group if terms.attempt else ():
@@ -191,6 +216,7 @@ class Applier:
         current = self._components.target(name)
         try:
             target = self._without_refused_version(name, target)
+            self._await_secrets(name, target)
         except UpdateFailed:
             if not current.is_empty:
                 self._components.set_target(name, Target())
@@ -200,6 +226,25 @@ class Applier:
         self._components.fetching.pop(name, None)
         if target != current:
             self._components.set_target(name, target)
+
+    def _check_secrets(self, config: str) -> None:
+        if reason := self._secrets.why_missing(config):
+            raise UpdateFailed(reason)
+
+    def _await_secrets(self, name: str, target: Target) -> None:
+        """Raises UpdateFailed if a secret is missing. The update only waits, because a key may be on its way."""
+        if reason := self._secrets.why_missing(target.config):
+            self._components.fetching[name] = replace(self._waiting(name, target), reason=reason)
+            raise UpdateFailed(reason)
+
+    def _waiting(self, name: str, target: Target) -> Update:
+        """Returns the update that is reported while the agent cannot hand a target over."""
+        waiting = self._components.fetching.get(name)
+        if waiting is None or waiting.target != target:
+            now_us = self.reporter.clock.wall_us()
+            waiting = Update(target=target, previous=Target(), start_us=now_us, change_us=now_us)
+            self._components.fetching[name] = waiting
+        return waiting
 
     def _reconcile_files(self, desired: command_pb2.ApplyConfig) -> None:
         store, policy = self.reporter.configuration, _policy_of(desired)
@@ -219,6 +264,7 @@ class Applier:
         now_us = self.reporter.clock.wall_us()
         if request.HasField("document"):
             name = _name_in(request)
+            self._check_secrets(canonical_document(request.document, name).decode())
             store.apply(name, document_of(request.document), now_us, policy)
         elif policy is not None:
             store.follow(policy, now_us)
@@ -303,11 +349,7 @@ class Applier:
         if not target.payload or not self._components.needs_content(name, target):
             return target
         self._components.remove_old_payloads(name, target)
-        fetching = self._components.fetching.get(name)
-        if fetching is None or fetching.target != target:
-            now_us = self.reporter.clock.wall_us()
-            fetching = Update(target=target, previous=Target(), start_us=now_us, change_us=now_us)
-            self._components.fetching[name] = fetching
+        fetching = self._waiting(name, target)
         try:
             for digest in target.payloads:
                 await self._fetch(digest, self._components.payloads(name))
@@ -329,7 +371,11 @@ class Applier:
             output |= {"policy": request.policy, "policy_version": request.policy_version}
         if request.target_version and self._components.main:
             output["version"] = request.target_version
-        ignored = sorted(set(request.components) - set(self._components.names))
+        ignored = sorted(
+            name
+            for name, each in request.components.items()
+            if not (each.updater or self._components.followed(name, Target()))
+        )
         if ignored:
             output["ignored_components"] = [*ignored]
         return output
@@ -405,12 +451,14 @@ def targets_of(request: command_pb2.ApplyConfig, main: str, command: str = "") -
         component: Target(
             version=part.target_version,
             payload=part.payload_digest,
+            updater=getattr(part, "updater", ""),
             release=_release_in(part),
             no_way_back=part.release.no_way_back[:MAX_REASON],
             config=canonical_document(part.document, name).decode()
             if part.HasField("document")
             else "",
             config_name=name if part.HasField("document") else "",
+            labels=dict(request.labels.values) if request.HasField("labels") else None,
             command=command,
             policy=request.policy,
             policy_version=request.policy_version,

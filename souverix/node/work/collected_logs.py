@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import io
-import tarfile
 from collections.abc import Sequence
 from pathlib import Path
 
 from souverix.diagnosis.logs import end_of_log
 from souverix.node.errors import CommandRefused, DiskUnwritable
 from souverix.node.host.packages import Blob, split_into_chunks
+from souverix.node.storage.node_secrets import NodeSecrets
 from souverix.trust.durable_files import write_durably
 
 VALUE_NAME = "logs"
@@ -26,6 +26,7 @@ class CollectedLogs:
     def __init__(self, sources: Sequence[str], state_dir: Path) -> None:
         self._sources = sources
         self._file = state_dir / FILE
+        self._secrets = NodeSecrets(state_dir)
 
     def collect(self) -> Blob:
         """Replaces the archive. Blocks on the disk. A log that cannot be read contains the reason instead.
@@ -34,10 +35,13 @@ class CollectedLogs:
         """
         if not self._sources:
             raise CommandRefused("the owner of this node named no `logs` in the agent's settings")
+        import tarfile  # Here, because most agents never need its 0.4 MiB.
+
         archive = io.BytesIO()
         with tarfile.open(fileobj=archive, mode="w:gz") as tar:
             for source in self._sources:
-                content = end_of_log(source)
+                text = end_of_log(source).decode(errors="surrogateescape")
+                content = self._secrets.masked(text).encode(errors="surrogateescape")
                 entry = tarfile.TarInfo(source.lstrip("/"))
                 entry.size = len(content)
                 tar.addfile(entry, io.BytesIO(content))

@@ -10,9 +10,8 @@ import contextlib
 import fcntl
 import json
 import math
-import sys
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import takewhile
 from pathlib import Path
@@ -34,8 +33,10 @@ from souverix.node.updates.records import (
     read_record,
     write_record,
 )
+from souverix.node.work.applications import ApplicationNames
 from souverix.node.work.pins import verification_message
 from souverix.payloads.files import name_of
+from souverix.settings.applications import PURGED, REMOVALS
 from souverix.trust.documents import sha256_digest, struct_of
 from souverix.trust.durable_files import write_durably
 from souverix.v1 import node_pb2
@@ -45,17 +46,11 @@ T = TypeVar("T")
 POLL_S = 1.0
 """Seconds between two reads of the records."""
 
-RESTART_S = 5.0
-"""Pause before the updating process is started again after it ended unexpectedly."""
-
 MAX_UPDATER_DOWN_S = 60.0
 """How long a command waits for an updating process. The agent starts one again after seconds, a service manager too."""
 
 INSPECTION_WAIT_S = 10.0
 """How long an attestation waits until a component can be inspected. A challenge is valid for 30 s."""
-
-END_GRACE_S = 5.0
-"""How long the agent waits for the end of the updating process. An update can take longer, and goes on."""
 
 STEADY_S = 300.0
 """A measured value that was the same for so long is reported at once when it changes. Others wait for the next report:
@@ -81,16 +76,23 @@ _WORST_FIRST = (
 
 
 class Components:
-    """The components that the settings declare. Without any, nothing here has an effect."""
+    """The components that the settings declare, and the applications. Without any, nothing here has an effect."""
 
     def __init__(
-        self, state_dir: Path, declared: Mapping[str, ComponentSettings], component_type: str
+        self,
+        state_dir: Path,
+        declared: Mapping[str, ComponentSettings],
+        component_type: str,
+        updaters: Sequence[str] = (),
     ) -> None:
         self._directory = state_dir / COMPONENTS_DIRECTORY
         #: For each component, when the last update began whose end was reported.
         self._reported_file = state_dir / "told_updates.json"
-        self.names = sorted(declared)
-        only = self.names[0] if len(self.names) == 1 else ""
+        self._own = sorted(declared)
+        self.applications = ApplicationNames(state_dir, declared, updaters)
+        #: Whether the node has components, or may get some.
+        self.is_used = bool(self.names or updaters)
+        only = self._own[0] if len(self._own) == 1 else ""
         main = component_type or only
         #: The component to which the node's version and configuration belong. Empty: none.
         self.main = main if main in declared else ""
@@ -99,6 +101,43 @@ class Components:
         #: For each component, the version whose content is fetched ahead (`souverix.node.work.upcoming`).
         self.upcoming: dict[str, Target] = {}
         self._log = EventLog()
+
+    @property
+    def names(self) -> list[str]:
+        """The names of all components, in order."""
+        return sorted((*self._own, *self.applications.names))
+
+    def followed(self, name: str, target: Target) -> Target | None:
+        """What the node follows of a target. None: nothing, because it neither has the component nor may add it.
+
+        What is installed ignores another updater. Otherwise that would be a way to keep an enforced version off.
+        """
+        if name not in self.names:
+            return None
+        if name in self._own:
+            return replace(target, updater="")
+        measured, allowed = self._record(name).measured, self.applications.updaters
+        if measured is None or measured.updater in REMOVALS:
+            is_taken = target.updater in (*allowed, *REMOVALS) or not (measured or target.updater)
+            return target if allowed and is_taken else None
+        return (
+            target
+            if target.updater in (measured.updater, *REMOVALS)
+            else replace(target, updater="")
+        )
+
+    def forget_purged(self, wanted: Mapping[str, Target]) -> None:
+        """Forgets the applications of which nothing is there, unless they are to be added."""
+        for name in self.applications.names:
+            record, targets = (
+                self._complete_record(name),
+                (wanted.get(name), self.persistent_target(name)),
+            )
+            is_wanted = any(each and each.updater and not each.is_removal for each in targets)
+            is_purged = record == Record() or self.fits(name, Target(updater=PURGED))
+            if is_purged and not (is_wanted or record.update or record.soaking):
+                self.applications.forget(name)
+                self.fetching.pop(name, None)
 
     def target(self, name: str) -> Target:
         """What a component should be. Raises StateUnavailable."""
@@ -130,9 +169,9 @@ class Components:
         return measured is None or measured.needs_content(target)
 
     def fits(self, name: str, target: Target) -> bool:
-        """Whether a component is like a target."""
+        """Whether a component is like a target, whatever has happened to its files."""
         measured = self._record(name).measured
-        return measured is not None and measured.fits(target)
+        return measured is not None and replace(measured, files=None).fits(target)
 
     async def configuration(self) -> str:
         """The main component's configuration in canonical JSON, as it was last inspected; empty if it has none.
@@ -149,6 +188,14 @@ class Components:
             await asyncio.sleep(POLL_S)
             record = self._record(self.main)
         return record.measured.config
+
+    def configurations_in_use(self) -> Iterator[str]:
+        """Yields the configurations that the components have, are to get, or may go back to. Some are empty."""
+        for name, record in self._records().items():
+            target = self._known_target(name)
+            yield from (each.config for each in (target, target.standing, record.measured) if each)
+            for update in filter(None, (record.update, record.soaking)):
+                yield from (update.target.config, update.previous.config)
 
     def payloads(self, name: str) -> Path:
         """The directory for the content of a component's versions."""
@@ -197,7 +244,11 @@ class Components:
                     return tried
                 problem = f"the component cannot be inspected: {record.problem}"
                 break
-            if self._is_updater_running():
+            # A process that was started with other settings, or is older, never looks at the component.
+            is_seen = record != Record() or any(
+                each.update for each in map(self._complete_record, self.names)
+            )
+            if is_seen and self._is_updater_running():
                 updated_s = time.monotonic()
             elif time.monotonic() - updated_s > MAX_UPDATER_DOWN_S:
                 problem = "no process updates the components"
@@ -217,13 +268,16 @@ class Components:
 
     def describe(self, state: node_pb2.ActualState) -> None:
         """Adds the components to a report. What the main one runs is what the node runs."""
-        if not self.names:
+        state.applications.CopyFrom(
+            node_pb2.AllowedApplications(updaters=self.applications.updaters)
+        )
+        if not self.is_used:
             return
         state.takes_releases, state.main_component = True, self.main
         is_updater_running = self._is_updater_running()
         for name in self.names:
             record = self._record(name)
-            component = state.components.add(name=name)
+            component = state.components.add(name=name, is_application=name not in self._own)
             _fill(component, record)
             if not is_updater_running:
                 component.digest = ""  # Nobody would notice a change.
@@ -260,8 +314,10 @@ class Components:
         records = self._records()
         known, values = self._fingerprint(records), SteadyValues(_values_in(records))
         self._report_ended(records, ended)
-        while self.names and not stop.is_set():
+        while self.is_used and not stop.is_set():
             await first_set(stop, timeout_s=POLL_S)
+            if self.applications.updaters:
+                self.applications.reload()
             records = self._records()
             fingerprint = self._fingerprint(records)
             has_new_value = values.have_changed(_values_in(records), time.monotonic())
@@ -327,6 +383,8 @@ class Components:
         )
 
     def _complete_record(self, name: str) -> Record:
+        if not self.applications.updaters and name in self.applications.names:
+            return Record(problem="the node's settings allow no applications any more")
         try:
             return self._read(name, Record) or Record()
         except StateUnavailable as error:
@@ -365,27 +423,6 @@ class SteadyValues:
         return has_changed
 
 
-async def supervise_updater(settings_file: Path, state_dir: Path, stop: asyncio.Event) -> None:
-    """Runs the updating process until `stop` is set. It then ends after the step that it is doing."""
-    program = (sys.executable, "-P", "-m", "souverix.node.updates")
-    arguments = (str(settings_file), str(state_dir), "--with-agent")
-    while not stop.is_set():
-        process = await asyncio.create_subprocess_exec(
-            *program, *arguments, stdin=asyncio.subprocess.PIPE, start_new_session=True
-        )
-        ended = asyncio.create_task(process.wait())
-        stopped = asyncio.create_task(stop.wait())
-        await asyncio.wait((ended, stopped), return_when=asyncio.FIRST_COMPLETED)
-        stopped.cancel()
-        if ended.done():
-            EventLog().error("updater_exited", exit_code=process.returncode)
-            await first_set(stop, timeout_s=RESTART_S)
-        elif process.stdin is not None:
-            process.stdin.close()  # This program may go on for long, to wipe the node.
-            await asyncio.wait((ended,), timeout=END_GRACE_S)
-        ended.cancel()
-
-
 def _since(history: Sequence[Update], reported_us: int | None) -> list[Update]:
     """The updates after the one that began at `reported_us`, the newest first."""
     return list(takewhile(lambda update: update.start_us != reported_us, history))
@@ -409,9 +446,17 @@ def _fill(component: node_pb2.ComponentState, record: Record) -> None:
     else:
         component.version, component.digest = measured.version, measured.digest
         component.damage = measured.damage
+        component.updater = measured.updater
         component.health = _HEALTH.get(measured.health, node_pb2.RUNTIME_HEALTH_UNSPECIFIED)
         component.health_reason = measured.reason
         component.values.update(measured.values)
+        if files := measured.files:
+            component.files.paths.extend(files.paths)
+            component.files.changed_paths.extend(
+                files.paths if files.is_stale else files.changed_paths
+            )
+            component.files.label_names.extend(files.label_names)
+            component.files.labels.update(files.labels)
         if measured.config:
             component.config_hash = sha256_digest(measured.config.encode())
     if record.verification is not None:

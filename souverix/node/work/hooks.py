@@ -4,15 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+from dataclasses import replace
 from pathlib import Path
 
 from souverix.node.errors import StateUnavailable
+from souverix.node.storage.node_secrets import NodeSecrets
 from souverix.node.updates.updater import RUN_VARIABLE, CallResult, call, kill_orphans
 from souverix.trust.durable_files import write_durably
 
 
 class HookRunner:
-    """Calls programs in `directory`, each like an updater: with a verb. What a killed agent left is ended."""
+    """Calls programs in `directory`, each like an updater: with a verb. What a killed agent left is ended.
+
+    `directory` is directly in the agent's state directory. The node's secrets are masked in what the programs print.
+    """
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -30,7 +35,7 @@ class HookRunner:
             raise StateUnavailable(f"{running} cannot be written: {error.strerror}") from error
         environment = {RUN_VARIABLE: run, "SOUVERIX_DIR": str(self.directory)}
         try:
-            return await asyncio.to_thread(
+            result = await asyncio.to_thread(
                 call, program, verb, environment, self.directory, timeout_s
             )
         except asyncio.CancelledError:
@@ -38,3 +43,4 @@ class HookRunner:
             raise
         finally:
             running.unlink()
+        return replace(result, output=NodeSecrets(self.directory.parent).masked(result.output))

@@ -8,13 +8,14 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from souverix.node.clock import first_done, first_set
+from souverix.node.clock import first_set
 from souverix.node.errors import AgentError
 from souverix.node.logs import EventLog
 from souverix.node.updates.states import FINAL
 from souverix.node.work.applier import Fetch, targets_of
 from souverix.node.work.components import Components
 from souverix.payloads.errors import PayloadError
+from souverix.tasks import first_done
 from souverix.v1 import command_pb2
 
 BUSY_PAUSE_S = 1.0

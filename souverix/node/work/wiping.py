@@ -26,7 +26,8 @@ from souverix.node.link.certificates import AgentCertificate
 from souverix.node.link.joining import confirm_wipe, wipe_order
 from souverix.node.logs import EventLog
 from souverix.node.settings import Settings
-from souverix.node.updates.declaration import COMPONENTS_DIRECTORY
+from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, WIPE_FILE, Declared
+from souverix.node.updates.installation import purge_all
 from souverix.node.updates.records import RUNNING_FILE
 from souverix.node.updates.updater import kill_orphans
 from souverix.node.work.decommissioning import DecommissionHooks
@@ -38,11 +39,8 @@ from souverix.trust.errors import TrustError
 from souverix.trust.keys import sign_with_tls_key
 from souverix.v1 import lifecycle_pb2
 
-#: File in the state directory that holds the order.
-ORDER_FILE: Final = "wipe.json"
-
 #: What stays in the state directory.
-_KEPT: Final = frozenset({ORDER_FILE, "lock"})
+_KEPT: Final = frozenset({WIPE_FILE, "lock"})
 
 #: Pause between two questions for an order.
 ORDER_POLL_S = 30.0
@@ -72,7 +70,7 @@ class Order:
 
 def is_ordered(state_dir: Path) -> bool:
     """Whether the node must wipe itself, or has done so."""
-    return (state_dir / ORDER_FILE).exists()
+    return (state_dir / WIPE_FILE).exists()
 
 
 async def watch_for_order(
@@ -167,6 +165,14 @@ async def _wipe(settings: Settings, state_dir: Path, order: Order) -> None:
     async def delete_files() -> None:
         await asyncio.to_thread(_delete_files, order, state_dir)
 
+    async def purge_applications() -> None:
+        if not settings.applications.updaters:
+            return
+        if not settings.updates_by_service:
+            await asyncio.to_thread(purge_all, Declared(applications=settings.applications))
+        elif left := settings.applications.added():
+            raise OSError(f"the updating service has not purged {', '.join(left)} yet")
+
     async def delete_data() -> None:
         if confirmation.data_wiped:
             await programs.complete(lifecycle_pb2.DECOMMISSION_STEP_WIPED)
@@ -176,7 +182,7 @@ async def _wipe(settings: Settings, state_dir: Path, order: Order) -> None:
         await confirm_wipe(order.enrollment, order.domain, roots, confirmation)
 
     # The program of the owner leaves files in the state directory, too.
-    for part in (delete_files, delete_data, delete_files, confirm):
+    for part in (delete_files, delete_data, purge_applications, delete_files, confirm):
         await _until_done(part, log)
     _write(state_dir, replace(order, is_confirmed=True))
     log.warning("wiped")
@@ -213,7 +219,7 @@ def _delete_files(order: Order, state_dir: Path) -> None:
 
 def _read(state_dir: Path) -> Order:
     """Raises StateDirUnusable."""
-    file = state_dir / ORDER_FILE
+    file = state_dir / WIPE_FILE
     try:
         return from_table(Order, json.loads(file.read_bytes()))
     except (OSError, ValueError) as error:
@@ -221,4 +227,4 @@ def _read(state_dir: Path) -> Order:
 
 
 def _write(state_dir: Path, order: Order) -> None:
-    write_durably(state_dir / ORDER_FILE, json.dumps(asdict(order)).encode(), private=True)
+    write_durably(state_dir / WIPE_FILE, json.dumps(asdict(order)).encode(), private=True)

@@ -15,7 +15,7 @@ from controller.fleet.command.desired_state import DesiredStates
 from controller.fleet.rollout.demands import declaration_of, levels_for
 from controller.fleet.rollout.overlap import later_than, rollouts_reaching
 from controller.fleet.twin.node import find_node
-from federation.events.aspects import ROLLOUT, ROLLOUT_RUN
+from federation.events.aspects import ROLLOUT, ROLLOUT_RUN, STREAM_SEALED
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import advice_pb2, rollout_pb2
@@ -190,8 +190,10 @@ class AtRest:
             _fail("I19", "an attempt does not end", status)
         if any(how == "deferred" and node.is_present for node, how in counted.items()):
             _fail("I19", "a node that is present is deferred", status)
+        # A node that went away in the update to an earlier target is deferred, and keeps its slot.
         may_lack_slots = rollout.has_changed_hands or any(
-            n.dead or (not n.is_present and how != "deferred") for n, how in counted.items()
+            n.dead or (not n.is_present and (how != "deferred" or rollout in n.begun_in))
+            for n, how in counted.items()
         )
         if (
             status.record.state not in GOING_ON
@@ -210,8 +212,9 @@ class AtRest:
         """I24: tells whether a node is what it is counted as."""
         rollout, revision = status.rollout, status.revision
         if counted in TROUBLED:
+            may_lack_result = node.was_away or self._fleet.history.figures.restores > 0
             return node.had_trouble or (
-                rollout.is_command and counted == "failed" and node.was_away
+                rollout.is_command and counted == "failed" and may_lack_result
             )
         if counted not in SETTLED:
             return True
@@ -253,10 +256,12 @@ class AtRest:
 
     def _check_undo(self, status: Status, undone: Rollout) -> None:
         """I27: after an undo, a node has what it had before the undone rollout."""
+        # Not by the figures: a controller can crash before it has acknowledged the expulsion.
+        has_expelled = any(key.aspect == STREAM_SEALED for key in self._fleet.history.by_key)
         for node in self._selected(status.rollout):
             if not node.is_present or status.nodes.get(node, "succeeded") != "succeeded":
                 continue
-            if node not in status.nodes and self._fleet.history.figures.expulsions:
+            if node not in status.nodes and has_expelled:
                 continue  # Its attempt may be void, with all else that its controller wrote.
             for name in status.revision.values:
                 had = [each.get(name, "") for each in node.history]

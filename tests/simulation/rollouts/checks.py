@@ -18,6 +18,7 @@ from tests.simulation.rollouts.model import (
     POLICY_KEY,
     VERSIONS,
     Declared,
+    Model,
     Rollout,
     commands_known,
     is_earlier,
@@ -95,7 +96,7 @@ class Checks:
 
     def update_begins(self, node: Node, update: Update) -> None:
         """A node begins to change."""
-        for rollout in _rollouts_of(update):
+        for rollout in _rollouts_of(update, self._model):
             self._check_budget(rollout)
         for revision in update.brings:
             self._check_canary(node, revision)
@@ -107,7 +108,8 @@ class Checks:
         """I28: a node carries out the command of a rollout once."""
         assert revision.rollout is not None
         self._check_canary(node, revision)
-        if revision.rollout.is_retried and (node.had_trouble or node.moved_to):
+        may_lack_result = node.moved_to or self._fleet.history.figures.restores
+        if revision.rollout.is_retried and (node.had_trouble or may_lack_result):
             return
         for other, (earlier, _) in node.commands.items():
             could_know = (
@@ -152,7 +154,7 @@ class Checks:
             node.name
             for node in self._rollouts.nodes.values()
             if node.update is not None
-            and rollout in _rollouts_of(node.update)
+            and rollout in _rollouts_of(node.update, self._model)
             and not self._fleet.is_retired(node.domain)
             and self._mended.isdisjoint((node, each) for each in node.update.brings)
             and len(node.moved_to | node.begun_in.get(rollout, set())) < 2
@@ -198,12 +200,16 @@ class Checks:
         )
 
 
-def _rollouts_of(update: Update) -> list[Rollout]:
-    """Returns the rollouts that are the cause of an update: by its values, or by its terms. A later edit of other
-    fields can arrive under the terms of a rollout.
+def _rollouts_of(update: Update, model: Model) -> list[Rollout]:
+    """Returns the rollouts that are the cause of an update: by its values, or by its terms. A later edit of a policy
+    or a node can arrive under the terms of a rollout.
     """
     causes = [each.rollout for each in update.brings]
     fields = update.rollout.revisions[0].values if update.rollout else {}
-    if any(update.old.get(name) != update.new.get(name) for name in fields):
-        causes.append(update.rollout)
+    for name in fields:
+        source = model.source_of(name, update.new.get(name, ""))
+        seen = source.seen if source and source.rollout is None else ()
+        is_later_edit = any(each.rollout is update.rollout for each in seen)
+        if update.old.get(name) != update.new.get(name) and not is_later_edit:
+            causes.append(update.rollout)
     return [each for each in dict.fromkeys(causes) if each is not None]

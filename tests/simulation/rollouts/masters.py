@@ -34,7 +34,7 @@ from federation.events.aspects import (
 )
 from federation.events.identifiers import Key
 from federation.state.applied import Applied
-from federation.writes.placement import carry_late_writes, late_writes
+from federation.writes.placement import carry_late_writes, finish_moves, half_moves, late_writes
 from federation.writes.proposal import Proposal
 from souverix.v1 import command_pb2, connectivity_pb2
 
@@ -157,7 +157,9 @@ class Master:
             self._serve(self._rollouts.nodes[subject])
             touched |= self._follow(subject)
             is_moved = len(self._state.domains_of_subject.get(subject, ())) > 1
-            if is_moved and late_writes(self._state, self._me, subject):
+            if is_moved and half_moves(self._state, self._me, subject):
+                self._submit(partial(finish_moves, subject=subject))
+            elif is_moved and late_writes(self._state, self._me, subject):
                 self._submit(partial(carry_late_writes, subject=subject))
         if not (touched or self._runs):
             return

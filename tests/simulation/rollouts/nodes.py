@@ -136,6 +136,7 @@ class Node:
             is_named = ("" if component == APP else component) in desired.terms.components
             record = update.records[component] = node_pb2.ComponentUpdate(
                 version=new[component],
+                previous_version=old[component],
                 config_hash=_hash_of(new) if component == APP else "",
                 attempt=attempt if is_named else "",
             )

@@ -30,7 +30,7 @@ def options_of(command: click.Command) -> dict[str, click.Option]:
 
 
 def test_there_are_few_commands() -> None:
-    assert len(program.commands) <= 24
+    assert len(program.commands) <= 26
 
 
 async def test_the_help_begins_with_all_commands_and_their_whole_summaries() -> None:
@@ -62,6 +62,7 @@ def test_an_option_takes_the_same_kind_of_value_everywhere() -> None:
         for name, option in options_of(command).items():
             value = "choice" if isinstance(option.type, click.Choice) else option.metavar or "flag"
             values[name].add((option.opts[-1], "PATH" if value in ("FILE", "DIR") else value))
+    values["-f"].remove(("--follow", "flag"))  # `logs -f`, as in kubectl, docker and journalctl.
     assert not {name: found for name, found in values.items() if len(found) > 1}
 
 
@@ -74,13 +75,23 @@ def test_no_command_gives_an_option_of_the_program_another_meaning() -> None:
             assert name not in shared or option.callback is shared[name].callback, (path, name)
 
 
+def test_no_two_options_of_a_command_share_their_value() -> None:
+    assert not [
+        path
+        for path, command in COMMANDS.items()
+        if len({each.name for each in command.params}) < len(command.params)
+    ]
+
+
 def test_a_domain_that_selects_comes_with_the_subtree() -> None:
     without = {
         path
         for path, command in COMMANDS.items()
         if "--domain" in options_of(command) and "--subtree" not in options_of(command)
     }
-    assert without == WITH_ONE_DOMAIN
+    # These show a tree or a graph that starts at the domain.
+    rooted = {"get overview", "get compliance", "get authority", "get graph"}
+    assert without == WITH_ONE_DOMAIN | rooted
 
 
 @pytest.mark.parametrize(

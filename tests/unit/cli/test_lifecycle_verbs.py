@@ -260,4 +260,4 @@ async def test_a_node_whose_controller_is_cut_off_is_never_shown_as_live(
     controller.on(node_pb2.ListNodesRequest, node_pb2.ListNodesResponse(nodes=[node]))
     ran = await ctl("get", "nodes", "--server", await serve(controller))
     assert "unknown 5m (was LIVE)" in ran.out
-    assert "15m" in ran.out
+    assert "15m" not in ran.out, "when it linked is not when it was last seen"

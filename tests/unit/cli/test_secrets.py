@@ -87,16 +87,11 @@ async def test_a_secret_for_several_nodes_is_refused_with_the_next_step(
 ) -> None:
     (tmp_path / "all.yaml").write_text("password: !secret correct horse\n")
     given = ("--config-file", str(tmp_path / "all.yaml"), "--server", await serve(known))
-    for command in (
-        ("create", "policy", "d1/base"),
-        ("command", "apply-config", "n1", "n2"),
-        ("command", "apply-config", "--domain", "d1"),
-    ):
-        ran = await ctl(*command, *given)
-        assert ran.exit_code == ExitCode.USAGE
-        assert "can only be encrypted for one node" in ran.err
-        assert "set desired-state NODE" in ran.err
-        assert "correct horse" not in ran.err
+    ran = await ctl("command", "apply-config", "n1", "n2", *given)
+    assert ran.exit_code == ExitCode.USAGE
+    assert "for which node or domain" in ran.err
+    assert "set desired-state NODE" in ran.err
+    assert "correct horse" not in ran.err
     assert known.calls == []
 
 

@@ -106,3 +106,14 @@ async def test_tables_ask_for_the_basic_view_and_do_without_it_at_an_earlier_rel
     ran = await ctl("get", "nodes", "-o", output, "--server", await serve(controller))
     assert "n1" in ran.out
     assert [each.view for each in controller.requests(node_pb2.ListNodesRequest)] == views
+
+
+async def test_an_earlier_controller_selects_nodes_by_phase_for_a_change(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    refusal = Fail(grpc.StatusCode.UNIMPLEMENTED, reason="FIELDS_UNKNOWN")
+    controller.on(node_pb2.ListNodesRequest, refusal, node_pb2.ListNodesResponse())
+    asked = ("set", "lifecycle", "quarantine", "--filter", "phase = ACTIVE")
+    await ctl(*asked, "--server", await serve(controller))
+    sent = controller.requests(node_pb2.ListNodesRequest)
+    assert [each.for_change for each in sent] == [True, False]

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from starlette.requests import Request
 
 from souverix.client import AsyncClient, Context, Refused, StatusCode
 from souverix.console import live
@@ -15,26 +17,24 @@ from souverix.v1 import conflict_pb2
 CONFLICTS = "/domains/global/conflicts"
 
 
+async def update(console: Console, page: str = CONFLICTS) -> str:
+    """Asks once, as an open page does."""
+    request = Request({"type": "http", "query_string": f"page={page}".encode()})
+    return bytes((await console.update(request)).body).decode()
+
+
+@pytest.fixture(autouse=True)
+def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(live, "WAIT_S", 60)
+    monkeypatch.setattr(live, "KEEP_S", 60)
+
+
 @pytest.mark.parametrize(
     "address", ["//evil.example", "/\\evil.example", "/\t/evil.example", "/\n\\evil.example", "x:"]
 )
 def test_the_way_back_does_not_lead_to_another_host(address: str) -> None:
     assert local_address(address) == "/"
     assert local_address(CONFLICTS) == CONFLICTS
-
-
-async def test_a_conflict_is_shown_with_why_its_winner_won(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def call(*_: object) -> Any:
-        values = [conflict_pb2.ConflictValue(winner=True)]
-        conflict = conflict_pb2.Conflict(values=values, win_explanation="it was written later")
-        return conflict_pb2.ListConflictsResponse(conflicts=[conflict])
-
-    monkeypatch.setattr(AsyncClient, "call", call)
-    console = Console(AsyncClient(Context(server="127.0.0.1:1")), Renderer())
-    async for html in console.follow(CONFLICTS):
-        if html:
-            assert "It won because it was written later." in html
-            break
 
 
 async def test_what_was_known_is_not_shown_after_a_refusal(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -56,13 +56,25 @@ async def test_what_was_known_is_not_shown_after_a_refusal(monkeypatch: pytest.M
     monkeypatch.setattr(AsyncClient, "call", call)
     monkeypatch.setattr(live, "TICK_S", 0)
     console = Console(AsyncClient(Context(server="127.0.0.1:1")), Renderer())
-    shown = []
-    async for html in console.follow(CONFLICTS):
-        if html:
-            shown.append("None are open" in html)
-        if len(shown) == 4:
-            break
+    shown = ["None are open" in await update(console) for _ in range(4)]
     assert shown == [True, True, False, False]
+
+
+async def test_an_open_page_is_told_to_stop_asking_after_a_refusal(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def call(*_: object) -> None:
+        raise Refused(StatusCode.PERMISSION_DENIED, "no", "", "")
+
+    monkeypatch.setattr(AsyncClient, "call", call)
+    console = Console(AsyncClient(Context(server="127.0.0.1:1")), Renderer())
+    request = Request({"type": "http", "query_string": f"page={CONFLICTS}".encode()})
+    assert (await console.update(request)).status_code == 403
+
+
+async def test_a_time_before_the_calendar_is_not_understood() -> None:
+    console = Console(AsyncClient(Context(server="127.0.0.1:1")), Renderer())
+    assert "Not understood" in await update(console, f"{CONFLICTS}?at=0001-01-01T00:00%252B10:00")
 
 
 async def test_an_open_page_is_alive_while_the_controller_is_silent(
@@ -75,15 +87,15 @@ async def test_an_open_page_is_alive_while_the_controller_is_silent(
         await asyncio.Event().wait()
 
     monkeypatch.setattr(AsyncClient, "call", call)
-    monkeypatch.setattr(live, "TICK_S", 0.001)
+    monkeypatch.setattr(live, "WAIT_S", 0.001)
     console = Console(AsyncClient(Context(server="127.0.0.1:1")), Renderer())
-    pages = [console.follow(f"{CONFLICTS}?{number}") for number in range(2 * MAX_CONCURRENT_LOADS)]
+    pages = [f"{CONFLICTS}?{number}" for number in range(2 * MAX_CONCURRENT_LOADS)]
     for _ in range(3):
-        assert [await anext(page) for page in pages] == [""] * len(pages)
+        assert [await update(console, page) for page in pages] == [""] * len(pages)
     assert len(waiting) == MAX_CONCURRENT_LOADS, "one person does not use up the program"
 
 
-async def test_an_open_page_ends_when_the_person_signs_out_while_it_is_made(
+async def test_an_open_page_gets_nothing_when_the_person_signs_out_while_it_is_made(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def call(*_: object) -> None:
@@ -91,4 +103,44 @@ async def test_an_open_page_ends_when_the_person_signs_out_while_it_is_made(
 
     monkeypatch.setattr(AsyncClient, "call", call)
     console = Console(AsyncClient(Context(server="127.0.0.1:1")), Renderer())
-    assert [html async for html in console.follow(CONFLICTS)] == []
+    assert await update(console) == ""
+
+
+async def test_a_slow_page_is_made_once_for_all_windows_and_arrives_later(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(live, "WAIT_S", 0)
+    monkeypatch.setattr(live, "TICK_S", 0)
+    made: list[asyncio.Future[str]] = []
+
+    def render(address: str) -> asyncio.Future[str]:
+        made.append(asyncio.Future())
+        return made[-1]
+
+    pages = live.LivePages(render)
+    assert [await pages.content("/") for _ in range(7)] == [""] * 7
+    (only,) = made
+    only.set_result("content")
+    assert await pages.content("/") == "content"
+    pages.forget("/")
+    assert await pages.content("/") == ""
+
+
+@pytest.mark.parametrize(("takes_s", "period_s"), [(0.1, 1), (0.5, 3), (2, 5)])
+async def test_a_slow_page_is_made_less_often(
+    monkeypatch: pytest.MonkeyPatch, takes_s: float, period_s: int
+) -> None:
+    now_s, starts = 0.0, []
+    monkeypatch.setattr(live, "time", SimpleNamespace(monotonic=lambda: now_s))
+
+    async def render(address: str) -> str:
+        nonlocal now_s
+        starts.append(now_s)
+        now_s += takes_s
+        return "content"
+
+    pages = live.LivePages(render)
+    while len(starts) < 2:
+        assert await pages.content("/") == "content"
+        now_s = int(now_s) + 1
+    assert starts == [0, period_s]

@@ -70,7 +70,7 @@ PAGES = (
     "/nodes/odd",
     f"/domains/{ZONE}",
     "/domains/global/attention",
-    f"/domains/{ZONE}/topology",
+    f"/domains/{ZONE}/graph",
 )
 
 

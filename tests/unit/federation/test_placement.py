@@ -10,6 +10,8 @@ from federation.events.merge import concurrent_writes
 from federation.writes.placement import (
     carry_late_writes,
     common_ancestor,
+    finish_moves,
+    half_moves,
     late_writes,
     move_node,
     moved_away,
@@ -247,3 +249,20 @@ def test_late_write_follows_a_node_that_moved_on() -> None:
         fleet.root.submit(lambda p: carry_late_writes(p, NODE))
 
     assert versions(fleet.root, "edge-a3") == {"v2-late"}
+
+
+def test_a_move_that_only_the_new_domain_has_kept_is_finished_with_the_writes_since() -> None:
+    whole, fleet = Fleet(), Fleet()
+    placement = whole.move()
+    assert not half_moves(whole.root.state, whole.root.name, NODE)
+    fleet.root.submit(lambda p: p.write(NEW, NODE, PLACEMENT, placement, principal="user:alice"))
+    fleet.old.now_ms += 100
+    set_version(fleet.old, "v2-late")
+    fleet.root.receive_from(fleet.old)
+
+    fleet.root.submit(lambda p: finish_moves(p, NODE))
+
+    assert PLACEMENT.read(fleet.root.state, OLD, NODE) == placement
+    assert versions(fleet.root, NEW) == {"v2-late"}
+    assert not half_moves(fleet.root.state, fleet.root.name, NODE)
+    assert not late_writes(fleet.root.state, fleet.root.name, NODE)

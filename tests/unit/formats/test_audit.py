@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 import zstandard
 
+from controller.fleet.audit.entries import write_audit
 from controller.pki.signing import Ed25519Signer
-from controller.replica.writes import write_audit
 from controller.sync.bundle.peers import AUDITING
 from federation.events.chain import chain_start, extend, seal
 from federation.events.codec import stream_from_message, stream_to_message

@@ -23,9 +23,10 @@ from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, ComponentSet
 from souverix.node.updates.records import Measured, Record, Target, Update, write_record
 from souverix.node.updates.states import State
 from souverix.node.work.applier import MAX_OUTAGE_S, MAX_STALL_S, Applier
-from souverix.node.work.components import Components, supervise_updater
+from souverix.node.work.components import Components
 from souverix.node.work.payloads import fetch
 from souverix.node.work.reporter import Reporter
+from souverix.node.work.supervision import supervise_updater
 from souverix.payloads.errors import (
     NoRoom,
     PayloadAbsent,
@@ -34,6 +35,7 @@ from souverix.payloads.errors import (
     PayloadUnavailable,
 )
 from souverix.payloads.files import Piece, Pieces
+from souverix.trust.secret_values import id_of
 from souverix.v1 import command_pb2, node_pb2
 from tests.images import Blobs
 from tests.unit.node.made_up import NODE, SetClock, database
@@ -360,3 +362,19 @@ def test_the_content_stays_to_which_a_soak_or_an_undo_goes_back(tmp_path: Path) 
     kept = {f"sha256:{file.name}" for file in payloads.iterdir()}
     assert five.payload not in kept
     assert kept >= {one.payload, three.payload, four.payload}
+
+
+async def test_only_the_component_whose_secret_is_missing_waits(tmp_path: Path) -> None:
+    node, text = Node(tmp_path, "db"), f"souverix-secret:zone/{'0' * 16}/{'1' * 16}:AAAA"
+    desired = command_pb2.ApplyConfig(target_version="2")
+    desired.components["db"].document.update({"password": text})
+    async with node.running():
+        node.applier.receive(desired)
+        await until(lambda: node.components.target("gateway").version == "2")
+        assert "has not sent the secret password" in node.components.fetching["db"].reason
+        assert node.components.target("db").is_empty
+        complete = command_pb2.ApplyConfig(secrets={id_of(text): "for this node"})
+        complete.MergeFrom(desired)
+        node.applier.receive(complete)
+        await until(lambda: text in node.components.target("db").config)
+        assert not node.components.fetching

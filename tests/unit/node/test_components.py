@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from controller.nodelink.reports import MAX_REPORT_BYTES
-from souverix.node.work.components import supervise_updater
+from souverix.node.work.supervision import supervise_updater
 from souverix.v1 import command_pb2, node_pb2
 from tests.unit.node.made_up import NODE, command
 from tests.unit.node.programs import program

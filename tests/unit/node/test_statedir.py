@@ -58,7 +58,7 @@ def test_a_directory_of_a_later_version_goes_on_after_the_way_back(tmp_path: Pat
 def test_a_directory_of_an_earlier_version_goes_on(tmp_path: Path, version: int) -> None:
     columns = (
         *("private_key", "policy", "policy_version"),
-        *("firmware_version", "linked_program", "reported_state"),
+        *("firmware_version", "linked_program", "reported_state", "known_good"),
     )
     added = columns[{1: 0, 2: 1, 3: 3, 4: 4, 5: 5}[version] :]
     state = StateDir.open(tmp_path)

@@ -11,7 +11,9 @@ import pytest
 from souverix.agent.v1 import join_pb2
 from souverix.node.errors import StateDirUnusable
 from souverix.node.settings import Settings
-from souverix.node.work.wiping import ORDER_FILE, Order, is_ordered, wipe
+from souverix.node.updates.declaration import WIPE_FILE, ApplicationSettings, Declared
+from souverix.node.updates.installation import Installation, Setups
+from souverix.node.work.wiping import Order, is_ordered, wipe
 from souverix.trust.certificates import to_der
 from souverix.trust.identity import Kind
 from tests.certificates import CertificateTree
@@ -36,7 +38,7 @@ async def test_an_order_is_not_carried_out_again_or_on_a_machine_that_was_enroll
         is_confirmed=is_confirmed,
     )
     assert not is_ordered(tmp_path)
-    (tmp_path / ORDER_FILE).write_text(json.dumps(asdict(order)))
+    (tmp_path / WIPE_FILE).write_text(json.dumps(asdict(order)))
     assert is_ordered(tmp_path)
     with pytest.raises(StateDirUnusable, match="was to wipe itself"):
         await wipe(Settings(state_dir=str(tmp_path)), asyncio.Event())
@@ -67,13 +69,18 @@ async def test_a_wipe_ends_updates_and_deletes_keys_behind_links(
         .SerializeToString()
         .hex(),
     )
-    (state_dir / ORDER_FILE).write_text(json.dumps(asdict(order)))
+    (state_dir / WIPE_FILE).write_text(json.dumps(asdict(order)))
     stop = asyncio.Event()
-    wiping = asyncio.create_task(wipe(Settings(state_dir=str(state_dir)), stop))
+    allowed = ApplicationSettings(updaters=("files",), directory=str(tmp_path / "added"))
+    Installation("web", Declared(applications=allowed)).write(Setups())
+    wiping = asyncio.create_task(
+        wipe(Settings(state_dir=str(state_dir), applications=allowed), stop)
+    )
     try:
-        await until(lambda: [each.name for each in state_dir.iterdir()] == [ORDER_FILE])
+        await until(lambda: [each.name for each in state_dir.iterdir()] == [WIPE_FILE])
         assert not keys.exists()
         assert await updater.wait() == -signal.SIGKILL
+        await until(lambda: not (allowed.added() or (tmp_path / "added/web").exists()))
     finally:
         stop.set()
         await wiping

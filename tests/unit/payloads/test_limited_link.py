@@ -29,7 +29,7 @@ async def no_delta(digest: str, bases: Sequence[str]) -> None:
 async def arrived(directory: Path, limits: LinkLimits, offset: int = 0) -> int:
     """Fetches the payload. Returns how much of it arrived before a limit was reached."""
     held_bytes = offset
-    source, _ = limited(three_pieces, no_delta, limits, directory)
+    source, _, _ = limited(three_pieces, no_delta, limits, directory)
     with suppress(PayloadUnavailable):
         async for piece in source(DIGEST, offset):
             held_bytes += len(piece.data)
@@ -46,7 +46,7 @@ async def test_the_volume_of_a_day_holds_over_restarts(tmp_path: Path) -> None:
 
 
 async def test_a_closed_link_carries_no_question_for_a_delta(tmp_path: Path) -> None:
-    source, find_delta = limited(three_pieces, no_delta, LinkLimits(max_mib_per_day=3), tmp_path)
+    source, find_delta, _ = limited(three_pieces, no_delta, LinkLimits(max_mib_per_day=3), tmp_path)
     assert await find_delta(DIGEST, []) is None
     assert [piece async for piece in source(DIGEST, 0)]
     with pytest.raises(PayloadPostponed, match="are used up"):

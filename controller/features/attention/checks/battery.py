@@ -20,6 +20,7 @@ LOW_PCT = 15
 NODE_BATTERY_LOW = AttentionKind(
     attention_pb2.ATTENTION_KIND_NODE_BATTERY_LOW,
     weight=8,
+    title="{id} has a low battery",
     group="{count} nodes of {domain} have a low battery",
     group_step=f"get nodes --domain {{domain}} --filter 'battery < {LOW_PCT}' -o wide",
     dated=False,

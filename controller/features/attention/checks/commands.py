@@ -22,6 +22,7 @@ from souverix.v1 import attention_pb2, command_pb2
 COMMAND_UNSUCCESSFUL = AttentionKind(
     attention_pb2.ATTENTION_KIND_COMMAND_UNSUCCESSFUL,
     weight=10,
+    title="A command did not succeed in {domain}",
     group="{count} commands did not succeed in {domain}",
     group_step="get commands",
 )

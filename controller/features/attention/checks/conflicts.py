@@ -35,12 +35,14 @@ from souverix.v1 import attention_pb2, audit_pb2
 CONFLICT_OPEN = AttentionKind(
     attention_pb2.ATTENTION_KIND_CONFLICT_OPEN,
     weight=12,
+    title="Changes to {id} are in conflict",
     group="{count} conflicts are open in {domain}",
     group_step="get conflicts --domain {domain} --open",
 )
 AUTHORITY_MISMATCH = AttentionKind(
     attention_pb2.ATTENTION_KIND_AUTHORITY_MISMATCH,
     weight=30,
+    title="Controllers have disagreed on who decides in {domain}",
     group="{count} authority mismatches exist in {domain}",
     group_step="describe domain {domain}",
 )
@@ -85,7 +87,10 @@ def check_conflict(facts: Facts, key: Key) -> CheckResult:
         message = f"{_writers(writes)} wrote {key.aspect} of {key.subject} concurrently; one value is in force"
     since_ms, subject = wall_ms_of(recorded[1].stamp), f"conflicts/{conflict_id}"
     nodes = int(key.subject.startswith("nodes/"))
-    condition = Condition(kind, key.domain, subject, severity, since_ms, message, step, nodes=nodes)
+    about = key.subject.rpartition("/")[2]
+    condition = Condition(
+        kind, key.domain, subject, severity, since_ms, message, step, nodes=nodes, about=about
+    )
     return CheckResult((condition,))
 
 
@@ -195,6 +200,7 @@ class LateWrites(Tracker):
 AUTHORITY_TRANSFER_PENDING = AttentionKind(
     attention_pb2.ATTENTION_KIND_AUTHORITY_TRANSFER_PENDING,
     weight=8,
+    title="The hand-over of {domain} is not complete",
     group="{count} transfers of authority are pending in {domain}",
     group_step="federation topology",
 )

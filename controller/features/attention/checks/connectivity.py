@@ -28,6 +28,7 @@ RECENT_CHANGES = 32
 NODE_AUTONOMOUS = AttentionKind(
     attention_pb2.ATTENTION_KIND_NODE_AUTONOMOUS,
     weight=5,
+    title="{id} is cut off and runs autonomously",
     group="{count} nodes of {domain} are cut off and run autonomously",
     group_step="get nodes --domain {domain} --filter mode=AUTONOMOUS",
     needs_link=True,
@@ -35,6 +36,7 @@ NODE_AUTONOMOUS = AttentionKind(
 NODE_DISCONNECTED = AttentionKind(
     attention_pb2.ATTENTION_KIND_NODE_DISCONNECTED,
     weight=10,
+    title="{id} is disconnected",
     group="{count} nodes of {domain} are disconnected",
     group_step="get nodes --domain {domain} --filter mode=DISCONNECTED",
     needs_link=True,
@@ -42,6 +44,7 @@ NODE_DISCONNECTED = AttentionKind(
 NODE_RETURN_STUCK = AttentionKind(
     attention_pb2.ATTENTION_KIND_NODE_RETURN_STUCK,
     weight=10,
+    title="{id} is stuck reconnecting",
     group="{count} nodes of {domain} are stuck reconnecting",
     needs_link=True,
     by_timeout=True,
@@ -99,6 +102,7 @@ def check_mode(node: CheckedNode) -> Iterator[Condition]:
 NODE_FLAPPING = AttentionKind(
     attention_pb2.ATTENTION_KIND_NODE_FLAPPING,
     weight=8,
+    title="{id} has a flapping link",
     group="{count} nodes of {domain} have flapping links",
     dated=False,
     needs_link=True,

@@ -32,6 +32,7 @@ from souverix.v1 import attention_pb2, authority_pb2
 CONTROLLER_CUT_OFF = AttentionKind(
     attention_pb2.ATTENTION_KIND_CONTROLLER_CUT_OFF,
     weight=20,
+    title="The link to {id} is down",
     group="{count} controllers are cut off in {domain}",
     group_step="get peers",
 )
@@ -97,6 +98,7 @@ def _grace_period_ms(record: authority_pb2.AuthorityRecord, link: facts_pb2.Peer
 LOG_SET_BACK = AttentionKind(
     attention_pb2.ATTENTION_KIND_LOG_SET_BACK,
     weight=20,
+    title="The log of {id} was set back",
     group="{count} logs of controllers were set back in {domain}",
     group_step="get conflicts --domain {domain} --open",
 )
@@ -138,6 +140,7 @@ def check_log_rollback(context: CheckContext, domain: str) -> CheckResult:
 EVENTS_DROPPED = AttentionKind(
     attention_pb2.ATTENTION_KIND_EVENTS_DROPPED,
     weight=25,
+    title="Events are missing in {domain} after a restore",
     group="{count} controllers have dropped events that have not come back in {domain}",
     group_step="get attention --kind events-dropped --domain {domain}",
 )

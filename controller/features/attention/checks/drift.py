@@ -18,11 +18,11 @@ from controller.features.attention.node_check import (
     node_check,
 )
 from controller.fleet.attention.rules import Severity
+from controller.fleet.drift_onset import onset_of, values_outside
 from controller.fleet.facts import optional_ms, some_of
 from controller.fleet.layers.attempts import attempts_in, layers_of
+from controller.fleet.lifecycle.updates import UNSUCCESSFUL_STATES
 from controller.fleet.twin.drift import WEIGHTS, DriftObject
-from controller.fleet.twin.drift_onset import onset_of, values_outside
-from controller.fleet.twin.updates import UNSUCCESSFUL_STATES
 from controller.readmodel.column_types import NEVER
 from federation.events.aspects import DESIRED_STATE
 from souverix.formatting import format_exact_duration
@@ -34,6 +34,7 @@ NAMED_FIELDS = 3
 NODE_DRIFT = AttentionKind(
     attention_pb2.ATTENTION_KIND_NODE_DRIFT,
     weight=10,
+    title="{id} differs from its desired state",
     group="{count} nodes of {domain} drift",
     group_step="get drift domains/{domain}",
 )
@@ -104,6 +105,7 @@ def _format_field(each: DriftObject) -> str:
 UPDATE_FAILED = AttentionKind(
     attention_pb2.ATTENTION_KIND_UPDATE_FAILED,
     weight=12,
+    title="An update of {id} failed",
     group="{count} nodes of {domain} have a component that could not be updated",
 )
 
@@ -130,7 +132,8 @@ def check_failed_update(node: CheckedNode) -> Iterator[Condition]:
     if not failed:
         return
     component, update = max(failed, key=lambda each: each[1].state == stuck)
-    target = f"version {update.version}" if update.version else "the new configuration"
+    is_new = update.version not in ("", update.previous_version)
+    target = f"version {update.version}" if is_new else "the desired configuration or files"
     message = f"{component} {UNSUCCESSFUL_STATES[update.state].format(target)}"
     message += f": {update.reason}" if update.reason else ""
     # The node's clock may be wrong, so this is limited to the time when the report took effect.
@@ -150,6 +153,7 @@ def _is_refused(component: node_pb2.ComponentState, update: node_pb2.ComponentUp
 WAIVER_EXPIRING = AttentionKind(
     attention_pb2.ATTENTION_KIND_WAIVER_EXPIRING,
     weight=3,
+    title="A waiver of {id} ends soon",
     group="{count} nodes of {domain} have a waiver that ends soon",
 )
 

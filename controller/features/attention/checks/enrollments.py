@@ -12,6 +12,7 @@ from souverix.v1 import attention_pb2
 ENROLLMENT_PENDING = AttentionKind(
     attention_pb2.ATTENTION_KIND_ENROLLMENT_PENDING,
     weight=8,
+    title="{id} waits for approval to join",
     group="{count} machines await enrollment approval in {domain}",
     group_step="get enrollments --domain {domain} --pending",
 )

@@ -30,7 +30,9 @@ _UNHEALTHY = (node_pb2.RUNTIME_HEALTH_DEGRADED, node_pb2.RUNTIME_HEALTH_FAILED)
 NODE_UNHEALTHY = AttentionKind(
     attention_pb2.ATTENTION_KIND_NODE_UNHEALTHY,
     weight=12,
+    title="{id} is unhealthy",
     group="{count} nodes of {domain} are unhealthy",
+    group_step="get nodes --domain {domain} --filter 'health = FAILED OR health = DEGRADED OR phase = DEGRADED'",
     dated=False,
 )
 
@@ -39,7 +41,7 @@ def _unhealthy_members(fleet: Fleet) -> Iterator[Members]:
     has_failed = fleet.any_of("health", node_pb2.RUNTIME_HEALTH_FAILED)
     # The columns do not tell since when a node is in its stage.
     since_ms = np.where(
-        fleet.any_of("phase", Stage.DEGRADED.phase), NEVER, fleet.column("report_ms")
+        fleet.any_of("recorded_phase", Stage.DEGRADED.phase), NEVER, fleet.column("report_ms")
     )
     yield Members(
         NODE_UNHEALTHY, True, since_ms, np.where(has_failed, Severity.HIGH, Severity.MEDIUM)
@@ -49,7 +51,7 @@ def _unhealthy_members(fleet: Fleet) -> Iterator[Members]:
 @node_check(
     stages=OPERATING,
     candidates=lambda fleet: (
-        fleet.any_of("health", *_UNHEALTHY) | fleet.any_of("phase", Stage.DEGRADED.phase)
+        fleet.any_of("health", *_UNHEALTHY) | fleet.any_of("recorded_phase", Stage.DEGRADED.phase)
     ),
     members=_unhealthy_members,
     # The kind is not dated, so the time of a later report changes nothing.
@@ -79,6 +81,7 @@ def check_health(node: CheckedNode) -> Iterator[Condition]:
 NODE_CLOCK_OFF = AttentionKind(
     attention_pb2.ATTENTION_KIND_NODE_CLOCK_OFF,
     weight=6,
+    title="The clock of {id} is off",
     group="{count} nodes of {domain} have a clock that is off",
     dated=False,
 )
@@ -119,6 +122,7 @@ def check_clock(node: CheckedNode) -> Iterator[Condition]:
 NODE_REPORTS_DROPPED = AttentionKind(
     attention_pb2.ATTENTION_KIND_NODE_REPORTS_DROPPED,
     weight=15,
+    title="{id} sends too many or invalid reports",
     group="{count} nodes of {domain} send too many or invalid reports",
 )
 

@@ -20,6 +20,7 @@ from souverix.v1 import attention_pb2
 NODE_QUARANTINED = AttentionKind(
     attention_pb2.ATTENTION_KIND_NODE_QUARANTINED,
     weight=15,
+    title="{id} is in quarantine",
     group="{count} nodes of {domain} are in quarantine",
     group_step="get nodes --domain {domain} --filter phase=QUARANTINED",
 )
@@ -27,7 +28,7 @@ NODE_QUARANTINED = AttentionKind(
 
 @node_check(
     stages=[Stage.QUARANTINED],
-    candidates=lambda fleet: fleet.any_of("phase", Stage.QUARANTINED.phase),
+    candidates=lambda fleet: fleet.any_of("recorded_phase", Stage.QUARANTINED.phase),
     ignores=MEASUREMENTS_AND_POLICIES,
 )
 def check_quarantine(node: CheckedNode) -> Iterator[Condition]:
@@ -42,6 +43,7 @@ def check_quarantine(node: CheckedNode) -> Iterator[Condition]:
 MAINTENANCE_OVERDUE = AttentionKind(
     attention_pb2.ATTENTION_KIND_MAINTENANCE_OVERDUE,
     weight=8,
+    title="{id} is in maintenance beyond its end",
     group="{count} nodes of {domain} are in maintenance beyond its end",
     group_step="get nodes --domain {domain} --filter phase=UPDATING",
 )
@@ -49,7 +51,9 @@ MAINTENANCE_OVERDUE = AttentionKind(
 
 @node_check(
     stages=MAINTENANCE,
-    candidates=lambda fleet: fleet.any_of("phase", *(stage.phase for stage in MAINTENANCE)),
+    candidates=lambda fleet: fleet.any_of(
+        "recorded_phase", *(stage.phase for stage in MAINTENANCE)
+    ),
     ignores=MEASUREMENTS_AND_POLICIES,
 )
 def check_maintenance(node: CheckedNode) -> Iterator[Condition]:
@@ -64,6 +68,7 @@ def check_maintenance(node: CheckedNode) -> Iterator[Condition]:
 UPDATE_STUCK = AttentionKind(
     attention_pb2.ATTENTION_KIND_UPDATE_STUCK,
     weight=10,
+    title="{id} is stuck in an update",
     group="{count} nodes of {domain} are stuck in an update",
     group_step="get nodes --domain {domain} --filter phase=UPDATING",
 )
@@ -71,7 +76,7 @@ UPDATE_STUCK = AttentionKind(
 
 @node_check(
     stages=[Stage.UPDATE],
-    candidates=lambda fleet: fleet.any_of("phase", Stage.UPDATE.phase),
+    candidates=lambda fleet: fleet.any_of("recorded_phase", Stage.UPDATE.phase),
     ignores=MEASUREMENTS_AND_POLICIES,
 )
 def check_update_duration(node: CheckedNode) -> Iterator[Condition]:
@@ -85,12 +90,14 @@ def check_update_duration(node: CheckedNode) -> Iterator[Condition]:
 WIPE_NOT_CONFIRMED = AttentionKind(
     attention_pb2.ATTENTION_KIND_WIPE_NOT_CONFIRMED,
     weight=15,
+    title="{id} has not confirmed its wipe",
     group="{count} nodes of {domain} have not confirmed their wipe",
     group_step="get nodes --domain {domain} --filter phase=DECOMMISSIONING",
 )
 DECOMMISSION_STUCK = AttentionKind(
     attention_pb2.ATTENTION_KIND_DECOMMISSION_STUCK,
     weight=4,
+    title="{id} has been decommissioning for too long",
     group="{count} nodes of {domain} have been decommissioning for too long",
     group_step="get nodes --domain {domain} --filter phase=DECOMMISSIONING",
 )
@@ -98,7 +105,9 @@ DECOMMISSION_STUCK = AttentionKind(
 
 @node_check(
     stages=DECOMMISSIONING,
-    candidates=lambda fleet: fleet.any_of("phase", *(stage.phase for stage in DECOMMISSIONING)),
+    candidates=lambda fleet: fleet.any_of(
+        "recorded_phase", *(stage.phase for stage in DECOMMISSIONING)
+    ),
     ignores=MEASUREMENTS_AND_POLICIES,
 )
 def check_decommissioning(node: CheckedNode) -> Iterator[Condition]:

@@ -17,6 +17,7 @@ from souverix.v1 import attention_pb2
 NAME_CLASH = AttentionKind(
     attention_pb2.ATTENTION_KIND_NAME_CLASH,
     weight=15,
+    title="The id of {id} clashes with another",
     group="{count} ids in {domain} have an owner elsewhere",
     group_step="get attention --kind name-clash --domain {domain}",
 )

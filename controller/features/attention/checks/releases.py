@@ -21,6 +21,7 @@ from souverix.v1 import attention_pb2
 RELEASE_REFUSED = AttentionKind(
     attention_pb2.ATTENTION_KIND_RELEASE_REFUSED,
     weight=20,
+    title="{id} has refused a release",
     group="{count} nodes of {domain} have refused a release",
 )
 
@@ -55,6 +56,7 @@ def check_refused_release(node: CheckedNode) -> Iterator[Condition]:
 ARTIFACT_HELD_BACK = AttentionKind(
     attention_pb2.ATTENTION_KIND_ARTIFACT_HELD_BACK,
     weight=12,
+    title="An artifact of {domain} is held back",
     group="{count} artifacts of {domain} are held back",
     group_step="get artifacts --domain {domain}",
     dated=False,

@@ -12,6 +12,7 @@ from souverix.v1 import attention_pb2, rollout_pb2
 ROLLOUT_HELD = AttentionKind(
     attention_pb2.ATTENTION_KIND_ROLLOUT_HELD,
     weight=12,
+    title="Rollout {id} does not continue",
     group="{count} rollouts of {domain} do not continue",
     group_step="get rollouts --domain {domain}",
 )

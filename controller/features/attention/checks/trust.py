@@ -22,11 +22,13 @@ from controller.fleet.attestation.states import Integrity
 from controller.fleet.facts import Facts, domains_of, effective_ms
 from controller.fleet.lifecycle.stages import Stage
 from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.hardware import check_hardware
 from controller.fleet.supply.installed import installed_on, verdict_on
+from controller.fleet.trust_score import Doubt
 from controller.fleet.twin.effective import component_type_of, effective_state, versions_in
 from controller.fleet.twin.measurements import Change
 from controller.readmodel.column_types import NEVER
-from federation.events.aspects import ATTESTATION, NODE_SPEC, PLACEMENT, RETURN_INCIDENT
+from federation.events.aspects import ATTESTATION, INVENTORY, NODE_SPEC, PLACEMENT, RETURN_INCIDENT
 from federation.events.identifiers import Key
 from souverix.formatting import enum_name
 from souverix.v1 import (
@@ -40,6 +42,7 @@ from souverix.v1 import (
 NODE_CLAIMED_TWICE = AttentionKind(
     attention_pb2.ATTENTION_KIND_NODE_CLAIMED_TWICE,
     weight=15,
+    title="{id} is claimed by two domains",
     group="{count} nodes of {domain} are claimed by two domains",
 )
 
@@ -65,6 +68,7 @@ def check_placement(node: CheckedNode) -> Iterator[Condition]:
 NODE_AGENT_REFUSED = AttentionKind(
     attention_pb2.ATTENTION_KIND_NODE_AGENT_REFUSED,
     weight=15,
+    title="An agent was refused as {id}",
     group="{count} nodes of {domain} have had an agent refused",
 )
 
@@ -79,9 +83,34 @@ def check_incident(node: CheckedNode) -> Iterator[Condition]:
         yield node.condition(NODE_AGENT_REFUSED, since_ms, message, severity=Severity.HIGH)
 
 
+HARDWARE_DIFFERENT = AttentionKind(
+    attention_pb2.ATTENTION_KIND_HARDWARE_DIFFERENT,
+    weight=12,
+    title="{id} reports other hardware than expected",
+    group="{count} nodes of {domain} report other hardware than expected",
+    dated=False,
+)
+
+
+@node_check(
+    stages=set(Stage) - {Stage.RETIRED},
+    candidates=lambda fleet: (fleet.column("doubts") & Doubt.HARDWARE_DIFFERENT.bit) > 0,
+    ignores=MEASUREMENTS_AND_POLICIES,
+)
+def check_reported_hardware(node: CheckedNode) -> Iterator[Condition]:
+    """Finds other hardware. The item names no value, because it can leave a domain that keeps its observations."""
+    spec, inventory = node.value(NODE_SPEC), node.value(INVENTORY)
+    if spec and inventory and (differences := check_hardware(spec, inventory).differences):
+        fields = " and ".join(each.field for each in differences)
+        message = f"its hardware has another {fields} than expected"
+        step = f"describe node {node.id} --summary"
+        yield node.condition(HARDWARE_DIFFERENT, node.now_ms, message, step, Severity.HIGH)
+
+
 SUPPLY_CHAIN_VIOLATION = AttentionKind(
     attention_pb2.ATTENTION_KIND_SUPPLY_CHAIN_VIOLATION,
     weight=12,
+    title="{id} runs, or is to run, unverified software",
     group="{count} nodes of {domain} run, or are to run, unverified software",
     dated=False,
 )
@@ -146,11 +175,13 @@ def check_supply_chain(node: CheckedNode) -> Iterator[Condition]:
 ATTESTATION_FAILED = AttentionKind(
     attention_pb2.ATTENTION_KIND_ATTESTATION_FAILED,
     weight=15,
+    title="{id} has failed its attestation",
     group="{count} nodes of {domain} have unexpected measurements",
 )
 ATTESTATION_MISSING = AttentionKind(
     attention_pb2.ATTENTION_KIND_ATTESTATION_MISSING,
     weight=8,
+    title="{id} must attest, and is not verified",
     group="{count} nodes of {domain} must attest, and are not verified",
 )
 

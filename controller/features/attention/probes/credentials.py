@@ -19,6 +19,7 @@ CERTIFICATE_ENDING = AttentionKind(
     attention_pb2.ATTENTION_KIND_CERTIFICATE_ENDING,
     # Without a valid certificate, a machine is locked out, and nothing else warns of it.
     weight=15,
+    title="A certificate of {id} needs renewal",
     group="{count} certificates end soon or are not renewed in {domain}",
     group_step="get attention --kind certificate-ending --domain {domain}",
     from_log=False,
@@ -66,6 +67,7 @@ def _ms(time: datetime) -> int:
 REVOKED_CALLER = AttentionKind(
     attention_pb2.ATTENTION_KIND_REVOKED_CALLER,
     weight=15,
+    title="{id} calls with a certificate that is no longer valid",
     group="{count} callers present revoked certificates in {domain}",
     group_step="get attention --kind revoked-caller --domain {domain}",
     dated=False,
@@ -100,6 +102,7 @@ def probe_revoked_callers(context: ProbeContext) -> Iterator[Condition]:
 PROVIDER_KEYS_STALE = AttentionKind(
     attention_pb2.ATTENTION_KIND_PROVIDER_KEYS_STALE,
     weight=10,
+    title="{id} may lack keys of the OpenID provider",
     group="{count} controllers may lack keys of the OpenID provider in {domain}",
     group_step="get attention --kind provider-keys-stale --domain {domain}",
     dated=False,
@@ -144,6 +147,7 @@ def check_provider_keys(
 ROOT_SUPERSEDED = AttentionKind(
     attention_pb2.ATTENTION_KIND_ROOT_SUPERSEDED,
     weight=10,
+    title="{id} trusts a superseded root key",
     group="{count} controllers trust a superseded root key in {domain}",
     group_step="pki root chain",
     dated=False,

@@ -19,6 +19,7 @@ _PEERS = "souverixctl get peers"
 CONTROLLER_SYNC_DEBT = AttentionKind(
     attention_pb2.ATTENTION_KIND_CONTROLLER_SYNC_DEBT,
     weight=10,
+    title="{id} is far behind",
     group="{count} controllers are far behind in {domain}",
     group_step="get peers",
     dated=False,
@@ -27,6 +28,7 @@ CONTROLLER_SYNC_DEBT = AttentionKind(
 CONTROLLER_CLOCK_OFF = AttentionKind(
     attention_pb2.ATTENTION_KIND_CONTROLLER_CLOCK_OFF,
     weight=10,
+    title="The clock of {id} is off",
     group="{count} controllers have a clock that is off in {domain}",
     group_step="get peers",
     dated=False,
@@ -76,6 +78,7 @@ def check_peer(peer: PeerSignals, domain: str, limits: Limits, now_ms: int) -> I
 CHILD_LIMIT = AttentionKind(
     attention_pb2.ATTENTION_KIND_CHILD_LIMIT,
     weight=10,
+    title="{id} has used most or all of what it may send",
     group="{count} children have used up most of their limits in {domain}",
     group_step="get peers",
     dated=False,
@@ -125,6 +128,7 @@ def check_limits(signal: LimitSignal, domain: str, now_ms: int) -> Iterator[Cond
 CHILD_REFUSED = AttentionKind(
     attention_pb2.ATTENTION_KIND_CHILD_REFUSED,
     weight=15,
+    title="{id} is refused as a child of {domain}",
     group="{count} children of {domain} are refused, because their ids are taken",
     group_step="get attention --kind child-refused --domain {domain}",
     dated=False,
@@ -145,6 +149,7 @@ def probe_refused_children(context: ProbeContext) -> Iterator[Condition]:
 NODE_SYNC_DEBT = AttentionKind(
     attention_pb2.ATTENTION_KIND_NODE_SYNC_DEBT,
     weight=8,
+    title="{id} has a backlog that does not arrive",
     group="{count} nodes of {domain} have a backlog that does not arrive",
     dated=False,
     from_log=False,

@@ -19,6 +19,7 @@ CONFIRM_WITHIN_MS = 60_000
 MOVE_NOT_CLOSED = AttentionKind(
     attention_pb2.ATTENTION_KIND_MOVE_NOT_CLOSED,
     weight=15,
+    title="The move of {id} to {domain} is not closed",
     group="{count} moves in {domain} are not closed",
     group_step="get attention --kind move-not-closed --domain {domain}",
     from_log=False,
@@ -26,6 +27,7 @@ MOVE_NOT_CLOSED = AttentionKind(
 WRITES_NOT_MOVED = AttentionKind(
     attention_pb2.ATTENTION_KIND_WRITES_NOT_MOVED,
     weight=15,
+    title="Late changes in {id} were not copied to {domain}",
     group="{count} moved sites in {domain} lack writes that came too late",
     group_step="get attention --kind writes-not-moved --domain {domain}",
     dated=False,

@@ -16,6 +16,7 @@ from souverix.v1 import attention_pb2
 SETTINGS_DIFFER = AttentionKind(
     attention_pb2.ATTENTION_KIND_SETTINGS_DIFFER,
     weight=5,
+    title="The setting {id} differs from what is in force in {domain}",
     group="{count} settings of the controller of {domain} differ from the log",
     group_step="get attention --kind settings-differ --domain {domain}",
     dated=False,
@@ -43,6 +44,7 @@ def probe_settings(context: ProbeContext) -> Iterator[Condition]:
 DOMAIN_RETIRED = AttentionKind(
     attention_pb2.ATTENTION_KIND_DOMAIN_RETIRED,
     weight=25,
+    title="{id} serves a retired domain",
     group="{count} controllers of {domain} are retired",
     dated=False,
     from_log=False,

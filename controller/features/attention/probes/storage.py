@@ -17,6 +17,7 @@ from souverix.v1 import attention_pb2
 DISK_FULL = AttentionKind(
     attention_pb2.ATTENTION_KIND_DISK_FULL,
     weight=20,
+    title="{id} is short of storage",
     group="{count} disks and stores of controllers are full in {domain}",
     group_step="federation status",
     dated=False,
@@ -81,6 +82,7 @@ def check_disk(controller: str, domain: str, disk: DiskSignal, now_ms: int) -> I
 BACKUP_OVERDUE = AttentionKind(
     attention_pb2.ATTENTION_KIND_BACKUP_OVERDUE,
     weight=15,
+    title="A backup of {id} has failed or is overdue",
     group="{count} controllers have no recent backup in {domain}",
     group_step="get attention --kind backup-overdue --domain {domain}",
     dated=False,
@@ -116,6 +118,7 @@ def check_backups(
 COPIES_MISSING = AttentionKind(
     attention_pb2.ATTENTION_KIND_COPIES_MISSING,
     weight=15,
+    title="A replica of {id} may lack data",
     group="{count} replicas may lack blobs or payloads in {domain}",
     group_step="get replicas",
     dated=False,

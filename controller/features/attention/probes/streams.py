@@ -15,6 +15,7 @@ from souverix.v1 import attention_pb2
 STREAM_QUARANTINED = AttentionKind(
     attention_pb2.ATTENTION_KIND_STREAM_QUARANTINED,
     weight=25,
+    title="Events of {id} are in quarantine",
     group="{count} streams have runs in quarantine in {domain}",
     group_step="get streams",
     dated=False,
@@ -23,6 +24,7 @@ STREAM_QUARANTINED = AttentionKind(
 STREAM_WAITING = AttentionKind(
     attention_pb2.ATTENTION_KIND_STREAM_WAITING,
     weight=10,
+    title="Events of {id} cannot take effect yet",
     group="{count} streams wait in {domain}",
     group_step="get streams",
     from_log=False,

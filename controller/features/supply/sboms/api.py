@@ -28,6 +28,7 @@ from controller.replica.replica import Replica
 from controller.rpc.blobs import check_digest
 from controller.rpc.paging import PageBudget, page_of
 from controller.rpc.scopes import Scope
+from controller.rpc.selection import select_nodes
 from controller.rpc.services import Part
 from controller.sync.stored_sboms import declared_sbom
 from federation.errors import InvalidWrite
@@ -57,15 +58,17 @@ class SbomQueries(Part):
         question = read_question(request.purl, request.version_range)
         page = page_of(request)
         domains = Scope(self._replica, request).domains()
-        await self._replica.nodes.caught_up()
         matches = await asyncio.to_thread(self._sboms.store.find, question)
         ranks = DocumentRanks(matches)
-        result = self._sboms.nodes.evaluate(ranks, set(domains))
+        selection = await select_nodes(self._replica, request, domains)
+        result = self._sboms.nodes.evaluate(ranks, selection.mask)
         mask = (
             result > RANK[artifact_pb2.EXPOSURE_NOT_AFFECTED]
             if request.include_unknown
             else result == RANK[artifact_pb2.EXPOSURE_AFFECTED]
         )
+        if request.exclude_affected:
+            mask &= result != RANK[artifact_pb2.EXPOSURE_AFFECTED]
         rows = self._replica.nodes.columns.ids.next_rows(mask, page.after, page.size + 1).tolist()
         reply = artifact_pb2.FindAffectedNodesResponse(
             counts=_counts(result),

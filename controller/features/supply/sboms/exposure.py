@@ -134,14 +134,14 @@ class NodeDocuments:
         """Returns the document number of a row's host, or a value in its place."""
         return int(self._host[row]) if row < len(self._host) else NOT_READ
 
-    def evaluate(self, ranks: DocumentRanks, domains: set[str]) -> Ranks:
-        """Returns the rank of each row. It is `OUTSIDE` unless the node is in one of some domains."""
+    def evaluate(self, ranks: DocumentRanks, selected: npt.NDArray[np.bool_]) -> Ranks:
+        """Returns the rank of each row. It is `OUTSIDE` unless the row is selected."""
         rows = len(self._columns)
         self._reserve(rows)
         of_releases = self._sets.highest(ranks).take(self._releases[:rows])
         highest = np.maximum(ranks.of_all(self._host[:rows]), of_releases)
         # Arithmetic is several times faster than an assignment by a mask.
-        result: Ranks = (highest - OUTSIDE) * self._columns.in_domains(domains) + OUTSIDE
+        result: Ranks = (highest - OUTSIDE) * selected + OUTSIDE
         return result
 
     def oldest_ms(self, ranks: Ranks) -> int | None:

@@ -14,12 +14,12 @@ from souverix.cli import listing, options, verbs
 from souverix.cli.commands.federation.bundle import fetch_export, read_public_key
 from souverix.cli.commands.federation.bundle_inspection import format_chain, not_intact
 from souverix.cli.commands.federation.peers import STREAM
-from souverix.cli.errors import NotIntact
+from souverix.cli.errors import NotFound, NotIntact
 from souverix.cli.listing import send_list
 from souverix.cli.options import FILE
 from souverix.cli.output.output import as_document
-from souverix.cli.output.table import Key, Minor
-from souverix.cli.output.times import format_time
+from souverix.cli.output.table import Key, Minor, Wide
+from souverix.cli.output.times import day_of, format_time, time_ago
 from souverix.cli.requests import fill
 from souverix.cli.results import Columns, coloured, columns_of, exact_time, present, show_table
 from souverix.cli.session import Session, Verbs
@@ -27,7 +27,7 @@ from souverix.client.errors import BadInput, ClientError
 from souverix.formats.bundle.audit import AuditReport, ProofStatus, StreamReport, verify_audit
 from souverix.formats.bundle.errors import BundleRefused
 from souverix.formats.bundle.root_chain import root_keys
-from souverix.formatting import counted
+from souverix.formatting import counted, enum_field_name
 from souverix.settings.options import option
 from souverix.v1 import audit_pb2, controller_pb2
 
@@ -41,21 +41,39 @@ def _action(entry: audit_pb2.AuditEntry) -> str:
 def _reason(entry: audit_pb2.AuditEntry) -> str:
     record = entry.record
     more = f" (x{record.suppressed_count})" if record.suppressed_count > 1 else ""
-    return f"{record.reason or record.message}{more}"
+    texts = dict.fromkeys(filter(None, (record.reason, record.justification, record.message)))
+    return f"{': '.join(texts)}{more}"
+
+
+def change_texts(entry: audit_pb2.AuditEntry) -> list[str]:
+    """Returns the changes of an entry, each as "field: old -> new", and says if some are cut."""
+    texts = [
+        f"{each.resource} {each.field}".strip()
+        + f": {each.old_value or '(none)'} -> {each.new_value or '(none)'}"
+        for each in entry.record.changes
+        if each.field
+    ]
+    return [*texts, "(more changes are cut)"] if entry.record.changes_cut else texts
+
+
+def _way(entry: audit_pb2.AuditEntry) -> str:
+    way = options.plain(enum_field_name(entry.record, "way")) if entry.record.way else "unknown"
+    return f"{way.removeprefix('declared-')} (declared)" if way.startswith("declared-") else way
 
 
 COLUMNS: Columns = {
-    "AGE": "time",
+    "TIME": exact_time("time"),
     "WHO": "record.principal",
-    "ACTION": _action,
+    "ACTION": lambda entry: entry.record.verb or _action(entry),
     **columns_of("record.resource", "record.outcome"),
-    "REASON": _reason,
+    "WAY": _way,
+    Wide("METHOD"): _action,
     Minor("FROM"): "record.source",
     Minor("DOMAIN"): "domain",
     Key("AT"): lambda entry: f"{entry.controller}:{entry.sequence}",
+    "REASON": _reason,
+    "CHANGES": lambda entry: "; ".join(change_texts(entry)),
 }
-#: The columns of a watch.
-WATCH_COLUMNS: Columns = {**COLUMNS, "AGE": exact_time("time")}
 VERDICTS: Columns = {
     "VERDICT": lambda verdict: coloured("intact" if verdict.intact else "faulty"),
     **STREAM,
@@ -99,8 +117,28 @@ group = Verbs(
 
 @verbs.get.command("audit")
 @options.scope_options
-@option("--by KIND:NAME", "Only entries of this principal, such as user:alice.", "principal")
-@option("--resource NAME", "Only entries about this resource, such as nodes/n1.")
+@option("--by NAME", "Only entries of this principal, such as alice or user:alice.", "principal")
+@option(
+    "--resource NAME",
+    "Only entries about this resource, such as n1, north/radio or policy/north/radio.",
+)
+@option(
+    "--action ACTION",
+    "Only entries with this action or method, such as quarantine or UpdatePolicy.",
+)
+@option(
+    "--since TIME",
+    "Only entries from this time on: 2026-02-27, 2026-02-27T03:45Z, or a DURATION ago.",
+    "start_time",
+    type=time_ago,
+)
+@option("--until TIME", "Only entries before this time.", "end_time", type=time_ago)
+@option(
+    "--on DAY",
+    "Only entries of this day in UTC: a date, today, yesterday, or a weekday for the last one before today.",
+    "day",
+    type=day_of,
+)
 @option(
     "--outcome", "Only entries with this outcome.", type=options.EnumChoice(audit_pb2.AuditOutcome)
 )
@@ -112,17 +150,41 @@ group = Verbs(
 )
 @listing.options(audit_pb2.ListAuditEntriesRequest)
 def get_audit(session: Session, **given: Any) -> None:
-    """List who did what, from where, and with which result, newest first.
+    """List who did what, from which value to which, why, and by which way, newest first.
 
     A watch shows new entries as they are committed. After a broken connection, none is missing, but some may be
     repeated.
 
     \b
     souverixctl get audit --outcome denied --limit 20
-    souverixctl get audit --resource domains/edge-zone-a1/policies/base -o json
+    souverixctl get audit --resource edge-zone-a1/base --on tuesday
+    souverixctl get audit --action quarantine --since 7d -o json
     """
-    columns = WATCH_COLUMNS if given["watch"] else COLUMNS
-    send_list(session, audit_pb2.ListAuditEntriesRequest(), given, columns, "no audit entries")
+    day = ""
+    if given["day"]:
+        if given["start_time"] or given["end_time"]:
+            raise BadInput("--on cannot be combined with --since or --until", "remove one of them")
+        given["start_time"], given["end_time"] = given["day"]
+        day = f" on {given['start_time'].ToDatetime():%A, %Y-%m-%d} (UTC)"
+    empty_note = f"no audit entries match{day}; if there is a controller above, ask it too"
+    request = audit_pb2.ListAuditEntriesRequest()
+    if not send_list(session, request, given, COLUMNS, empty_note).entries:
+        _check_spelling(session, request)
+
+
+def _check_spelling(session: Session, asked: audit_pb2.ListAuditEntriesRequest) -> None:
+    """Raises `NotFound` for a person or an action that no entry of the domains has. There is no other list of them."""
+    for field, column in (("principal", "WHO"), ("action", "ACTION")):
+        if not (value := getattr(asked, field)):
+            continue
+        request = audit_pb2.ListAuditEntriesRequest(
+            domain=asked.domain, include_subtree=asked.include_subtree, **{field: value}
+        )
+        if request == asked or not session.connection.fetch_all(request, 1).entries:
+            raise NotFound(
+                f"no entry of these domains, at any time, has the {field} {value!r}",
+                f"check the spelling against the column {column} of `souverixctl get audit`",
+            )
 
 
 @group.command("export")
@@ -133,6 +195,7 @@ def get_audit(session: Session, **given: Any) -> None:
     required=True,
     type=FILE,
 )
+@options.reason_of_calls
 def export(session: Session, path: Path) -> None:
     """Export the audit log to a file that can be verified offline. It covers the controller's domain and those below.
 

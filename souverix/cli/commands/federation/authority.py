@@ -9,7 +9,9 @@ from typing import Any
 import click
 
 from souverix.cli import listing, options, verbs
+from souverix.cli.commands import projections
 from souverix.cli.commands.federation.domains import DOMAINS, fetch_domains
+from souverix.cli.commands.federation.secrets import warn_of_secrets
 from souverix.cli.confirmation import dry_run
 from souverix.cli.output.table import Minor
 from souverix.cli.output.times import parse_duration, seconds_of
@@ -82,23 +84,28 @@ CLAIMS = {"CONTROLLER": "controller", "CLAIM": "standing", "TERM": "term_path", 
 @verbs.get.command(
     "authority", short_help="Show which controller is the master-of-record of a domain."
 )
-@click.argument("domain", metavar="[DOMAIN]", default="")
-@options.as_of_option
-@listing.options()
-def get_authority(session: Session, domain: str, **as_of: Any) -> None:
+@click.argument("target", metavar="[DOMAIN]", default="")
+@projections.domain_option
+@projections.node_options()
+@projections.window_options()
+@listing.options(of_nodes=True)
+def get_authority(
+    session: Session, target: str, domain: str | None, node_filter: str | None, **as_of: Any
+) -> None:
     """Show the authority record of a domain; without DOMAIN, those of all known domains.
 
     For one domain, it also lists every other controller that is, or may consider itself, the master-of-record:
-    rivals, the next master, and former masters that have not been heard from since.
+    rivals, the next master, and former masters that have not been heard from since. With a filter of nodes, it
+    lists the domains, from DOMAIN down, that contain such a node.
 
     \b
     souverixctl get authority edge-zone-a1
     souverixctl get authority edge-zone-a1 --as-of 2h
     """
-    if not domain:
-        if as_of["as_of_time"]:
-            raise BadInput("--as-of needs a domain", "name the domain")
-        listed = fetch_domains(session)
+    domain = projections.one_target(target, domain)
+    if node_filter or not domain:
+        top = domain.removeprefix("domains/")
+        listed = fetch_domains(session, top, node_filter=node_filter, **as_of)
         present_rows(session, listed, COLUMNS, listed.domains, "no domains")
         return
     name = options.full_name("domains/*", domain)
@@ -179,6 +186,7 @@ def retire(session: Session, domain: str, **given: Any) -> None:
     """
     request = domain_pb2.RetireDomainRequest(name=options.full_name("domains/*", domain))
     fill(request, given)
+    warn_of_secrets(session, options.short_name(request.name))
     if not (given["yes"] or given["validate_only"]):
         dry_run(session, request)
         _confirm_retirement(request.name)

@@ -12,9 +12,10 @@ from pathlib import Path
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from souverix.cli import listing, options, verbs
+from souverix.cli.commands import projections
 from souverix.cli.commands.federation.bundle import new_file
 from souverix.cli.output.output import as_document
-from souverix.cli.output.times import format_time, seconds_of
+from souverix.cli.output.times import format_time, seconds_of, time_ago
 from souverix.cli.session import Session
 from souverix.client.errors import BadInput, ClientError
 from souverix.formatting import counted, format_duration
@@ -56,6 +57,13 @@ class AvailabilityTotals:
 
 @verbs.get.command("availability")
 @options.scope_options
+@projections.node_options()
+@option(
+    "--since TIME",
+    "Start of the period, in place of --month: a time, or a DURATION ago.",
+    type=time_ago,
+)
+@option("--until TIME", "With --since: end of the period. Default: now.", type=time_ago)
 @option("--month YYYY-MM", "The month, in UTC. Default: the last one that is over.")
 @option(
     "--out FILE",
@@ -63,15 +71,18 @@ class AvailabilityTotals:
     "path",
     type=options.FILE,
 )
-@listing.options()
+@listing.options(of_nodes=True)
 def availability(
     session: Session,
     domain: str | None,
     include_subtree: bool,
+    node_filter: str | None,
+    since: Timestamp | None,
+    until: Timestamp | None,
     month: str | None,
     path: Path | None,
 ) -> None:
-    """Show for how long the nodes of each domain were connected in a month.
+    """Show for how long the nodes of each domain were connected in a month, or in another period.
 
     The times are counted from the recorded changes of connectivity. A node is up while it is connected, or connects at
     its usual intervals, and down while it is AUTONOMOUS or DISCONNECTED. Unknown time is counted separately, and is not
@@ -81,9 +92,16 @@ def availability(
     souverixctl get availability
     souverixctl get availability --month 2026-11 --domain region-a --subtree --out november.csv
     """
-    start, end = _bounds(month)
+    if (since and month) or (until and not since):
+        raise BadInput("the period is not clear", "give --month, --since, or --since and --until")
+    projections.check_window(since, until)
+    start, end = (since, until) if since else _bounds(month)
     request = availability_pb2.ReportAvailabilityRequest(
-        domain=domain or "", include_subtree=include_subtree, start_time=start, end_time=end
+        domain=domain or "",
+        include_subtree=include_subtree,
+        start_time=start,
+        end_time=end,
+        node_filter=node_filter,
     )
     nodes, summary = _fetch(session, request)
     if path is not None:
@@ -91,10 +109,11 @@ def availability(
             text = io.TextIOWrapper(file, "utf-8", newline="", write_through=True)
             rows = csv.writer(text)
             rows.writerow(FILE_COLUMNS)
-            rows.writerows(_file_rows(f"{start.ToDatetime():%Y-%m}", nodes))
+            period = f"{start.ToJsonString()}/{summary.end_time.ToJsonString()}"
+            rows.writerows(_file_rows(period if since else f"{start.ToDatetime():%Y-%m}", nodes))
             text.detach()
     _present(session, nodes, summary)
-    if month is None:
+    if not (month or since):
         session.output.note(
             f"this is {start.ToDatetime():%Y-%m}, the last month that is over; --month names another one"
         )
@@ -175,7 +194,7 @@ def _present(
             )
             for domain, totals in domains.items()
         ]
-        session.output.table(COLUMNS, rows, "no node was connected before the end of this month")
+        session.output.table(COLUMNS, rows, "no node was connected before the end of this period")
     else:
         session.output.document(
             {"nodes": list(map(as_document, nodes)), "summary": as_document(summary)}

@@ -15,7 +15,7 @@ from rich.filesize import decimal
 
 from souverix.cli.commands.federation.bundle import FILES, new_file, plain_name
 from souverix.cli.errors import NotIntact
-from souverix.cli.options import FILE
+from souverix.cli.options import FILE, reason_of_calls
 from souverix.cli.output.times import format_time
 from souverix.cli.session import Session, Verbs
 from souverix.client.errors import BadInput, ClientError
@@ -77,6 +77,7 @@ def _read_recipient(text: str) -> bytes:
     type=_read_recipient,
 )
 @option("--without-payloads", "Leave out the payloads that were uploaded to the controller.")
+@reason_of_calls
 def create(session: Session, path: Path, recipient: bytes | None, without_payloads: bool) -> None:
     """Back up the controller that you ask, while it works: event log, archive, blobs, payloads, configuration, keys,
     certificates.

@@ -15,7 +15,7 @@ from typing import Any, BinaryIO
 import click
 from rich.filesize import decimal
 
-from souverix.cli.options import FILE
+from souverix.cli.options import FILE, reason_of_calls
 from souverix.cli.output.output import Cell
 from souverix.cli.output.sizes import parse_size
 from souverix.cli.output.times import format_time, parse_duration
@@ -105,6 +105,7 @@ def read_public_key(text: str) -> bytes:
     "without_payloads",
     multiple=True,
 )
+@reason_of_calls
 def export(session: Session, directory: Path, **given: Any) -> None:
     """Create a bundle for the parent or a child of the controller that you ask.
 

@@ -230,6 +230,19 @@ def fetch_domains(
     return session.connection.fetch_all(request, limit)
 
 
+def with_members(domain: domain_pb2.Domain) -> domain_pb2.Domain:
+    """Returns a domain for a table of sums: the summary and the age of a cluster include its members."""
+    if not domain.HasField("cluster_summary"):
+        return domain
+    shown = domain_pb2.Domain()
+    shown.CopyFrom(domain)
+    shown.summary.CopyFrom(domain.cluster_summary)
+    shown.ClearField("as_of_time")
+    if domain.HasField("cluster_as_of_time"):
+        shown.as_of_time.CopyFrom(domain.cluster_as_of_time)
+    return shown
+
+
 @verbs.get.command("domains")
 @DOMAINS.optional_argument
 @options.scope_options

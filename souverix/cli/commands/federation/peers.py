@@ -102,12 +102,15 @@ group = Verbs(
     "souverixctl federation status",
 )
 
+#: Not "in sync": the lag does not include what waits at the peer.
+_NO_LAG = "nothing to send"
+
 
 def lag_text(lag: connectivity_pb2.ReplicationLag) -> str:
     """Formats the replication lag, with the backlog by kind: "3.75h behind, 120 events (113 messages, 7 config)"."""
     behind_s, events = seconds_of(lag.behind), backlog_of(lag)
     if not behind_s and not events:
-        return "in sync"
+        return _NO_LAG
     kinds = ", ".join(
         counted(count, "message")
         if field.name == "messages"
@@ -131,7 +134,7 @@ def _peer_text(peer: controller_pb2.Peer) -> Text:
     if peer.HasField("last_seen_time"):
         text.append(f", seen {age(peer, 'last_seen_time')} ago")
     lag = lag_text(peer.lag) if peer.HasField("lag") else "replication lag unknown"
-    if lag == "in sync":
+    if lag == _NO_LAG:
         text.append(f"; {lag}")
     else:
         text.append(f"\n  {lag}", style="" if peer.HasField("next_sync_time") else "yellow")

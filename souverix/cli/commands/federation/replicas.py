@@ -8,6 +8,7 @@ import click
 
 from souverix.cli import listing, verbs
 from souverix.cli.listing import send_list
+from souverix.cli.options import reason_of_calls
 from souverix.cli.requests import send
 from souverix.cli.results import Columns, present
 from souverix.cli.session import Session
@@ -39,6 +40,7 @@ def list_replicas(session: Session, **given: Any) -> None:
 
 @verbs.delete.command("replica")
 @click.argument("replica", metavar="REPLICA")
+@reason_of_calls
 def delete_replica(session: Session, **given: Any) -> None:
     """Remove a replica that is stopped for good. Agents and children forget its addresses.
 

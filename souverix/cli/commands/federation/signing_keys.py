@@ -9,6 +9,7 @@ import click
 from souverix.cli import listing, options, verbs
 from souverix.cli.commands.federation.bundle import read_public_key
 from souverix.cli.commands.federation.peers import group
+from souverix.cli.commands.federation.secrets import warn_of_secrets
 from souverix.cli.listing import send_list
 from souverix.cli.output.times import time_ago
 from souverix.cli.requests import send
@@ -74,6 +75,7 @@ def revoke_controller(session: Session, controller: str, **given: Any) -> None:
     souverixctl federation revoke-controller edge-zone-a1-control --reason "host taken over" --void-since 6h
     """
     request = signing_key_pb2.RevokeControllerRequest(controller=controller)
+    warn_of_secrets(session, controller)
     reply = send(session, request, given)
     streams, events = reply.stream_count, reply.voided_event_count
     done = f"{controller}: {counted(streams, 'stream')} revoked, {counted(events, 'event')} void"

@@ -17,9 +17,8 @@ import click
 from cryptography import x509
 
 from souverix.cli import listing, options, verbs
-from souverix.cli.commands.fleet.payloads import digest_of, upload_file
+from souverix.cli.commands.fleet.payloads import digest_of, release_files, upload_file
 from souverix.cli.editing import add_edit, add_label
-from souverix.cli.listing import send_list
 from souverix.cli.output.output import Cell
 from souverix.cli.output.table import Minor, Wide
 from souverix.cli.requests import fill, send
@@ -37,7 +36,7 @@ from souverix.cli.results import (
 from souverix.cli.session import Session
 from souverix.cli.waiting import add_wait
 from souverix.client.errors import BadInput
-from souverix.formatting import counted, enum_field_name
+from souverix.formatting import enum_field_name
 from souverix.node.host.measurements import UNREADABLE, file_part, program_register
 from souverix.payloads.platforms import oci_architecture, platform_list, platform_name
 from souverix.settings.options import option
@@ -306,6 +305,7 @@ def create_artifact(
     contents = (
         [(payload, spec)] if payload else [_add_platform(spec, text) for text in platform_files]
     )
+    spec.has_templates = {_has_templates(file) for file, _ in contents} == {True}
     for file, content in contents:
         if no_upload or given["validate_only"]:
             content.digest = digest_of(file)
@@ -319,6 +319,11 @@ def create_artifact(
         )
         spec.digest = sha256_digest(listed.encode())
     present_verdict(session, send(session, request, given), f"artifact {domain}/{id} created")
+
+
+def _has_templates(path: str) -> bool:
+    with Path(path).open("rb") as file:
+        return bool(release_files(file, path).templates)
 
 
 def _add_platform(spec: artifact_pb2.ArtifactSpec, text: str) -> tuple[str, Any]:
@@ -367,24 +372,6 @@ def verify_artifact(session: Session, **given: Any) -> None:
     """
     reply = send(session, artifact_pb2.VerifyArtifactRequest(), given)
     present(session, reply, lambda: _show_verdict(session, reply.verdict))
-
-
-@verbs.get.command("unverified-nodes")
-@options.scope_options
-@listing.options(artifact_pb2.ListUnverifiedNodesRequest)
-def list_unverified(session: Session, **given: Any) -> None:
-    """List nodes with a component that is not verified, or not measured.
-
-    \b
-    souverixctl get unverified-nodes --domain region-a --subtree
-    """
-    request = artifact_pb2.ListUnverifiedNodesRequest()
-    reply = send_list(session, request, given, UNVERIFIED, "no such nodes are known")
-    if session.output.is_table:
-        session.output.line(
-            f"{reply.unverified_count} of {counted(reply.node_count, 'node')} with unverified software,"
-            f" {reply.verified_count} verified; {reply.unknown_count} unknown"
-        )
 
 
 @verbs.get.command("verification-summary")

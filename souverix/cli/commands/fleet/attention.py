@@ -10,6 +10,7 @@ from typing import Any
 import click
 
 from souverix.cli import listing, options, verbs
+from souverix.cli.commands import projections
 from souverix.cli.listing import send_list
 from souverix.cli.output.output import Cell
 from souverix.cli.output.table import Key, Minor
@@ -36,13 +37,19 @@ def _state(item: attention_pb2.AttentionItem) -> Cell:
     return coloured(f"{enum_field_name(item, 'state')}{by}{staleness}")
 
 
+def _nodes(item: attention_pb2.AttentionItem) -> str:
+    """Returns the number of nodes: "3 of 40" if only some match the filter."""
+    is_part = 0 < item.matching_node_count < item.node_count
+    return f"{item.matching_node_count} of " * is_part + str(item.node_count or "")
+
+
 COLUMNS: Columns = {
     Minor("SCORE"): lambda item: f"{item.score:.4g}",
     "SEVERITY": "severity",
     "KIND": _kind,
     Minor("DOMAIN"): "domain",
     Key("RESOURCE"): "resource",
-    Minor("NODES"): lambda item: str(item.node_count or ""),
+    Minor("NODES"): _nodes,
     Minor("AGE"): "since",
     "STATE": _state,
     Key("ITEM"): "id",
@@ -80,8 +87,10 @@ add_wait(ITEMS, "delete")
     type=options.EnumChoice(attention_pb2.AttentionState),
 )
 @option("--min-score SCORE", "Only items with at least this score.", type=click.FloatRange(min=0))
-@options.as_of_option
-@listing.options(attention_pb2.ListAttentionItemsRequest, limit=20)  # as many as fit on a screen
+@projections.node_options()
+@projections.window_options()
+# As many items as fit on a screen.
+@listing.options(attention_pb2.ListAttentionItemsRequest, limit=20, of_nodes=True)
 def get_attention(session: Session, name: str, **given: Any) -> None:
     """List what needs attention, highest score first, or show one item.
 
@@ -99,6 +108,8 @@ def get_attention(session: Session, name: str, **given: Any) -> None:
     souverixctl get attention --watch -o json
     """
     if name and not ITEMS.watches_one(given):
+        if given["as_of_time"]:
+            raise BadInput("a name and --until cannot be combined", "remove one of them")
         get_reply, item = ITEMS.fetch(session, name)
         present_rows(session, get_reply, COLUMNS, [item])
         return

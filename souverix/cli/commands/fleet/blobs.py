@@ -38,6 +38,7 @@ MAX_BREAKS = 3
 @options.out_option
 @options.replace_option
 @listing.options(formats=())
+@options.reason_of_calls
 def get_blob(session: Session, source: str, name: str | None, path: str, replace: bool) -> None:
     """Download a blob and verify it. It is named by its digest, or by its name in the inventory of a node.
 
@@ -90,24 +91,24 @@ def save(
         )
     if path == "-":
         with TemporaryFile() as buffer:
-            _fetch(session, request, buffer, max_bytes, stream)
+            fetch(session, request, buffer, max_bytes, stream)
             buffer.seek(0)
             copyfileobj(buffer, sys.stdout.buffer)
         return
     advice = "choose another --out, or replace the file with --replace"
     with new_file(Path(path), replace=replace, advice=advice) as file:
-        _fetch(session, request, file, max_bytes, stream)
+        fetch(session, request, file, max_bytes, stream)
     session.output.note(f"{digest} verified and written to {path}")
 
 
-def _fetch(
+def fetch(
     session: Session,
     request: Any,
     file: IO[bytes],
     max_bytes: int,
     stream: Callable[[Any], Iterator[Any]],
 ) -> None:
-    """Downloads to `file`, and resumes after a broken stream. Raises NotIntact."""
+    """Downloads to `file`, and resumes after a broken stream. Raises ClientError and NotIntact."""
     digest = request.digest
     hasher = hashlib.sha256()
     received = 0

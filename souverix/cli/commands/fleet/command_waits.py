@@ -49,7 +49,7 @@ def note_waits(session: Session, command: command_pb2.Command) -> None:
             session.output.note(f"waiting for {wait_text(wait)}; it {expires}")
         else:
             session.output.warn(
-                f"waiting for {wait_text(wait)}, and it {expires}. See the link with `souverixctl federation status`; "
+                f"waiting for {wait_text(wait)}, and it {expires}; see the link with `souverixctl federation status`; "
                 "a longer --ttl outlasts the outage"
             )
     if len(waits) > SHOWN_WAITS:

@@ -13,7 +13,7 @@ from souverix.cli import listing, options, verbs
 from souverix.cli.commands.fleet.command_waits import note_waits, result_expected_s, wait_text
 from souverix.cli.confirmation import FEW_NODES, confirm, dry_run, yes_option
 from souverix.cli.documents import read_configuration, refuse_secret
-from souverix.cli.encryption import for_node
+from souverix.cli.encryption import for_domain, for_node
 from souverix.cli.output.output import as_document
 from souverix.cli.output.table import Abridged, Minor
 from souverix.cli.output.times import format_time_with_age, parse_duration, seconds_of
@@ -118,6 +118,7 @@ COMMANDS = Resource(
     names="commands/*",
     metavar="COMMAND",
     example="6f3c…",
+    columns=COLUMNS,
 )
 
 
@@ -292,6 +293,7 @@ def refresh_inventory(session: Session, **given: Any) -> None:
 )
 @options.config_options
 @options.secret_option
+@options.key_holder_option
 @_override_option
 @_issue_options
 @yes_option
@@ -303,7 +305,7 @@ def apply_config(
     secrets: Sequence[tuple[str, str]],
     **given: Any,
 ) -> None:
-    """Store a document on nodes as their configuration. Secret values are possible for a single node.
+    """Store a document on nodes as their configuration. Secret values are possible for a single node, or a --domain.
 
     Nodes that must not be changed now get the command once they may be, unless it has expired by then. So give a --ttl
     that reaches into the maintenance window.
@@ -315,6 +317,8 @@ def apply_config(
     nodes = given["nodes"]
     is_one = len(nodes) == 1
     encrypt = for_node(session, options.full_name("nodes/*", nodes[0])) if is_one else refuse_secret
+    if given["domain"]:
+        encrypt = for_domain(session, given["domain"], given["key_holder"])
     document = read_configuration(config_file, assignments, secrets=secrets, encrypt=encrypt)
     if document is None:
         raise BadInput("no document is given", "give --config-file FILE or --config KEY=VALUE")

@@ -10,6 +10,8 @@ from typing import Any
 import click
 
 from souverix.cli import listing, options, verbs
+from souverix.cli.commands import projections
+from souverix.cli.commands.fleet.artifacts import UNVERIFIED
 from souverix.cli.listing import send_list
 from souverix.cli.requests import send
 from souverix.cli.results import Columns, age, columns_of, note_freshness, present, show_table, word
@@ -63,7 +65,9 @@ CHANGES = {"PACKAGE": "purl", "BEFORE": "versions_before", "AFTER": "versions_af
 @click.argument("version_range", metavar="[RANGE]", default="")
 @options.scope_options
 @option("--unknown", "Include nodes for which this is unknown.", "include_unknown")
-@listing.options(artifact_pb2.FindAffectedNodesRequest)
+@projections.node_options()
+@projections.window_options(no_past="`souverixctl get sboms NODE` shows what one node had before")
+@listing.options(artifact_pb2.FindAffectedNodesRequest, of_nodes=True)
 def get_affected_nodes(session: Session, **given: Any) -> None:
     """List the nodes that have a package in a range of versions, on the host or in a release that they run. Without
     RANGE, in any version.
@@ -151,3 +155,23 @@ def get_sboms(session: Session, name: str, **given: Any) -> None:
             session.output.note(f"no SBOM is known of what these components run now: {unknown}")
 
     present(session, reply, show)
+
+
+@verbs.get.command("unverified-nodes")
+@options.scope_options
+@projections.node_options()
+@projections.window_options()
+@listing.options(artifact_pb2.ListUnverifiedNodesRequest, of_nodes=True)
+def list_unverified(session: Session, **given: Any) -> None:
+    """List nodes with a component that is not verified, or not measured.
+
+    \b
+    souverixctl get unverified-nodes --domain region-a --subtree
+    """
+    request = artifact_pb2.ListUnverifiedNodesRequest()
+    reply = send_list(session, request, given, UNVERIFIED, "no such nodes are known")
+    if session.output.is_table:
+        session.output.line(
+            f"{reply.unverified_count} of {counted(reply.node_count, 'node')} with unverified software,"
+            f" {reply.verified_count} verified; {reply.unknown_count} unknown"
+        )

@@ -10,12 +10,13 @@ from collections.abc import Mapping
 from typing import Any
 
 import click
-from google.protobuf.field_mask_pb2 import FieldMask
 from google.protobuf.json_format import MessageToDict
 from google.protobuf.struct_pb2 import Value
 
 from souverix.cli import listing, options, verbs
-from souverix.cli.commands.federation.domains import fetch_domains
+from souverix.cli.commands import projections
+from souverix.cli.commands.compliance import NODE_FIELDS, compliance_text, nodes_of
+from souverix.cli.commands.federation.domains import fetch_domains, with_members
 from souverix.cli.commands.fleet.nodes import NODES
 from souverix.cli.output.output import Cell, as_document
 from souverix.cli.output.table import Minor
@@ -58,6 +59,10 @@ DOMAIN_COLUMNS: Columns = {
     Minor("HIGHEST"): "summary.drift.highest_score",
     "STALE BY": lambda domain: _stale(domain.summary.drift),
     "AS OF": "as_of_time",
+    # A controller of an earlier release counts neither.
+    Minor("PENDING"): lambda domain: (
+        str(domain.summary.pending_update_count) if domain.summary.HasField("compliance") else ""
+    ),
 }
 NODE_COLUMNS: Columns = {
     "NODE": "id",
@@ -75,25 +80,32 @@ DRIFTING = "drift.state = DRIFTING OR drift.state = UNKNOWN"
 #: Status codes of a request for a domain whose name is that of a node. Callers who see only a part of the tree get
 #: PERMISSION_DENIED.
 MAYBE_A_NODE = (StatusCode.NOT_FOUND, StatusCode.PERMISSION_DENIED)
-NODE_FIELDS = FieldMask(paths=["name", "id", "domain", "drift"])
 
 
 @verbs.get.command(
     "drift", short_help="Show how a domain or a node differs from its desired state."
 )
 @click.argument("target", metavar="[DOMAIN|NODE]", default="")
+@projections.domain_option
 @option("--subtree", "Include the domains below.")
-@listing.options(watch=True)
-@options.as_of_option
+@projections.node_options()
+@projections.window_options()
+@listing.options(watch=True, of_nodes=True)
 @options.limit_option
 def get_drift(
-    session: Session, target: str, subtree: bool, watch: bool, limit: int, **as_of: Any
+    session: Session,
+    target: str,
+    domain: str | None,
+    subtree: bool,
+    watch: bool,
+    limit: int,
+    **selected: Any,
 ) -> None:
     """Show the drift of a domain, with its nodes that drift or whose drift is unknown. Or show one node, field by
     field.
 
     A name is looked up among the domains first. To be unambiguous, write domains/NAME or nodes/NAME. A watch, `-o name`
-    and `-o csv` show only the nodes.
+    and `-o csv` show only the nodes. A cluster includes its members. PENDING counts the changes that wait for nodes.
 
     \b
     souverixctl get drift
@@ -103,13 +115,14 @@ def get_drift(
     souverixctl get drift edge-zone-a1 --as-of 2h
     """
     if watch:
-        options.refuse_past(as_of)
+        options.refuse_past(selected)
+    target = projections.one_target(target, domain, "domains/")
     domain = target.removeprefix("domains/")
     is_node = target.startswith("nodes/")
-    domains = None if is_node else _domains(session, target, subtree, limit, as_of)
+    domains = None if is_node else _domains(session, target, subtree, limit, selected)
     if domains is None:
         try:
-            _show_node(session, target.removeprefix("nodes/"), watch, as_of)
+            _show_node(session, target.removeprefix("nodes/"), watch, selected)
         except Refused as refused:
             if refused.code in MAYBE_A_NODE and not is_node:
                 refused.next_step = (
@@ -118,18 +131,21 @@ def get_drift(
                 )
             raise
     elif watch:
-        _watch(session, domain=domain, include_subtree=subtree, filter=DRIFTING)
+        request = nodes_of(domains, domain, subtree, DRIFTING, selected)
+        if request.include_members:
+            session.output.warn("a watch leaves out the members of clusters that live elsewhere")
+        _watch(session, domain=domain, include_subtree=subtree, filter=request.filter)
     else:
-        _show_domains(session, domains, domain, subtree, limit, as_of)
+        _show_domains(session, domains, domain, subtree, limit, selected)
 
 
 def _domains(
-    session: Session, target: str, subtree: bool, limit: int, as_of: Mapping[str, Any]
+    session: Session, target: str, subtree: bool, limit: int, selected: Mapping[str, Any]
 ) -> domain_pb2.ListDomainsResponse | None:
     """Returns the drift of domains, or None if the caller can see no domain with this name."""
     try:
         domain = target.removeprefix("domains/")
-        return fetch_domains(session, domain, limit, subtree=subtree, **as_of)
+        return fetch_domains(session, domain, limit, subtree=subtree, **selected)
     except Refused as refused:
         if refused.code not in MAYBE_A_NODE or not target or target.startswith("domains/"):
             raise
@@ -142,11 +158,9 @@ def _show_domains(
     domain: str,
     subtree: bool,
     limit: int,
-    as_of: Mapping[str, Any],
+    selected: Mapping[str, Any],
 ) -> None:
-    request = node_pb2.ListNodesRequest(
-        domain=domain, include_subtree=subtree, filter=DRIFTING, read_mask=NODE_FIELDS, **as_of
-    )
+    request = nodes_of(domains, domain, subtree, DRIFTING, selected)
     nodes_reply = session.connection.fetch_all(request, limit)
     if not session.output.is_table:
         session.output.document(
@@ -154,26 +168,25 @@ def _show_domains(
         )
         return
     if not session.output.rows_only:
-        show_table(session, DOMAIN_COLUMNS, domains.domains, "no domains")
+        show_table(session, DOMAIN_COLUMNS, [*map(with_members, domains.domains)], "no domains")
         session.output.line()
     worst_first = sorted(nodes_reply.nodes, key=lambda each: (-each.drift.score, each.id))
-    show_table(session, NODE_COLUMNS, worst_first, "no node drifts")
+    note = "no node drifts" if domains.domains else "no node matches"
+    show_table(session, NODE_COLUMNS, worst_first, note)
     note_freshness(session, domains)
 
 
-def _show_node(session: Session, id: str, watch: bool, as_of: Mapping[str, Any]) -> None:
-    reply, node = NODES.fetch(session, f"nodes/{id}", **as_of)
+def _show_node(session: Session, id: str, watch: bool, selected: Mapping[str, Any]) -> None:
+    reply, node = NODES.fetch(session, f"nodes/{id}", as_of_time=selected["as_of_time"])
+    listing.refuse_selector(selected)
 
     def show_parts() -> None:
         show_table(session, NODE_COLUMNS, [node])
         session.output.line()
         session.output.table(FIELD_COLUMNS, field_rows(node.drift), "no differences")
-        policy, config = node.drift.policy_drift, node.drift.config_drift
-        if policy.violations:
-            session.output.note(
-                f"compliance with the rules of its policies: {policy.compliance_score:.0%},"
-                f" {counted(policy.violations, 'violation')}"
-            )
+        config = node.drift.config_drift
+        if text := compliance_text(node.drift):
+            session.output.note(f"compliance with the rules of its policies: {text}")
         if config.objects > len(config.details):
             more = config.objects - len(config.details)
             session.output.note(f"and {counted(more, 'more difference')}")
@@ -234,7 +247,7 @@ def field_rows(drift: drift_pb2.Drift) -> list[list[Cell]]:
     """Returns the fields that differ, are unknown or are waived, as rows of FIELD_COLUMNS."""
     rows = [_field_row(each, each.impact) for each in drift.version_drifts]
     rows += [_field_row(each, "") for each in drift.config_drift.details]
-    rows += [_field_row(each, each.impact) for each in drift.component_drifts]
+    rows += [_field_row(each, each.obstacle or each.impact) for each in drift.component_drifts]
     if _is_other_policy(drift.policy_drift):
         rows.append(_field_row(drift.policy_drift, _policy_note(drift.policy_drift)))
     rows += [

@@ -9,10 +9,18 @@ from collections.abc import Callable
 from typing import Any
 
 import click
+from click.core import ParameterSource
 from rich.text import Text
 
 from souverix.cli import listing, options, verbs
-from souverix.cli.commands.fleet.graph_drawing import dot_lines, draw_tree, health_word, start_of
+from souverix.cli.commands import projections
+from souverix.cli.commands.fleet.graph_drawing import (
+    dot_lines,
+    draw_domains,
+    draw_tree,
+    health_word,
+    start_of,
+)
 from souverix.cli.commands.fleet.graph_watching import watch_graph
 from souverix.cli.global_options import Format
 from souverix.cli.output.output import styled
@@ -46,6 +54,8 @@ IMPACTS: Columns = {
 }
 
 COLLECTIONS = ("domains", "controllers", "nodes", "trust-domains")
+
+_NOT_GROUPED = ("depth", "edge_types", "vertex_kinds", "direction", "limit", "watch")
 
 
 type_option = option(
@@ -94,12 +104,15 @@ def resolve_vertex(vertex: str, call: Callable[[str], Any]) -> Any:
     type=options.EnumChoice(graph_pb2.VertexKind),
 )
 @direction_option
+@option("--grouped", "Show a domain and all below it, with groups in place of single nodes.")
 @option("--dot", "Print it in the language of Graphviz.")
-@listing.options(watch=True)
-@options.as_of_option
+@projections.domain_option
+@projections.node_options()
+@projections.window_options()
+@listing.options(watch=True, of_nodes=True)
 @options.limit_option
 def get_graph(
-    session: Session, vertex: str, dot: bool, watch: bool, limit: int, **given: Any
+    session: Session, vertex: str, grouped: bool, dot: bool, watch: bool, limit: int, **given: Any
 ) -> None:
     """Show the neighbourhood of a vertex, with the health of each edge. Default: the controller's own domain.
 
@@ -108,10 +121,18 @@ def get_graph(
 
     \b
     souverixctl get graph edge-zone-a1 --depth 1
+    souverixctl get graph region-a --grouped
     souverixctl get graph a1-gw-1 --type signaling --type media --direction out
     souverixctl get graph region-a --kind domain --kind controller --watch
     souverixctl get graph region-a --kind domain --kind controller --dot > fleet.dot
     """
+    vertex = projections.one_target(vertex, given["domain"], "domains/")
+    source = click.get_current_context().get_parameter_source
+    if grouped and any(source(name) is ParameterSource.COMMANDLINE for name in _NOT_GROUPED):
+        raise BadInput(
+            "--grouped cannot be combined with --depth, --type, --kind, --direction, --limit or --watch",
+            "remove one of them",
+        )
     if watch:
         options.refuse_past(given)
         if dot or session.output.rows_only:
@@ -126,7 +147,12 @@ def get_graph(
         fill(request, {**given, "root": root})
         return session.connection.fetch_all(request, limit)
 
-    reply = resolve_vertex(vertex, call)
+    reply: Any
+    if grouped:
+        given["domain"] = vertex.removeprefix("domains/")
+        reply = send(session, graph_pb2.GetGroupedGraphRequest(include_subtree=True), given)
+    else:
+        reply = resolve_vertex(vertex, call)
     if session.output.prints_names:
         for each in reply.vertices:
             session.output.name(each.name)
@@ -136,8 +162,11 @@ def get_graph(
         for line in dot_lines(reply):
             session.output.line(Text(line))
     else:
-        present(session, reply, lambda: session.output.show(draw_tree(reply)))
-    if reply.truncated:
+        draw = draw_domains if grouped else draw_tree
+        present(session, reply, lambda: session.output.show(draw(reply)))
+    if reply.truncated and grouped:
+        session.output.warn("the result is incomplete: start further down in the tree")
+    elif reply.truncated:
         session.output.warn(
             "the result is incomplete: the controller returns at most 10,000 vertices; start further down in the tree,"
             " or use --type, --kind or --depth"

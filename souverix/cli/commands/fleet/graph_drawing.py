@@ -9,7 +9,7 @@ from rich.tree import Tree
 
 from souverix.cli.output.output import escape_unprintable, styled
 from souverix.cli.results import coloured
-from souverix.formatting import enum_field_name
+from souverix.formatting import counted, enum_field_name
 from souverix.v1 import graph_pb2
 
 _HEALTH_STYLES = {"OK": "green", "DEGRADED": "yellow", "DOWN": "red", "UNKNOWN": "magenta"}
@@ -37,6 +37,8 @@ def kind_labels(vertex: graph_pb2.Vertex) -> list[str]:
         parts.append(health)
     if vertex.missing:
         parts.append("MISSING")
+    if vertex.HasField("group"):
+        parts.append(counted(vertex.group.node_count, "node"))
     return [each for each in parts if each]
 
 
@@ -69,6 +71,20 @@ def draw_tree(reply: graph_pb2.GetGraphResponse) -> Tree:
                     f" {escape_unprintable(edge.to)}", style="dim"
                 )
             )
+    return root
+
+
+def draw_domains(reply: graph_pb2.GetGroupedGraphResponse) -> Tree:
+    """Draws each vertex below its domain, and each edge below its start."""
+    root = Tree("", hide_root=True)
+    branches: dict[str, Tree] = {}
+    for vertex in reply.vertices:
+        above = branches.get(f"domains/{vertex.domain}", root)
+        branches[vertex.name] = above.add(vertex_line(vertex))
+    for edge in reply.edges:
+        counts = (f"{each.edge_count} {enum_field_name(each, 'state')}" for each in edge.counts)
+        text = f" {escape_unprintable(edge.to)}  {', '.join(counts)}".rstrip()
+        branches[start_of(edge)].add(_edge_text(edge, outwards=True).append(text, style="dim"))
     return root
 
 
@@ -121,7 +137,9 @@ def _with_health(text: Text, edge: graph_pb2.Edge) -> Text:
     return text
 
 
-def dot_lines(reply: graph_pb2.GetGraphResponse) -> Iterator[str]:
+def dot_lines(
+    reply: graph_pb2.GetGraphResponse | graph_pb2.GetGroupedGraphResponse,
+) -> Iterator[str]:
     """Yields the graph in the DOT language, for `… --dot | dot -Tsvg`."""
     yield "digraph fleet {"
     yield "  rankdir=LR;"

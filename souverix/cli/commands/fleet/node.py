@@ -1,4 +1,4 @@
-"""One node: its twin, the desired state beside the reported one, its events and histories, and the reason for a value.
+"""One node: its twin, the desired state beside the reported one, its newest events, and the reason for a value.
 
 The controller computes the explanations.
 """
@@ -6,46 +6,40 @@ The controller computes the explanations.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Sequence
+import shlex
 from typing import Any
 
 import click
-from google.protobuf.json_format import MessageToDict, ParseDict
+from google.protobuf.json_format import MessageToDict
 
-from souverix.cli import listing, options, verbs
+from souverix.cli import options, verbs
+from souverix.cli.commands.compliance import compliance_text
 from souverix.cli.commands.fleet.drift import FIELD_COLUMNS, field_rows
-from souverix.cli.commands.fleet.nodes import NODES
-from souverix.cli.global_options import Format
+from souverix.cli.commands.fleet.history import event_columns, event_content, show_changes
+from souverix.cli.commands.fleet.nodes import NODES, trust_score
 from souverix.cli.output.output import Cell, as_document
 from souverix.cli.output.table import Abridged, Minor
 from souverix.cli.output.times import format_time
-from souverix.cli.requests import fill
 from souverix.cli.results import (
     Columns,
     age,
-    cells,
     coloured,
-    exact_time,
     note_freshness,
     present,
     present_details,
-    present_rows,
     show_table,
     word,
 )
 from souverix.cli.session import Session
 from souverix.client.aspects import UNKNOWN_ASPECTS
 from souverix.client.software import brought_by, software_of
-from souverix.formatting import enum_field_name, whole_numbers
+from souverix.formatting import counted, enum_field_name, whole_numbers
+from souverix.settings.applications import REMOVALS
 from souverix.settings.options import option
 from souverix.v1 import (
     aspect_names,
-    attestation_pb2,
-    connectivity_pb2,
     history_pb2,
-    lifecycle_pb2,
     node_pb2,
-    observation_pb2,
 )
 
 #: The aspects in a timeline: all except the node's own reports, which are too frequent.
@@ -64,72 +58,19 @@ TIMELINE_ASPECTS = (
     *UNKNOWN_ASPECTS,
 )
 
-#: The aspects that a node observes itself.
-OBSERVED = (
-    aspect_names.INVENTORY,
-    aspect_names.ACTUAL_STATE,
-    aspect_names.LINK_STATE,
-    aspect_names.LOCAL_EVENT,
-)
-
-
-def _standing(event: history_pb2.NodeEvent) -> str:
-    standing = enum_field_name(event, "standing").lower()
-    return f"{standing}, unconfirmed" if event.unconfirmed else standing
-
-
-def _local(event: history_pb2.NodeEvent) -> observation_pb2.LocalEvent:
-    """Returns the node's own event from a log event with the aspect "local_event"."""
-    document = MessageToDict(event.document)
-    return ParseDict(document, observation_pb2.LocalEvent(), ignore_unknown_fields=True)
-
-
-def _time(event: history_pb2.NodeEvent) -> str:
-    """Returns the age of an event. A node's own event can be much older than its entry in the log."""
-    if event.aspect == aspect_names.LOCAL_EVENT:
-        return age(_local(event), "event_time")
-    return age(event, "write_time")
-
-
-def _values(local_event: observation_pb2.LocalEvent) -> str:
-    return " ".join(f"{name}={value}" for name, value in sorted(local_event.values.items()))
-
-
-def _content(event: history_pb2.NodeEvent) -> str:
-    """Returns the content of an event as one line."""
-    if event.aspect == aspect_names.LOCAL_EVENT:
-        local = _local(event)
-        return f"{enum_field_name(local, 'severity')} {local.program}: {local.type} {local.text}".strip()
-    parts = []
-    for name, value in MessageToDict(event.document).items():
-        if isinstance(value, (dict, list)):
-            value = "{...}" if isinstance(value, dict) else f"[{len(value)}]"
-        parts.append(f"{name}={value}")
-    return " ".join(parts)
-
 
 def _declared(event: history_pb2.NodeEvent, field: str) -> str:
     """Returns what an event declares for a field of the desired state; else its whole content."""
     value: Any = MessageToDict(event.document)
     for key in field.removeprefix("effective_desired_state.desired_state.").split("."):
         if not (isinstance(value, dict) and key in value):
-            return _content(event)
+            return event_content(event)
         value = value[key]
     return f"{key}={_as_text(value)}"
 
 
 def _as_text(value: Any) -> str:
     return value if isinstance(value, str) else json.dumps(whole_numbers(value), ensure_ascii=False)
-
-
-def _completed_steps(lifecycle: lifecycle_pb2.LifecycleState) -> str:
-    if lifecycle.wipe_not_confirmed:
-        return "wipe not confirmed"
-    if lifecycle_pb2.DECOMMISSION_STEP_WIPED in lifecycle.completed_steps:
-        return "wiped"
-    # All steps but the unspecified one and the wipe.
-    steps = len(lifecycle_pb2.DecommissionStep.keys()) - 2
-    return f"{len(lifecycle.completed_steps)}/{steps}" if lifecycle.completed_steps else ""
 
 
 def _last_update(component: node_pb2.ComponentState) -> str:
@@ -152,20 +93,10 @@ ATTEMPTS: Columns = {
 
 COMPONENTS: Columns = {
     "COMPONENT": "name",
-    "VERSION": "version",
+    "VERSION": lambda each: f"({each.updater})" if each.updater in REMOVALS else each.version,
     "HEALTH": "health",
     "REASON": "health_reason",
     "LAST UPDATE": _last_update,
-}
-EVENTS: Columns = {
-    "RECEIVED": "receive_time",
-    "TIME": _time,
-    "DOMAIN": "domain",
-    "ASPECT": "aspect",
-    "STANDING": _standing,
-    "BY": "principal",
-    Minor("AT"): "controller",
-    Abridged("CONTENT"): _content,
 }
 REASONS: Columns = {
     "ROLE": lambda reason: enum_field_name(reason, "role").lower(),
@@ -173,47 +104,8 @@ REASONS: Columns = {
     "TIME": "event.write_time",
     "BY": "event.principal",
     Minor("AT"): "event.controller",
-    Abridged("CONTENT"): lambda reason: _content(reason.event),
+    Abridged("CONTENT"): lambda reason: event_content(reason.event),
     "NOTE": "note",
-}
-#: How the transitions of an aspect are shown: the message, and its columns.
-HISTORIES: dict[str, tuple[type[Any], Columns]] = {
-    aspect_names.LIFECYCLE: (
-        lifecycle_pb2.LifecycleState,
-        {
-            "FROM": "previous_phase",
-            "TO": "phase",
-            "STATE": "state",
-            "REASON": "reason",
-            "UNTIL": exact_time("expire_time"),
-            "DONE": _completed_steps,
-        },
-    ),
-    aspect_names.LINK_STATE: (
-        connectivity_pb2.LinkState,
-        {
-            "FROM": "previous_mode",
-            "TO": "mode",
-            "REASON": "reason",
-            "RTT": "quality.rtt",
-            "INTERVAL": "sync_interval",
-            "BACKLOG": "backlog_messages",
-            "EVIDENCE": "evidence",
-        },
-    ),
-    aspect_names.ATTESTATION: (
-        attestation_pb2.NodeAttestation,
-        {
-            "FROM": "previous_state",
-            "TO": "state",
-            "REASON": "reason",
-            "WRONG": lambda entry: ", ".join(each.register for each in entry.findings),
-        },
-    ),
-    aspect_names.LOCAL_EVENT: (
-        observation_pb2.LocalEvent,
-        {"SEVERITY": "severity", "EVENT": "type", "TEXT": "text", "VALUES": _values},
-    ),
 }
 
 
@@ -273,6 +165,7 @@ def describe_node(
     show_table(session, NODES.columns, [node])
     session.output.line()
     session.output.table(("", "DESIRED", "ACTUAL", ""), _side_by_side(node), "")
+    session.output.line(f"last known good: {_last_known_good(node)}")
     obstacle = node.effective_desired_state.change_obstacle
     if obstacle.reasons:
         end = (
@@ -294,8 +187,25 @@ def describe_node(
         session.output.line()
         show_table(session, ATTEMPTS, node.attempts)
     _show_software(session, node)
+    _show_trust(session, node)
     if events:
+        show_changes(session, node, events, as_of_time)
         _show_timeline(session, timeline)
+
+
+def _last_known_good(node: node_pb2.Node) -> str:
+    if not node.HasField("last_known_good"):
+        return "unknown"
+    good = node.last_known_good
+    parts = [
+        f"{each.name} {each.version}"
+        + ("" if each.is_health_measured else " (health not measured)")
+        for each in good.components
+    ] or [f"version {good.version or 'unknown'}"]
+    parts += [f"configuration {_digest(good)}"] if good.config_hash else []
+    when = f" at {format_time(good.report_time)}" if good.HasField("report_time") else ""
+    when += f"; but {good.caveat}" if good.caveat else ""
+    return f"{', '.join(parts)}; {'its last' if good.is_last_report else 'an earlier'} report{when}"
 
 
 def _show_software(session: Session, node: node_pb2.Node) -> None:
@@ -323,6 +233,44 @@ def _show_software(session: Session, node: node_pb2.Node) -> None:
             session.output.line(f"{each.name}: {each.reason}")
 
 
+def _show_trust(session: Session, node: node_pb2.Node) -> None:
+    """Shows the trust score with its reasons, hardware that differs, and why times are unknown."""
+    line = session.output.line
+    line()
+    line(f"trust score: {trust_score(node)}")
+    for reason in node.trust.reasons:
+        line(f"  at most {reason.score_limit:g}: {reason.message}")
+    accepted = []
+    for each in node.supply_chain.hardware_check.differences:
+        line(f"hardware: the {each.field} is {each.reported!r}, expected is {each.expected!r}")
+        accepted.append(f"--{each.field.replace('serial', 'hardware-serial')}={each.reported}")
+    if any(each.reason == "SERIAL_VANISHED" for each in node.trust.reasons):
+        line("hardware: the serial is no longer reported")
+        accepted.append("--hardware-serial=none")
+    if accepted:
+        line(f"  to accept it: souverixctl set node {node.id} {shlex.join(accepted)}")
+    if node.supply_chain.hardware_caveat:
+        line(f"hardware: {node.supply_chain.hardware_caveat}")
+    if compliance := compliance_text(node.drift):
+        line(f"compliance: {compliance}")
+    if waiting := _waiting(node):
+        line(f"waits for it: {waiting}")
+    for field, why in sorted(node.connectivity.unknown.items()):
+        line(f"{field} is unknown: {why}")
+
+
+def _waiting(node: node_pb2.Node) -> str:
+    """Returns what waits for a node, such as "2 version updates, 1 rollout"."""
+    backlog = node.connectivity.sync_debt.backlog
+    counts = {
+        "version update": backlog.version_updates,
+        "configuration update": backlog.config_updates,
+        "policy update": backlog.policy_updates,
+        "rollout": backlog.pending_rollouts,
+    }
+    return ", ".join(counted(count, noun) for noun, count in counts.items() if count)
+
+
 def _side_by_side(node: node_pb2.Node) -> list[list[Cell]]:
     """Returns rows with the desired and the reported state of the node."""
     desired, actual = node.effective_desired_state.desired_state, node.actual_state
@@ -343,6 +291,7 @@ def _side_by_side(node: node_pb2.Node) -> list[list[Cell]]:
     # The same version can have another content.
     differing = {each.field for each in node.drift.component_drifts}
     differing |= {"target_version"} if node.drift.version_drifts else set()
+    differing |= {"configuration"} if node.drift.config_drift.objects else set()
     rows: list[list[Cell]] = []
     for label, desired_text, actual_text, (expected, reported), path in pairs:
         same = "" if expected in ("", reported) else "differs" if reported else "UNKNOWN"
@@ -366,8 +315,10 @@ def _policies(node: node_pb2.Node) -> list[Cell]:
     desired_text = f"{compared.policy} {compared.policy_version}".strip()
     desired_text = desired_text or node.effective_desired_state.desired_state.policy
     same = not desired_text or in_force in (desired_text, f"{desired_text} {actual.policy_version}")
-    difference = "" if same else "differs" if in_force else "UNKNOWN"
-    return ["policy", desired_text, in_force, coloured(difference)]
+    # After a rollback, a node names no policy. Its compliance tells whether that matters.
+    is_compliant = node.drift.compliance.score == 1 and not in_force
+    difference = "differs" if in_force or compared.violations else "UNKNOWN"
+    return ["policy", desired_text, in_force, coloured("" if same or is_compliant else difference)]
 
 
 def _digest(state: Any) -> str:
@@ -376,16 +327,9 @@ def _digest(state: Any) -> str:
     return f"{state.config_name} {digest}".strip()
 
 
-def _event_columns(events: Iterable[history_pb2.NodeEvent]) -> Columns:
-    """Returns the columns for events of a node. The domain is shown only if the node has moved."""
-    if len({event.domain for event in events}) > 1:
-        return EVENTS
-    return {name: source for name, source in EVENTS.items() if name != "DOMAIN"}
-
-
 def _show_timeline(session: Session, timeline: node_pb2.ListNodeEventsResponse) -> None:
     session.output.line()
-    show_table(session, _event_columns(timeline.events), timeline.events, "no events in the log")
+    show_table(session, event_columns(timeline.events), timeline.events, "no events in the log")
     if timeline.next_page_token:
         session.output.note("older events are not shown; use a larger --events to see them")
     if timeline.earlier_events_missing:
@@ -403,94 +347,4 @@ def _show_why(session: Session, request: node_pb2.ExplainNodeRequest) -> None:
         show_table(session, columns, reply.chain, "no event has affected this field")
 
     present(session, reply, show)
-    note_freshness(session, reply)
-
-
-def _show_history(
-    session: Session, name: str, limit: int, *aspects: str, severity: str | None = None
-) -> None:
-    """Shows the history of a node, oldest first, in a table for each aspect. Raises Refused."""
-    request = node_pb2.ListNodeEventsRequest(name=name, aspects=aspects)
-    fill(request, {"min_severity": severity})
-    reply = session.connection.fetch_all(request, limit)
-
-    def show() -> None:
-        for aspect in aspects:
-            type_, columns = HISTORIES[aspect]
-            rows = []
-            # Skip the copy of the last transition that a move makes, and renewals of an attestation.
-            for event in (e for e in reversed(reply.events) if not e.moved_from_domain):
-                document = MessageToDict(event.document)
-                if event.aspect == aspect and not document.get("renewal"):
-                    body = ParseDict(document, type_(), ignore_unknown_fields=True)
-                    author = body.program if aspect == aspect_names.LOCAL_EVENT else event.principal
-                    rows.append([_time(event), *cells(columns, body), author])
-            empty_note = f"the controller knows no {aspect} events of this node"
-            session.output.table(("SINCE", *columns, "BY"), rows, empty_note)
-
-    present(session, reply, show)
-    note_freshness(session, reply)
-
-
-#: The aspects of a node's history, by their words in `get history --type`.
-HISTORY_TYPES = {
-    "lifecycle": aspect_names.LIFECYCLE,
-    "connectivity": aspect_names.LINK_STATE,
-    "events": aspect_names.LOCAL_EVENT,
-    "attestation": aspect_names.ATTESTATION,
-}
-
-
-@verbs.get.command("history")
-@options.node_argument
-@option(
-    "--type",
-    "Only this history. Repeatable. `events` are those of the node's programs and agent.",
-    "types",
-    multiple=True,
-    type=click.Choice(list(HISTORY_TYPES)),
-    default=("lifecycle", "connectivity", "events"),
-)
-@option(
-    "--severity",
-    "Only events of the node that are at least this serious.",
-    type=click.Choice(["info", "warning", "error"]),
-)
-@options.limit_option
-@listing.options(formats=[Format.CSV])
-def get_history(
-    session: Session, name: str, types: Sequence[str], severity: str | None, limit: int
-) -> None:
-    """Show a node's lifecycle, its connectivity and its own events, oldest first.
-
-    \b
-    souverixctl get history a1-gw-1 --type connectivity
-    souverixctl get history a1-gw-1 --type events --severity warning
-    """
-    _show_history(session, name, limit, *(HISTORY_TYPES[each] for each in types), severity=severity)
-
-
-@verbs.get.command("observations")
-@options.node_argument
-@option(
-    "--type",
-    "Only observations of this type. Repeatable.",
-    "aspects",
-    multiple=True,
-    type=click.Choice(OBSERVED),
-    default=OBSERVED,
-    show_default=False,
-)
-@options.limit_option
-@listing.options(formats=[Format.CSV])
-def get_observations(session: Session, **given: Any) -> None:
-    """List what a node observed, newest first.
-
-    \b
-    souverixctl get observations a1-gw-1 --type inventory --limit 5 -o yaml
-    """
-    request = node_pb2.ListNodeEventsRequest()
-    fill(request, given)
-    reply = session.connection.fetch_all(request, given["limit"])
-    present_rows(session, reply, _event_columns(reply.events), reply.events, "no observations")
     note_freshness(session, reply)

@@ -45,6 +45,7 @@ def change_selected(
     """
     request = node_pb2.ListNodesRequest(page_size=1000)
     fill(request, option_values)
+    request.for_change = "phase" in request.filter
     nodes = session.connection.fetch_all(request).nodes
     output = session.output
     by_domain = Counter(node.domain for node in nodes)

@@ -77,6 +77,7 @@ def move_node(session: Session, **given: Any) -> None:
     "Policy bundle that the node should follow. It is looked up in the node's domain, then in the domains above.",
 )
 @options.component_option
+@options.updater_option
 @options.declared_config_options
 @options.secret_option
 @option("--config-name NAME", "Name of the configuration, for people.")

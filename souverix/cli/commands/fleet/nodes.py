@@ -10,6 +10,7 @@ import click
 from google.protobuf.field_mask_pb2 import FieldMask
 
 from souverix.cli import completion, listing, options, verbs
+from souverix.cli.commands import projections
 from souverix.cli.commands.fleet.node_selection import (
     change_selected,
     selection_options,
@@ -41,7 +42,7 @@ from souverix.cli.session import Session
 from souverix.cli.waiting import add_wait
 from souverix.client import Client, StatusCode
 from souverix.client.errors import POLICIES_NOT_CURRENT, Refused
-from souverix.formatting import enum_field_name
+from souverix.formatting import enum_field_name, is_linked, is_out_of_touch
 from souverix.settings.options import option
 from souverix.v1 import drift_pb2, node_pb2
 
@@ -50,8 +51,9 @@ POLICY_INDEPENDENT_FIELDS = FieldMask(
     paths=[
         field.name
         for field in node_pb2.Node.DESCRIPTOR.fields
-        if field.name not in ("drift", "effective_desired_state", "supply_chain")
+        if field.name not in ("drift", "effective_desired_state", "supply_chain", "trust")
     ]
+    + ["trust.certificate_chain", "trust.runtime_attestation", "trust.sbom_lineage"]
 )
 
 PLACEMENT = FieldMask(paths=["id", "domain"])
@@ -73,12 +75,26 @@ def mode(node: node_pb2.Node) -> Cell:
 
 
 def last_seen(node: node_pb2.Node) -> str:
-    """Returns the age of the last contact: the measured time if it is known, or else the recorded one."""
+    """Returns the age of the last contact. Only the node's controller knows that of a linked node."""
     connectivity = node.connectivity
-    recorded = connectivity.last_known if connectivity.HasField("last_known") else connectivity.link
-    return age(
-        connectivity if connectivity.HasField("last_seen_time") else recorded, "last_seen_time"
-    )
+    if connectivity.HasField("last_seen_time"):
+        return age(connectivity, "last_seen_time")
+    if connectivity.HasField("last_known"):
+        return "?"
+    return "linked" if is_linked(connectivity.link) else age(connectivity.link, "last_seen_time")
+
+
+def health(node: node_pb2.Node) -> Cell:
+    """Returns the reported health. That of a node which is not known to be linked is marked as old."""
+    runtime = node.actual_state.runtime
+    if runtime.health and is_out_of_touch(node.connectivity):
+        return f"was {enum_field_name(runtime, 'health')}"
+    return word(runtime, "health")
+
+
+def trust_score(node: node_pb2.Node) -> str:
+    """Returns the trust score, or "?" if it is unknown."""
+    return f"{node.trust.trust_score:g}" if node.trust.HasField("trust_score") else "?"
 
 
 def drift_score(node: node_pb2.Node) -> str:
@@ -103,13 +119,14 @@ NODES = Resource(
         Minor("DESIRED"): "effective_desired_state.desired_state.target_version",
         "ACTUAL": "actual_state.reported_version",
         Minor("DRIFT"): drift_score,
-        Minor("HEALTH"): "actual_state.runtime.health",
+        Minor("HEALTH"): health,
         Minor("SEEN"): last_seen,
         "BACK": lambda node: due(node.connectivity, "return_eta"),
         Minor("KIND"): "spec.kind",
         Minor("AS OF"): "as_of_time",
         "MARKS": marks,
         **reported_columns(),
+        Wide("TRUST"): trust_score,
         Wide("LABELS"): labels,
     },
     spec_options=(
@@ -118,6 +135,13 @@ NODES = Resource(
         option("--component-type NAME", "Component that it runs, such as souverix-rempart."),
         option("--region REGION", "Region where the node is, for people."),
         option("--zone ZONE", "Zone where the node is, for people."),
+        option(
+            "--hardware-serial NUMBER",
+            "Registered serial number, or `none` if the host tells none.",
+            "hardware__serial",
+        ),
+        option("--manufacturer NAME", "Registered manufacturer.", "hardware__manufacturer"),
+        option("--model NAME", "Registered hardware model.", "hardware__model"),
         options.own_tags_option,
         options.own_labels_option,
     ),
@@ -130,14 +154,14 @@ add_edit(NODES)
 @verbs.get.command("nodes")
 @NODES.optional_argument
 @options.scope_options
-@options.filter_option
+@projections.node_options("filter")
 @option("--order-by FIELDS", "Fields to sort by, such as 'score desc, version'. Default: id.")
 @option(
     "--count-by FIELD",
     "Count the nodes by the values of a field, which is written as in filters. Without --limit, 20 values are shown.",
     "group_by",
 )
-@options.as_of_option
+@projections.window_options()
 @listing.options(node_pb2.ListNodesRequest)
 def get_nodes(session: Session, name: str, **given: Any) -> None:
     """List or count nodes, or show one.

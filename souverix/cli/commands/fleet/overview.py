@@ -12,7 +12,8 @@ import click
 from rich.text import Text
 
 from souverix.cli import listing, options, verbs
-from souverix.cli.commands.federation.domains import fetch_domains
+from souverix.cli.commands import projections
+from souverix.cli.commands.federation.domains import fetch_domains, with_members
 from souverix.cli.output.output import styled
 from souverix.cli.output.table import Minor
 from souverix.cli.results import Columns, coloured, due, note_freshness, present_rows, show_table
@@ -65,38 +66,50 @@ COLUMNS: Columns = {
 
 
 @verbs.get.command("overview", short_help="Summarise the fleet, domain by domain.")
-@click.argument("domain", metavar="[DOMAIN]", default="")
-@listing.options(watch=True)
-@options.as_of_option
+@click.argument("target", metavar="[DOMAIN]", default="")
+@projections.domain_option
+@projections.node_options()
+@projections.window_options()
+@listing.options(watch=True, of_nodes=True)
 @options.limit_option
-def overview(session: Session, domain: str, watch: bool, limit: int, **as_of: Any) -> None:
+def overview(
+    session: Session, target: str, domain: str | None, watch: bool, limit: int, **selected: Any
+) -> None:
     """Count nodes by connectivity, phase, health, version and drift, for a domain and all domains below.
 
     Each line includes the domains below. CONTROLLER shows how the domain's controller is connected to the one that
     you ask. If a controller cannot be reached, its nodes are UNKNOWN. One that syncs periodically and is on time is
-    EDGE_CACHED; its nodes are UNKNOWN between two syncs. Without DOMAIN, all domains are shown.
+    EDGE_CACHED; its nodes are UNKNOWN between two syncs. Without DOMAIN, all domains are shown. A cluster includes
+    its members. Faults, versions and drift are those of the last known reports. A node counts as OK only while it is
+    heard on time.
 
     \b
     souverixctl get overview region-a
     souverixctl get overview --watch
     souverixctl get overview edge-zone-a1 --as-of 2h
     """
+    domain = projections.one_target(target, domain)
     if watch:
-        options.refuse_past(as_of)
-        _watch(session, domain)
+        options.refuse_past(selected)
+        _watch(session, domain, selected["node_filter"])
         return
-    reply = fetch_domains(session, domain, limit, **as_of)
-    present_rows(session, reply, COLUMNS, reply.domains, "no domains")
+    reply = fetch_domains(session, domain, limit, **selected)
+    present_rows(session, reply, COLUMNS, [*map(with_members, reply.domains)], "no domains")
     note_freshness(session, reply)
 
 
-def _watch(session: Session, domain: str) -> None:
+def _watch(session: Session, domain: str, node_filter: str | None) -> None:
     """Shows the table after the present state, and after each set of changes."""
     request = domain_pb2.WatchDomainsRequest(
-        domain=domain, include_subtree=True, view=domain_pb2.DOMAIN_VIEW_SUMMARY
+        domain=domain,
+        include_subtree=True,
+        view=domain_pb2.DOMAIN_VIEW_SUMMARY,
+        node_filter=node_filter,
     )
     if session.output.rows_only:
-        listing.send_watch(session, request, {}, COLUMNS)
+        listing.print_changes(
+            session, map(_with_members, session.connection.watch(request)), COLUMNS
+        )
         return
     domains: dict[str, domain_pb2.Domain] = {}
     has_changed = True
@@ -106,10 +119,16 @@ def _watch(session: Session, domain: str) -> None:
         elif not reply.bookmark:
             domains.pop(reply.deleted or reply.changed.name, None)
             if reply.HasField("changed"):
-                domains[reply.changed.name] = reply.changed
+                domains[reply.changed.name] = with_members(reply.changed)
             has_changed = True
         elif has_changed:
             parents_first = sorted(domains.values(), key=lambda domain: list(domain.path))
             show_table(session, COLUMNS, parents_first, "no domains")
             session.output.line()
             has_changed = False
+
+
+def _with_members(reply: domain_pb2.WatchDomainsResponse) -> domain_pb2.WatchDomainsResponse:
+    if reply.changed.HasField("cluster_summary"):
+        reply.changed.CopyFrom(with_members(reply.changed))
+    return reply

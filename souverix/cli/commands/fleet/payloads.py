@@ -10,20 +10,22 @@ from functools import partial
 from itertools import chain
 from pathlib import Path
 from queue import SimpleQueue
-from typing import Any, BinaryIO
+from typing import IO, Any, BinaryIO
 
 import click
 from rich.progress import Progress
 
 from souverix.cli import listing, options, verbs
-from souverix.cli.commands.fleet.blobs import MAX_BREAKS, save
+from souverix.cli.commands.fleet.blobs import MAX_BREAKS, fetch, save
 from souverix.cli.results import columns_of, present, show_table
 from souverix.cli.session import Session
 from souverix.client import StatusCode
-from souverix.client.errors import Refused
+from souverix.client.errors import BadInput, Refused
 from souverix.dial.limits import piece_bytes
+from souverix.manifest.archive import ReleaseFiles, read_archive
 from souverix.payloads.pacing import ReceiveWindow
 from souverix.settings.options import option
+from souverix.templates.rendering import check
 from souverix.v1 import payload_pb2
 
 # The largest piece that a controller accepts.
@@ -53,6 +55,7 @@ COLUMNS = columns_of("digest", "state", "held_bytes", "size_bytes", "uploaded", 
     "The domain that may have the payload: that of its artifact. Default: the controller's.",
     default="",
 )
+@options.reason_of_calls
 def upload(session: Session, path: str, domain: str) -> None:
     """Upload a file to the controller. If it was interrupted, run it again: it continues where it stopped.
 
@@ -67,6 +70,22 @@ def digest_of(path: str) -> str:
     """Returns the digest of a payload: "sha256:" and hexadecimal digits. Raises OSError."""
     with Path(path).open("rb") as file:
         return f"sha256:{hashlib.file_digest(file, 'sha256').hexdigest()}"
+
+
+def release_files(file: IO[bytes], name: str) -> ReleaseFiles:
+    """Returns the checked manifest and templates of a payload; empty if it has none. Raises BadInput and OSError."""
+    try:
+        release = read_archive(file) or ReleaseFiles()
+        check(release.templates)
+    except ValueError as error:
+        raise BadInput(f"{name}: {error}", "correct it, and pack the release again") from error
+    return release
+
+
+def download_to(session: Session, digest: str, file: IO[bytes]) -> None:
+    """Downloads a payload, and verifies it. Raises NotIntact and Refused."""
+    request = payload_pb2.DownloadPayloadRequest(digest=digest)
+    fetch(session, request, file, MAX_PAYLOAD_BYTES, partial(_download, session))
 
 
 def upload_file(session: Session, path: str, domain: str) -> payload_pb2.Payload:
@@ -238,6 +257,7 @@ def get_payload(session: Session, digest: str, path: str | None, replace: bool) 
 @verbs.delete.command("payload")
 @click.argument("digest")
 @option("--force", "Delete it although an artifact declares it, or a node runs it.")
+@options.reason_of_calls
 def delete(session: Session, digest: str, force: bool) -> None:
     """Delete a payload at the controller. Controllers and nodes that have fetched it keep it.
 

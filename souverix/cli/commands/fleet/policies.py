@@ -43,7 +43,10 @@ POLICIES = Resource(
             "--target-version VERSION", "Software version that nodes should run, such as 2.1.0."
         ),
         options.component_option,
+        options.updater_option,
         options.declared_config_options,
+        options.secret_option,
+        options.key_holder_option,
         option(
             "--priority N",
             "Of several policies of this domain, the one with the highest priority decides, then the newest."

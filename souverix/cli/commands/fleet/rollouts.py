@@ -99,7 +99,14 @@ def read_action(text: str) -> command_pb2.Action:
 
 
 def _warn_of_plan(session: Session, rollout: rollout_pb2.Rollout) -> None:
-    """Prints what may not work in a rollout that is about to be written."""
+    """Prints what may not work in a rollout that is about to be written. Raises BadInput if it brings nothing."""
+    if not (
+        rollout.spec.target.ByteSize() or rollout.spec.undoes or rollout.spec.HasField("action")
+    ):
+        raise BadInput(
+            "the rollout brings its nodes nothing",
+            "give --target-version, --target-component, --config or --policy",
+        )
     _, domain, _, id = rollout.name.split("/")
     request = rollout_pb2.PlanRolloutRequest(domain=domain, rollout_id=id, spec=rollout.spec)
     # The write itself says best why it is refused.
@@ -128,6 +135,7 @@ ROLLOUTS = Resource(
         option("--display-name NAME", "Name shown to people."),
         option("--target-version VERSION", "Version that nodes get."),
         options.component_option,
+        options.updater_option,
         option(
             "--component-order NAME",
             "Components in the order in which a node changes them. Repeatable. Default: its own, then by name.",
@@ -139,6 +147,8 @@ ROLLOUTS = Resource(
             default=None,
         ),
         options.config_options,
+        options.secret_option,
+        options.key_holder_option,
         option(
             "--config-mode MODE",
             "merge: other keys stay, and null removes a key. replace: it is the whole document. Default: merge.",
@@ -236,7 +246,7 @@ def plan(session: Session, **given: Any) -> None:
     souverixctl rollout plan global/gateway-2 --target-version 2.0 --wave 'canary: tags:lab' --wave 10%
     """
     has_file = given["file"] is not None
-    draft = ROLLOUTS.creation(ROLLOUTS.draft(given))
+    draft = ROLLOUTS.creation(ROLLOUTS.draft(session, given))
     try:
         _, edited = ROLLOUTS.fetch(session, f"domains/{draft.domain}/rollouts/{draft.rollout_id}")
     except Refused as error:

@@ -81,7 +81,7 @@ group = Verbs(
         ),
         DeferredCommand(
             "login",
-            "souverix.cli.commands.console:login",
+            "souverix.console.verbs:login",
             "Sign in at a shared console with your certificate.",
         ),
     ],
@@ -159,6 +159,7 @@ def _proof(reply: access_pb2.WhoAmIResponse) -> str:
 
 
 @group.command("renew")
+@options.reason_of_calls
 def renew_certificate(session: Session) -> None:
     """Renew your certificate now, for example before you are away for some days.
 

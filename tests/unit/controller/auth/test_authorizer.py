@@ -110,6 +110,9 @@ def alice(issued_by: str = "", via: tuple[str, ...] = ()) -> Caller:
     return Caller("user:alice", "test", None, via, issued_by)
 
 
+STANDING_ALONE = (Role.LOG_READER, Role.PORT_FORWARDER)
+
+
 @pytest.mark.parametrize("role", [None, *BINDABLE])
 def test_every_role_at_every_method(federation: Federation, role: Role | None) -> None:
     if role is not None:
@@ -117,6 +120,8 @@ def test_every_role_at_every_method(federation: Federation, role: Role | None) -
     for method in FOR_USERS:
         rule = METHODS[method]
         enough = (role or Role.ANYBODY) >= rule.role
+        if role in STANDING_ALONE:
+            enough = rule.role in (role, Role.ANYBODY)
         anywhere = role is Role.FLEET_ADMIN or rule.role is Role.ANYBODY
         within = rule.scope is not ScopeRule.OWN or anywhere
 
@@ -139,10 +144,13 @@ def test_a_method_that_is_in_no_table_is_denied_to_all(federation: Federation) -
     assert not allowed(federation.authorizer, "/souverix.new.v1.NewService/Do", None, configured)
 
 
-def test_an_admin_of_the_configuration_may_do_everything(federation: Federation) -> None:
+def test_an_admin_of_the_configuration_may_do_everything_but_look_into_nodes(
+    federation: Federation,
+) -> None:
     configured = Caller("user:configured", "test")
     assert all(
         allowed(federation.authorizer, method, request_of(method, ZONE), configured)
+        != (METHODS[method].role in STANDING_ALONE)
         for method in FOR_USERS
     )
 

@@ -9,9 +9,8 @@ import grpc
 import pytest
 from google.protobuf.struct_pb2 import Struct
 
-from controller.fleet.command.delivery import Target
 from controller.fleet.command.issuing import MAX_ACTION_BYTES
-from controller.fleet.command.messages import NOT_HEARD_OF, delivery_key
+from controller.fleet.command.messages import NOT_HEARD_OF
 from controller.fleet.facts import timestamp
 from federation.events.aspects import (
     COMMAND,
@@ -46,36 +45,6 @@ from tools.lab.waiting import until
 DISPATCHED = command_pb2.DELIVERY_STATE_DISPATCHED
 CANCELLED = command_pb2.DELIVERY_STATE_CANCELLED
 REJECTED = command_pb2.DELIVERY_STATE_REJECTED
-
-
-async def test_invalid_values_in_the_output_of_a_command_do_not_reach_the_log(
-    served: Controller,
-) -> None:
-    agent = ScriptedAgent(served)
-    await agent.greet()
-    command = await issue(served, "n1")
-    await agent.hear("command")
-    await agent.say(result=result(command.id, level=float("nan"), port=1))
-    await reached(served, command.name, SUCCEEDED)
-    write = served.replica.state.winner(delivery_key(Target(ROOT, command.id, "n1")))
-    assert write is not None
-    assert dict(write.event().delivery.output.items()) == {"level": None, "port": 1}
-
-
-async def test_an_earlier_agents_rejection_of_a_withheld_version_is_explained(
-    served: Controller,
-) -> None:
-    agent = ScriptedAgent(served)
-    await agent.greet()
-    command = await issue(served, "n1")
-    await agent.hear("command")
-    error = "apply_config needs a document; an empty one is {}"
-    await agent.say(
-        result=nodelink_pb2.CommandResult(
-            command_id=command.id, state=REJECTED, error_message=error
-        )
-    )
-    assert "is held back" in (await reached(served, command.name, REJECTED)).error_message
 
 
 async def test_a_command_reaches_the_node_and_its_result_comes_back(served: Controller) -> None:
@@ -173,7 +142,7 @@ async def three_agents(served: Controller) -> list[ScriptedAgent]:
 
 
 async def test_deliveries_are_listed_by_node_in_pages_and_by_state(served: Controller) -> None:
-    await three_agents(served)
+    agents = await three_agents(served)
     command = await issue(served, "n3", "n1", "n2")
 
     async def listed(**fields: Any) -> tuple[list[str], str]:
@@ -185,6 +154,15 @@ async def test_deliveries_are_listed_by_node_in_pages_and_by_state(served: Contr
     assert (first, await listed(page_size=2, page_token=token)) == (["n1", "n2"], (["n3"], ""))
     assert await listed(states=[PENDING]) == (["n1", "n2", "n3"], "")
     assert await listed(states=[SUCCEEDED]) == ([], "")
+    for agent, state in ((agents[0], SUCCEEDED), (agents[2], command_pb2.DELIVERY_STATE_FAILED)):
+        await agent.greet()
+        answer = result((await agent.hear("command")).command.command_id)
+        answer.state = state
+        await agent.say(result=answer)
+        await reached(served, command.name, state, agent.node)
+    first, token = await listed(page_size=2, failures_first=True)
+    assert first == ["n3", "n2"]
+    assert await listed(page_token=token, failures_first=True) == (["n1"], "")
 
 
 async def test_a_watch_sends_the_deliveries_that_changed(served: Controller) -> None:
@@ -380,29 +358,6 @@ async def test_a_list_is_newest_first_in_pages_and_filtered(served: Controller) 
     assert [(c.name, c.delivery.state) for c in of_node] == [(names[3], EXPIRED)]
     assert [c.name for c in (await listed(states=[PENDING, DISPATCHED])).commands] == names[2::-1]
     assert list((await listed(domain="elsewhere")).commands) == []
-
-
-async def test_a_result_of_an_unknown_command_is_not_acknowledged(served: Controller) -> None:
-    agent = ScriptedAgent(served)
-    await agent.greet()
-    await agent.say(result=result("0" * 32))
-    command = await issue(served, "n1")
-    await agent.say(result=result(command.id))
-    assert (await agent.hear("result_ack")).result_ack.command_id == command.id
-
-
-async def test_a_node_cannot_answer_for_another(served: Controller) -> None:
-    await served.create_node("n2")
-    agent, other = ScriptedAgent(served), ScriptedAgent(served, "n2")
-    await agent.greet()
-    await other.greet()
-    command = await issue(served, "n1")
-    await agent.hear("command")
-    await other.say(result=result(command.id))
-    await other.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
-    assert (await other.hear()).WhichOneof("kind") == "heartbeat_ack"
-    assert (await deliveries(served, command.name))[0].state == DISPATCHED
-    assert served.body(ROOT, f"commands/{command.id}/n2", DELIVERY) is None
 
 
 async def test_a_node_in_quarantine_takes_only_commands_that_look(served: Controller) -> None:

@@ -336,6 +336,7 @@ async def test_a_fence_that_an_earlier_agent_took_from_a_relay_keeps_no_controll
 ) -> None:
     directory = StateDir.open(tmp_path / "agent")
     Identity(directory.database, NODE).store_fence(FORGED)
+    directory.database.write("ALTER TABLE node DROP COLUMN known_good")
     directory.database.write("PRAGMA user_version = 6")
     directory.close()
     async with node(served, tmp_path):

@@ -172,6 +172,8 @@ async def test_open_enrollment_creates_the_node_from_its_description(tmp_path: P
         assert served.body(ROOT, "nodes/newcomer", NODE_SPEC) == spec
         audit = served.replica.state.audits[-1].write.body()
         assert (audit.action, audit.principal) == ("node.enrolled", "node:newcomer")
+        pinning = served.replica.state.audits[-2].write.body()
+        assert [each.field for each in pinning.changes] == ["agent_key.key_id"]
 
 
 async def test_open_enrollment_without_a_description_or_with_a_bad_one_creates_nothing(

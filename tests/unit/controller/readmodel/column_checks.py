@@ -51,6 +51,7 @@ def check_totals(columns: NodeColumns) -> None:
         sums = columns.totals.of([code for code in codes if code])
         held = [s for s in contents(columns).values() if s is not None and s.domain in domains]
         assert sums.nodes == len(held)
+        assert sums.total("healthy") == sum(s.health == 1 and s.mode in (1, 2, 3) for s in held)
         for name in ENUMS:
             counts: Counter[Any] = Counter(getattr(summary, name) for summary in held)
             assert {v: n for v, n in enumerate(sums.by(name)) if n} == counts

@@ -7,6 +7,8 @@ from random import Random
 from typing import Any
 
 from controller.fleet.facts import timestamp
+from controller.fleet.sync_debt import pending_updates
+from controller.fleet.trust_score import fill_trust
 from controller.fleet.twin.configuration_drift import configuration_hash
 from controller.fleet.twin.connectivity import reported_until_ms
 from controller.fleet.twin.drift import DriftAnalyzer
@@ -19,6 +21,7 @@ from federation.events.aspects import (
     DESIRED_STATE,
     DRIFT_WAIVER,
     EXISTENCE,
+    INVENTORY,
     LIFECYCLE,
     LINK_STATE,
     NODE_SPEC,
@@ -90,6 +93,18 @@ class RandomFleet:
         else:
             aspect, body = getattr(self, f"_{kind}")()
             self._write(subject, aspect, body)
+
+    def add_hardware(self) -> None:
+        """Registers hardware for every second node, and has it report some."""
+        for subject, domain in list(self.homes.items())[::2]:
+            spec = NODE_SPEC.read(self.state, domain, subject) or node_pb2.NodeSpec()
+            inventory = INVENTORY.message(firmware_version=self.chance.choice(VERSIONS))
+            texts = self.chance.choices(REGIONS, k=3)
+            spec.hardware.model, spec.hardware.manufacturing_origin, inventory.hardware.model = (
+                texts
+            )
+            self._write(subject, NODE_SPEC, spec)
+            self._write(subject, INVENTORY, inventory)
 
     def _write(self, subject: str, aspect: Aspect, body: Any, **claims: Any) -> None:
         domain = self.homes[subject]
@@ -253,5 +268,7 @@ def twins(state: State, now_ms: int, unknown: dict[str, int]) -> dict[str, node_
             node.drift.CopyFrom(drift.message(details=True, until_ms=until_ms))
             effective = effective_state(state, at.home.domain, subject)
             node.effective_desired_state.desired_state.CopyFrom(effective.desired)
+            fill_trust(node, state, freshness)
+            pending_updates(drift).fill(node)
             found[node.id] = node
     return found

@@ -42,6 +42,7 @@ def fleet() -> tuple[Snapshot, dict[str, node_pb2.Node]]:
     made = RandomFleet(seed=7, nodes=40)
     for _ in range(500):
         made.step()
+    made.add_hardware()
     now_ms = made.controller.now_ms + 1000
     live = LiveColumns(made.state, Changes(), lambda: now_ms)
     live.begin()
@@ -92,6 +93,9 @@ def value_of(path: str, node: node_pb2.Node) -> Any:
     """The value at a path of the twin; None for a message that is not set."""
     if path == "conflicted":
         return bool(node.conflicted_aspects)
+    if path == "pending_updates":
+        backlog = node.connectivity.sync_debt.backlog
+        return backlog.version_updates + backlog.config_updates + backlog.policy_updates
     if path == "unknown":
         return node.connectivity.HasField("unreachable_since_time")
     runtime = node.actual_state.runtime
@@ -119,6 +123,11 @@ def compares(given_: Comparison, node: node_pb2.Node) -> bool:
         return bool(held)
     if sign == "!=":
         return not compares(Comparison(given_.path, "=", text, given_.quoted, 0, 0), node)
+    if field.column == "trust" and (text == "*" or not node.trust.HasField("trust_score")):
+        return node.trust.HasField("trust_score")
+    has_score = node.drift.compliance.HasField("score")
+    if field.column == "compliance_score" and (text == "*" or not has_score):
+        return has_score
     if sign == ":" and text == "*" and "battery" in name:
         return node.actual_state.runtime.HasField("battery_pct")
     if sign == ":" and text == "*":
@@ -147,7 +156,7 @@ def compares(given_: Comparison, node: node_pb2.Node) -> bool:
             )
         case FieldType.DURATION:
             return held is not None and ordered(
-                sign, held.ToMilliseconds(), float(text.removesuffix("s")) * 1000
+                sign, held.ToMilliseconds(), round(float(text.removesuffix("s")) * 1000)
             )
         case _:
             return like(text, held) if sign in "=:" else ordered(sign, held, text)
@@ -196,7 +205,13 @@ def ordered(sign: str, one: Any, other: Any) -> bool:
 # Random filters.
 
 #: Fields whose value the twin does not show as such.
-NOT_SHOWN = ("governing_policy",)
+NOT_SHOWN = (
+    "drift_kinds",
+    "search",
+    "urgency",
+    "governing_policy",
+    "connectivity.sync_debt.backlog.pending_rollouts",
+)
 SIGNS = ("=", "!=", "<", "<=", ">", ">=", ":")
 EQUALITIES = ("=", "!=", ":")
 
@@ -238,7 +253,7 @@ def _rest(kind: FieldType, field: Any) -> st.SearchStrategy[str]:
             return st.one_of(of(SIGNS, values), st.just(":*"))
         case FieldType.NUMBER:
             return st.one_of(
-                of(SIGNS, st.sampled_from(["0", "1", "2.5", "5", "-1"])), st.just(":*")
+                of(SIGNS, st.sampled_from(["0", "0.25", "1", "2.5", "5", "-1"])), st.just(":*")
             )
         case FieldType.TIME:
             held = [value_of(field.path, node) for node in nodes.values()]
@@ -305,6 +320,28 @@ def test_a_row_alone_fits_as_it_does_among_all(data: st.DataObject) -> None:
     assert by_rows(text) == by_columns(text), text
 
 
+@pytest.mark.parametrize(
+    "name",
+    [
+        *("compliance", "compliance_score", "violations", "policies", "declared_policy"),
+        *("sync_debt", "pending_updates", "version_updates", "config_updates", "policy_updates"),
+        *("firmware", "model", "reported_model", "origin"),
+    ],
+)
+def test_each_value_of_a_twin_finds_the_twins_that_have_it(name: str) -> None:
+    field, (_, nodes) = BY_NAME[name], fleet()
+    values = [v for node in nodes.values() if (v := value_of(field.path, node)) is not None]
+    if field.type is FieldType.ENUM:
+        values = [field.descriptor.enum_type.values_by_number[each].name for each in values]
+    elif field.type is FieldType.DURATION:
+        values = [each.ToJsonString() for each in values]
+    elif field.type is FieldType.TAGS:
+        values = [word for each in values for word in each]
+    assert len(set(values)) > 1
+    for text in {f'{name}:"{each}"' for each in values} | {f"{name}:*"}:
+        assert by_columns(text) == by_interpreter(text), text
+
+
 def test_every_field_tells_nodes_apart() -> None:
     at, _ = fleet()
     everything = set(by_columns(""))
@@ -315,6 +352,23 @@ def test_every_field_tells_nodes_apart() -> None:
     assert by_columns("policy = base") < everything
 
 
+@pytest.mark.parametrize(
+    ("text", "equal"),
+    [
+        ('search:"ITE=S1"', "labels.site = s1*"),
+        ("search:LAB", "tags:lab"),
+        ("search:7", "id = *7*"),
+        ("urgency = 5", "health = FAILED AND phase != RETIRED"),
+        (
+            "urgency >= 4",
+            "health = FAILED OR mode = DISCONNECTED OR mode = AUTONOMOUS AND phase != RETIRED",
+        ),
+    ],
+)
+def test_search_and_urgency_follow_from_other_fields(text: str, equal: str) -> None:
+    assert set() < by_columns(text) == by_interpreter(equal) < by_columns("")
+
+
 # What is refused.
 
 
@@ -322,7 +376,7 @@ def test_every_field_tells_nodes_apart() -> None:
     ("text", "told"),
     [
         ("colour = red", "position 1: 'colour' is not a field; the fields are "),
-        ("a=1", "the fields are attestation, attested_until, battery, component_type, "),
+        ("a=1", "the fields are attestation, attested_until, battery, compliance, "),
         ("mode = GREEN", "position 8: expected one of UNSPECIFIED, LIVE, DELAYED, "),
         ("score > much", "position 9: expected a number after >, not 'much'"),
         ("create_time > yesterday", "position 15: expected a time such as 2026-02-27T03:45:00Z"),

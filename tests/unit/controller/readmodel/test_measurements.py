@@ -12,7 +12,8 @@ from hypothesis import strategies as st
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.measurements import Change
 from controller.fleet.twin.node import find_node
-from controller.readmodel.node_summary import MAX_AHEAD_S, Summariser, summarise
+from controller.readmodel.node_summary import MAX_AHEAD_S, summarise
+from controller.readmodel.summariser import Summariser
 from federation.events.aspects import ACTUAL_STATE, EXISTENCE, LINK_STATE, PLACEMENT
 from federation.events.identifiers import Aspect
 from souverix.internal.v1 import facts_pb2

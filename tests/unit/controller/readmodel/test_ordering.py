@@ -91,7 +91,7 @@ def test_pages_joined_are_all_nodes_in_order(
 
 def test_place_holds_when_its_row_is_gone_and_others_come() -> None:
     made, _ = columns(1, 0)
-    for node_id, score in (("a", 1.0), ("b", 2.0), ("c", 3.0)):
+    for node_id, score in (("a", 1.0), ("b", 3.0), ("c", 4.0)):
         made.put(node_id, NodeSummary("d", drift_score=score))
     order = parse_order("score desc")
     at = Snapshot(made, 0, {})
@@ -99,7 +99,7 @@ def test_place_holds_when_its_row_is_gone_and_others_come() -> None:
     cursor = cursor_of(at, int(rows[-1]), order)
 
     made.put("b", None)
-    made.put("aa", NodeSummary("d", drift_score=1.5))
+    made.put("aa", NodeSummary("d", drift_score=2.0))
     rows = next_rows(at, made.column("present"), order, cursor, 10)
 
     assert [made.ids.id_of(int(row)) for row in rows] == ["aa", "a"]

@@ -16,6 +16,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from controller.eventlog.port import EMPTY_HASH, hash_after
+from controller.fleet.revocation.nodes import revocation_of
 from controller.fleet.twin.history import Histories
 from controller.readmodel import live_columns
 from controller.readmodel.changes import Changes
@@ -329,8 +330,8 @@ def _distinct() -> list[object]:
     made: list[object] = ["d"]
     for number, name in enumerate(NodeSummary._fields[1:], 1):
         plain = NodeSummary._field_defaults[name]
-        if name == "tags":
-            made.append(("a", "b"))
+        if name in ("tags", "declared", "hardware", "applying_policies", "drift_kinds"):
+            made.append(("a", name))
         elif name == "labels":
             made.append((("k", "v"), ("l", "w")))
         elif name == "installed":
@@ -343,3 +344,25 @@ def _distinct() -> list[object]:
 
 
 _DISTINCT = _distinct()
+
+
+async def test_a_revocation_just_before_the_end_counts_in_the_next_life(tmp_path: Path) -> None:
+    fleet = RandomFleet(seed=7, nodes=10)
+    for _ in range(50):
+        fleet.step()
+    life = Life(tmp_path / "store.sqlite", fleet.controller)
+    await life.begin()
+    life.settle()
+    await life.write()
+    before = contents(life.live.columns)
+    node, domain = next((node, row.domain) for node, row in before.items() if row)
+    key, spec = revocation_of(fleet.state, domain, f"nodes/{node}", "lost", fleet.controller.now_ms)
+    fleet.controller.submit(lambda p: p.write(*key, spec, principal="user:a"))
+    life.follow()
+    life = Life(await life.end(), fleet.controller)
+    # Among many nodes, the probes would miss this one.
+    with patch.object(LiveColumns, "_probe"):
+        await life.begin()
+    life.settle()
+    await life.end()
+    assert before != contents(life.live.columns) == contents(made_anew(fleet.controller).columns)

@@ -12,6 +12,8 @@ from typing import Any
 import pytest
 
 from controller.app import FEATURES
+from controller.auth.authorizer import sees_all
+from controller.features.peers.site import site_of
 from controller.fleet.facts import timestamp
 from controller.fleet.twin.effective import effective_state
 from controller.scheduling.steady_clock import wall_clock_ms
@@ -100,6 +102,7 @@ NEEDS: list[tuple[str, Call]] = [
     (VERSIONS, ("node", "CreateNode", {"domain": ZONE, "node_id": "n2", "desired_state": V2})),
     (VERSIONS, command(apply_config={"policy": "base", **V2})),
     (VERSIONS, command(apply_config={"components": {"modem": V2}})),
+    (VERSIONS, command(apply_config={"components": {"modem": {"updater": "purged"}}})),
     (VERSIONS, rollout("r2", target=V2)),
     (VERSIONS, rollout("r2", action={"apply_config": {"components": {"modem": V2}}})),
     (VERSIONS, rollout("redone", undoes=f"domains/{ZONE}/rollouts/undone")),
@@ -196,6 +199,13 @@ async def test_one_flag_is_enough_for_what_it_names(pair: Pair) -> None:
     ):
         await pair.declare(flag)
         await call(pair.here, what)
+
+
+async def test_a_site_tells_what_it_may_decide_now(pair: Pair) -> None:
+    for binds, may_deploy in ((True, False), (False, True)):
+        await pair.declare(POLICIES, binds=binds)
+        told = site_of(pair.here.replica, sees_all).autonomy
+        assert (told.can_modify_policies, told.can_deploy_versions) == (True, may_deploy)
 
 
 async def test_a_batch_is_bound_item_by_item(pair: Pair) -> None:

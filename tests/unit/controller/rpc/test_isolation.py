@@ -199,6 +199,24 @@ async def test_a_page_token_leads_to_events_of_no_other_node(top: Controller, do
     assert not (await top.stub.ListNodeEvents(request, **ALICE)).events
 
 
+async def test_events_are_listed_only_of_the_time_in_the_callers_domains(top: Controller) -> None:
+    key = Key(THEIRS, "nodes/foreign", ACTUAL_STATE)
+    updated = {"name": "secret", "updates": [{"state": "UPDATE_STATE_SUCCEEDED"}]}
+    await record(top, key, node_pb2.ActualState(components=[updated]))
+    everything, named = node_pb2.ListEventsRequest(), node_pb2.ListEventsRequest(node="foreign")
+    assert {each.node for each in (await top.stub.ListEvents(everything, **ALICE)).events} == {
+        "own"
+    }
+    assert (await refusal(top.stub.ListEvents(named, **ALICE)))[0] is grpc.StatusCode.NOT_FOUND
+
+    await top.stub.MoveNode(node_pb2.MoveNodeRequest(name=key.subject, domain=OURS), **ADMIN)
+    events = (await top.stub.ListEvents(named, **ADMIN)).events
+    assert [each.state for each in events if each.component] == ["SUCCEEDED", "BEGAN"]
+    shown = str(await top.stub.ListEvents(everything, **ALICE))
+    assert "secret" not in shown
+    assert THEIRS not in shown
+
+
 async def test_the_past_of_a_moved_node_stays_with_its_former_domain(top: Controller) -> None:
     key = Key(THEIRS, "nodes/foreign", DESIRED_STATE)
     await record(top, key, node_pb2.DesiredState(target_version="secret"))
@@ -283,13 +301,21 @@ async def test_a_zones_controller_shows_its_users_nothing_of_the_nodes_above(
         last = policy_pb2.CreatePolicyRequest(domain="global", policy_id="p", spec={"version": "v"})
         await top.stub.CreatePolicy(last, **ADMIN)
         await until(lambda: zone.knows("global", "p"), "the facts of global")
-        await until(lambda: zone.replica.state.subjects_of("global", "relationships"), "the edge")
+        await until(lambda: len(zone.replica.nodes.graph.edges()), "the edge")
 
         graph = graph_pb2.GetGraphRequest(depth=4)
         assert "nodes/foreign" in str(await zone.stub.GetGraph(graph, **ADMIN))
         shown = str(await zone.stub.GetGraph(graph, **ALICE))
         assert "nodes/own" in shown
         assert "foreign" not in shown
+        grouped = graph_pb2.GetGroupedGraphRequest(domain=OURS, include_subtree=True)
+        await until(lambda: any(top.replica.state.subjects_of(OURS, "bindings")), "the role above")
+        for asked in (zone, top):
+            assert "MEDIA" in str(await asked.stub.GetGroupedGraph(grouped, **ADMIN))
+            shown = str(await asked.stub.GetGroupedGraph(grouped, **ALICE))
+            assert f"groups/{OURS}//" in shown
+            assert "MEDIA" not in shown
+            assert "groups/global" not in shown
         impact = graph_pb2.GetImpactRequest(vertex="nodes/foreign")
         code, _, _ = await refusal(zone.stub.GetImpact(impact, **ALICE))
         assert code is grpc.StatusCode.NOT_FOUND

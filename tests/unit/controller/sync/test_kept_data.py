@@ -11,14 +11,25 @@ from controller.auth.caller import Caller
 from controller.errors.exceptions import DataKept
 from controller.features.backup.api import BackupMethods
 from controller.features.backup.making import BackupMaker, BackupSources
+from controller.features.rollouts.run import Run
 from controller.rpc.kept_data import check_reader
 from controller.sync import blobs
+from federation.events.aspects import INVENTORY
 from federation.events.codec import stream_to_message
+from federation.events.identifiers import Key
 from federation.state.data_policy import BLOBS, OBSERVATIONS, PAYLOADS, restricting_domain
 from souverix.internal.v1 import sync_pb2
 from souverix.payloads.files import PayloadStore
 from souverix.trust.documents import sha256_digest
-from souverix.v1 import audit_pb2, backup_pb2, data_policy_pb2, domain_pb2, node_pb2
+from souverix.v1 import (
+    audit_pb2,
+    backup_pb2,
+    data_policy_pb2,
+    domain_pb2,
+    node_pb2,
+    observation_pb2,
+    rollout_pb2,
+)
 from tests.unit.controller.harness import PRINCIPAL, Controller
 from tests.unit.controller.linked_federation import Tree
 from tests.unit.controller.sync.blob_steps import acknowledged, describe, observe, store_of
@@ -84,6 +95,36 @@ async def test_the_reply_to_a_forwarded_write_leaves_out_kept_observations(pair:
         assert reply.node.spec == spec
         assert reply.node.HasField("inventory") == is_shown
         assert [kept.domain for kept in reply.node.kept_data] == ([] if is_shown else ["zone"])
+
+
+@pytest.mark.parametrize(
+    ("owner", "kind", "text", "count"),
+    [
+        ("global", OBSERVATIONS, "firmware = 1.2", 0),
+        ("global", OBSERVATIONS, "id = n1 AND NOT reported_model = x", 0),
+        ("global", BLOBS, "firmware = 1.2", 1),
+        ("zone", OBSERVATIONS, "firmware = 1.2", 1),
+    ],
+)
+async def test_the_counts_of_a_rollout_from_outside_do_not_tell_a_kept_inventory(
+    pair: Tree, owner: str, kind: data_policy_pb2.DataKind, text: str, count: int
+) -> None:
+    zone, place = pair["zone"], pair[owner]
+    await zone.create_node("n1", "zone")
+    await keep(pair, kind)
+    inventory = observation_pb2.Inventory(firmware_version="1.2")
+    await zone.write(Key("zone", "nodes/n1", INVENTORY), inventory)
+    spec = rollout_pb2.RolloutSpec(node_filter=text, target={"target_version": "2.0"})
+    plan = await place.stub.PlanRollout(rollout_pb2.PlanRolloutRequest(domain=owner, spec=spec))
+    assert any("matches no node in zone" in each for each in plan.warnings) == (not count)
+    await place.stub.CreateRollout(
+        rollout_pb2.CreateRolloutRequest(domain=owner, rollout_id="r", spec=spec)
+    )
+    key = Run("zone", owner, "rollouts/r").key_in("zone")
+    await until(lambda: (run := key.read(place.state)) and run.waves, "the zone's counts")
+    run = key.read(place.state)
+    assert run is not None
+    assert sum(wave.deferred for wave in run.waves) == count
 
 
 async def test_kept_data_is_downloaded_only_by_callers_of_the_domain(pair: Tree) -> None:

@@ -14,7 +14,7 @@ from controller.replica.node_rules import freshness_of
 from federation.events.aspects import LIFECYCLE, LINK_STATE, PEER_LINK
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
-from souverix.v1 import attention_pb2, command_pb2, controller_pb2, domain_pb2
+from souverix.v1 import attention_pb2, command_pb2, controller_pb2, domain_pb2, node_pb2
 from souverix.v1.connectivity_pb2 import ConnectivityMode, LinkState
 from souverix.v1.lifecycle_pb2 import LifecycleState
 from tests.unit.controller.harness import Controller, as_caller
@@ -153,6 +153,15 @@ def has(place: Controller, command: Any) -> bool:
     return command.name in set(place.state.subjects_of("region", "commands"))
 
 
+async def test_the_events_of_a_node_are_only_as_old_as_its_own_domain(tree: Tree) -> None:
+    top = tree["global"]
+    await top.create_node("near", "global")
+    await top.clock.advance(seconds=30)
+    near = await top.stub.ListEvents(node_pb2.ListEventsRequest(node="near"))
+    far = await top.stub.ListEvents(node_pb2.ListEventsRequest(node="n1"))
+    assert near.as_of_time.seconds - far.as_of_time.seconds > 25
+
+
 async def test_a_dry_run_is_warned_too(tree: Tree) -> None:
     command = await issue(tree["global"], ttl={"seconds": 300}, validate_only=True)
     assert [wait.expires_first for wait in command.waits] == [True]
@@ -196,3 +205,24 @@ async def test_a_long_interval_gives_a_warning_instead_of_a_long_default_ttl(
     command = await issue(top, semantics=f"DELIVERY_SEMANTICS_{semantics}")
     assert [wait.expires_first for wait in command.waits] == [not is_reached]
     assert (command.expire_time.seconds - command.issue_time.seconds > 300) == is_reached
+
+
+async def test_a_sync_of_its_region_makes_an_air_gapped_zone_no_younger(tmp_path: Path) -> None:
+    async with tree_in(tmp_path) as tree:
+        top = tree.add("global")
+        region = tree.add("region", "global", sync=SyncSection("periodic"))
+        zone = tree.add("zone", "region", sync=SyncSection("manual"), dial="127.0.0.1:1")
+        for place in (top, region, zone):
+            await place.start()
+        await until(lambda: region.state.authority.path_of("zone"), "the zone's declaration")
+        await sync(tree)
+        assert not (await domain_at(top, "zone")).HasField("next_sync_time")
+        await zone.receive_from(region)
+        for node in ("n1", "n2"):
+            await zone.create_node(node, "zone")
+            await region.receive_from(zone)
+            await top.clock.advance(seconds=30)
+            await sync(tree)
+            freshness = freshness_of(top.replica)
+            assert 29_000 < freshness.now_ms - (freshness.as_of_ms("zone") or 0) < 40_000
+            assert freshness.next_sync_ms("zone") is None

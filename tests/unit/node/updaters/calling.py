@@ -120,7 +120,7 @@ class Updater:
         """Returns what `inspect` prints."""
         code, output = self.call("inspect")
         assert code == DONE, output
-        lines = (line for line in output.splitlines() if not line.startswith("file_"))
+        lines = (line for line in output.splitlines() if not line.startswith(("file_", "release_")))
         return dict(line.split("=", 1) for line in lines)
 
     def measure(self) -> Measured:

@@ -12,11 +12,23 @@ from tests.machine import Machine
 # The test's container has the machine's network and control group, and limits that every machine permits.
 OPTIONS = "--network=host --cgroups=disabled --ulimit=nofile=1000:1000 --ulimit=nproc=1000:1000 --stop-timeout=1"
 
+# The same as a containers.conf, for containers that have networks of their own.
+SETTINGS = """\
+[containers]
+cgroups = "disabled"
+default_ulimits = ["nofile=1024:1024", "nproc=4096:4096"]
+[engine]
+cgroup_manager = "cgroupfs"
+events_logger = "file"
+[network]
+network_backend = "netavark"
+"""
+
 
 @contextmanager
-def podman_machine(shared: Path) -> Iterator[Machine]:
-    """Starts a machine with podman and busybox."""
-    with Machine(shared, "podman", "busybox-static") as machine:
+def podman_machine(shared: Path, *packages: str) -> Iterator[Machine]:
+    """Starts a machine with podman, busybox and more Debian packages."""
+    with Machine(shared, "podman", "busybox-static", *packages) as machine:
         # podman's images need a file system that is not an overlay.
         machine.run("mkdir", "-p", "/var/lib/containers")
         machine.run("mount", "-t", "tmpfs", "tmpfs", "/var/lib/containers")

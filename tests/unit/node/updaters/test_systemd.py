@@ -122,3 +122,28 @@ def test_killed_at_every_step(updater: Updater, place: Path, shared: Path) -> No
         if seen["health"] == "ok":
             wait_until(partial(is_running, updater, seen["version"]), "what is reported runs")
     wait_until(lambda: is_running(updater, "2.0"), "the new version runs")
+
+
+def test_an_added_unit_takes_no_other_unit_and_is_removed_wholly(
+    machine: Machine, shared: Path, place: Path, old: Target
+) -> None:
+    unit = f"{place.name}.service"
+    settings = {"DIRECTORY": str(place), "UNIT": unit, "SOUVERIX_ADDED": "1"}
+    added = Updater(shared / "updaters" / "systemd", place, settings, machine)
+    machine.write(f"/lib/systemd/system/{unit}", UNIT.format(program="/bin/sleep infinity"))
+    machine.run("systemctl", "start", unit)
+    with pytest.raises(AssertionError, match="the node has another unit"):
+        added.do("stage", target=old)
+    added.do("remove", target=Target())
+    machine.run(
+        "sh",
+        "-ec",
+        f"systemctl is-active {unit}; systemctl stop {unit}; rm /lib/systemd/system/{unit}",
+    )
+
+    for target in (old, release(place, "2.0", GOOD)):
+        added.do("stage", "apply", "commit", target=target)
+    wait_until(lambda: is_running(added, "2.0"), "it runs")
+    added.do("remove", "remove", target=Target())
+    assert machine.call("systemctl", "is-active", unit).stdout == "inactive\n"
+    assert not machine.run("find", "/etc/systemd", "-name", f"{unit}*")

@@ -40,6 +40,7 @@ class Node:
                 start_timeout_s=8.0,
                 healthy_s=0.5,
                 before_change=str(self.path / "hook"),
+                config_directory=str(self.path / name / "config"),
             )
             self._components[name] = Component(
                 name,

@@ -19,7 +19,7 @@ from controller.features.alerts.receivers import Export
 from controller.features.alerts.webhooks import Webhook, read_secrets
 from controller.features.attention.feed import AttentionFeed
 from controller.fleet.attention.signals import Signals
-from controller.replica.writes import write_audit
+from controller.fleet.audit.entries import write_audit
 from controller.scheduling.tasks import cancel_and_wait
 from federation.sync.backoff import Backoff
 from federation.writes.proposal import Proposal

@@ -11,6 +11,9 @@ import grpc
 import pytest
 from google.protobuf.duration_pb2 import Duration
 
+from controller.features.attention.checks.connectivity import NODE_DISCONNECTED
+from controller.features.attention.queue import AttentionQueue, Item
+from controller.fleet.attention.rules import Severity
 from controller.fleet.facts import timestamp
 from controller.pki.signing import Ed25519Signer
 from controller.rpc.paging import encode_token, query_digest
@@ -66,6 +69,7 @@ async def test_a_cut_off_node_is_an_item_until_it_is_back(root: Controller) -> N
     )
     assert (item.domain, item.severity) == (ROOT, attention_pb2.ATTENTION_SEVERITY_HIGH)
     assert item.state == attention_pb2.ATTENTION_STATE_OPEN
+    assert item.title == "n1 is disconnected"
     assert "agent_stopped" in item.cause
     assert item.next_step == "souverixctl get history n1 --type connectivity"
     parts = item.score_parts
@@ -126,6 +130,21 @@ async def test_lists_are_narrowed_paged_and_ordered_by_score(root: Controller) -
     assert await items(root, states=[attention_pb2.ATTENTION_STATE_SNOOZED]) == []
 
 
+async def test_a_long_list_leaves_out_no_item(
+    root: Controller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    many = [
+        Item(NODE_DISCONNECTED, ROOT, f"nodes/n{n}", Severity.HIGH, 0, "", "", id=f"{n:016}")
+        for n in range(1001)
+    ]
+    monkeypatch.setattr(AttentionQueue, "items", lambda _: iter(many))
+    request = attention_pb2.ListAttentionItemsRequest(page_size=1000)
+    first = await root.stub.ListAttentionItems(request)
+    rest = await items(root, page_token=first.next_page_token)
+    assert [each.id for each in (*first.items, *rest)] == [each.id for each in many]
+    assert first.total_size == len(many)
+
+
 async def test_many_nodes_of_one_cause_are_one_item(root: Controller) -> None:
     nodes = [f"n{number:02}" for number in range(25)]
     await create(root, *nodes)
@@ -134,6 +153,7 @@ async def test_many_nodes_of_one_cause_are_one_item(root: Controller) -> None:
     (group,) = await items_when(root, lambda found: [e.node_count for e in found] == [25])
     assert group.resource == f"domains/{ROOT}"
     assert "25 nodes of global are disconnected" in group.cause
+    assert group.title == "25 nodes of global are disconnected"
     assert list(group.examples) == [f"nodes/n{number:02}" for number in range(24, 19, -1)]
     for node in nodes[:10]:
         await link(root, node, LIVE)

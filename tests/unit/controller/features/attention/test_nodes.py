@@ -332,6 +332,12 @@ def test_a_refused_release_is_shown_once_whatever_is_desired(node: Node) -> None
     assert node.kinds() == {found.kind, NODE_DRIFT}
 
 
+def test_a_failed_configuration_is_not_blamed_on_the_version_that_runs(node: Node) -> None:
+    update = {"version": "1.0", "previous_version": "1.0", "state": "UPDATE_STATE_STUCK"}
+    node.report(components=[{"name": "web", "version": "1.0", "updates": [update]}])
+    assert "did not work with the desired configuration" in node.only(UPDATE_FAILED).message
+
+
 def test_a_failed_update_is_shown_while_it_matters(node: Node) -> None:
     def report(state: str) -> list[Condition]:
         update = {

@@ -285,3 +285,12 @@ def test_a_relay_is_as_severe_as_the_nodes_behind_it(group_above: int) -> None:
     assert [item.severity for item in queue.items() if item.nodes > 1] == [Severity.HIGH]
     put(queue, away(1, 0))
     assert {item.severity for item in queue.items()} == {Severity.LOW}
+
+
+@pytest.mark.parametrize("group_above", [1, 20])
+def test_a_filter_finds_its_nodes_in_a_group_and_behind_a_relay(group_above: int) -> None:
+    current = {each.subject: each for each in (away(0), away(1, 0), away(2, 0), away(3))}
+    queue = queue_of(current, group_above)
+    put(queue, *current.values())
+    nodes = {away(number).subject for number in (1, 3, 9)}
+    assert sum(queue.count_among(item, nodes) for item in queue.items()) == 2

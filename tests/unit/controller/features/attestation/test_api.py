@@ -170,14 +170,14 @@ async def test_the_twin_shows_the_verdict_its_age_and_a_score(controller: Contro
     shown = node.trust.runtime_attestation
     assert (shown.integrity_state, shown.reason) == (VERIFIED, "AS_EXPECTED")
     assert shown.last_verified_time == shown.initial_time
-    assert 0.99 < node.trust.trust_score <= 1.0
+    assert [each.reason for each in node.trust.reasons] == ["NOT_REPORTED", "HARDWARE_UNKNOWN"]
     await record(controller, 2)
     node = (await controller.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n1"))).node
     assert node.trust.runtime_attestation.integrity_state == FAILED
     assert list(node.trust.runtime_attestation.failed_registers) == ["r"]
     assert (node.trust.HasField("trust_score"), node.trust.trust_score) == (True, 0.0)
     other = (await controller.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n2"))).node
-    assert not other.HasField("trust")
+    assert not other.trust.HasField("trust_score")
 
 
 async def test_nodes_are_found_by_their_attestation_which_runs_out_by_itself(

@@ -12,7 +12,7 @@ import pytest
 from controller.errors.exceptions import ServiceError
 from controller.eventlog.encoding import decode_head, encode_commit, encode_head
 from controller.eventlog.port import hash_after
-from controller.replica.writes import write_audit
+from controller.fleet.audit.entries import write_audit
 from federation.errors import InvalidWrite
 from federation.events.aspects import POLICY
 from federation.events.chain import chain_start, extend

@@ -113,7 +113,7 @@ DECISIONS = {
         ADMIN, f"{ACCESS}CreateRoleBinding", ALLOWED, "domains/global/bindings/b2"),
     "a role that was not one's to give": Decision(
         lambda c, who: c.stub.CreateRoleBinding(binding(options_pb2.ROLE_FLEET_ADMIN), **who),
-        "user:domain-admin", f"{ACCESS}CreateRoleBinding", DENIED, "global", "ACCESS_DENIED"),
+        "user:domain-admin", f"{ACCESS}CreateRoleBinding", DENIED, "domains/global/bindings/b2", "ACCESS_DENIED"),
     "a role taken back": Decision(
         lambda c, who: c.stub.DeleteRoleBinding(
             access_pb2.DeleteRoleBindingRequest(name="domains/global/bindings/b1"), **who),
@@ -175,7 +175,7 @@ DECISIONS = {
     "a malformed write": Decision(
         lambda c, who: c.stub.CreateRoleBinding(
             access_pb2.CreateRoleBindingRequest(domain="global", binding_id="Not An Id"), **who),
-        ADMIN, f"{ACCESS}CreateRoleBinding", REJECTED, "", "INVALID_ARGUMENT"),
+        ADMIN, f"{ACCESS}CreateRoleBinding", REJECTED, "domains/global/bindings/Not An Id", "INVALID_ARGUMENT"),
 }  # fmt: skip
 
 

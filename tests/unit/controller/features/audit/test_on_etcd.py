@@ -6,7 +6,7 @@ from controller.eventlog.etcd.access import Access
 from controller.eventlog.etcd.client import Etcd, put
 from controller.eventlog.etcd_layout import Layout
 from controller.eventlog.etcd_log import EtcdLog
-from controller.replica.writes import write_audit
+from controller.fleet.audit.entries import write_audit
 from souverix.v1 import audit_pb2, stream_pb2
 from tests.etcd_process import EtcdProcess
 from tests.processes import ProcessStarter

@@ -19,6 +19,7 @@ from tests.unit.controller.single_controllers import refusal
 from tools.lab.waiting import DEADLINE_S
 
 SUMMARY = domain_pb2.DOMAIN_VIEW_SUMMARY
+OK, UNKNOWN = node_pb2.RUNTIME_HEALTH_OK, node_pb2.RUNTIME_HEALTH_UNKNOWN
 
 
 async def region(root: Controller) -> None:
@@ -64,7 +65,7 @@ async def test_overviews_count_a_domain_and_those_below_it(root: Controller) -> 
     assert (top.node_count, top.subtree_node_count) == (1, 4)
     assert (below.node_count, below.subtree_node_count) == (3, 3)
     assert counts(below.modes, "mode") == {0: 2, connectivity_pb2.CONNECTIVITY_MODE_LIVE: 1}
-    assert counts(below.healths, "health") == {0: 1, node_pb2.RUNTIME_HEALTH_OK: 2}
+    assert counts(below.healths, "health") == {0: 1, OK: 1, UNKNOWN: 1}
     assert counts(top.phases, "phase") == {lifecycle_pb2.LIFECYCLE_PHASE_PROVISIONING: 4}
     assert counts(below.versions.values, "value") == {"1.4.7": 1, "1.3.0": 1}
     assert counts(top.target_versions.values, "value") == {"1.4.7": 4}
@@ -79,6 +80,46 @@ async def test_overviews_count_a_domain_and_those_below_it(root: Controller) -> 
     assert reply.read_model.next_offset > 0
     assert reply.read_model.pending_node_count == 0
     assert reply.HasField("as_of_time")
+
+
+async def test_a_node_counts_as_ok_only_while_it_is_heard_and_a_fault_stays(
+    root: Controller,
+) -> None:
+    failed = node_pb2.RUNTIME_HEALTH_FAILED
+    await register(root, "global", ["a", "b"])
+    for node, health in (("a", OK), ("b", failed)):
+        await report(
+            root, "global", node, ACTUAL_STATE, node_pb2.ActualState(runtime={"health": health})
+        )
+    for mode, shown in (
+        ("LIVE", OK),
+        ("AUTONOMOUS", UNKNOWN),
+        ("REPLAYING", UNKNOWN),
+        ("DELAYED", OK),
+    ):
+        link = connectivity_pb2.LinkState(mode=f"CONNECTIVITY_MODE_{mode}")
+        for node in "ab":
+            await report(root, "global", node, LINK_STATE, link)
+        for text in ("", "id:*"):
+            request = domain_pb2.ListDomainsRequest(view=SUMMARY, node_filter=text)
+            (top,) = (await root.stub.ListDomains(request)).domains
+            assert counts(top.summary.healths, "health") == {shown: 1, failed: 1}
+
+
+async def test_the_domain_with_most_drift_can_come_first_and_tells_its_kind(
+    root: Controller,
+) -> None:
+    await region(root)
+    await register(root, "global", ["g"])
+    await register(root, "region-a", ["a", "never-reported"])
+    await report(root, "region-a", "a", ACTUAL_STATE, node_pb2.ActualState(reported_version="1.3"))
+    request = domain_pb2.ListDomainsRequest(view=SUMMARY, drifting_first=True, page_size=1)
+    for expected in ("region-a", "global"):
+        reply = await root.stub.ListDomains(request)
+        assert reply.domains[0].id == expected
+        assert counts(reply.domains[0].summary.drift_kinds.values, "value") == {"software": 1}
+        request.page_token = reply.next_page_token
+    assert not request.page_token
 
 
 async def test_distributions_show_the_most_frequent_values_and_count_the_rest(

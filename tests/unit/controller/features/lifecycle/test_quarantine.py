@@ -16,7 +16,7 @@ from controller.features.lifecycle.quarantine import QuarantineReconciler
 from controller.fleet.lifecycle.stages import Stage, Trigger
 from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, DOMAIN_SPEC, LIFECYCLE
 from federation.writes.proposal import Proposal
-from souverix.v1 import domain_pb2, lifecycle_pb2, node_pb2
+from souverix.v1 import audit_pb2, domain_pb2, lifecycle_pb2, node_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.features.lifecycle.node_steps import appear, move, report, stage, submit
 from tests.unit.controller.harness import Controller
@@ -80,6 +80,8 @@ async def test_a_node_that_stays_failed_is_quarantined(controller: Controller) -
     audited = [item.write.body() for item in controller.replica.state.audits]
     told = [(r.resource, r.reason) for r in audited if r.action == "node.quarantined"]
     assert told == [(f"domains/{ROOT}/nodes/n1", "HEALTH_FAILED")]
+    [ruled] = controller.audited("node.quarantined")
+    assert (ruled.way, ruled.changes[0].new_value) == (audit_pb2.AUDIT_WAY_RULE, "QUARANTINED")
 
 
 async def test_a_node_whose_drift_stays_high_is_quarantined(controller: Controller) -> None:

@@ -354,4 +354,5 @@ async def test_updates_are_shown_from_the_delivery_on(root: Controller) -> None:
         ("", "1.0", "1.1"),
         ("", "1.1", "1.2"),
     ]
-    assert (history[0].signature, history[0].time) == ("ed25519:ab", reply.node.create_time)
+    assert (history[0].signature, history[0].time) == ("", reply.node.create_time)
+    assert "not verified: qc_signature" in reply.node.supply_chain.hardware_caveat

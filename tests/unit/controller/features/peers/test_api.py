@@ -200,3 +200,10 @@ async def test_sync_now_is_refused_at_the_root_and_for_a_time_that_is_none(
     request = controller_pb2.SyncNowRequest(timeout=duration_pb2.Duration(seconds=-1))
     with pytest.raises(InvalidWrite, match="timeout"):
         await anext(aiter(top.api.sync_now(request, as_caller())))
+
+
+async def test_no_end_of_a_replay_is_promised_over_a_link_that_is_down(top: Controller) -> None:
+    behind = SyncDebt(9_000, 12, {"message": 12}, 4.0, 3_000)
+    top.scripted.views = [view(phase=Phase.CLOSED, debt=behind)]
+    (cut,) = (await top.api.list_peers(controller_pb2.ListPeersRequest(), as_caller())).peers
+    assert (cut.lag.backlog.messages, cut.lag.HasField("replay_eta")) == (12, False)

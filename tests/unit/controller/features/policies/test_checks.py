@@ -161,11 +161,20 @@ async def test_leaving_an_enforced_policy_needs_a_role_in_its_domain(
     )
 
 
+async def test_a_command_does_not_remove_what_is_enforced(zone: CutOffZone) -> None:
+    web = policy_pb2.PolicySpec(
+        enforced=True, components={"web": node_pb2.ComponentSpec(target_version="1")}
+    )
+    await zone.declare(Key(ROOT, "policies/pin-web", POLICY), web)
+    with pytest.raises(AccessDenied, match=LEAVING):
+        await command(zone, ADMIN, components={"web": {"updater": "removed"}})
+
+
 async def test_a_batch_refuses_only_the_item_that_leaves(zone: CutOffZone) -> None:
     await create(zone, OPERATOR, "n2")
     items = [update_of("spec.tags", node, spec={"tags": ["mine"]}) for node in (NODE, "nodes/n2")]
     batch = node_pb2.BatchUpdateNodesRequest(items=items)
-    reply = await NodeBatches(zone.here.replica).batch_update_nodes(batch, READER)
+    reply = await NodeBatches(zone.here.host).batch_update_nodes(batch, READER)
     assert [each.status.reason for each in reply.results] == ["ACCESS_DENIED", ""]
     tags = [zone.value(Key(ZONE, node, NODE_SPEC)).tags for node in (NODE, "nodes/n2")]
     assert tags == [["pci"], ["mine"]]
@@ -416,7 +425,7 @@ async def test_a_write_reads_one_of_the_nodes_that_are_alike(
 ) -> None:
     items = [{"node_id": f"m{n}", "spec": {"tags": ["pci", f"rack-{n}"]}} for n in range(50)]
     batch = node_pb2.BatchCreateNodesRequest(items=items)
-    await NodeBatches(zone.here.replica).batch_create_nodes(batch, FLEET_ADMIN)
+    await NodeBatches(zone.here.host).batch_create_nodes(batch, FLEET_ADMIN)
     await zone.here.replica.nodes.caught_up()
     read: set[str] = set()
 

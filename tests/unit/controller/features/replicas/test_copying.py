@@ -15,9 +15,9 @@ from controller.features.attention.probe import ProbeContext
 from controller.features.attention.probes.storage import probe_copies
 from controller.features.replicas import content
 from controller.fleet.attention.rules import Limits
+from controller.fleet.audit.entries import write_audit
 from controller.replica import compaction
 from controller.replica.owners import Owned
-from controller.replica.writes import write_audit
 from souverix.internal.v1 import content_pb2, content_pb2_grpc
 from souverix.payloads.errors import NoRoom
 from souverix.trust.channels import ClientTls

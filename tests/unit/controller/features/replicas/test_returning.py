@@ -10,8 +10,8 @@ import pytest
 
 from controller.eventlog.archive import archived_log
 from controller.eventlog.archive.archived_log import ArchivedLog
+from controller.fleet.audit.entries import write_audit
 from controller.replica import compaction
-from controller.replica.writes import write_audit
 from souverix.trust.channels import ClientTls
 from souverix.trust.documents import sha256_digest
 from souverix.trust.files import TrustFiles

@@ -251,3 +251,11 @@ async def test_a_target_without_versions_does_not_end_an_approved_version(
 
     await until(lambda: "demands approval" in last_reason(), "the refusal")
     assert version_of(served, "n1") == "3.0"
+
+
+async def test_adding_and_removing_a_component_need_approval(served: Controller) -> None:
+    for updater in ("files", "removed"):
+        change: dict[str, Any] = {"components": {"web": {"updater": updater}}}
+        await assert_needs_approval(served.stub.UpdateNode(update(desired_state=change), **ALICE))
+        await assert_needs_approval(create_policy(served, "zone", "web", **change))
+        await assert_needs_approval(set_policy(served, "lab", **change))

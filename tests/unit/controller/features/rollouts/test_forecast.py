@@ -102,6 +102,25 @@ async def test_nodes_that_are_left_out_or_have_no_way_back_are_named(
     }
 
 
+async def test_applications_must_be_named_and_an_added_one_has_a_way_back(
+    controller: Controller,
+) -> None:
+    state = node_pb2.ActualState(runtime={"health": OK}, applications={"updaters": ["files"]})
+    state.components.add(name="redis", version="1", is_application=True, updater="files")
+    await add_nodes(controller, "n1")
+    await submit(
+        controller,
+        lambda proposal: proposal.write(ROOT, "nodes/n1", ACTUAL_STATE, state, principal="node:n1"),
+    )
+    values = {"configuration": struct_of({"port": 1})}
+    (warning,) = await warnings(controller, target=values)
+    assert "does not reach redis" in warning
+    assert not await warnings(controller, target={"components": {"redis": values}})
+    await offer(controller, "2.0")
+    added = {"app": {"updater": "files", "target_version": "2.0"}}
+    assert not await warnings(controller, target={"components": added})
+
+
 async def test_a_release_without_a_way_back_is_told_to_plan_node_and_undo(
     controller: Controller,
 ) -> None:

@@ -22,7 +22,7 @@ from federation.events.aspects import DESIRED_STATE, EXISTENCE
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
-from souverix.v1 import advice_pb2, domain_pb2, node_pb2, policy_pb2, rollout_pb2
+from souverix.v1 import advice_pb2, audit_pb2, domain_pb2, node_pb2, policy_pb2, rollout_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.features.lifecycle.node_steps import submit
 from tests.unit.controller.features.rollouts.rollout_steps import (
@@ -96,6 +96,8 @@ async def test_the_next_wave_begins_when_the_canary_is_updated(controller: Contr
     records = [item.write.body() for item in controller.replica.state.audits]
     progress = [each for each in records if each.action == "rollout.progressed"]
     assert [each.details["released_waves"] for each in progress] == ["1", "2"]
+    assert progress[1].way == audit_pb2.AUDIT_WAY_ROLLOUT
+    assert [(each.old_value, each.new_value) for each in progress[1].changes] == [("1", "2")]
 
 
 async def test_a_wave_of_absent_nodes_does_not_count_as_good(controller: Controller) -> None:

@@ -316,3 +316,23 @@ async def test_an_undo_leaves_what_others_have_put_into_an_object_of_the_rollout
     await roll_out(controller, "back", undoes=NAME)
     expected = {"log": {"file": "f", "size": 1}}
     assert MessageToDict(desired(controller, "n1").configuration) == expected
+
+
+async def test_a_next_target_with_a_smaller_budget_does_not_take_over_all_open_attempts(
+    controller: Controller,
+) -> None:
+    nodes = ("n1", "n2", "n3")
+
+    def with_next_target() -> int:
+        return [desired(controller, node).target_version for node in nodes].count("3.0")
+
+    await add_nodes(controller, *nodes)
+    await start(controller, target=V2)
+    await until(lambda: all(attempts(controller, node) for node in nodes))
+    await edit(controller, target=node_pb2.DesiredState(target_version="3.0"), max_unavailable=1)
+    await controller.clock.advance(seconds=10)
+    assert with_next_target() == 0
+    for node in nodes[1:]:
+        await submit(controller, partial(report, node=node, version="2.0"))
+    await controller.clock.advance(seconds=10)
+    assert with_next_target() == 1

@@ -360,3 +360,9 @@ async def test_firmware_is_shown_with_the_chain_that_vouches_for_it(root: Contro
     assert (shown.version, shown.baseline_version) == ("2.1.3", "2.1.0")
     assert (shown.artifact, shown.provenance, shown.provenance_ref) == (NAME, "", "")
     assert [each.subject for each in shown.signature_chain] == ["CN=line-1"]
+
+    believed.root_certificate_pem = Authority("other-ca", now_ms=now_ms).pem
+    await verify_controller(root, believed)
+    node = (await root.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n1"))).node
+    assert shown.signature
+    assert not node.supply_chain.firmware.signature, "nobody trusts its signer any more"

@@ -231,3 +231,18 @@ def test_an_enforced_version_of_a_component_stands_and_leaves_the_others(
 
     assert state.desired.components["agent"] == agent("1.4", log="info")["agent"]
     assert state.desired.target_version == "2.0"
+
+
+@pytest.mark.parametrize("enforced", [False, True])
+def test_a_removal_ends_the_version_of_a_component_unless_that_is_enforced(
+    tree: MemoryController, enforced: bool
+) -> None:
+    version, removal = (
+        node_pb2.ComponentSpec(target_version="1"),
+        node_pb2.ComponentSpec(updater="purged"),
+    )
+    put_policy(tree, ROOT, components={"web": version}, enforced=enforced)
+    put_policy(tree, "edge-a1", components={"web": removal}, enforced=True)
+    declare(tree, components={"web": removal})
+
+    assert effective(tree).desired.components["web"] == (version if enforced else removal)

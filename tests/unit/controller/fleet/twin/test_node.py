@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from controller.fleet.facts import home_of, timestamp
-from controller.fleet.twin.connectivity import reported_until_ms
+from controller.fleet.twin.connectivity import explain_unknown, reported_until_ms
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.node import compose_node, find_node, node_etag
 from federation.events.aspects import ACTUAL_STATE, EXISTENCE, LINK_STATE, NODE_SPEC, PLACEMENT
@@ -89,7 +89,8 @@ def test_what_a_node_reported_holds_until_its_last_contact(
 
     node = compose(root, START_MS + 60_000)
 
-    assert node.actual_state.runtime.uptime.ToMilliseconds() == 100_000 + until_ms
+    # The uptime goes on only up to a contact that is known.
+    assert node.actual_state.runtime.uptime.ToMilliseconds() == 100_000 + min(until_ms, 10_000)
     freshness = Freshness(root.state, "global", START_MS + 60_000)
     assert reported_until_ms(node, START_MS, freshness) == START_MS + until_ms
 
@@ -183,3 +184,21 @@ def test_id_given_twice_while_cut_off_means_the_first_node_and_leaves_it_as_it_i
     assert node.domain == "edge-a1"
     assert not node.conflicted_aspects
     assert root.state.winner(Key("edge-a2", NODE, NODE_SPEC)) is not None
+
+
+@pytest.mark.parametrize(
+    ("mode", "is_announced", "field", "why"),
+    [
+        ("AUTONOMOUS", False, "return_eta", "has announced no return"),
+        ("AUTONOMOUS", True, "return_eta", "is overdue"),
+        ("EDGE_CACHED", True, "sync_debt.estimated_duration", "when it returns"),
+        ("REPLAYING", False, "sync_debt.estimated_duration", "only the master of north"),
+    ],
+)
+def test_an_estimate_that_cannot_be_made_says_why(
+    mode: str, is_announced: bool, field: str, why: str
+) -> None:
+    link: Any = {"mode": f"CONNECTIVITY_MODE_{mode}", "return_time": {} if is_announced else None}
+    view = connectivity_pb2.Connectivity(link=link)
+    explain_unknown(view, "north")
+    assert why in view.unknown[field]

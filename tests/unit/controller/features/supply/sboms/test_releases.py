@@ -191,4 +191,7 @@ def test_shared_sets_of_documents_give_what_each_document_gives(
             nodes.put_releases(row, releases)
             plain[row] = [host, *releases]
     expected = [max(RANK[ranks.exposure(d)] for d in documents) for documents in plain.values()]
-    assert nodes.evaluate(ranks, {"ours"}).tolist() == [*expected, exposure.OUTSIDE]
+    assert nodes.evaluate(ranks, columns.in_domains({"ours"})).tolist() == [
+        *expected,
+        exposure.OUTSIDE,
+    ]

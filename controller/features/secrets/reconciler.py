@@ -1,0 +1,113 @@
+"""Publishes the keys of this controller's domains, and wraps them for the controllers below.
+
+Nothing is written until a client asks for a key, here or at a controller above.
+"""
+
+from __future__ import annotations
+
+import secrets
+from functools import partial
+from typing import Any
+
+from controller.fleet.secret_keys import key_names, present_key, published_key, wrapped_key
+from controller.pki.domain_keys import DomainKeys, wrapped
+from controller.replica.reconciler import Outcome, Reconciler
+from controller.replica.replica import Replica
+from federation.events.aspects import SECRET_KEY, STREAM_SEALED
+from federation.events.identifiers import Key
+from federation.state.state import Applied
+from federation.writes.proposal import Proposal
+from souverix.trust.secret_messages import check_domain_key, confirmed, domain_key_message
+from souverix.v1.audit_pb2 import AuditRecord
+from souverix.v1.secret_pb2 import SecretKey
+
+#: How many replaced keys of a domain a new controller gets. Each takes about 60 bytes in the domain's fact.
+MAX_EARLIER_KEYS = 1000
+
+#: Seconds between two looks at whether this controller's certificate comes from other authorities.
+RECHECK_S = 30.0
+
+
+class SecretKeyReconciler(Reconciler[str]):
+    """Its keys are the domains of this controller's subtree."""
+
+    def __init__(self, replica: Replica) -> None:
+        super().__init__(replica)
+        self._domain = replica.config.controller.domain
+        self._keys = DomainKeys(replica.keys.store, self.state, replica.config.controller)
+        self._is_requested = False
+
+    def request(self) -> None:
+        """Has the keys made, unless they exist."""
+        if not self._is_requested:
+            self._is_requested = True
+            self.begin()
+
+    def begin(self) -> None:
+        """Adds all domains, if keys are needed."""
+        self._add_subtree(self._domain)
+
+    def note(self, applied: Applied) -> None:
+        """See `Reconciler.note`."""
+        if applied.authority_changed or applied.of(STREAM_SEALED):
+            self.begin()
+        for key in applied.of(SECRET_KEY):
+            is_below = self.state.authority.is_within(key.domain, self._domain)
+            self._add_subtree(key.domain if is_below else self._domain)
+
+    def _add_subtree(self, domain: str) -> None:
+        tree = self.state.authority
+        published = (
+            self.state.siblings(published_key(d)) for d in tree.path_of(self._domain) or ()
+        )
+        if self._is_requested or self._keys.seeds or any(published):
+            self.queue.add_all(tree.subtree_of(domain))
+
+    async def reconcile(self, key: str) -> Outcome:
+        """See `Reconciler.reconcile`."""
+        tree = self.state.authority
+        if key in tree.domains_represented_by(self.me):
+            return await self._publish(key)
+        return self._wrap_for(key) if key in tree.records and tree.records[key].controller else None
+
+    async def _publish(self, domain: str) -> Outcome:
+        replica, entry = self.replica, self._keys.seed_entry
+        if replica.keys.store.get(entry) is None:
+            await replica.keys.share(replica.journal(), {entry: secrets.token_hex(32).encode()})
+        new, old = self._keys.public(domain), present_key(self.state, domain) or SecretKey()
+        if replica.credentials is not None:
+            message = domain_key_message(new)
+            new.key.CopyFrom(confirmed(new.key.public_key, message, replica.credentials.current))
+        if new.name == old.name and new.key.certificates[1:] == old.key.certificates[1:]:
+            return RECHECK_S
+        earlier = [name for name in key_names(self.state, domain) if name != new.name]
+        new.earlier_names.extend(earlier[-MAX_EARLIER_KEYS:])
+        return partial(self._write, "secret_key.published", published_key(domain), new.name, new)
+
+    def _wrap_for(self, domain: str) -> Outcome:
+        """Wraps the next key that a domain's controller lacks. Raises `CertificateRefused` if its own is forged."""
+        tree, recipient = self.state.authority, present_key(self.state, domain)
+        if recipient is None:
+            return None
+        path, own = tree.path_of(domain) or (), tree.domains_represented_by(self.me)
+        for name in (name for each in path if each in own for name in key_names(self.state, each)):
+            fact = wrapped_key(domain, name)
+            known = fact.read(self.state)
+            if known is not None and known.controller_key == recipient.controller_key:
+                continue
+            if (key := self._keys.private(name)) is not None:
+                if self.replica.credentials is not None:
+                    check_domain_key(
+                        recipient, domain, path, self.replica.credentials.current.roots
+                    )
+                body = wrapped(name, key, recipient.controller_key)
+                return partial(self._write, "secret_key.wrapped", fact, name, body)
+        return None
+
+    def _write(self, action: str, fact: Key, name: str, body: Any, proposal: Proposal) -> None:
+        if fact.domain in self.state.authority.records:
+            proposal.write(*fact, body, principal=self.principal)
+            record = AuditRecord(
+                action=action, resource=f"domains/{fact.domain}", details={"key": name}
+            )
+            self.audit(proposal, self._domain, record)

@@ -1,0 +1,87 @@
+"""The declared edges of the fleet graph, by the vertices at their ends."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from controller.fleet.facts import Facts, exists, resource_name, state_of
+from controller.fleet.vertices import DECLARABLE, DOMAINS, Edge, EdgeType, ends_of, named
+from federation.events.aspects import RELATIONSHIP
+
+#: Collection name of the subjects that are edges.
+RELATIONSHIPS = "relationships"
+
+
+def declared_edge(facts: Facts, domain: str, subject: str) -> Edge | None:
+    """Returns the edge as it is declared now, or None if it does not exist or its type is not known here."""
+    if not exists(facts, domain, subject):
+        return None
+    spec = RELATIONSHIP.read(facts, domain, subject)
+    if spec is None or spec.type not in DECLARABLE:
+        return None
+    start, end = ends_of(spec)
+    return Edge(start, end, EdgeType(spec.type), resource_name(domain, subject))
+
+
+def owner_of(edge: Edge) -> str:
+    """Returns the domain in which an edge is declared."""
+    return edge.relationship.split("/")[1]
+
+
+class DeclaredEdges:
+    """All declared edges known here."""
+
+    def __init__(self) -> None:
+        self._edges: dict[str, Edge] = {}
+        self._out: dict[str, set[Edge]] = {}
+        self._into: dict[str, set[Edge]] = {}
+
+    def __len__(self) -> int:
+        return len(self._edges)
+
+    def put(self, name: str, edge: Edge | None) -> None:
+        """Adds or replaces an edge. None removes it."""
+        previous = self._edges.pop(name, None)
+        if previous is not None:
+            _drop(self._out, previous.start, previous)
+            _drop(self._into, previous.end, previous)
+        if edge is not None:
+            self._edges[name] = edge
+            self._out.setdefault(edge.start, set()).add(edge)
+            self._into.setdefault(edge.end, set()).add(edge)
+
+    def out_of(self, vertex: str) -> list[Edge]:
+        """Returns the edges that start at a vertex, sorted."""
+        return sorted(self._out.get(vertex, ()))
+
+    def into(self, vertex: str) -> list[Edge]:
+        """Returns the edges that end at a vertex, sorted."""
+        return sorted(self._into.get(vertex, ()))
+
+    def memberships(self, cluster: str) -> list[Edge]:
+        """Returns the edges from the members of a cluster, given by its id, in no particular order."""
+        edges = self._into.get(named(DOMAINS, cluster), ())
+        return [edge for edge in edges if edge.type is EdgeType.MEMBER]
+
+    def vertices(self) -> set[str]:
+        """Returns the vertices at which a declared edge starts or ends."""
+        return self._out.keys() | self._into.keys()
+
+    def ends(self) -> Iterator[str]:
+        """Yields the vertices at which a declared edge ends."""
+        return iter(self._into)
+
+
+def read_all(facts: Facts) -> DeclaredEdges:
+    """Returns all declared edges."""
+    edges = DeclaredEdges()
+    for domain, subject in state_of(facts).subjects_everywhere(RELATIONSHIPS):
+        edges.put(resource_name(domain, subject), declared_edge(facts, domain, subject))
+    return edges
+
+
+def _drop(index: dict[str, set[Edge]], vertex: str, edge: Edge) -> None:
+    edges = index[vertex]
+    edges.discard(edge)
+    if not edges:
+        del index[vertex]

@@ -1,0 +1,57 @@
+"""The facts about the domains' keys for secrets: which key is the present one, and who must not get it."""
+
+from __future__ import annotations
+
+from controller.fleet.command.targets import delivering_controller
+from federation.events.aspects import SECRET_KEY, WRAPPED_SECRET_KEY
+from federation.events.identifiers import Key
+from federation.state.state import State
+from souverix.internal.v1.facts_pb2 import WrappedSecretKey
+from souverix.v1.secret_pb2 import SecretKey
+
+
+def published_key(domain: str) -> Key[SecretKey]:
+    """Returns where the public key of a domain is."""
+    return Key(domain, f"secret-keys/{domain}", SECRET_KEY)
+
+
+def wrapped_key(recipient: str, name: str) -> Key[WrappedSecretKey]:
+    """Returns where the key with this name is for the controller of the domain `recipient`."""
+    return Key(recipient, f"secret-keys/{name}", WRAPPED_SECRET_KEY)
+
+
+def exclusions(state: State, domain: str) -> dict[str, int]:
+    """Returns the controllers in a domain's subtree that were retired or revoked, each with a number that rises
+    whenever this happens.
+    """
+    tree, bounds = state.authority, state.validity.bounds
+    records = [tree.records[each] for each in tree.subtree_of(domain) if each in tree.records]
+    records += [each for each in tree.retired.values() if tree.is_within(each.domain, domain)]
+    return {
+        each.controller: count
+        for each in records
+        if each.controller
+        and (count := bounds.sealed_incarnation(each.controller) + (each.domain in tree.retired))
+    }
+
+
+def present_key(state: State, domain: str) -> SecretKey | None:
+    """Returns the key of a domain, or None unless its own controller has published it after all known exclusions."""
+    write = state.winner(published_key(domain))
+    if write is None:
+        return None
+    (controller, incarnation), key = write.origin, write.body()
+    is_present = (
+        controller == delivering_controller(state.authority, domain)
+        and incarnation > state.validity.bounds.sealed_incarnation(controller)
+        and key.generation >= sum(exclusions(state, domain).values())
+    )
+    return key if is_present else None
+
+
+def key_names(state: State, domain: str) -> list[str]:
+    """Returns the names of a domain's keys, the oldest first. After a restore, there can be concurrent lists."""
+    keys = [write.body() for write in state.siblings(published_key(domain))]
+    names = (name for key in keys for name in (*key.earlier_names, key.name))
+    # A controller above can write this fact, too. It must not have the key of another domain wrapped.
+    return [name for name in dict.fromkeys(names) if name.startswith(f"{domain}/")]

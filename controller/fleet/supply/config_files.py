@@ -1,0 +1,138 @@
+"""Which components have templates, which labels a node gets for them, and how its files differ (decision 151)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Final
+
+from google.protobuf.struct_pb2 import Struct
+
+from controller.fleet.facts import Facts
+from controller.fleet.supply.admission_policy import AdmissionPolicy, main_component
+from controller.fleet.supply.admitted_content import parts_of
+from federation.events.aspects import ACTUAL_STATE, NODE_SPEC
+from souverix.settings.config_files import FILES_KEY, labels_among
+from souverix.v1 import command_pb2, drift_pb2, node_pb2
+
+#: The impact of files that were filled with labels that the node has no longer.
+OTHER_LABELS: Final = "other_labels"
+
+
+def has_templates(configuration: Struct) -> bool:
+    """Tells whether a configuration gives the template of a file."""
+    files = configuration.fields.get(FILES_KEY)
+    return files is not None and any(
+        each.HasField("string_value") for each in files.struct_value.fields.values()
+    )
+
+
+def needs_templates(
+    facts: Facts, domain: str, subject: str, apply: command_pb2.ApplyConfig
+) -> bool:
+    """Tells whether a node ("nodes/{id}") is known to need templates for a change."""
+    own = main_component(
+        NODE_SPEC.read(facts, domain, subject), ACTUAL_STATE.read(facts, domain, subject)
+    )
+    return any(
+        has_templates(part.document)
+        or _in_release(AdmissionPolicy(facts, 0), domain, name, part.target_version)
+        for name, part in parts_of(apply, own)
+    )
+
+
+def add_labels(facts: Facts, domain: str, subject: str, apply: command_pb2.ApplyConfig) -> None:
+    """Gives a change the node's labels, if a template may read them. Any archive may have one."""
+    if not apply.ByteSize():
+        return
+    apply.ClearField("labels")
+    if not any(
+        has_templates(part.document) or (part.payload_digest and not part.release.content.image_id)
+        for _, part in parts_of(apply, "")
+    ):
+        actual = ACTUAL_STATE.read(facts, domain, subject)
+        if actual is None or not any(each.HasField("files") for each in actual.components):
+            return
+    apply.labels.SetInParent()
+    apply.labels.values.update(labels_of(NODE_SPEC.read(facts, domain, subject)))
+
+
+def labels_of(spec: node_pb2.NodeSpec | None) -> Mapping[str, str]:
+    """Returns the labels of a node."""
+    return spec.labels if spec is not None else {}
+
+
+def difference_of(files: node_pb2.ConfigFiles, labels: Mapping[str, str]) -> tuple[str, str]:
+    """Returns the impact of a difference, and the paths or labels that differ; both empty if there is none."""
+    if files.changed_paths:
+        return "changed", ", ".join(files.changed_paths)
+    differing = labels_among(files.label_names, labels).items() ^ dict(files.labels).items()
+    names = ", ".join(sorted({name for name, _ in differing}))
+    return (OTHER_LABELS, f"label {names}") if names else ("", "")
+
+
+def may_have_files(actual: node_pb2.ActualState) -> bool:
+    """Tells quickly whether `file_drifts` can find anything in a report."""
+    return bool(actual.components) or has_templates(actual.configuration)
+
+
+def file_drifts(
+    supply_policy: AdmissionPolicy,
+    domain: str,
+    subject: str,
+    desired: node_pb2.DesiredState,
+    actual: node_pb2.ActualState,
+) -> Iterator[tuple[str, drift_pb2.ComponentDrift]]:
+    """Yields each declared component whose files differ, after its name."""
+    compared = compare_files(supply_policy, domain, subject, desired, actual)
+    return ((name, drift) for name, drift in compared if drift.impact)
+
+
+def compare_files(
+    supply_policy: AdmissionPolicy,
+    domain: str,
+    subject: str,
+    desired: node_pb2.DesiredState,
+    actual: node_pb2.ActualState,
+) -> Iterator[tuple[str, drift_pb2.ComponentDrift]]:
+    """Like `file_drifts`, but also yields files that are as they should be. These have no impact."""
+    if not may_have_files(actual):
+        return
+    spec = NODE_SPEC.read(supply_policy.facts, domain, subject)
+    own = main_component(spec, actual)
+    reported = {each.name: each for each in actual.components}
+    parts: dict[str, node_pb2.DesiredState | node_pb2.ComponentSpec] = {
+        own: desired,
+        **desired.components,
+    }
+    for name, part in sorted(parts.items()):
+        if not (part.target_version or part.HasField("configuration")):
+            continue
+        is_own = part is desired
+        state = reported.get(
+            actual.main_component or name if is_own else name, node_pb2.ComponentState()
+        )
+        impact, found = difference_of(state.files, labels_of(spec))
+        is_configured = state.config_hash or (is_own and actual.config_hash)
+        if not state.HasField("files") and (
+            (is_configured and has_templates(part.configuration))
+            or _in_release(supply_policy, domain, name, state.version)
+        ):
+            impact, found = "not_filled", "no files"
+        if impact or state.HasField("files"):
+            field = f"components.{name}.files" if name else "components.files"
+            severity = drift_pb2.DRIFT_SEVERITY_MEDIUM
+            yield (
+                name,
+                drift_pb2.ComponentDrift(
+                    field=field,
+                    desired="its templates",
+                    actual=found,
+                    impact=impact,
+                    severity=severity,
+                ),
+            )
+
+
+def _in_release(supply_policy: AdmissionPolicy, domain: str, component: str, version: str) -> bool:
+    artifact = supply_policy.artifact(domain, version, component) if version else None
+    return artifact is not None and artifact[1].has_templates

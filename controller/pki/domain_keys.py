@@ -1,0 +1,95 @@
+"""The private keys with which a controller reads the secrets of domains (docs/decisions/0152).
+
+It derives its own from a random seed in its shared keys, so a backup also restores the keys that are made after it.
+Those of the domains above are in the log, wrapped for this controller.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Iterator
+from contextlib import suppress
+
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.kdf.hkdf import HKDF
+
+from controller.config.sections import ControllerSection
+from controller.fleet.secret_keys import exclusions, wrapped_key
+from controller.pki.key_store import KeyStore
+from federation.state.state import State
+from souverix.internal.v1.facts_pb2 import WrappedSecretKey
+from souverix.trust.secret_values import key_id_of, suite
+from souverix.v1.secret_pb2 import SecretKey
+
+_SEED = "secret-seed/"
+_WRAP_INFO = b"souverix.wrapped-key.v1"
+_DOMAIN_KEY = "souverix.domain-key.v1\0"
+_CONTROLLER_KEY = "souverix.controller-key.v1"
+
+
+class DomainKeys:
+    """The keys of one replica."""
+
+    def __init__(self, store: KeyStore, state: State, identity: ControllerSection) -> None:
+        self._store, self._state, self._identity = store, state, identity
+
+    @property
+    def seed_entry(self) -> str:
+        """The entry of the shared keys from which new keys are derived. It is another one after a revocation."""
+        controller = self._identity.id
+        return f"{_SEED}{controller}/{self._state.validity.bounds.sealed_incarnation(controller)}"
+
+    @property
+    def seeds(self) -> list[bytes]:
+        """The present seed and the earlier ones."""
+        return [seed for name, seed in self._store.shared.entries.items() if name.startswith(_SEED)]
+
+    def public(self, domain: str) -> SecretKey:
+        """Returns the key that a domain must have now, not yet confirmed. The `seed_entry` must exist.
+
+        It depends on who is excluded, so none of them ever had it, even if the log was set back.
+        """
+        seed, excluded = (
+            self._store.shared.entries[self.seed_entry],
+            exclusions(self._state, domain),
+        )
+        salt = hashlib.sha256(json.dumps(excluded, sort_keys=True).encode()).hexdigest()[:16]
+        key = _derived(seed, f"{_DOMAIN_KEY}{domain}/{salt}").public_key()
+        return SecretKey(
+            name=f"{domain}/{salt}/{key_id_of(key)}",
+            key={"public_key": key.public_bytes_raw()},
+            controller_key=_derived(seed, _CONTROLLER_KEY).public_key().public_bytes_raw(),
+            generation=sum(excluded.values()),
+        )
+
+    def private(self, name: str) -> X25519PrivateKey | None:
+        """Returns the key with this name, or None if this controller does not have it."""
+        key_id = name.rpartition("/")[2]
+        return next(
+            (key for key in self._candidates(name) if key_id_of(key.public_key()) == key_id), None
+        )
+
+    def _candidates(self, name: str) -> Iterator[X25519PrivateKey]:
+        for seed in self.seeds:
+            yield _derived(seed, _DOMAIN_KEY + name.rpartition("/")[0])
+            for write in self._state.siblings(wrapped_key(self._identity.domain, name)):
+                own = _derived(seed, _CONTROLLER_KEY)
+                with suppress(InvalidTag, ValueError):  # It is for another seed.
+                    raw = suite().decrypt(write.body().ciphertext, own, _WRAP_INFO + name.encode())
+                    yield X25519PrivateKey.from_private_bytes(raw)
+
+
+def wrapped(name: str, key: X25519PrivateKey, controller_key: bytes) -> WrappedSecretKey:
+    """Wraps the key with this name for another controller. Raises `ValueError` if `controller_key` is no key."""
+    recipient = X25519PublicKey.from_public_bytes(controller_key)
+    ciphertext = suite().encrypt(key.private_bytes_raw(), recipient, _WRAP_INFO + name.encode())
+    return WrappedSecretKey(controller_key=controller_key, ciphertext=ciphertext)
+
+
+def _derived(seed: bytes, purpose: str) -> X25519PrivateKey:
+    return X25519PrivateKey.from_private_bytes(
+        HKDF(SHA256(), 32, None, purpose.encode()).derive(seed)
+    )

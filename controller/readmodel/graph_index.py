@@ -1,0 +1,44 @@
+"""Keeps the declared edges of a running replica current."""
+
+from __future__ import annotations
+
+import contextlib
+
+from controller.fleet.edges import RELATIONSHIPS, DeclaredEdges, declared_edge, read_all
+from controller.fleet.facts import resource_name
+from controller.readmodel.changes import Changes
+from federation.events.aspects import RETIREMENT
+from federation.state.state import Applied, State
+
+_PREFIX = f"{RELATIONSHIPS}/"
+
+
+class GraphIndex:
+    """The adjacency of the graph. The first use reads all edges; after that, only changed edges are read again."""
+
+    def __init__(self, state: State, changes: Changes) -> None:
+        self._state = state
+        self._edges: DeclaredEdges | None = None
+        self._changed: set[tuple[str, str]] = set()
+        self._listening = contextlib.ExitStack()
+        self._listening.enter_context(changes.listen(self._on_commit))
+
+    def edges(self) -> DeclaredEdges:
+        """Returns the current declared edges."""
+        if self._edges is None:
+            self._edges = read_all(self._state)
+        for domain, subject in self._changed:
+            edge = declared_edge(self._state, domain, subject)
+            self._edges.put(resource_name(domain, subject), edge)
+        self._changed.clear()
+        return self._edges
+
+    def _on_commit(self, applied: Applied) -> None:
+        if applied.of(RETIREMENT):
+            self._edges = None
+        if self._edges is not None:
+            self._changed.update(
+                (key.domain, key.subject)
+                for key in applied.except_nodes()
+                if key.subject.startswith(_PREFIX)
+            )

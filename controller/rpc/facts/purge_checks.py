@@ -1,0 +1,52 @@
+"""Refuses the writes that uncover an overruled purge: checks of `rules.py`."""
+
+from __future__ import annotations
+
+from controller.fleet.facts import exists, resource_name
+from controller.fleet.twin.effective import (
+    Level,
+    effective_state,
+    effective_state_by,
+    policies_along,
+)
+from controller.fleet.twin.software import uncovered_purge
+from controller.rpc.facts.change import FactChange
+from federation.errors import WrongState
+from federation.events.aspects import DESIRED_STATE, PLACEMENT
+from souverix.settings.applications import PURGED
+from souverix.v1 import policy_pb2
+
+
+def check_node(change: FactChange) -> None:
+    """Checks a node's description, its desired state, or its move. Raises `WrongState`."""
+    domain, subject, aspect = change.key
+    if change.new is None or not exists(change.before, domain, subject):
+        return
+    along = change.once((__name__, domain), lambda: policies_along(change.before, domain))
+    own = DESIRED_STATE.read(change.before, domain, subject)
+    if any(_purges(each.spec) for each in along) or (own is not None and _purges(own)):
+        target = change.new.domain if aspect == PLACEMENT else domain
+        old = effective_state(change.before, domain, subject, along)
+        new = effective_state(change.after, target, subject)
+        if reason := uncovered_purge(old, new, [subject] if aspect == DESIRED_STATE else []):
+            raise WrongState(reason, subject=subject)
+
+
+def check_policy(change: FactChange[policy_pb2.PolicySpec]) -> None:
+    """Compares a policy with each other one on its path, for a node with the tags of both. Raises `WrongState`."""
+    if change.old is None or not change.old.components:
+        return
+    name, tags = resource_name(*change.key[:2]), set(change.old.tags)
+    before, after = (policies_along(e, change.key.domain) for e in (change.before, change.after))
+    for other in (each for each in before if _purges(each.spec) or _purges(change.old)):
+        pair, of_node = (name, other.name), tags.union(other.spec.tags)
+        old, new = (
+            effective_state_by([e for e in along if e.name in pair and of_node >= set(e.spec.tags)])
+            for along in (before, after)
+        )
+        if reason := uncovered_purge(old, new):
+            raise WrongState(reason, subject=name)
+
+
+def _purges(level: Level) -> bool:
+    return any(each.updater == PURGED for each in level.components.values())

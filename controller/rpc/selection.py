@@ -1,0 +1,71 @@
+"""Selects nodes by the `node_filter` and the `as_of_time` of a request. All projections use this."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from controller.fleet.facts import Facts
+from controller.fleet.twin.freshness import Freshness
+from controller.readmodel.columns import NodeColumns
+from controller.readmodel.filter import Filter, Mask, compile_filter
+from controller.readmodel.snapshot import ALL_ROWS, Snapshot
+from controller.readmodel.subset import ROWS_PER_SLICE
+from controller.replica.node_rules import freshness_of
+from controller.replica.replica import Replica
+from controller.rpc.past import columns_at, freshness_at, past_time_ms
+from controller.rpc.scopes import asks_for_past
+from federation.errors import InvalidWrite
+
+
+class Selection(NamedTuple):
+    """The rows of some nodes, and what was known at the requested time. Rows that are added later are not in `mask`."""
+
+    facts: Facts
+    freshness: Freshness
+    columns: NodeColumns
+    mask: Mask
+
+    def has(self, subject: str) -> bool:
+        """Tells whether a node ("nodes/{id}") is selected."""
+        row = self.columns.ids.row_of(subject.partition("/")[2])
+        return row is not None and row < len(self.mask) and bool(self.mask[row])
+
+    async def subjects(self) -> set[str]:
+        """Returns the selected nodes, as "nodes/{id}"."""
+        rows, subjects = np.flatnonzero(self.mask), set[str]()
+        for start in range(0, len(rows), ROWS_PER_SLICE):
+            subjects.update(self.columns.subjects(rows[start : start + ROWS_PER_SLICE]))
+            await asyncio.sleep(0)
+        return subjects
+
+
+async def select_nodes(replica: Replica, request: Any, domains: Sequence[str]) -> Selection:
+    """Returns the nodes of some domains that a request selects. The caller must be allowed to see these domains.
+
+    Raises `InvalidWrite` for an invalid filter, and for a past time what `columns_at` raises.
+    """
+    matches = _filter_of(request)
+    facts: Facts
+    if asks_for_past(request):
+        time_ms = past_time_ms(request)
+        past, columns = await columns_at(replica, domains, time_ms)
+        facts, freshness = past, freshness_at(replica, past, time_ms)
+    else:
+        await replica.nodes.caught_up()
+        facts, freshness, columns = replica.state, freshness_of(replica), replica.nodes.columns
+    mask = columns.in_domains(set(domains))
+    if matches is not None:
+        mask &= matches(Snapshot(columns, freshness.now_ms, freshness.cut_off(domains)), ALL_ROWS)
+    return Selection(facts, freshness, columns, mask)
+
+
+def _filter_of(request: Any) -> Filter | None:
+    text = getattr(request, "node_filter", "")
+    try:
+        return compile_filter(text) if text else None
+    except InvalidWrite as error:
+        raise InvalidWrite(str(error), field="node_filter") from error

@@ -1,0 +1,101 @@
+"""Encrypts the secrets in files of declarations, so that these can be committed (docs/how-to/share-a-secret.md)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import cache
+from pathlib import Path
+
+import yaml
+
+from souverix.cli import options, verbs
+from souverix.cli.commands.declarations import declaration_in, files_below
+from souverix.cli.documents import (
+    Encrypt,
+    names_in_configuration,
+    placed,
+    read_documents,
+    read_text,
+)
+from souverix.cli.encryption import for_domain, for_node
+from souverix.cli.output.yaml_dialect import Loader
+from souverix.cli.session import Session
+from souverix.client.errors import BadInput
+from souverix.formatting import counted
+from souverix.settings.options import option
+from souverix.trust.durable_files import write_durably
+from souverix.trust.secret_values import Names
+
+
+@verbs.create.command("secrets")
+@option(
+    "-f --file DIR",
+    "Directory with files in YAML, or one file, as for `apply`.",
+    "path",
+    required=True,
+    type=options.FILE,
+)
+@options.key_holder_option
+def encrypt(session: Session, path: Path, key_holder: str | None) -> None:
+    """Encrypt the !secret values in files, in place. The rest of each file stays as it is.
+
+    A secret of a policy or a rollout is encrypted for its domain, and that of a node for this node. They must exist.
+
+    \b
+    souverixctl create secrets -f fleet/
+    """
+    if not path.exists():
+        raise BadInput(f"{path} does not exist", "name the files that you give to `apply`")
+
+    @cache
+    def encryption_for(collection: str, name: str) -> Encrypt:
+        if collection == "nodes":
+            return for_node(session, f"nodes/{name}")
+        return for_domain(session, name, key_holder)
+
+    count = sum(_encrypt_file(file, encryption_for) for file in files_below(path))
+    session.output.note(f"{counted(count, 'secret')} encrypted", "")
+
+
+def _encrypt_file(file: Path, encryption_for: Callable[[str, str], Encrypt]) -> int:
+    """Encrypts all secrets of a file, or none. Returns how many. Raises ClientError, FilesUnusable, OSError."""
+    _, text = read_text(str(file))
+    if "!secret" not in text or file.suffix == ".json":
+        return 0
+    documents = list(read_documents(str(file), lambda *_: ""))
+    trees = [tree for tree in yaml.compose_all(text, Loader) if isinstance(tree, yaml.MappingNode)]
+    encrypted: dict[tuple[int, int], str] = {}
+    for (where, document), tree in zip(documents, trees, strict=True):
+        with placed(where):
+            for names, node in _secrets_in(tree, ()):
+                start = node.start_mark.index
+                span = start, start + len(text[start : node.end_mark.index].rstrip())
+                if span in encrypted:
+                    raise BadInput(
+                        f"{'.'.join(names)} is an alias of a secret, which is encrypted for one field",
+                        "write the secret again there",
+                    )
+                collection, name, *_ = declaration_in(document, where).resource.name.split("/")
+                encrypted[span] = encryption_for(collection, name)(
+                    node.value, names_in_configuration(names)
+                )
+    for (start, end), value in sorted(encrypted.items(), reverse=True):
+        text = f'{text[:start]}"{value}"{text[end:]}'
+    if encrypted:
+        mode = file.stat().st_mode
+        write_durably(file.resolve(), text.encode(), private=True)
+        file.chmod(mode)
+    return len(encrypted)
+
+
+def _secrets_in(node: yaml.Node, names: Names) -> Iterator[tuple[Names, yaml.Node]]:
+    if isinstance(node, yaml.MappingNode):
+        for key, value in node.value:
+            yield from _secrets_in(
+                value, names if key.tag.endswith(":merge") else (*names, key.value)
+            )
+    elif isinstance(node, yaml.SequenceNode):
+        for value in node.value:
+            yield from _secrets_in(value, names)
+    elif node.tag == "!secret":
+        yield names, node

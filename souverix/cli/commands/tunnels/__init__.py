@@ -1,0 +1,1 @@
+"""Looking into a node: its logs, and its local ports."""

@@ -1,0 +1,1 @@
+"""The list, the page and the forms of each kind of resource, from its declaration in souverixctl."""

@@ -1,0 +1,56 @@
+"""Passes the tunnels of a relay's agents on. Only the controller can ask an agent for one."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncGenerator, AsyncIterator
+from functools import partial
+from typing import Any
+
+from grpc import StatusCode
+
+from souverix.node.link.certificates import AgentCertificate
+from souverix.node.link.uplink import Uplink
+from souverix.node.tunnels.serving import MAX_ATTACHED
+from souverix.tunnels.frames import TunnelError
+from souverix.tunnels.hop import MAX_TUNNELS, Hop, ServedStream, first_of
+from souverix.v1 import tunnel_pb2, tunnel_pb2_grpc
+
+
+class RelayTunnels(tunnel_pb2_grpc.TunnelServiceServicer):
+    """Attaches at the controller for each agent that attaches here."""
+
+    def __init__(self, relay: str, uplink: Uplink, certificate: AgentCertificate | None) -> None:
+        self._relay, self._uplink, self._certificate = relay, uplink, certificate
+        self._open = Counter[str]()
+
+    async def AttachTunnel(  # noqa: N802 the method's name in the contract
+        self, requests: AsyncIterator[tunnel_pb2.AttachTunnelRequest], context: Any
+    ) -> AsyncGenerator[tunnel_pb2.AttachTunnelResponse, None]:
+        """Serves one tunnel. The controller checks its id."""
+        try:
+            first = await first_of(requests)
+            self._check(first.node, context)
+        except TunnelError as error:
+            await context.abort(error.code, str(error))
+        node = first.node
+        below = ServedStream(requests, f"relay {self._relay} has lost the connection of {node}")
+        task = asyncio.create_task(
+            self._uplink.attach(node, first.id, partial(Hop().run, below=below))
+        )
+        self._open[node] += 1
+        task.add_done_callback(lambda _: self._ended(node, below))
+        # If the agent goes away, the task still tells the controller.
+        async for response in below.responses(tunnel_pb2.AttachTunnelResponse):
+            yield response
+
+    def _check(self, node: str, context: Any) -> None:
+        if problem := self._certificate and self._certificate.check_agent(context, node):
+            raise TunnelError(problem, StatusCode.PERMISSION_DENIED)
+        if self._open.total() >= MAX_TUNNELS or self._open[node] >= MAX_ATTACHED:
+            raise TunnelError("the relay has too many tunnels", StatusCode.RESOURCE_EXHAUSTED)
+
+    def _ended(self, node: str, below: ServedStream) -> None:
+        below.close()
+        self._open -= Counter([node])

@@ -1,0 +1,1 @@
+"""Configuration files from templates (decision 150). Only a component with templates or a manifest imports this."""

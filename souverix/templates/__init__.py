@@ -1,0 +1,1 @@
+"""Templates of configuration files. Nodes, controllers and `souverixctl` fill them by the same code."""

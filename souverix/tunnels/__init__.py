@@ -1,0 +1,5 @@
+"""Tunnels: streams of bytes between a caller and a node (docs/develop/protocol/tunnels.md).
+
+`endpoint` is what the two ends do, `hop` what controllers and relays do between them, and `attaching` how each
+connects to the one above.
+"""

@@ -1,0 +1,55 @@
+"""A Kubernetes API server without hosts: it checks and stores objects, and starts nothing."""
+
+from __future__ import annotations
+
+import subprocess
+from pathlib import Path
+
+from tests.conftest import find_program
+from tests.etcd_process import EtcdProcess
+from tests.processes import ProcessStarter, free_port
+
+TOKEN = "secret"
+
+
+def start_api_server(start_process: ProcessStarter, etcd_binary: Path, directory: Path) -> str:
+    """Returns the server's URL when it is ready. `TOKEN` has all rights."""
+    etcd = EtcdProcess(start_process, etcd_binary, directory / "etcd")
+    etcd.start()
+    key, port = directory / "accounts.key", free_port()
+    subprocess.run(["openssl", "genpkey", "-quiet", "-algorithm", "RSA", "-out", key], check=True)
+    tokens = directory / "tokens"
+    tokens.write_text(f'{TOKEN},admin,admin,"system:masters"\n')
+    command: list[str | Path] = [
+        find_program("kube-apiserver"),
+        f"--etcd-servers=http://{etcd.endpoint}",
+        "--bind-address=127.0.0.1",
+        f"--secure-port={port}",
+        f"--cert-dir={directory / 'certificates'}",
+        "--service-account-issuer=https://test",
+        f"--service-account-key-file={key}",
+        f"--service-account-signing-key-file={key}",
+        f"--token-auth-file={tokens}",
+        "--service-cluster-ip-range=10.96.0.0/16",
+        "--disable-admission-plugins=ServiceAccount",
+    ]
+    server = start_process("kube-apiserver", command)
+    address = f"https://127.0.0.1:{port}"
+    ready = (
+        "curl",
+        "--silent",
+        "--fail",
+        "--insecure",
+        "--header",
+        f"Authorization: Bearer {TOKEN}",
+    )
+
+    def is_ready() -> bool:
+        # The server makes its namespaces in the background, and may be ready before that.
+        return all(
+            subprocess.run([*ready, f"{address}/{path}"], capture_output=True).returncode == 0
+            for path in ("readyz", "api/v1/namespaces/default")
+        )
+
+    server.wait_until(is_ready, "the API server is ready", within_s=120)
+    return address

@@ -1,0 +1,26 @@
+"""The tests of the console run real processes, which talk over real sockets."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+from playwright.sync_api import Browser
+
+from tests.console.stage import Stage, staged
+from tests.e2e.conftest import _quick_starts, _real  # noqa: F401 they apply here too
+from tools.lab.browser import chromium
+
+
+@pytest.fixture(scope="module")
+def stage(outside: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stage]:
+    """A federation for one module, so that no test depends on which others its worker has run."""
+    with staged(tmp_path_factory.mktemp("stage")) as stage:
+        yield stage
+
+
+@pytest.fixture(scope="module")
+def browser(outside: None) -> Iterator[Browser]:
+    """Chromium. It ends with the module, because its event loop would stop asynchronous tests."""
+    with chromium() as browser:
+        yield browser

@@ -1,0 +1,228 @@
+"""Computes the figures of the console's pages from the API, with requests of its own.
+
+Where the API can list what a figure counts, the list is counted, and the API's own sums are not used.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import pkgutil
+from collections.abc import Sequence
+from functools import reduce
+from importlib import import_module
+from operator import attrgetter
+from typing import Any
+from urllib.parse import parse_qsl
+
+from souverix import v1
+from souverix.client import Client
+from souverix.console.pages.node import DECLARED_ASPECTS
+from souverix.v1 import artifact_pb2, node_pb2
+
+#: The messages and enums of the API.
+MESSAGES = {
+    name: value
+    for module in pkgutil.iter_modules(v1.__path__, "souverix.v1.")
+    if module.name.endswith("_pb2")
+    for name, value in vars(import_module(module.name)).items()
+}
+
+#: The methods of lists whose names do not tell them.
+_LISTS = {"tokens": "ListJoinTokens"}
+
+
+class Figures:
+    """Has a method for each key of a figure, and for each list with a total. It takes the key's parameters."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+
+    def expected(self, key: str) -> float:
+        """Returns a count, or a share in percent. Raises `AttributeError` or `TypeError` for an unknown key."""
+        name, _, query = key.partition("?")
+        try:
+            return float(getattr(self, name)(**dict(parse_qsl(query))))
+        except (IndexError, StopIteration):  # What was counted is gone, so no text agrees.
+            return math.nan
+
+    def _ask(self, method: str, **fields: Any) -> Any:
+        request = MESSAGES[f"{method}Request"](**fields)
+        is_paged = hasattr(request, "page_token")
+        return self._client.fetch_all(request) if is_paged else self._client.call(request)
+
+    def _rows(self, method: str, domain: str, **fields: Any) -> Sequence[Any]:
+        reply = self._ask(method, domain=domain, include_subtree=True, **fields)
+        return list(getattr(reply, reply.DESCRIPTOR.fields[0].name))
+
+    def nodes(self, domain: str, filter: str = "") -> int:
+        return len(self._rows("ListNodes", domain, filter=filter))
+
+    def share(self, domain: str, filter: str) -> float:
+        return 100 * self.nodes(domain, filter) / max(self.nodes(domain), 1)
+
+    def version(self, domain: str, version: str = "") -> int:
+        nodes = self._rows("ListNodes", domain)
+        return sum(each.actual_state.reported_version == version for each in nodes)
+
+    def domain(self, domain: str, field: str) -> Any:
+        reply = self._ask("GetDomain", name=f"domains/{domain}", view="DOMAIN_VIEW_SUMMARY")
+        return attrgetter(field)(reply.domain)
+
+    def lag(self, domain: str, start: str, end: str) -> Any:
+        points = self._ask("GetDomainLag", domain=domain).points
+        within = (each for each in points if int(start) <= each.start_time.seconds < int(end))
+        return max(each.waiting_events for each in within)
+
+    def rollout(self, name: str, field: str, wave: str = "") -> Any:
+        rollout = self._ask("GetRollout", name=name).rollout
+        if "." in field:
+            return attrgetter(field)(rollout)
+        return sum(
+            count
+            for each in ([rollout.waves[int(wave)]] if wave else rollout.waves)
+            for state, count in each.ListFields()
+            if state.name in field.split("+") or (field == "all" and "domains" not in state.name)
+        )
+
+    def package(self, domain: str, purl: str, field: str, version: str = "") -> Any:
+        fields = {"purl": purl, "version_range": version, "include_unknown": True}
+        found = self._ask("FindAffectedNodes", domain=domain, include_subtree=True, **fields).nodes
+        affected = sum(each.exposure == artifact_pb2.EXPOSURE_AFFECTED for each in found)
+        return {
+            "affected": affected,
+            "unknown": len(found) - affected,
+            "not_affected": self.nodes(domain) - len(found),
+            "nodes": self.nodes(domain),
+        }[field]
+
+    software = package
+
+    def command(self, name: str, field: str) -> Any:
+        return reduce(
+            lambda part, step: part[int(step)] if step.isdigit() else getattr(part, step),
+            field.split("."),
+            self._ask("GetCommand", name=name).command,
+        )
+
+    def reconnect(self, node: str, field: str) -> Any:
+        domain = self._ask("GetNode", name=f"nodes/{node}").node.domain
+        last = self._ask("ListReconnects", domain=domain, node=node).reconnects[0]
+        arrived = max(last.reports_applied, last.reports_staged)
+        return arrived if field == "arrived" else getattr(last, field)
+
+    def backlog(self, domain: str, field: str) -> Any:
+        report = self._ask("ExplainOutage", name=f"domains/{domain}")
+        return getattr(report.consequences.backlog, field)
+
+    def _graph(self, domain: str, failing: str = "") -> Any:
+        return self._ask(
+            "GetGroupedGraph", domain=domain, include_subtree=True, failing_vertex=failing
+        )
+
+    def group(self, domain: str, vertex: str, field: str = "", mode: str = "") -> Any:
+        group = next(each.group for each in self._graph(domain).vertices if each.name == vertex)
+        if mode:
+            return sum(each.node_count for each in group.modes if each.mode == int(mode))
+        if field == "node_count" and group.filter:
+            return self.nodes(domain, group.filter)
+        return getattr(group, field)
+
+    def edges(self, domain: str, start: str, end: str, type: str, state: str) -> int:
+        return sum(
+            each.edge_count
+            for edge in self._graph(domain).edges
+            if (getattr(edge, "from"), edge.to, edge.type) == (start, end, int(type))
+            for each in edge.counts
+            if each.state == int(state)
+        )
+
+    def impact(self, domain: str, vertex: str, type: str, field: str, of: str = "") -> int:
+        return sum(
+            getattr(each, field)
+            for each in self._graph(domain, vertex).impacts
+            if each.edge_type == int(type) and of in ("", each.vertex)
+        )
+
+    # The totals of lists.
+
+    def total(self, **parameters: str) -> Any:
+        name = parameters.pop("list")
+        if special := getattr(self, name.replace(" ", "_"), None):
+            return special(**parameters)
+        return len(
+            self._rows(_LISTS.get(name, "List" + name.title().replace("-", "")), **parameters)
+        )
+
+    def attention(self, domain: str, state: str = "") -> int:
+        states = ("ATTENTION_STATE_ACKNOWLEDGED", "ATTENTION_STATE_SNOOZED") if state else ()
+        return len(self._rows("ListAttentionItems", domain, states=states))
+
+    def conflicts(self, domain: str, state: str = "") -> int:
+        states = ["CONFLICT_STATE_RESOLVED" if state else "CONFLICT_STATE_OPEN"]
+        return len(self._rows("ListConflicts", domain, states=states))
+
+    def enrollments(self, domain: str, show: str = "") -> int:
+        stages = [] if show else ["ENROLLMENT_STAGE_PENDING"]
+        return len(self._rows("ListEnrollments", domain, stages=stages))
+
+    def rollouts(self, domain: str) -> int:
+        return len(self._rows("ListRollouts", domain, include_shares=True))
+
+    def nodes_not_updated(self, name: str) -> int:
+        return len(self._ask("ExplainRollout", name=name).nodes)
+
+    def audit(self, domain: str, query: str = "") -> int:
+        fields = {name.replace("who", "principal"): value for name, value in parse_qsl(query)}
+        return len(self._rows("ListAuditEntries", domain, **fields))
+
+    def domains(self, domain: str, below: str = "") -> int:
+        return self.domains_below(domain) + 1 if below else len(self._rows("ListDomains", domain))
+
+    def domains_below(self, domain: str) -> int:
+        return sum(each.path[-2:-1] == [domain] for each in self._rows("ListDomains", domain))
+
+    def sites(self, domain: str) -> int:
+        below = (each for each in self._rows("ListDomains", domain) if each.id != domain)
+        return sum(bool(each.authority.record.controller) for each in below)
+
+    def outages(self, domain: str) -> int:
+        return len(self._ask("ListOutages", name=f"domains/{domain}").outages)
+
+    def decisions(self, domain: str, by: str = "") -> int:
+        time = {"seconds": int(by)} if by else None
+        return len(self._ask("ExplainOutage", name=f"domains/{domain}", time=time).decisions)
+
+    def events(self, node: str) -> int:
+        aspects = (*DECLARED_ASPECTS, "lifecycle", "link_state", "local_event")
+        return len(self._ask("ListNodeEvents", name=f"nodes/{node}", aspects=aspects).events)
+
+    def deliveries(self, name: str, state: str = "") -> int:
+        states = [f"DELIVERY_STATE_{state.upper()}"] if state else []
+        return len(self._ask("ListDeliveries", name=name, states=states).deliveries)
+
+    def groups(self, domain: str, by: str, filter: str = "") -> int:
+        return len(self._rows("CountNodes", domain, group_by=by, filter=filter))
+
+    def packages(self, node: str, name: str = "") -> int:
+        blobs = self._ask("GetNode", name=f"nodes/{node}").node.inventory.blobs
+        digest = next(each.digest for each in blobs if each.name == "sbom")
+        chunks = self._client.stream(node_pb2.DownloadBlobRequest(digest=digest))
+        components = json.loads(b"".join(each.data for each in chunks))["components"]
+        return sum(name in each["name"].lower() for each in components)
+
+    def matches(self, q: str) -> int:
+        return sum(
+            q.lower() in each.id
+            for domain in self._ask("GetSite").visible_domains
+            for method in ("ListDomains", "ListPolicies", "ListRollouts")
+            for each in self._rows(method, domain)
+        )
+
+
+def agrees(text: str, expected: float) -> bool:
+    """Returns whether a text is this count, or this share as far as it has digits."""
+    number = text.removesuffix(" %")
+    if number == text:
+        return text == f"{expected:,.0f}"
+    return number == f"{expected:.{len(number.partition('.')[2])}f}"

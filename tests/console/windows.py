@@ -1,0 +1,34 @@
+"""Opens a console in a real browser."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from playwright.sync_api import Browser, Page, expect
+
+from tools.lab.waiting import DEADLINE_S
+
+# Otherwise it waits five seconds, whatever the page's timeout is.
+expect.set_options(timeout=DEADLINE_S * 1000)
+
+
+@contextmanager
+def opened(browser: Browser, address: str, *, scripts: bool = True) -> Iterator[Page]:
+    """A page that has opened the console. What the browser complains about, and requests to others, fail the test."""
+    home = address.partition("?")[0]
+    complaints: list[str] = []
+    with browser.new_context(base_url=home, java_script_enabled=scripts) as context:
+        context.set_default_timeout(DEADLINE_S * 1000)
+        page = context.new_page()
+        page.on("console", lambda message: complaints.append(f"{page.url}: {message.text}"))
+        page.on("pageerror", lambda error: complaints.append(str(error)))
+        page.on("request", lambda request: _check_host(request.url, home, complaints))
+        page.goto(address)
+        yield page
+    assert not complaints, complaints
+
+
+def _check_host(url: str, home: str, complaints: list[str]) -> None:
+    if not url.startswith(home):
+        complaints.append(f"request to {url}")

@@ -1,0 +1,52 @@
+"""Looks for a secret in files and data, also where it is encoded or compressed."""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import hashlib
+import json
+import zlib
+from collections.abc import Iterator
+from pathlib import Path
+
+import zstandard
+
+_ZSTD_FRAME = bytes.fromhex("28b52ffd")
+_GZIP_MEMBER = bytes.fromhex("1f8b08")
+
+
+def files_with(directory: Path, text: str) -> set[str]:
+    """The files below a directory that contain a text or something from which it can be guessed."""
+    found = set()
+    for file in filter(Path.is_file, directory.rglob("*")):
+        # Some are short-lived, like the mark of an updater that runs.
+        with contextlib.suppress(FileNotFoundError):
+            if shows(file.read_bytes(), text):
+                found.add(str(file.relative_to(directory)))
+    return found
+
+
+def shows(data: bytes, text: str) -> bool:
+    """Whether data contains a text, or its base64 or SHA-256, also in compressed parts."""
+    wanted = [text.encode(), text.encode().hex().encode()]
+    # In base64, a text has one of three forms, depending on what is before it.
+    for before in range(3):
+        form = base64.b64encode(bytes(before) + text.encode())
+        wanted.append(form[4 if before else 0 : -4])
+    for hashed in (text, json.dumps(text)):
+        digest = hashlib.sha256(hashed.encode())
+        wanted += [digest.digest(), digest.hexdigest().encode(), base64.b64encode(digest.digest())]
+    return any(form in part for part in (data, *decompressed(data)) for form in wanted)
+
+
+def decompressed(data: bytes) -> Iterator[bytes]:
+    if data.startswith(_GZIP_MEMBER):
+        with contextlib.suppress(zlib.error):
+            yield zlib.decompressobj(wbits=31).decompress(data)
+    at = data.find(_ZSTD_FRAME)
+    while at >= 0:
+        # It may only look like a frame, or need a dictionary.
+        with contextlib.suppress(zstandard.ZstdError):
+            yield zstandard.ZstdDecompressor().decompressobj().decompress(data[at:])
+        at = data.find(_ZSTD_FRAME, at + 1)

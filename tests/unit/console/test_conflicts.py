@@ -1,0 +1,34 @@
+"""How the values of a conflict are compared."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from souverix.console.pages.audit import format_value
+from souverix.console.pages.conflicts import Row, compare
+from souverix.v1 import conflict_pb2
+
+
+def rows(*values: Any, aspect: str = "policy") -> list[Row]:
+    return compare(conflict_pb2.Conflict(aspect=aspect, values=[{"value": v} for v in values]))
+
+
+def test_fields_that_differ_in_any_value_come_first() -> None:
+    assert rows({"a": 0, "b": {"c": 1}}, {"a": 0, "b": {"c": 1}}, {"a": 0}) == [
+        Row("b.c", ("1", "1", None), differs=True),
+        Row("a", ("0", "0", "0"), differs=False),
+    ]
+
+
+def test_values_that_differ_do_not_look_alike() -> None:
+    (row,) = rows({"tags": ["a, b"]}, {"tags": ["a", "b"]})
+    assert row.texts == ('["a, b"]', '["a", "b"]')
+
+
+def test_a_deletion_is_shown_as_one() -> None:
+    assert rows({}, {"exists": True}, aspect="existence")[0].texts == ("no", "yes")
+
+
+def test_constants_become_words_unless_people_have_written_them() -> None:
+    assert format_value("lifecycle.phase", "QUARANTINED") == "quarantined"
+    assert format_value("policy.configuration.mode", "QUARANTINED") == "QUARANTINED"

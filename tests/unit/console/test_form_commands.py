@@ -1,0 +1,110 @@
+"""What holds for all forms: they speak to people, and touch nothing on the console's host."""
+
+from __future__ import annotations
+
+import builtins
+import io
+import os
+import re
+import subprocess
+import sys
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from souverix.cli.kinds import all_resources
+from souverix.client import AsyncClient, BadInput, ClientError, Context, WaitedTooLong
+from souverix.console.catalog import ACTIONS
+from souverix.console.forms import running
+from souverix.console.forms.action import Action, Field
+from souverix.console.forms.command_line import CommandLine
+from souverix.console.resources.actions import action_named
+
+_NAMES = [f"{verb}-{word}" for word in all_resources() for verb in ("create", "edit", "delete")]
+FORMS = {name: action for name in _NAMES if (action := action_named(name))} | ACTIONS
+
+
+class Offline(AsyncClient):
+    """Ends a command at its first call, by which it has read its input."""
+
+    async def call(self, request: Any) -> Any:
+        raise ClientError("offline")
+
+    async def fetch_all(self, request: Any, limit: int = 0) -> Any:
+        raise ClientError("offline")
+
+
+async def test_no_field_of_any_form_opens_a_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    marker, opened = tmp_path / "marker", list[str]()
+    marker.write_text("{}")
+
+    def watched(real: Any, path: Any, *args: Any, **more: Any) -> Any:
+        opened.append(str(path))
+        return real(path, *args, **more)
+
+    for module in (builtins, io, os):
+        monkeypatch.setattr(module, "open", partial(watched, module.open))
+    client = Offline(Context(server="127.0.0.1:1"))
+    for action in FORMS.values():
+        line = CommandLine(action)
+        valid = {name: ["a"] for name in line.fields if name not in line.options}
+        valid["name"] = ["a/b" if "/" in (line.verb.params[0].metavar or "") else "a"]
+        for name in filter(line.is_required, line.fields.keys() & line.options):
+            valid[name] = [getattr(line.options[name].type, "choices", ["1h"])[0]]
+        for name in {*line.fields, *(flag.lstrip("-") for flag in line.flags)}:
+            values = [f"{marker}", f"a={marker}"]
+            for value in values + [f"@{marker}", f"--file={marker}"] * (name in line.fields):
+                with suppress(ClientError):
+                    if (runs := line.runs({**valid, name: [value]})) != line.runs(valid):
+                        await running.run(client, line, runs, {})
+            assert str(marker) not in opened, (action.command, name)
+    # The same watch does see a file that a command reads.
+    with suppress(ClientError):
+        await running.run(
+            client, CommandLine(FORMS["create-policy"]), {"": ["a/b", f"--file={marker}"]}, {}
+        )
+    assert str(marker) in opened
+
+
+@pytest.mark.parametrize(
+    "name", ["file", "config-file", "secret", "server", "context", "otlp-endpoint", "yes"]
+)
+def test_a_form_cannot_have_an_option_of_the_host(name: str) -> None:
+    with pytest.raises(TypeError, match=name):
+        CommandLine(Action("", "", "create policy {name}", [Field(name)]))
+
+
+@pytest.mark.parametrize("command", ["edit policy", "create image", "bundle import", "get nodes"])
+def test_a_form_cannot_run_a_command_that_needs_the_host_or_has_no_dry_run(command: str) -> None:
+    with pytest.raises(TypeError):
+        CommandLine(Action("", "", f"{command} {{name}}"))
+
+
+@pytest.mark.parametrize("name", ["--server=x", "nodes/--server=x", "nodes/ -h"])
+def test_a_name_cannot_become_an_option(name: str) -> None:
+    with pytest.raises(BadInput, match="dash"):
+        CommandLine(FORMS["ping"]).runs({"name": [name]})
+
+
+async def test_no_call_is_made_when_the_time_is_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(running, "MAX_RUN_S", 0)
+    with pytest.raises(WaitedTooLong):
+        await running.run(
+            Offline(Context(server="127.0.0.1:1")), CommandLine(FORMS["ping"]), {"a": ["a"]}, {}
+        )
+
+
+def test_no_form_speaks_of_the_command_line() -> None:
+    for action in FORMS.values():
+        for text in (action.description, *(f"{each.label} {each.hint}" for each in action.fields)):
+            assert not re.search("--|`|souverixctl|stdin|Repeatable|exit code", text)
+
+
+def test_the_console_starts_without_the_commands(outside: None) -> None:
+    code = "import sys, souverix.console.routes; sys.exit('souverix.cli.verbs' in sys.modules)"
+    subprocess.run([sys.executable, "-c", code], check=True)

@@ -1,0 +1,87 @@
+"""The picture of the graph: everything has a place of its own, and folding hides no fault."""
+
+from __future__ import annotations
+
+import re
+from itertools import combinations
+from typing import Any
+
+import pytest
+
+from souverix.console.pages.graph.fleet import Fleet
+from souverix.console.pages.graph.layout import TITLE, Layout, Shape, open_at_first
+from souverix.v1 import domain_pb2, graph_pb2
+
+
+def replies(regions: int, zones: int) -> tuple[list[domain_pb2.Domain], Any]:
+    """Each domain has a controller, and each zone a relay and three groups. The first two zones have traffic."""
+    domains, graph = [], graph_pb2.GetGroupedGraphResponse()
+
+    def edge(start: str, end: str, type_: str, health: str = "OK") -> None:
+        state = {"state": f"EDGE_HEALTH_STATE_{health}"}
+        fields = {"from": start, "to": end, "type": f"EDGE_TYPE_{type_}", "health": state}
+        graph.edges.add(**fields, counts=[{**state, "edge_count": 1}], declared=type_ != "CONTROL")
+
+    def vertex(name: str, domain: str, above: str) -> None:
+        graph.vertices.add(name=name, domain=domain)
+        if above:
+            edge(name, above, "CONTROL")
+
+    def domain(name: str, parent: str) -> None:
+        domains.append(domain_pb2.Domain(name=f"domains/{name}", id=name, parent=parent))
+        domains[-1].authority.record.controller = name
+        vertex(f"controllers/{name}", name, parent and f"controllers/{parent}")
+
+    domain("global", "")
+    for region in range(regions):
+        domain(f"region-{region}", "global")
+        for zone in (f"zone-{region * zones + number}" for number in range(zones)):
+            domain(zone, f"region-{region}")
+            vertex(f"nodes/{zone}-r", zone, f"controllers/{zone}")
+            vertex(f"groups/{zone}//core", zone, f"controllers/{zone}")
+            for kind in ("gateway", "sensor"):
+                vertex(f"groups/{zone}/r/{kind}", zone, f"nodes/{zone}-r")
+    edge("groups/zone-0/r/gateway", "groups/zone-0//core", "SIGNALING")
+    edge("groups/zone-0/r/gateway", "groups/zone-1//core", "MEDIA", "DOWN")
+    edge("groups/zone-0//core", "groups/zone-1//core", "MEDIA")
+    edge("nodes/zone-1-r", "groups/zone-0//core", "BYPASS", "UNKNOWN")
+    return domains, graph
+
+
+def covers(shape: Shape, left: int, top: int, right: int, bottom: int) -> bool:
+    """Of an open domain, only the title counts."""
+    end = shape.y + (TITLE if shape.form == "open" else shape.height)
+    return left < shape.right and shape.x < right and top < end and shape.y < bottom
+
+
+@pytest.mark.parametrize(("regions", "zones"), [(1, 2), (2, 50), (10, 9), (1, 100)])
+def test_each_domain_is_shown_and_nothing_is_drawn_over_a_text(regions: int, zones: int) -> None:
+    fleet = Fleet(*replies(regions, zones))
+    layout = Layout(fleet, open_at_first(fleet) | {"zone-1"})
+    assert {shape.name for shape in layout.shapes} >= {each.name for each in fleet.domains.values()}
+    for one, other in combinations(layout.shapes, 2):
+        assert not covers(one, other.x, other.y, other.right, other.y + TITLE), (one, other)
+    assert layout.flows
+    for flow in layout.flows:
+        x, y = map(int, re.findall(r"\d+", flow.path)[:2])
+        assert not any(covers(shape, x, y, flow.x, y) for shape in layout.shapes), flow
+
+
+def test_a_thousand_domains_begin_with_their_regions_folded() -> None:
+    assert open_at_first(Fleet(*replies(20, 50))) == {"global"}
+
+
+def test_folded_domains_have_one_line_for_each_type_with_the_health_of_all() -> None:
+    layout = Layout(Fleet(*replies(1, 2)), {"global", "region-0"})
+    assert [(flow.start, flow.end, flow.health) for flow in layout.flows] == [
+        ("domains/zone-0", "domains/zone-1", "degraded"),
+        ("domains/zone-1", "domains/zone-0", "unknown"),
+    ]
+    assert layout.flows[0].x != layout.flows[1].x
+
+
+def test_a_controller_that_was_never_heard_is_not_syncing() -> None:
+    domains, graph = replies(1, 2)
+    domains[-1].as_of_time.seconds = 1
+    syncs = Fleet(domains, graph).syncs
+    assert (syncs["zone-0"].words, syncs["zone-1"].words) == ("never heard", "syncing")

@@ -1,0 +1,408 @@
+"""Every writing method of the contract leaves an entry with who, action, resource, changes, reason and way."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+from cryptography.hazmat.primitives.serialization import load_pem_private_key
+from google.protobuf.message_factory import GetMessageClass
+from securesystemslib.signer._crypto_signer import CryptoSigner
+
+from controller.app import FEATURES
+from controller.auth.methods import CONTRACT
+from controller.eventlog.etcd.access import Access
+from controller.eventlog.etcd_log import EtcdLog
+from controller.features.enrollment import renewal
+from controller.pki.signing import Ed25519Signer
+from controller.rpc.calls import READ_PREFIXES
+from controller.scheduling.steady_clock import utc_now
+from federation.events.aspects import AGENT_KEY, ATTESTATION, CHILD_CONTROLLER, POLICY
+from federation.events.chain import chain_start, extend, seal
+from federation.events.codec import stream_to_message
+from federation.events.identifiers import Key, Lane, Origin, StreamId
+from federation.rules.root_succession import succeed
+from federation.writes import moves
+from souverix.internal.v1 import event_pb2
+from souverix.trust.authority import new_request, requested_key
+from souverix.trust.certificates import parse_der, to_der
+from souverix.trust.identity import Kind
+from souverix.trust.keys import new_tls_key
+from souverix.trust.renewal import sign
+from souverix.v1 import audit_pb2, replica_pb2
+from tests.etcd_process import EtcdProcess
+from tests.processes import ProcessStarter
+from tests.unit.controller.enrolling import enrolling, laid_out
+from tests.unit.controller.features.moves.moving_zone import MOVE, in_sync, moved
+from tests.unit.controller.features.supply.signers import enveloped, provenance
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.linked_federation import tree_in
+from tests.unit.controller.unlinked_federation import Federation, federation_in
+from tools.lab.stubs import Stub
+from tools.lab.waiting import until
+
+METHODS = {
+    method.name: method
+    for module in CONTRACT
+    if module.DESCRIPTOR.package == "souverix.v1"
+    for service in module.DESCRIPTOR.services_by_name.values()
+    for method in service.methods
+}
+#: Further methods that change nothing. The last two only wake the controller's own work.
+READS = ("Explain", "Count", "Plan", "Report", "WhoAmI", "SyncNow", "RequestSecretKey")
+#: They change nothing either. The tests of tunnels check their entries.
+TUNNELS = ("ReadLogs", "ForwardPort", "AttachTunnel")
+WRITES = {name for name in METHODS if not name.startswith((*READ_PREFIXES, *READS, *TUNNELS))}
+#: They carry events or files, and change no value themselves.
+WITHOUT_VALUES = {"ExportBackup", "ExportBundle", "ImportBundle"}
+
+OF_MOVES = {"StartMove", "CancelMove", "CloseMove"}
+OF_REPLICAS = {"DeleteReplica"}
+OF_CERTIFICATES = {
+    name
+    for name in WRITES
+    if name.endswith(("JoinToken", "Enrollment", "Rotation", "Certificate", "Backup"))
+}
+
+DIGEST = f"sha256:{hashlib.sha256(b'x').hexdigest()}"
+
+
+class Auditor:
+    """Calls methods, and checks the entry of each."""
+
+    def __init__(self, stub: Stub) -> None:
+        self.stub = stub
+        self.checked: set[str] = set()
+
+    async def call(self, method: str, why: str = "", /, **fields: Any) -> Any:
+        described = METHODS[method]
+        request = GetMessageClass(described.input_type)(**fields)
+        metadata = [("souverix-principal", "user:operator"), ("souverix-client", "console")]
+        if why and "reason" in described.input_type.fields_by_name:
+            request.MergeFrom(type(request)(reason=why))
+        else:
+            metadata.append(("souverix-reason", why))
+        sent = iter([request]) if described.client_streaming else request
+        call = getattr(self.stub, method)(sent, metadata=tuple(metadata))
+        return [each async for each in call] if described.server_streaming else await call
+
+    async def __call__(self, method: str, verb: str, change: str, /, **fields: Any) -> Any:
+        """`change` is a part of "FIELD: OLD -> NEW"."""
+        why = f"reason for {method} {verb}"
+        reply = await self.call(method, why, **fields)
+        record = (
+            (await self.call("ListAuditEntries", action=verb, principal="operator"))
+            .entries[0]
+            .record
+        )
+        assert (record.principal, record.justification) == ("user:operator", why)
+        assert record.way == audit_pb2.AUDIT_WAY_DECLARED_CONSOLE
+        assert record.outcome == audit_pb2.AUDIT_OUTCOME_ALLOWED
+        assert "/" in record.resource
+        if "name" in fields and method != "RestoreConflictValue":
+            assert record.resource == fields["name"]
+        changes = [f"{each.field}: {each.old_value} -> {each.new_value}" for each in record.changes]
+        assert method in WITHOUT_VALUES or any(change in each for each in changes)
+        self.checked.add(method)
+        return reply
+
+
+async def write_nodes(check: Auditor, top: Controller) -> None:
+    n1 = {"name": "nodes/n1"}
+    await check("CreateNode", "create", "region:  -> eu", node_id="n1", spec={"region": "eu"})
+    await check(
+        "BatchCreateNodes",
+        "create",
+        "exists:  -> true",
+        items=[{"node_id": "n2"}, {"node_id": "n3"}],
+    )
+    first, second = ({"node": {**n1, "desired_state": {"target_version": v}}} for v in "12")
+    await check("UpdateNode", "update", "target_version:  -> 1", **first)
+    await check("BatchUpdateNodes", "update", "target_version: 1 -> 2", items=[second])
+    tomorrow = utc_now() + timedelta(days=1)
+    await check(
+        "WaiveDrift",
+        "waive",
+        "-> target_version",
+        **n1,
+        field="target_version",
+        any_value=True,
+        expire_time=tomorrow,
+    )
+    await check("RevokeDriftWaiver", "revoke-waiver", "version -> ", **n1, field="target_version")
+    issued = await check(
+        "IssueCommand", "issue", "action.ping", targets={"nodes": ["n1"]}, action={"ping": {}}
+    )
+    await check("CancelCommand", "cancel", "command_cancel", name=issued.command.name)
+    await check("AttestNode", "attest", "attestation_demand", **n1)
+    measured = ATTESTATION.message(measurements_digest=DIGEST, public_key=bytes(32))
+    await top.write(Key("global", "nodes/n1", ATTESTATION), measured)
+    await check(
+        "AcceptMeasurements", "accept", "attestation_baseline", **n1, measurements_digest=DIGEST
+    )
+    await top.write(
+        Key("global", "nodes/n1", AGENT_KEY), AGENT_KEY.message(public_key=bytes(32), key_id="k1")
+    )
+    await check("ResetAgentKey", "reset-key", "key_id: k1 -> ", **n1)
+    await check(
+        "TransitionNode",
+        "quarantine",
+        "-> QUARANTINED",
+        name="nodes/n2",
+        transition="LIFECYCLE_TRANSITION_QUARANTINE",
+        exit_condition="seen",
+    )
+    await top.clock.advance(seconds=5)
+    item = (await check.call("ListAttentionItems")).items[0]
+    await check(
+        "MarkAttentionItem",
+        "acknowledge",
+        "-> ACKNOWLEDGED",
+        name=item.name,
+        state="ATTENTION_STATE_ACKNOWLEDGED",
+    )
+    await check(
+        "TransitionNode",
+        "release",
+        "QUARANTINED -> ",
+        name="nodes/n2",
+        transition="LIFECYCLE_TRANSITION_RELEASE_FROM_QUARANTINE",
+    )
+    await check(
+        "CreateDomain", "create", "parent:  -> global", domain_id="d", spec={"parent": "global"}
+    )
+    await check("MoveNode", "move", "domain: global -> d", name="nodes/n3", domain="d")
+    await check("DeleteNode", "delete", "exists: true -> ", name="nodes/n3")
+    await check(
+        "UpdateDomain",
+        "update",
+        "tags:  -> t",
+        domain={"name": "domains/d", "spec": {"tags": ["t"]}},
+        update_mask={"paths": ["spec.tags"]},
+    )
+    await check("DeleteDomain", "delete", "exists: true -> ", name="domains/d")
+
+
+async def write_resources(check: Auditor, builder: CryptoSigner) -> None:
+    envelope = enveloped(builder, provenance())
+    kinds: tuple[tuple[str, str, str, dict[str, Any]], ...] = (
+        ("Policy", "policies", "v1", {"version": "v1"}),
+        ("RoleBinding", "bindings", "user:bob", {"role": "ROLE_VIEWER", "members": ["user:bob"]}),
+        ("Relationship", "relationships", "n2", {"from_node": "n1", "to_node": "n2", "type": 1}),
+        (
+            "Artifact",
+            "artifacts",
+            "web",
+            {"kind": 1, "component": "web", "version": "1", "digest": DIGEST},
+        ),
+        ("Rollout", "rollouts", "7.1", {"target": {"target_version": "7.1"}}),
+    )
+    for kind, collection, value, spec in kinds:
+        field, name = kind.lower().removeprefix("role"), f"domains/global/{collection}/x"
+        create, delete = ("grant", "revoke") if field == "binding" else ("create", "delete")
+        await check(
+            f"Create{kind}",
+            create,
+            f"-> {value}",
+            domain="global",
+            spec=spec,
+            **{f"{field}_id": "x"},
+        )
+        labeled = {field: {"name": name, "spec": {"labels": {"a": "b"}}}}
+        await check(
+            f"Update{kind}",
+            "update",
+            "labels.a:  -> b",
+            update_mask={"paths": ["spec.labels"]},
+            **labeled,
+        )
+        if kind == "Artifact":
+            await check("AttachEnvelope", "attach", "envelopes[0]", name=name, envelope=envelope)
+        for action in ("PAUSE", "RESUME", "ABORT") if kind == "Rollout" else ():
+            await check(
+                "ControlRollout",
+                action.lower(),
+                f"-> {action}",
+                name=name,
+                action=f"ROLLOUT_ACTION_{action}",
+            )
+        await check(f"Delete{kind}", delete, f"{value} ->", name=name)
+    policy = {"name": "domains/global/supply-policy", "spec": {"min_slsa_build_level": 2}}
+    await check("UpdateSupplyPolicy", "update", "level:  -> 2", policy=policy)
+    policy = {
+        "name": "domains/global/attestation-policy",
+        "spec": {"pinned_registers": ["program"]},
+    }
+    await check("UpdateAttestationPolicy", "update", "-> program", policy=policy)
+    sbom = json.dumps({"bomFormat": "CycloneDX", "specVersion": "1.5", "components": []})
+    await check("UploadSbom", "upload", "-> global", data=sbom.encode())
+    await check("UploadEnvelope", "upload", "-> global", data=envelope.document)
+    await check("UploadPayload", "upload", "-> global", digest=DIGEST, size_bytes=1, data=b"x")
+    await check("DeletePayload", "delete", "true ->", digest=DIGEST)
+
+
+async def write_federation(check: Auditor, top: Controller, federation: Federation) -> None:
+    zone = await federation.start_below(top, "z-control", "z", master=top.name)
+    await top.write(Key("z", "domains/z", CHILD_CONTROLLER), CHILD_CONTROLLER.message())
+    await top.create_policy("z", "p")
+    await zone.write(Key("z", "policies/p", POLICY), POLICY.message(version="v2"), unconfirmed=True)
+    at_zone = Auditor(zone.stub)
+    pieces = await at_zone("ExportBundle", "export", "", audience=top.name)
+    check.checked |= at_zone.checked
+    await check("ImportBundle", "import", "", data=b"".join(each.data for each in pieces))
+    await until(lambda: top.audited("conflict.recorded"), "the conflict")
+    [recorded] = top.audited("conflict.recorded")
+    assert recorded.way == audit_pb2.AUDIT_WAY_CONFLICT
+    assert [(each.old_value, each.new_value) for each in recorded.changes] == [("v2", "v1")]
+    [conflict] = (await check.call("ListConflicts")).conflicts
+    lost = zone.state.siblings(Key("z", "policies/p", POLICY))[0]
+    await check(
+        "RestoreConflictValue",
+        "restore",
+        "v1 -> v2",
+        name=conflict.name,
+        controller=zone.name,
+        sequence=lost.sequence,
+    )
+
+    stream, key = StreamId("z", Origin(zone.name, 1), Lane.TELEMETRY), Ed25519Signer.generate()
+    events = [event_pb2.Event(stamp=1, subject="nodes/n9", inventory={}).SerializeToString()]
+    sealed = seal(key, stream, 1, extend(chain_start(stream), events))
+    run = event_pb2.Run(
+        stream=stream_to_message(stream), first_sequence=1, events=events, seal=sealed
+    )
+    await top.submit(lambda proposal: proposal.receive(zone.name, run))
+    [batch] = (await check.call("ListUnappliedBatches")).batches
+    await check(
+        "DecideUnappliedBatch",
+        "accept",
+        "-> ACCEPT",
+        name=batch.name,
+        decision="BATCH_DECISION_ACCEPT",
+    )
+
+    await check(
+        "ChangeAuthority",
+        "change-authority",
+        "autonomy.can_",
+        domain="z",
+        autonomy={"can_operate_isolated": True, "can_modify_policies": True},
+    )
+    await check(
+        "TransferAuthority",
+        "transfer",
+        "global-control -> z-control",
+        domain="z",
+        to_controller=zone.name,
+        force=True,
+    )
+    await check(
+        "GrantSigningKey", "grant", key.key_id, controller=zone.name, public_key=key.public_key
+    )
+    await check("RevokeController", "revoke", "stream_sealed", controller=zone.name)
+    await check("RetireDomain", "retire", "retirement", name="domains/z", force=True)
+    chain = [
+        succeed([], top.state.keys.roots.genesis_hash, federation.root, Ed25519Signer.generate())
+    ]
+    await check("PublishRootChain", "publish", "new_public_key", chain={"successions": chain})
+    await check("RotateSigningKey", "rotate", f"{top.signer.key_id} ->")
+
+
+async def test_each_write_has_a_complete_entry(tmp_path: Path, builder: CryptoSigner) -> None:
+    async with federation_in(tmp_path) as federation:
+        federation.features = FEATURES
+        top = await federation.start_root()
+        check = Auditor(top.stub)
+        await write_nodes(check, top)
+        await write_resources(check, builder)
+        await write_federation(check, top, federation)
+    assert check.checked == WRITES - OF_MOVES - OF_REPLICAS - OF_CERTIFICATES
+
+
+async def test_each_write_of_a_move_has_a_complete_entry(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(moves, "owes_end", lambda *_: False)  # So the move must be closed by hand.
+    async with tree_in(tmp_path) as tree:
+        for domain, parent in (("global", ""), ("a", "global"), ("b", "global"), ("zone", "a")):
+            tree.add(domain, parent)
+        await tree.start()
+        await in_sync(tree["global"], "zone")
+        check = Auditor(tree["global"].stub)
+        await check("StartMove", "move", "parent:  -> b", **MOVE | {"successor": "zone-x"})
+        await check("CancelMove", "cancel-move", "-> CANCEL", domain="zone")
+        await moved(tree)
+        await check("CloseMove", "close-move", "a-control ->", domain="zone")
+    assert check.checked == OF_MOVES
+
+
+@pytest.mark.usefixtures("outside")
+async def test_each_write_of_certificates_has_a_complete_entry(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(renewal, "RENEWABLE_AT", 0.0)
+    async with enrolling(laid_out(tmp_path / "federation")) as zone:
+        check, certificates = Auditor(zone.stub), zone.federation.certificates
+        spec = {"kind": "ENROLLMENT_KIND_NODE", "needs_approval": True, "max_uses": 3}
+        made = await check("CreateJoinToken", "create", "kind:  -> NODE", spec=spec)
+        for verb in ("approve", "reject"):
+            await zone.enroll(made.secret, verb, new_tls_key())
+            await check(
+                f"{verb.title()}Enrollment",
+                verb,
+                f"-> {verb.upper()}",
+                name=f"domains/global/enrollments/{verb}",
+            )
+        await check("RevokeJoinToken", "revoke", "revoked:  -> true", name=made.token.name)
+        assert made.secret.rpartition(".")[2] not in str(await check.call("ListAuditEntries"))
+        await check("RevokeCertificate", "revoke", "ab" * 32, fingerprint="ab" * 32)
+        identity = certificates.leaf("global", Kind.USER, "operator") / "identity.pem"
+        key: Any = load_pem_private_key(identity.read_bytes(), None)
+        request = new_request(new_tls_key())
+        await check(
+            "RenewUserCertificate",
+            "renew",
+            "fingerprint",
+            request=request,
+            signature=sign(key, b"", request),
+        )
+        await check("ExportBackup", "back-up", "")
+        await check("StartRotation", "rotate", "rotation.phase", domain="global")
+        with zone.replica.changes.subscribe() as commits:
+            while not (rotation := (await check.call("GetRotation")).rotation).request:
+                await commits.next(timeout_s=0.2)
+        signed = certificates.root.issue_successor(
+            requested_key(rotation.request), parse_der(rotation.certificates[0]), utc_now()
+        )
+        await check(
+            "SignRotation", "sign", "signed:  -> true", domain="global", certificate=to_der(signed)
+        )
+        await check(
+            "AdvanceRotation",
+            "roll-back",
+            "rotation.phase",
+            domain="global",
+            step="ROTATION_STEP_ROLL_BACK",
+        )
+    assert check.checked == OF_CERTIFICATES
+
+
+@pytest.mark.usefixtures("outside")
+async def test_each_write_of_replicas_has_a_complete_entry(
+    tmp_path: Path, etcd_binary: Path, start_process: ProcessStarter
+) -> None:
+    etcd = EtcdProcess(start_process, etcd_binary, tmp_path / "etcd")
+    etcd.start()
+    async with federation_in(tmp_path) as federation:
+        federation.features = FEATURES
+        top = await federation.start_root(
+            lambda: EtcdLog(Access(endpoints=[etcd.endpoint]), "/audit")
+        )
+        await top.log.replicas.put("r2", replica_pb2.Replica(id="r2").SerializeToString())
+        check = Auditor(top.stub)
+        await check("DeleteReplica", "delete", "r2 ->", replica="r2")
+    assert check.checked == OF_REPLICAS

@@ -1,0 +1,360 @@
+"""What an auditor asks the log, and what the log must not tell."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncIterator
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import grpc.aio
+import pytest
+
+from controller.app import FEATURES
+from controller.config.sections import AccessSection
+from controller.features.access.api import MAX_MEMBERS
+from controller.features.alerts.audit_export import frame_of
+from controller.features.alerts.syslog import MAX_MESSAGE_BYTES
+from controller.features.audit import api
+from controller.fleet.audit import entries
+from controller.fleet.audit.changes import changes_between
+from controller.fleet.audit.entries import write_audit
+from controller.fleet.command.delivery import Target
+from controller.fleet.command.messages import delivery_key
+from controller.fleet.facts import timestamp
+from federation.events.aspects import AUDIT, INVENTORY
+from federation.events.identifiers import Key
+from federation.state import applied
+from souverix.cli.exit_codes import ExitCode
+from souverix.cli.output.times import day_of
+from souverix.v1 import (
+    access_pb2,
+    artifact_pb2,
+    audit_pb2,
+    command_pb2,
+    node_pb2,
+    policy_pb2,
+    tunnel_pb2,
+)
+from tests.isolation.neighbours import request_for
+from tests.unit.cli.scripted import ctl
+from tests.unit.controller.features.moves.moving_zone import call, refusal
+from tests.unit.controller.harness import PRINCIPAL, Controller
+from tests.unit.controller.linked_federation import tree_in
+from tests.unit.controller.single_controllers import root_served
+from tools.lab.waiting import until
+
+NORA = (("souverix-principal", "user:nora"),)
+
+
+@pytest.fixture
+async def top(tmp_path: Path) -> AsyncIterator[Controller]:
+    """Two domains, each with a node and a policy "radio". Nora operates the north."""
+    access = AccessSection("enforce", ("user:tester",))
+    async with root_served(tmp_path, FEATURES, access=access) as top:
+        for domain in ("north", "south"):
+            await top.declare(domain)
+            await top.create_policy(domain, "radio")
+            await call(top, "CreateNode", domain=domain, node_id=f"{domain[0]}1")
+        spec = access_pb2.RoleBindingSpec(role="ROLE_OPERATOR", members=["user:nora"])
+        binding = access_pb2.CreateRoleBindingRequest(domain="north", binding_id="b", spec=spec)
+        await top.stub.CreateRoleBinding(binding, metadata=PRINCIPAL)
+        yield top
+
+
+async def asked(place: Controller, user: str = "", **filters: Any) -> list[audit_pb2.AuditRecord]:
+    reply = await call(place, "ListAuditEntries", user, **filters)
+    records = [each.record for each in reply.entries]
+    if token := reply.next_page_token:
+        records += await asked(place, user, **filters | {"page_token": token})
+    return records
+
+
+@pytest.mark.usefixtures("outside")
+async def test_one_command_tells_who_changed_a_policy_from_what_to_what_and_why(
+    top: Controller,
+) -> None:
+    at = ("--server", top.address, "--principal", "user:tester")
+    for power in ("10", "20"):
+        await ctl(
+            "set",
+            "policy",
+            "north/radio",
+            "--config",
+            f"tx.power={power}",
+            "--reason",
+            "Störung 100%",
+            *at,
+        )
+    day = (await call(top, "ListAuditEntries")).entries[0].time.ToDatetime().date()
+
+    ran = await ctl("get", "audit", "--resource", "north/radio", "--on", str(day), *at)
+
+    for part in (
+        "user:tester",
+        "update",
+        "command-line (declared)",
+        "Störung 100%",
+        "configuration.tx.power: 10 -> 20",
+    ):
+        assert part in ran.out.splitlines()[1]
+    mistyped = await ctl("get", "audit", "--resource", "north/radoi", *at)
+    assert mistyped.exit_code
+    assert "is called 'north/radoi'" in mistyped.err
+
+
+@pytest.mark.usefixtures("outside")
+async def test_a_mistyped_person_or_action_differs_from_a_quiet_day(top: Controller) -> None:
+    ask = ("get", "audit", "--server", top.address, "--principal", "user:nora", "--on=2020-02-25")
+    assert (await ctl(*ask, "--by=tester", "--action=grant")).exit_code == ExitCode.OK
+    for by, action, wrong in (("tetser", "grant", "'tetser'"), ("tester", "grnat", "'grnat'")):
+        ran = await ctl(*ask, "--by", by, "--action", action)
+        assert (ran.exit_code, wrong in ran.err) == (ExitCode.NOT_FOUND, True)
+
+
+@pytest.mark.usefixtures("outside")
+async def test_the_person_who_is_asked_about_is_not_the_caller(top: Controller) -> None:
+    ask = ("get", "audit", "--server", top.address, "--principal", "user:nora")
+    assert "user:tester" in (await ctl(*ask)).out
+    assert "user:tester" in (await ctl(*ask, "--by", "tester")).out
+    assert "user:tester" not in (await ctl(*ask, "--by", "nora")).out
+    assert "match on Tuesday, 2020-02-25 (UTC)" in (await ctl(*ask, "--on", "2020-02-25")).err
+
+
+@pytest.mark.usefixtures("outside")
+async def test_a_mistyped_policy_is_no_all_clear(top: Controller) -> None:
+    at = ("--server", top.address, "--principal", "user:tester")
+    for view in ("drift", "compliance"):
+        assert "no node matches" in (await ctl("get", view, "--policy", "radoi", *at)).err
+        assert "no node matches" not in (await ctl("get", view, *at)).err
+
+
+def test_a_weekday_is_the_last_one_before_today() -> None:
+    start, end = (each.ToDatetime(UTC) for each in day_of("Tuesday"))
+    assert (start.weekday(), end - start) == (1, timedelta(days=1))
+    assert timedelta() <= datetime.now(UTC) - end < timedelta(days=7, minutes=1)
+
+
+async def test_a_resource_is_found_under_all_its_names(top: Controller) -> None:
+    for name in ("domains/north/policies/radio", "policy/north/radio", "north/radio"):
+        assert [each.resource for each in await asked(top, resource=name)] == [
+            "domains/north/policies/radio"
+        ]
+    assert len(await asked(top, resource="radio")) == 2
+    earlier = audit_pb2.AuditRecord(action="node.quarantined", resource="domains/north/nodes/n1")
+    await top.write(Key("north", f"audit/{top.name}", AUDIT), earlier)
+    await call(top, "MoveNode", name="nodes/n1", domain="south")
+    await call(top, "IssueCommand", targets={"nodes": ["n1"]}, action={"ping": {}})
+    for name in ("n1", "node/n1", "nodes/n1", "north/n1", "domains/south/nodes/n1"):
+        verbs = [each.verb for each in await asked(top, resource=name)]
+        assert verbs == ["issue", "move", "move", "quarantine", "create"]
+
+
+async def test_a_period_is_read_from_the_log_in_pages(
+    top: Controller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(api, "MAX_SCANNED", 1)
+    monkeypatch.setattr(applied, "MAX_AUDIT_BYTES_IN_MEMORY", 1)
+    for name in "abcd":
+        await top.clock.advance(seconds=1)
+        record = audit_pb2.AuditRecord(resource=f"bundles/{name}")
+        await top.write(Key("north", f"audit/{top.name}", AUDIT), record)
+    assert not top.state.audits
+    end = (await call(top, "ListAuditEntries")).entries[0].time
+    period = {"start_time": timestamp(end.ToMilliseconds() - 2500), "end_time": end}
+    assert [each.resource for each in await asked(top, **period)] == ["bundles/c", "bundles/b"]
+    assert len(await asked(top, resource="bundle/c")) == 1
+    assert "is not after" in await refusal(top, "ListAuditEntries", start_time=end, end_time=end)
+
+
+async def test_a_watch_has_the_filters_of_a_list(top: Controller) -> None:
+    request = audit_pb2.WatchAuditEntriesRequest(resource="s1", action="delete")
+    watch = top.stub.WatchAuditEntries(request, metadata=PRINCIPAL)
+    assert (await watch.read()).bookmark
+    for node in ("n1", "s1"):
+        await call(top, "DeleteNode", name=f"nodes/{node}")
+    assert (await watch.read()).changed.record.resource == "nodes/s1"
+    watch.cancel()
+
+
+async def test_each_node_of_the_largest_batch_is_found(top: Controller) -> None:
+    items = [{"node_id": f"b{n}", "spec": {"region": "eu"}} for n in range(500)]
+    await call(top, "BatchCreateNodes", items=items)
+    [first], [last] = await asked(top, resource="b0"), await asked(top, resource="b499")
+    assert {each.resource for each in first.changes} == {"nodes/b0"}
+    assert (last.changes_cut, last.changes[0].new_value) == (True, "(cut)")
+    entry = (await call(top, "ListAuditEntries")).entries[0]
+    entry.record.justification = "\N{ROCKET}" * 1024
+    assert len(frame_of(entry)) < MAX_MESSAGE_BYTES
+
+
+async def test_the_operator_of_a_zone_learns_nothing_of_another(top: Controller) -> None:
+    await call(top, "IssueCommand", targets={"nodes": ["n1", "s1"]}, action={"ping": {}})
+    [issued] = await asked(top, "user:nora", action="issue")
+    assert [each.new_value for each in issued.changes if each.field == "command.nodes"] == ["n1"]
+    assert "NOT_FOUND" in await refusal(top, "ListAuditEntries", "user:nora", resource="s1")
+
+
+async def test_an_entry_holds_no_observation(top: Controller) -> None:
+    def decide(proposal: Any) -> None:
+        proposal.write(
+            "north", "nodes/n1", INVENTORY, INVENTORY.message(hostname="kept"), principal="node:n1"
+        )
+        write_audit(proposal, audit_pb2.AuditRecord(resource="nodes/n1"), domain="north")
+
+    await top.submit(decide)
+    assert not (await asked(top))[0].changes
+
+
+def test_secrets_are_hidden_and_a_long_value_is_cut_around_its_change() -> None:
+    def spec(n: int) -> policy_pb2.PolicySpec:
+        secret = f"souverix-secret:north/0a/1b:c-_{n}"
+        document = {
+            "a.b": secret,
+            "list": [{"p": secret}],
+            "text": f"{'x' * 999}{n}{'y' * 999}",
+            "same": 1,
+        }
+        return policy_pb2.PolicySpec(configuration=document)
+
+    secret, listed, (_, old, new) = changes_between("p", spec(1), spec(2))
+    assert secret == ('p.configuration."a.b"', '"(hidden)"', '"(hidden)"')
+    assert listed[2] == '[{"p": "(hidden)"}]'
+    assert old == f"(960 characters cut)...{'x' * 40}1{'y' * 159}...(841 characters cut)"
+    assert "x2y" in new
+
+
+async def test_reads_of_logs_and_blobs_are_audited_once_for_each_reader(top: Controller) -> None:
+    command = (
+        await call(top, "IssueCommand", targets={"nodes": ["n1"]}, action={"collect_logs": {}})
+    ).command
+    await call(top, "ListDeliveries", name=command.name)
+    assert not await asked(top, action="read-logs")
+    done = command_pb2.Delivery(
+        command_id=command.id, node="n1", state="DELIVERY_STATE_SUCCEEDED", output={"log": "x"}
+    )
+    await top.write(delivery_key(Target("north", command.id, "n1")), done)
+    for _ in range(2):
+        await call(top, "ListDeliveries", name=command.name)
+        await call(top, "ListCommands", "user:nora", node="n1")
+    watch = command_pb2.WatchDeliveriesRequest(name=command.name)
+    assert [
+        each
+        async for each in top.stub.WatchDeliveries(
+            watch, metadata=(*PRINCIPAL, ("souverix-reason", "again"))
+        )
+    ]
+    reads = await asked(top, action="read-logs", resource="n1")
+    assert [each.principal for each in reads] == ["user:tester", "user:nora", "user:tester"]
+
+    sbom = json.dumps({"bomFormat": "CycloneDX", "specVersion": "1.5", "components": []}).encode()
+    blob = (
+        await top.stub.UploadSbom(
+            iter([artifact_pb2.UploadSbomRequest(data=sbom)]), metadata=PRINCIPAL
+        )
+    ).sbom
+    download = node_pb2.DownloadBlobRequest(digest=blob.digest)
+    assert [each async for each in top.stub.DownloadBlob(download, metadata=PRINCIPAL)]
+    assert [each.verb for each in await asked(top, resource=blob.digest)] == ["download", "upload"]
+
+
+async def test_reason_and_way_survive_forwarding_and_a_cut(tmp_path: Path) -> None:
+    async with tree_in(tmp_path) as tree:
+        root, zone = tree.add("global"), tree.add("zone", "global", master="global-control")
+        await tree.start()
+
+        async def create(node: str, client: str) -> None:
+            stated = (("souverix-reason", "new%20mast"), ("souverix-client", client))
+            await zone.stub.CreateNode(node_pb2.CreateNodeRequest(node_id=node), metadata=stated)
+
+        await until(lambda: zone.links.link_up(root.name), "the link")
+        await create("n1", "console")
+        [record] = await asked(root, resource="n1")
+        assert (record.justification, list(record.via)) == ("new mast", [zone.name])
+        assert record.way == audit_pb2.AUDIT_WAY_DECLARED_CONSOLE
+
+        await root.stop()
+        await until(lambda: not zone.links.link_up(root.name), "the cut")
+        await create("n2", "rollout")  # No client can claim a controller's way.
+        [record] = await asked(zone, resource="n2")
+        assert (record.justification, record.reason) == ("new mast", "UNCONFIRMED")
+        assert record.way == audit_pb2.AUDIT_WAY_API
+
+
+async def send(top: Controller, method: str, who: Any = PRINCIPAL, **fields: Any) -> Any:
+    return await getattr(top.stub, method)(request_for(method, fields), metadata=who)
+
+
+async def test_the_largest_grant_names_every_member(top: Controller) -> None:
+    members = [f"user:{n:0100}@example.org" for n in range(MAX_MEMBERS)]
+    spec = {"role": "ROLE_OPERATOR", "members": members}
+    await send(top, "CreateRoleBinding", domain="north", binding_id="all", spec=spec)
+    [grant] = await asked(top, resource="north/all")
+    assert [each.new_value for each in grant.changes if "members" in each.field] == members
+
+
+async def test_a_long_list_shows_what_came_and_what_went(top: Controller) -> None:
+    same = [f"tag-number-{n}" for n in range(30)]
+    for tags in (["a", *same, "y"], ["b", *same, "z"]):
+        node = {"name": "nodes/n1", "spec": {"tags": tags}}
+        await send(top, "UpdateNode", node=node, update_mask="spec")
+    changes = (await asked(top))[0].changes
+    assert [(each.old_value, each.new_value) for each in changes] == [("", "b, z"), ("a, y", "")]
+
+
+async def test_padding_in_one_field_hides_no_other(top: Controller) -> None:
+    spec = {"configuration": {f"k{n}": n for n in range(500)}, "priority": 7}
+    await send(top, "CreatePolicy", domain="north", policy_id="padded", spec=spec)
+    [record] = await asked(top, resource="padded")
+    shown = {each.field: each.new_value for each in record.changes}
+    assert (shown["policy.priority"], shown["policy.configuration"]) == ("7", "(cut)")
+    assert record.ByteSize() < 2 * entries.MAX_RESOURCE_CHARS
+
+
+async def test_a_command_to_many_domains_is_in_the_log_of_each(
+    top: Controller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    names = [f"d{n}" for n in range(20)]
+    for name in names:
+        await top.declare(name)
+    await asyncio.gather(*(send(top, "CreateNode", domain=each, node_id=each) for each in names))
+    command = {
+        "targets": {"nodes": [*names, "n1"]},
+        "action": {"restart": {}},
+        "override_constraints": "fire",
+    }
+    await send(top, "IssueCommand", **command)
+    records = await asked(top, "user:nora", resource="n1")
+    assert [each.verb for each in records] == ["issue", "override", "create"]
+
+    monkeypatch.setattr(entries, "MAX_ENTRIES_BYTES", 1000)
+    issued = (await send(top, "IssueCommand", **command)).command
+    assert [each.verb for each in await asked(top, resource=issued.name)] == ["issue", "override"]
+
+
+async def test_a_refused_item_of_a_batch_is_audited(top: Controller) -> None:
+    items = [{"domain": "north", "node_id": each} for each in ("n1", "n2", "N 3")]
+    await send(top, "BatchCreateNodes", NORA, items=items)
+    refused = await asked(top, principal="nora", outcome="AUDIT_OUTCOME_REJECTED")
+    assert {each.resource for each in refused} == {"nodes/n1", "nodes/N 3"}
+
+
+async def test_a_denied_creation_names_what_was_to_be_created(top: Controller) -> None:
+    with pytest.raises(grpc.aio.AioRpcError, match="needs the role"):
+        await send(top, "CreatePolicy", NORA, domain="north", policy_id="mine", spec={})
+    assert [each.reason for each in await asked(top, resource="north/mine")] == ["ACCESS_DENIED"]
+
+
+async def test_a_denied_look_into_another_zone_is_found_under_the_node(top: Controller) -> None:
+    spec = {"role": "ROLE_LOG_READER", "members": ["user:nora"]}
+    await send(top, "CreateRoleBinding", domain="north", binding_id="logs", spec=spec)
+    told = set()
+    for node in ("s1", "nobody"):
+        with pytest.raises(grpc.aio.AioRpcError, match="needs the role") as denied:
+            await top.stub.ReadLogs([tunnel_pb2.ReadLogsRequest(node=node)], metadata=NORA).read()
+        told.add(denied.value.details())
+    assert len(told) == 1
+    [record] = await asked(top, resource="s1", action="logs", domain="south")
+    assert (record.principal, record.reason) == ("user:nora", "ACCESS_DENIED")

@@ -1,0 +1,155 @@
+"""The graph with its nodes in groups says the same as that of single nodes."""
+
+from __future__ import annotations
+
+from collections import Counter
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from controller.features.graph import grouped as grouping
+from controller.features.graph.surroundings import Surroundings
+from souverix.formatting import enum_field_name
+from souverix.v1 import graph_pb2, node_pb2
+from tests.unit.controller.features.graph.graph_steps import (
+    MEDIA,
+    SIGNALING,
+    add_node,
+    between,
+    create,
+    fleet_of,
+    link,
+)
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.linked_federation import tree_in
+from tools.lab.waiting import until
+
+BYPASS, CONTROL = graph_pb2.EDGE_TYPE_BYPASS, graph_pb2.EDGE_TYPE_CONTROL
+GATEWAYS, CORES = "groups/zone-1/r1/gateway", "groups/zone-2//core"
+
+
+@pytest.fixture
+async def fleet(root: Controller) -> Controller:
+    """Three gateways behind r1 and one behind r2, of which some use the two cores of another zone."""
+    await fleet_of(root)
+    for relay in ("r1", "r2"):
+        await add_node(root, relay, "zone-1", kind=node_pb2.NODE_KIND_RELAY)
+    for node, relay in (("g1", "r1"), ("g2", "r1"), ("g3", "r1"), ("g4", "r2")):
+        await add_node(root, node, "zone-1", component_type="gateway")
+        await link(root, node, "zone-1", "DISCONNECTED" if node == "g2" else "LIVE", relay)
+    for node in ("c1", "c2"):
+        await add_node(root, node, "zone-2", component_type="core")
+        await link(root, node, "zone-2", "LIVE")
+    for start, end in (("g1", "c1"), ("g2", "c2"), ("g4", "c1"), ("g4", "n2"), ("n1", "g3")):
+        await create(root, between(start, end))
+    await create(root, between("g1", "n2", BYPASS))
+    await create(root, between("g1", "r2", CONTROL))
+    return root
+
+
+async def grouped(served: Controller, **fields: Any) -> Any:
+    return await served.stub.GetGroupedGraph(
+        graph_pb2.GetGroupedGraphRequest(include_subtree=True, **fields)
+    )
+
+
+def healths(reply: Any, type_: int) -> dict[tuple[str, str], tuple[str, int]]:
+    return {
+        (getattr(edge, "from"), edge.to): (
+            enum_field_name(edge.health, "state"),
+            sum(each.edge_count for each in edge.counts),
+        )
+        for edge in reply.edges
+        if edge.type == type_
+    }
+
+
+async def test_each_node_is_in_one_group_whose_filter_finds_it(fleet: Controller) -> None:
+    found = {}
+    for vertex in (await grouped(fleet)).vertices:
+        if vertex.HasField("group"):
+            listed = await fleet.stub.ListNodes(
+                node_pb2.ListNodesRequest(filter=vertex.group.filter)
+            )
+            found[vertex.name] = [node.id for node in listed.nodes]
+            assert vertex.group.node_count == len(listed.nodes)
+    assert found == {
+        "groups/zone-1//": ["n1", "n2"],
+        GATEWAYS: ["g1", "g2", "g3"],
+        "groups/zone-1/r2/gateway": ["g4"],
+        "groups/zone-2//": ["n3"],
+        CORES: ["c1", "c2"],
+    }
+
+
+async def test_edges_between_two_groups_are_one_which_is_down_only_if_all_are(
+    fleet: Controller,
+) -> None:
+    reply = await grouped(fleet)
+    assert healths(reply, SIGNALING)[GATEWAYS, CORES] == ("DEGRADED", 2)
+    assert healths(reply, CONTROL)[GATEWAYS, "nodes/r1"] == ("DEGRADED", 3)
+    assert healths(reply, CONTROL)[CORES, "controllers/global-control"] == ("OK", 2)
+    await link(fleet, "c1", "zone-2", "DISCONNECTED")
+    assert healths(await grouped(fleet, domain="zone-1"), SIGNALING)[
+        GATEWAYS, "domains/zone-2"
+    ] == ("DOWN", 2)
+
+
+async def test_a_loss_spreads_from_node_to_node_and_not_through_a_group(fleet: Controller) -> None:
+    impacts = (await grouped(fleet, failing_vertex=CORES)).impacts
+    assert [(i.vertex, i.node_count, i.lost_node_count, i.bypass_node_count) for i in impacts] == [
+        (GATEWAYS, 2, 2, 1),
+        ("groups/zone-1/r2/gateway", 1, 0, 0),
+    ]
+
+
+async def test_no_path_or_bypass_remains_within_a_domain_that_fails(fleet: Controller) -> None:
+    assert not (await grouped(fleet, failing_vertex="domains/global")).impacts
+
+
+async def test_impacts_sum_up_to_those_of_single_nodes(fleet: Controller) -> None:
+    for vertex in ("nodes/r1", "nodes/r2", "controllers/global-control", "domains/zone-2"):
+        single = (await fleet.stub.GetImpact(graph_pb2.GetImpactRequest(vertex=vertex))).impacts
+        sums = Counter[tuple[int, bool]]()
+        for each in (await grouped(fleet, failing_vertex=vertex)).impacts:
+            sums[each.edge_type, True] += each.lost_node_count
+            sums[each.edge_type, False] += each.node_count - each.lost_node_count
+        assert single
+        assert sums == Counter((each.edge_type, each.lost) for each in single), vertex
+
+
+async def test_nodes_without_a_relationship_are_not_read(
+    fleet: Controller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    read, node = set(), Surroundings.node
+
+    def noted(self: Surroundings, vertex: str) -> Any:
+        read.add(vertex)
+        return node(self, vertex)
+
+    monkeypatch.setattr(Surroundings, "node", noted)
+    await grouped(fleet, failing_vertex="controllers/global-control")
+    assert read & {"nodes/n2", "nodes/n3"} == {"nodes/n2"}
+
+
+async def test_a_graph_that_is_too_large_says_so_and_has_no_loose_edge(
+    fleet: Controller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert not (await grouped(fleet)).truncated
+    monkeypatch.setattr(grouping, "MAX_OF_A_KIND", 2)
+    reply = await grouped(fleet, failing_vertex="controllers/global-control")
+    assert reply.truncated
+    ends = {end for edge in reply.edges for end in (getattr(edge, "from"), edge.to)}
+    assert ends <= {vertex.name for vertex in reply.vertices}
+
+
+async def test_a_zone_does_not_know_the_health_of_an_edge_to_its_neighbour(tmp_path: Path) -> None:
+    async with tree_in(tmp_path) as tree:
+        top, zone = tree.add("global"), tree.add("ours", "global")
+        await tree.start()
+        await until(zone.session_up, "the session")
+        await fleet_of(top)
+        await create(top, graph_pb2.RelationshipSpec(from_domain="ours", to_node="n1", type=MEDIA))
+        await until(lambda: len(zone.replica.nodes.graph.edges()), "the edge")
+        assert healths(await grouped(zone), MEDIA) == {("domains/ours", "nodes/n1"): ("UNKNOWN", 1)}

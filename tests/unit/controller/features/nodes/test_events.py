@@ -1,0 +1,319 @@
+"""What follows from reported updates, and the events of many nodes."""
+
+from __future__ import annotations
+
+from operator import methodcaller
+from typing import Any
+
+import grpc
+import pytest
+
+from controller.auth.caller import Caller
+from controller.features.commands.targets import matching_nodes
+from controller.features.nodes import events as fleet_events
+from controller.features.nodes.reads import whole_node
+from controller.fleet.facts import timestamp
+from controller.fleet.twin.freshness import Freshness
+from controller.readmodel.snapshot import Snapshot
+from controller.rpc import past
+from controller.rpc.paging import encode_token, query_digest
+from federation.errors import NotFound
+from federation.events.aspects import ACTUAL_STATE
+from federation.storage.retention import Superseded, shorten
+from souverix.formatting import enum_field_name
+from souverix.v1 import domain_pb2, history_pb2, lifecycle_pb2, node_pb2
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.readmodel.fleets import RandomFleet
+from tests.unit.controller.single_controllers import refusal, report
+
+NODE = "nodes/n1"
+OK = node_pb2.RUNTIME_HEALTH_OK
+
+
+def state(version: str = "1.0", **components: str) -> node_pb2.ActualState:
+    """A healthy report. Updates are written as "2:SOAKING 1:FAILED": start time and state, the newest first."""
+    made = node_pb2.ActualState(reported_version=version, runtime={"health": OK})
+    for name, updates in components.items():
+        component = made.components.add(name=name, version=version, health=OK)
+        for start, word in (each.split(":") for each in updates.split()):
+            component.updates.add(state=f"UPDATE_STATE_{word}", start_time={"seconds": int(start)})
+    return made
+
+
+async def transit(root: Controller, word: str, **details: Any) -> None:
+    transition = f"LIFECYCLE_TRANSITION_{word}"
+    await root.stub.TransitionNode(
+        node_pb2.TransitionNodeRequest(name=NODE, transition=transition, reason="test", **details)
+    )
+    await root.clock.advance(seconds=1)
+
+
+@pytest.fixture
+async def active(root: Controller) -> Controller:
+    creation = node_pb2.CreateNodeRequest(node_id="n1", desired_state={"target_version": "1.0"})
+    await root.stub.CreateNode(creation)
+    await transit(root, "ENROLL")
+    await transit(root, "ACTIVATE")
+    return root
+
+
+async def listed(root: Controller, *kinds: str, **query: Any) -> node_pb2.ListEventsResponse:
+    """All pages as one."""
+    request = node_pb2.ListEventsRequest(kinds=[f"EVENT_KIND_{each}" for each in kinds], **query)
+    whole = node_pb2.ListEventsResponse()
+    while True:
+        reply = await root.stub.ListEvents(request)
+        whole.MergeFrom(reply)
+        if not reply.next_page_token:
+            return whole
+        request.page_token = reply.next_page_token
+
+
+async def states(root: Controller, kind: str) -> str:
+    return " ".join(each.state for each in reversed((await listed(root, kind)).events))
+
+
+async def twin(root: Controller) -> node_pb2.Node:
+    node: node_pb2.Node = (await root.stub.GetNode(node_pb2.GetNodeRequest(name=NODE))).node
+    return node
+
+
+async def phase(root: Controller) -> str:
+    """The phase, on which twin, lists and timeline must agree."""
+    word = enum_field_name((await twin(root)).lifecycle, "phase")
+    assert (await root.stub.ListNodes(node_pb2.ListNodesRequest(filter=f"phase = {word}"))).nodes
+    assert (await states(root, "PHASE")).endswith(word)
+    return word
+
+
+async def test_the_phase_follows_the_updates_of_all_components(active: Controller) -> None:
+    for app, modem, expected in [
+        ("1:STAGING", "", "ACTIVE"),
+        ("1:APPLYING", "", "UPDATING"),
+        ("1:SUCCEEDED", "2:SOAKING", "UPDATING"),
+        ("1:SUCCEEDED", "3:FAILED 2:SOAKING", "UPDATING"),
+        ("1:SUCCEEDED", "2:ROLLED_BACK", "DEGRADED"),
+        ("4:APPLYING", "2:ROLLED_BACK", "UPDATING"),
+        ("4:SUCCEEDED", "5:STAGING 2:ROLLED_BACK", "DEGRADED"),
+        ("4:SUCCEEDED", "5:SUCCEEDED 2:ROLLED_BACK", "ACTIVE"),
+    ]:
+        await report(active, state(app=app, modem=modem))
+        assert await phase(active) == expected, (app, modem)
+
+
+async def test_recover_accepts_one_failure_for_good_and_not_the_next(active: Controller) -> None:
+    await report(active, state(app="9:ROLLED_BACK"))
+    why = await active.stub.ExplainNode(node_pb2.ExplainNodeRequest(name=NODE, field="phase"))
+    assert why.chain[0].note == "update of app: ROLLED_BACK"
+    for word in ("RECOVER", "BEGIN_UPDATE", "COMPLETE_UPDATE"):
+        await transit(active, word)
+    assert await phase(active) == "ACTIVE"
+    await report(active, state(app="1:FAILED 9:ROLLED_BACK"))  # Its clock was set back.
+    assert await phase(active) == "DEGRADED"
+
+
+@pytest.mark.parametrize(
+    ("word", "details", "expected"),
+    [
+        ("QUARANTINE", {"exit_condition": "never"}, "QUARANTINED"),
+        ("BEGIN_DECOMMISSION", {}, "DECOMMISSIONING"),
+    ],
+)
+async def test_an_update_neither_hinders_nor_hides_a_decision(
+    active: Controller, word: str, details: Any, expected: str
+) -> None:
+    await report(active, state(app="1:APPLYING"))
+    reply = await active.stub.GetNode(node_pb2.GetNodeRequest(name=NODE))
+    assert lifecycle_pb2.LIFECYCLE_TRANSITION_ENTER_MAINTENANCE in reply.allowed_transitions
+    await transit(active, word, **details)
+    assert await phase(active) == expected
+    await report(active, state(app="1:STUCK"))
+    assert await phase(active) == expected
+
+
+@pytest.mark.parametrize(
+    ("text", "count"),
+    [("phase = ACTIVE", 1), ("NOT lifecycle.phase = ACTIVE", 0), ("shown_phase = UPDATING", 1)],
+)
+async def test_changes_select_by_the_recorded_phase(
+    active: Controller, text: str, count: int
+) -> None:
+    await report(active, state(app="1:APPLYING"))
+    found = await active.stub.ListNodes(node_pb2.ListNodesRequest(filter=text, for_change=True))
+    targets = matching_nodes(Snapshot(active.replica.nodes.columns, 0, {}), ["global"], text)
+    assert len(found.nodes) == len(targets) == count
+
+
+async def test_the_last_good_state_is_the_last_report_or_what_it_carries(
+    active: Controller,
+) -> None:
+    damaged, unmeasured = state("2.0", app=""), node_pb2.ActualState(reported_version="2.0")
+    damaged.components[0].damage = "a file is missing"
+    for bad in (damaged, unmeasured, state("2.0", app="1:SOAKING"), state("2.0", app="1:STUCK")):
+        await report(active, bad)
+        assert not (await twin(active)).HasField("last_known_good")
+    damaged.last_known_good.version = "1.0"
+    await report(active, damaged)
+    good = (await twin(active)).last_known_good
+    assert (good.version, good.caveat) == ("1.0", "not all of its software is verified")
+    await report(active, state("2.0", app="2:SUCCEEDED 1:STUCK"))
+    good = (await twin(active)).last_known_good
+    assert (good.version, good.is_last_report) == ("2.0", True)
+    assert "differs from the desired state" in good.caveat
+    await transit(active, "QUARANTINE", exit_condition="never")
+    assert not (await twin(active)).HasField("last_known_good")
+
+
+async def test_a_backlog_in_one_commit_shows_each_step(active: Controller) -> None:
+    backlog = [
+        state("0.9", app="1:STAGING"),
+        state("0.9", app="2:APPLYING"),
+        state("1.0", app="2:SUCCEEDED"),
+        state("1.0", app="4:FAILED 3:ROLLED_BACK 2:SUCCEEDED"),
+        state("1.0", app="5:APPLYING 4:FAILED 3:ROLLED_BACK"),
+        state("1.0", app="4:FAILED 3:ROLLED_BACK 2:SUCCEEDED"),
+    ]
+    await active.replica.journal().submit(
+        lambda p: [p.write("global", NODE, ACTUAL_STATE, e, principal="node:n1") for e in backlog]
+    )
+    updates = "BEGAN SUCCEEDED BEGAN ROLLED_BACK BEGAN FAILED BEGAN NO_LONGER_REPORTED"
+    assert await states(active, "UPDATE") == updates
+    assert await states(active, "DRIFT") == "DRIFTING IN_SPEC"
+    assert (await listed(active, page_size=1)).events == (await listed(active)).events
+    assert (await listed(active, filter="version = 1.0")).events
+    assert not (await listed(active, filter="tags:lab")).events
+
+
+async def test_a_node_that_moves_away_and_back_keeps_the_events_of_each_stay(
+    active: Controller,
+) -> None:
+    await active.stub.CreateDomain(
+        domain_pb2.CreateDomainRequest(domain_id="a1", spec={"parent": "global"})
+    )
+    for home, updates, target in (("global", "1:FAILED", "a1"), ("a1", "2:STUCK", "global")):
+        await active.replica.journal().submit(
+            methodcaller("write", home, NODE, ACTUAL_STATE, state(app=updates), principal="node:n1")
+        )
+        await active.clock.advance(seconds=1)
+        await active.stub.MoveNode(node_pb2.MoveNodeRequest(name=NODE, domain=target))
+    assert await states(active, "UPDATE") == "BEGAN FAILED BEGAN STUCK"
+    assert await states(active, "DRIFT") == "IN_SPEC"
+    for domain, result in (("global", "FAILED"), ("a1", "STUCK")):
+        events = (await listed(active, "UPDATE", domain=domain)).events
+        assert [each.state for each in events] == [result, "BEGAN"]
+        request = node_pb2.GetNodeRequest(name=NODE, as_of_time=events[0].receive_time)
+        assert result in (await active.stub.GetNode(request)).node.lifecycle.reason
+
+
+def random_past(root: Controller, seed: int, patch: pytest.MonkeyPatch) -> list[Any]:
+    """Gives a controller a random log, and returns its commits."""
+    made = RandomFleet(seed, nodes=3)
+    for _ in range(120):
+        made.step()
+    commits = made.controller.commits
+
+    async def read(first: int, max_bytes: int) -> list[Any]:
+        return commits[first : first + 1]
+
+    patch.setattr(root.replica, "state", made.controller.replayed())
+    patch.setattr(root.replica, "read_commits", read)
+    patch.setattr(fleet_events, "wall_clock_ms", lambda: made.controller.now_ms)
+    part = fleet_events.FleetEvents(root.replica)
+    patch.setattr(
+        root.stub, "ListEvents", lambda request: part.list_events(request, Caller("", ""))
+    )
+    return commits
+
+
+@pytest.mark.parametrize("seed", range(4))
+async def test_drift_events_agree_with_the_twin_of_every_time(
+    root: Controller, seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    commits = random_past(root, seed, monkeypatch)
+    reply = await listed(root, "DRIFT")
+    dated = [(each.receive_time.ToMilliseconds(), each) for each in reply.events]
+    assert dated
+    assert not reply.HasField("incomplete_until_time")
+    times = {each.time_ms for each in commits} | {at - d for at, _ in dated for d in (0, 1)}
+    for node in ("n000", "n001", "n002"):
+        subject, expected = f"nodes/{node}", "UNKNOWN"
+        for time_ms in sorted(times):
+            expected = next(
+                (e.state for at, e in dated if (at, e.node) == (time_ms, node)), expected
+            )
+            facts = await past.facts_at(root.replica, [subject], time_ms)
+            try:
+                then = whole_node(facts, subject, Freshness(facts.state, "global", time_ms))
+            except NotFound:
+                assert expected == "UNKNOWN"
+                continue
+            assert enum_field_name(then.drift, "state") == expected, (node, time_ms)
+
+
+async def test_pages_and_windows_join_to_the_whole(
+    root: Controller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    random_past(root, 1, monkeypatch)
+    whole = list((await listed(root)).events)
+    middle = whole[len(whole) // 2].receive_time
+    late, early = await listed(root, start_time=middle), await listed(root, end_time=middle)
+    assert [*late.events, *early.events] == whole
+    monkeypatch.setattr(fleet_events, "FEW_NODES", 0)
+    assert list((await listed(root, page_size=7)).events) == whole
+    with monkeypatch.context() as other_replica:
+        other_replica.setattr(fleet_events, "MAX_KEPT", 0)
+        other_replica.setattr(fleet_events, "PAGE_S", 600)
+        assert list((await listed(root, page_size=7)).events) == whole
+    monkeypatch.setattr(fleet_events, "PAGE_S", -1)
+    assert (await listed(root, start_time=middle)).events == late.events
+
+
+async def test_a_list_reaches_further_back_than_one_answer_may_read(
+    root: Controller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    random_past(root, 1, monkeypatch)
+    whole = await listed(root)
+    monkeypatch.setattr(past, "MAX_COMMITS_READ", 30)
+    assert (await listed(root, page_size=7)).events == whole.events
+
+
+@pytest.mark.parametrize("cause", ["retention", "limit"])
+async def test_a_list_says_until_when_it_is_incomplete_and_invents_nothing(
+    root: Controller, monkeypatch: pytest.MonkeyPatch, cause: str
+) -> None:
+    commits = random_past(root, 1, monkeypatch)
+    whole = list((await listed(root, "DRIFT")).events)
+    if cause == "limit":
+        monkeypatch.setattr(past, "MAX_COMMITS_READ", 30)
+        monkeypatch.setattr(fleet_events, "MAX_KEPT", 0)
+        monkeypatch.setattr(fleet_events, "PAGE_S", 600)
+    else:
+        old = Superseded(lambda _: True, lambda _s, _e, aspect, _ms: aspect == ACTUAL_STATE)
+        for commit in reversed(commits[:100]):
+            old.scan(commit)
+        commits[:] = shorten(commits, old.events)
+    reply = await listed(root, "DRIFT", page_size=1)
+    until_ms = reply.incomplete_until_time.ToMilliseconds()
+    missing = [each for each in whole if each not in reply.events]
+    assert (
+        max(each.receive_time.ToMilliseconds() for each in missing)
+        <= until_ms
+        < commits[-1].time_ms
+    )
+    assert all(each in whole for each in reply.events)
+
+
+async def test_bad_questions_are_refused(
+    active: Controller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    forged = encode_token(query_digest(node_pb2.ListEventsRequest()), f"1  0 {10**30} 0")
+    questions: dict[str, Any] = {
+        "page_token": {"page_token": forged},
+        "kinds": {"kinds": [history_pb2.EVENT_KIND_UNSPECIFIED]},
+        "end_time": {"start_time": timestamp(2), "end_time": timestamp(1)},
+    }
+    for field, query in questions.items():
+        code, info, _ = await refusal(active.stub.ListEvents(node_pb2.ListEventsRequest(**query)))
+        assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
+    monkeypatch.setattr(fleet_events, "MAX_NODES", 0)
+    assert (await refusal(listed(active)))[1].reason == "PAST_TOO_WIDE"

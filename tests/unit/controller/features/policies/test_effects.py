@@ -1,0 +1,149 @@
+"""The preview of a policy names exactly the values that its write then changes."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+
+from controller.features.policies import effects
+from controller.fleet.audit.changes import changes_between
+from controller.fleet.twin.effective import effective_state
+from federation.events.aspects import POLICY
+from federation.events.identifiers import Key
+from souverix.trust.secret_values import PREFIX
+from souverix.v1 import policy_pb2
+from tests.unit.controller.features.rollouts.two_people import (
+    ADMIN,
+    ALICE,
+    OLGA,
+    add_node,
+    serving_people,
+    start,
+    version_of,
+    write,
+)
+from tests.unit.controller.harness import Controller
+from tools.lab.waiting import until
+
+NAME = "domains/zone/policies/p"
+NODES: dict[str, dict[str, Any]] = {
+    "plain-1": {},
+    "plain-2": {},
+    "laid": {},
+    "tagged": {"spec": {"tags": ["lab"]}},
+    "own": {"desired_state": {"target_version": "0.9", "configuration": {"a": 9}}},
+    "naming": {"desired_state": {"policy": "q"}},
+}
+
+
+@pytest.fixture
+async def served(tmp_path: Path) -> AsyncIterator[Controller]:
+    async with serving_people(tmp_path) as served:
+        await create(served, "domains/region/policies/q", tags=["core"], configuration={"c": 1})
+        for node, fields in NODES.items():
+            await add_node(served, node, **fields)
+        yield served
+
+
+async def create(served: Controller, name: str, **spec: Any) -> None:
+    _, domain, _, policy = name.split("/")
+    request = policy_pb2.CreatePolicyRequest(domain=domain, policy_id=policy, spec=spec)
+    await served.stub.CreatePolicy(request, **ADMIN)
+
+
+async def preview(served: Controller, name: str = NAME, by: Any = ALICE, **fields: Any) -> Any:
+    return await served.stub.PreviewPolicy(
+        policy_pb2.PreviewPolicyRequest(name=name, **fields), **by
+    )
+
+
+async def test_a_preview_names_what_the_write_then_changes(served: Controller) -> None:
+    def desired(node: str) -> Any:
+        state = effective_state(served.replica.state, "zone", f"nodes/{node}").desired
+        state.config_hash = ""
+        return state
+
+    chance, specs = random.Random(1), dict[str, Any]({NAME: {"target_version": "1"}})
+    await create(served, NAME, **specs[NAME])
+    target = {"target_version": "2.0", "configuration": {"b": 7}}
+    await start(served, target=target, node_filter="id = laid")
+    await until(lambda: version_of(served, "laid") == "2.0")
+    names = [NAME, "domains/zone/policies/q", "domains/region/policies/p"]
+    for step in range(40):
+        name = chance.choice(names) if step else NAME
+        spec: Any = {
+            "target_version": chance.choice(["", "1", "3"]),
+            "configuration": {key: chance.randrange(2) for key in chance.sample("abc", 2)},
+            "configuration_mode": chance.randrange(3),
+            "priority": chance.randrange(2),
+            "enforced": chance.random() < 0.25,
+            "tags": chance.choice([[], [], ["lab"]]),
+        }
+        if not step:  # The same version, set on purpose, beats the rollout.
+            spec = specs[name]
+        elif name in specs and chance.random() < 0.3:
+            spec = None
+        renewed = [] if step % 2 else ["target_version"]
+        shown = await preview(served, name, ADMIN, spec=spec, renewed_fields=renewed)
+        before = {node: desired(node) for node in NODES}
+        if spec is None:
+            await served.stub.DeletePolicy(policy_pb2.DeletePolicyRequest(name=name), **ADMIN)
+            del specs[name]
+        elif name in specs:
+            update = policy_pb2.UpdatePolicyRequest(
+                policy={"name": name, "spec": spec},
+                update_mask={"paths": ["spec"]},
+                renewed_fields=renewed,
+            )
+            await served.stub.UpdatePolicy(update, **ADMIN)
+        else:
+            await create(served, name, **specs.setdefault(name, spec))
+        changed = {(n, *each) for n in NODES for each in changes_between("", before[n], desired(n))}
+        assert changed == {
+            (node, f".{each.field}", each.old_value, each.new_value)
+            for each in shown.effects
+            for node in each.nodes
+            if not each.overruled_by
+        }
+        assert shown.changed_node_count == len({each[0] for each in changed})
+        assert step or changed == {("laid", ".target_version", "2.0", "1")}
+
+
+async def test_it_says_what_overrules_the_policy(served: Controller) -> None:
+    stronger = "domains/region/policies/strict"
+    await create(served, stronger, enforced=True, tags=["lab"], target_version="5")
+    shown = await preview(served, spec={"target_version": "1", "configuration": {"a": 1, "b": 1}})
+    assert {(e.field, e.overruled_by, *e.nodes) for e in shown.effects if e.overruled_by} == {
+        ("target_version", stronger, "tagged"),
+        ("target_version", "node", "own"),
+        ("configuration.a", "node", "own"),
+    }
+
+
+async def test_it_shows_no_secret_and_no_policy_that_the_caller_may_not_read(
+    served: Controller,
+) -> None:
+    await create(served, NAME, tags=["lab"])
+    secret = policy_pb2.PolicySpec(tags=["lab"], configuration={"key": f"{PREFIX}abc"})
+    await write(served, Key("zone", "policies/p", POLICY), secret)
+    assert [each.old_value for each in (await preview(served)).effects] == ['"(hidden)"']
+    await create(served, "domains/zone/policies/q", target_version="1")
+    for name, by in (("domains/zone/policies/q", ALICE), (NAME, OLGA)):
+        with pytest.raises(grpc.aio.AioRpcError) as refused:
+            await preview(served, name, by)
+        assert refused.value.code() is grpc.StatusCode.PERMISSION_DENIED
+
+
+@pytest.mark.parametrize(("limit", "value"), [("MAX_SAMPLES", 1), ("MAX_READING_S", 0)])
+async def test_it_counts_the_nodes_that_it_has_not_examined(
+    served: Controller, monkeypatch: pytest.MonkeyPatch, limit: str, value: int
+) -> None:
+    monkeypatch.setattr(effects, limit, value)
+    shown = await preview(served, spec={"target_version": "1"})
+    assert (shown.changed_node_count, shown.examined_node_count, shown.node_count) == (3, 3, 6)
+    assert not (await preview(served, "domains/other/policies/p", spec={})).ByteSize()

@@ -1,0 +1,102 @@
+"""A preview merges as a write does, and hides what its caller cannot read. Reports of files become drift."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from controller.auth.caller import Caller
+from controller.errors.exceptions import AccessDenied
+from controller.features.nodes.writes import NodeWrites
+from controller.features.policies.api import PolicyMethods
+from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.config_files import add_labels, file_drifts
+from federation.events.aspects import ARTIFACT, POLICY
+from federation.events.identifiers import Key
+from souverix.v1 import artifact_pb2, command_pb2, node_pb2, policy_pb2
+from tests.federation_fixture import ROOT
+from tests.unit.controller.rpc.cut_off_zone import ADMIN, OPERATOR, ZONE, CutOffZone, cut_off_zone
+
+NODE = "nodes/n1"
+FILES: dict[str, Any] = {"souverix/files": {"a": ""}}
+
+
+@pytest.fixture
+async def zone(tmp_path: Path) -> AsyncIterator[CutOffZone]:
+    async with cut_off_zone(tmp_path) as zone:
+        for name, tags in (("base", []), ("core", ["core"])):
+            spec = policy_pb2.PolicySpec(tags=tags, configuration={name: 1})
+            await zone.declare(Key(ROOT, f"policies/{name}", POLICY), spec)
+        request = node_pb2.CreateNodeRequest(node_id="n1", spec={"labels": {"site": "lyon"}})
+        await NodeWrites(zone.here.replica).create_node(request, ADMIN)
+        yield zone
+
+
+async def preview(zone: CutOffZone, caller: Caller, **changes: Any) -> Any:
+    request = policy_pb2.PreviewNodeRequest(name=NODE, **changes)
+    reply = await PolicyMethods(zone.here.replica).preview_node(request, caller)
+    return dict(reply.components[0].configuration.items())
+
+
+async def test_a_preview_is_what_the_write_then_gives(zone: CutOffZone) -> None:
+    for number, (enforced, priority) in enumerate(
+        (e, p) for e in (False, True) for p in (2, 2, 1, 3)
+    ):
+        spec = policy_pb2.PolicySpec(
+            enforced=enforced, priority=priority, configuration={"n": number}
+        )
+        shown = await preview(
+            zone, ADMIN, policies=[{"name": f"domains/{ZONE}/policies/p{number}", "spec": spec}]
+        )
+        request = policy_pb2.CreatePolicyRequest(domain=ZONE, policy_id=f"p{number}", spec=spec)
+        await PolicyMethods(zone.here.replica).create(request, ADMIN)
+        assert shown == await preview(zone, ADMIN)
+
+
+async def test_a_zone_cannot_read_a_policy_for_other_nodes(zone: CutOffZone) -> None:
+    assert await preview(zone, OPERATOR, desired_state={"configuration": {"own": 2}}) == {
+        "base": 1,
+        "own": 2,
+    }
+    ways: dict[str, Any] = {
+        "spec": {"tags": ["core"]},
+        "desired_state": {"policy": "core"},
+        "policies": [{"name": f"domains/{ROOT}/policies/base"}],
+    }
+    for field, value in ways.items():
+        with pytest.raises(AccessDenied):
+            await preview(zone, OPERATOR, **{field: value})
+
+
+async def test_only_a_change_with_templates_gets_labels_and_never_a_clients(
+    zone: CutOffZone,
+) -> None:
+    for document, labels in (({"a": 1}, {}), (FILES, {"site": "lyon"})):
+        apply = command_pb2.ApplyConfig(document=document, labels={"values": {"forged": "1"}})
+        add_labels(zone.here.replica.state, ZONE, NODE, apply)
+        assert dict(apply.labels.values) == labels
+
+
+async def test_changed_files_other_labels_and_earlier_agents_drift(zone: CutOffZone) -> None:
+    spec = artifact_pb2.ArtifactSpec(
+        component="web", version="2", digest=f"sha256:{'0' * 64}", has_templates=True
+    )
+    await zone.declare(Key(ROOT, "artifacts/web", ARTIFACT), spec)
+
+    def impacts(configuration: dict[str, Any], **web: Any) -> list[str]:
+        desired = node_pb2.DesiredState(
+            components={"web": node_pb2.ComponentSpec(configuration=configuration)}
+        )
+        actual = node_pb2.ActualState(components=[{"name": "web", "config_hash": "a", **web}])
+        found = file_drifts(
+            AdmissionPolicy(zone.here.replica.state, 0), ZONE, NODE, desired, actual
+        )
+        return [each.impact for _, each in found]
+
+    assert impacts({}, version="1") == impacts(FILES, files={"label_names": ["rack"]}) == []
+    assert impacts(FILES) == impacts({}, version="2") == ["not_filled"]
+    assert impacts({}, files={"changed_paths": ["a"]}) == ["changed"]
+    assert impacts({}, files={"label_names": ["*"]}) == ["other_labels"]

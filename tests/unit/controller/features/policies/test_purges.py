@@ -1,0 +1,109 @@
+"""An old purge does not delete the data of a later installation when another declaration ends."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from controller.fleet.rollout.attempts import State
+from federation.events.aspects import ACTUAL_STATE
+from federation.events.identifiers import Key
+from souverix.v1 import node_pb2
+from tests.federation_fixture import ROOT
+from tests.unit.controller.features.moves.moving_zone import call, refusal
+from tests.unit.controller.features.rollouts.obeying import declare, edit
+from tests.unit.controller.features.rollouts.rollout_steps import (
+    OK,
+    add_nodes,
+    attempt,
+    attempts,
+    desired,
+    start,
+)
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import root_served
+from tools.lab.waiting import until
+
+OLD, NEW = f"domains/{ROOT}/policies/old", f"domains/{ROOT}/policies/new"
+
+
+@pytest.fixture
+async def served(tmp_path: Path) -> AsyncIterator[Controller]:
+    async with root_served(tmp_path) as served:
+        await add_nodes(served, "n1")
+        await report(served, "removed")
+        yield served
+
+
+def web(updater: str) -> Any:
+    return {"components": {"web": {"updater": updater}}}
+
+
+async def report(served: Controller, updater: str) -> None:
+    actual = node_pb2.ActualState(applications={"updaters": ["files"]}, runtime={"health": OK})
+    actual.components.add(name="web", is_application=True, updater=updater, health=OK)
+    actual.report_time.GetCurrentTime()
+    await served.write(Key(ROOT, "nodes/n1", ACTUAL_STATE), actual)
+
+
+async def create(served: Controller, policy: str, updater: str) -> None:
+    await call(served, "CreatePolicy", domain=ROOT, policy_id=policy, spec=web(updater))
+
+
+async def roll_out(served: Controller, updater: str) -> None:
+    await start(served, target=web(updater))
+    await until(lambda: attempt(served, "n1") is State.UPDATING)
+    assert desired(served, "n1").components["web"].updater == updater
+    await report(served, updater)
+    await until(lambda: attempt(served, "n1") is State.SUCCEEDED)
+
+
+async def test_a_rollout_purges_once(served: Controller) -> None:
+    await roll_out(served, "purged")
+    await create(served, "new", "files")
+    await report(served, "files")
+    await call(served, "DeletePolicy", name=NEW)
+    assert desired(served, "n1").components["web"].updater == "removed"
+
+
+async def test_no_change_of_a_policy_uncovers_a_purge(served: Controller) -> None:
+    await create(served, "old", "purged")
+    await create(served, "new", "files")
+    assert OLD in await refusal(served, "DeletePolicy", name=NEW)
+    # Of equal priorities, the later write wins.
+    for name, spec in ((NEW, {"tags": ["x"]}), (NEW, {"priority": -1}), (OLD, {"version": "2"})):
+        assert OLD in await refusal(served, "UpdatePolicy", policy={"name": name, "spec": spec})
+    for updater in ("removed", "purged"):
+        await call(served, "UpdatePolicy", policy={"name": NEW, "spec": web(updater)})
+    await call(served, "DeletePolicy", name=NEW)
+
+
+async def test_no_change_of_a_node_uncovers_a_purge(served: Controller) -> None:
+    await create(served, "old", "purged")
+    await declare(served, "n1", web("files"))
+    mask = {"paths": ["desired_state"]}
+    assert OLD in await refusal(served, "UpdateNode", node={"name": "nodes/n1"}, update_mask=mask)
+    await declare(served, "n1", web("purged"))
+
+
+async def test_no_edit_of_a_rollout_uncovers_a_purge(served: Controller) -> None:
+    await create(served, "old", "purged")
+    await roll_out(served, "files")
+    await edit(served, target={"components": {"db": {"updater": "files"}}})
+    await until(lambda: len(attempts(served, "n1")) == 2)
+    assert desired(served, "n1").components["web"].updater == "files"
+    assert OLD in attempts(served, "n1")[-1].reason
+
+
+async def test_an_enforced_configuration_brings_no_removed_software_back(
+    served: Controller,
+) -> None:
+    """It needs no approval, and no autonomy for versions."""
+    await create(served, "old", "files")
+    await declare(served, "n1", web("removed"))
+    spec = {"enforced": True, "components": {"web": {"configuration": {"tls": True}}}}
+    await call(served, "CreatePolicy", domain=ROOT, policy_id="new", spec=spec)
+    assert desired(served, "n1").components["web"].updater == "removed"

@@ -1,0 +1,84 @@
+"""A zone reads what a rollout above does to its own nodes, and nothing of others. Lists are complete."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+
+from souverix.client.rollouts import nodes_in
+from souverix.v1 import rollout_pb2
+from tests.unit.controller.features.rollouts.two_people import (
+    ADMIN,
+    ALICE,
+    V2,
+    add_node,
+    control,
+    serving_people,
+    start,
+    until_shown,
+)
+from tests.unit.controller.harness import Controller
+
+WHOLE, SHARE = "domains/region/rollouts/r1", "domains/zone/rollouts/region.r1"
+
+
+@pytest.fixture
+async def served(tmp_path: Path) -> AsyncIterator[Controller]:
+    async with serving_people(tmp_path) as served:
+        for node, domain in (("n1", "zone"), ("n2", "zone"), ("foreign", "region")):
+            await add_node(served, node, domain)
+        await start(served, ADMIN, f"{WHOLE}-elsewhere", target=V2, node_filter="id = none")
+        await start(served, ADMIN, WHOLE, target=V2, node_filter="id != foreign-2")
+        await until_shown(served, lambda each: sum(w.updating for w in each.waves) == 3, WHOLE)
+        yield served
+
+
+async def pages(call: Any, request: Any) -> list[Any]:
+    request.page_size = 1
+    replies = [await call(request, **ALICE)]
+    while replies[-1].next_page_token:
+        request.page_token = replies[-1].next_page_token
+        replies.append(await call(request, **ALICE))
+    return replies
+
+
+async def test_a_share_tells_only_of_the_domains_own_nodes(served: Controller) -> None:
+    await served.stub.ControlRollout(
+        rollout_pb2.ControlRolloutRequest(
+            name=WHOLE, action="ROLLOUT_ACTION_PAUSE", reason="foreign"
+        ),
+        **ADMIN,
+    )
+    await until_shown(served, lambda each: each.reason == "foreign", WHOLE)
+    share = (
+        await served.stub.GetRollout(rollout_pb2.GetRolloutRequest(name=SHARE), **ALICE)
+    ).rollout
+    reports = await pages(served.stub.ExplainRollout, rollout_pb2.ExplainRolloutRequest(name=SHARE))
+    assert (nodes_in(*share.waves), share.state) == (2, rollout_pb2.ROLLOUT_STATE_PAUSED)
+    assert [node.node for each in reports for node in each.nodes] == ["n1", "n2"]
+    assert "foreign" not in f"{share} {reports}"
+    for name, code in (
+        (WHOLE, "PERMISSION_DENIED"),
+        (f"{SHARE}-elsewhere", "NOT_FOUND"),
+        ("domains/other/rollouts/region.r1", "NOT_FOUND"),
+    ):
+        with pytest.raises(grpc.aio.AioRpcError, match=code):
+            await served.stub.GetRollout(rollout_pb2.GetRolloutRequest(name=name), **ALICE)
+    with pytest.raises(grpc.aio.AioRpcError, match="INVALID_ARGUMENT"):
+        await control(served, rollout_pb2.ROLLOUT_ACTION_RESUME, ALICE, SHARE)
+
+
+async def test_running_rollouts_come_before_paused_and_ended_ones(served: Controller) -> None:
+    aborted, paused = "domains/zone/rollouts/a", "domains/zone/rollouts/b"
+    for name, action in ((paused, "ROLLOUT_ACTION_PAUSE"), (aborted, "ROLLOUT_ACTION_ABORT")):
+        await start(served, name=name, target=V2, node_filter="id = none")
+        await control(served, action, ALICE, name)
+        await until_shown(served, lambda each: each.state > rollout_pb2.ROLLOUT_STATE_RUNNING, name)
+    request = rollout_pb2.ListRolloutsRequest(domain="zone", include_shares=True, active_first=True)
+    replies = await pages(served.stub.ListRollouts, request)
+    assert [each.rollouts[0].name for each in replies] == [SHARE, paused, aborted]
+    assert {each.total_size for each in replies} == {3}

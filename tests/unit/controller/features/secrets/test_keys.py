@@ -1,0 +1,271 @@
+"""Which controller has which key for secrets, as the tree changes."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import AsyncIterator
+from contextlib import closing
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
+
+from controller.features.secrets.reconciler import SecretKeyReconciler
+from controller.fleet.secret_keys import exclusions, present_key, published_key, wrapped_key
+from controller.pki.domain_keys import DomainKeys
+from controller.pki.secret_delivery import SecretDelivery
+from controller.pki.signing import Ed25519Signer
+from federation.events.aspects import STREAM_SEALED
+from federation.events.identifiers import Key
+from souverix.internal.v1 import facts_pb2
+from souverix.trust.errors import CertificateRefused
+from souverix.trust.secret_messages import check_domain_key, desired_state_digest
+from souverix.trust.secret_values import decrypted, encrypted, id_of
+from souverix.v1 import command_pb2, secret_pb2, signing_key_pb2
+from tests.certificates import CertificateTree
+from tests.unit.controller.features.moves.moving_zone import call, in_sync, moved, refusal
+from tests.unit.controller.harness import PRINCIPAL, Controller
+from tests.unit.controller.linked_federation import Tree, tree_in
+from tools.lab.waiting import until
+
+NODE_KEY, VALUE = X25519PrivateKey.generate(), "correct horse"
+
+
+@pytest.fixture
+async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
+    async with tree_in(tmp_path) as tree:
+        for domain, parent in (("global", ""), ("a", "global"), ("b", "global"), ("zone", "a")):
+            tree.add(domain, parent)
+        await tree.start()
+        yield tree
+
+
+async def key_of(place: Controller, domain: str) -> secret_pb2.SecretKey:
+    await place.stub.RequestSecretKey(
+        secret_pb2.RequestSecretKeyRequest(domain=domain), metadata=PRINCIPAL
+    )
+    key: secret_pb2.SecretKey = await until(
+        lambda: present_key(place.state, domain), f"the key of {domain}"
+    )
+    return key
+
+
+def has(place: Controller, key: secret_pb2.SecretKey) -> bool:
+    keys = DomainKeys(place.replica.keys.store, place.state, place.config.controller)
+    return keys.private(key.name) is not None
+
+
+def secret_for(key: secret_pb2.SecretKey) -> str:
+    return encrypted(
+        VALUE, X25519PublicKey.from_public_bytes(key.key.public_key), ("password",), key.name
+    )
+
+
+def sent(
+    place: Controller, domain: str, text: str, field: str = "password"
+) -> command_pb2.ApplyConfig:
+    apply = command_pb2.ApplyConfig(secrets={id_of(text): "by a client"})
+    apply.components["db"].document.update({field: text})
+    link: Any = SimpleNamespace(
+        domain=domain, encryption_key=NODE_KEY.public_key().public_bytes_raw()
+    )
+    SecretDelivery(
+        place.replica.keys.store, place.replica.state, place.replica.config.controller
+    ).add_to(apply, link)
+    return apply
+
+
+def received(place: Controller, domain: str, text: str, field: str = "password") -> Any:
+    """Returns what a node of a domain reads, or why it does not."""
+    apply = sent(place, domain, text, field)
+    if apply.secrets:
+        return decrypted(text, NODE_KEY, (field,), apply.secrets)
+    return apply.withheld_secrets[id_of(text)]
+
+
+async def test_a_key_is_made_on_request_and_goes_only_down(tree: Tree) -> None:
+    key = await key_of(tree["a"], "a")
+    await until(lambda: has(tree["zone"], key))
+    await until(lambda: wrapped_key("zone", key.name).read(tree["global"].state))
+    assert not tree["global"].replica.keys.store.shared.version, "nobody has asked there"
+    await key_of(tree["global"], "b")
+    assert [domain for domain in tree.places if has(tree[domain], key)] == ["a", "zone"]
+    text = secret_for(key)
+    assert received(tree["zone"], "zone", text) == VALUE
+    assert "for another field" in received(tree["zone"], "zone", text, "banner")
+    first, second = (sent(tree["zone"], "zone", text) for _ in range(2))
+    assert first != second
+    assert desired_state_digest(first) == desired_state_digest(second)
+
+
+async def test_two_domains_of_one_controller_do_not_share_secrets(tree: Tree) -> None:
+    zone = tree["zone"]
+    for tenant in ("t1", "t2"):
+        await call(
+            zone,
+            "CreateDomain",
+            domain_id=tenant,
+            spec={"parent": "zone", "kind": "DOMAIN_KIND_TENANT"},
+        )
+    key, other = await key_of(zone, "t1"), await key_of(zone, "t2")
+    text = secret_for(key)
+    assert received(zone, "t1", text) == VALUE
+    for domain in ("t2", "zone"):
+        assert "is for the nodes of domain t1" in received(zone, domain, text)
+    assert "lacks key" in received(zone, "t2", text.replace("t1/", "t2/"))
+    assert "is damaged" in received(zone, "t2", text.replace(key.name, other.name))
+
+
+async def test_a_revoked_controller_gets_no_new_key_and_a_late_one_gets_all(tree: Tree) -> None:
+    root = tree["global"]
+    await tree["b"].stop()
+    old = await key_of(root, "global")
+    await until(lambda: has(tree["zone"], old))
+    revocation = signing_key_pb2.RevokeControllerRequest(controller="zone-control", reason="stolen")
+    await tree["a"].stub.RevokeController(revocation, metadata=PRINCIPAL)
+    await until(lambda: published_key("global").require(root.state).name != old.name)
+    new = await key_of(root, "global")
+    await tree["b"].start()
+    await until(lambda: has(tree["b"], old) and has(tree["b"], new) and has(tree["a"], new))
+    assert wrapped_key("zone", new.name).read(root.state) is None
+
+
+async def test_nothing_is_wrapped_for_a_key_that_is_not_authentic(
+    tree: Tree, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    root, region = tree["global"], tree["a"]
+    forged, key = await key_of(root, "zone"), await key_of(root, "a")
+    await until(lambda: has(tree["zone"], key))
+    await tree["zone"].stop()
+    reconciler = region.host.get(SecretKeyReconciler)
+
+    # With TLS, the zone's own word is not enough.
+    with monkeypatch.context() as patch, pytest.raises(CertificateRefused, match="no certificate"):  # noqa: PT012
+        patch.setattr(
+            region.replica, "credentials", SimpleNamespace(current=SimpleNamespace(roots=()))
+        )
+        patch.setattr(
+            "controller.features.secrets.reconciler.wrapped_key",
+            lambda *_: wrapped_key("zone", "absent"),
+        )
+        await reconciler.reconcile("zone")
+
+    forged.controller_key = (await key_of(root, "global")).controller_key
+    await root.write(published_key("zone"), forged)
+    await until(lambda: published_key("zone").read(region.state) == forged)
+    assert await reconciler.reconcile("zone") is None
+    assert (
+        wrapped_key("zone", key.name).require(region.state).controller_key != forged.controller_key
+    )
+
+
+async def test_a_moved_site_keeps_its_own_secrets_and_loses_those_of_its_region(tree: Tree) -> None:
+    root = tree["global"]
+    keys = {domain: await key_of(root, domain) for domain in tree.places}
+    await in_sync(root, "zone")
+    successor = await moved(tree)
+    await until(lambda: has(successor, keys["global"]) and has(successor, keys["b"]))
+    for domain in ("zone", "b", "global"):
+        assert received(successor, "zone-b", secret_for(keys[domain])) == VALUE
+    assert "is for the nodes of domain a" in received(successor, "zone-b", secret_for(keys["a"]))
+    assert (await key_of(root, "a")).name != keys["a"].name
+
+
+async def test_keys_outlast_a_transfer_of_authority(tree: Tree) -> None:
+    root, zone = tree["global"], tree["zone"]
+    await call(tree["a"], "TransferAuthority", domain="zone", to_controller="a-control")
+    await until(lambda: zone.state.authority.is_decided_by("a-control", "zone"))
+    own, above = await key_of(root, "zone"), await key_of(root, "global")
+    await until(lambda: has(zone, above))
+    assert not has(tree["a"], own)
+    await call(tree["a"], "TransferAuthority", domain="zone", to_controller="zone-control")
+    await until(lambda: root.state.authority.is_decided_by("zone-control", "zone"))
+    assert await key_of(root, "zone") == own
+
+
+async def test_a_controller_that_has_lost_its_seed_gets_the_keys_from_above_again(
+    tree: Tree,
+) -> None:
+    root, region = tree["global"], tree["a"]
+    above, lost = await key_of(root, "global"), await key_of(root, "a")
+    await until(lambda: has(region, above) and has(tree["zone"], lost))
+    await region.stop()
+    (region.directory / "keys/shared.json").unlink()
+    with closing(sqlite3.connect(region.log_path)) as log, log:
+        log.execute("DELETE FROM records")
+    await region.start()
+    await until(lambda: published_key("a").require(root.state).name != lost.name, "a new key")
+    await until(lambda: has(region, above), "the root's key")
+    assert "lacks key" in received(region, "a", secret_for(lost))
+    assert received(tree["zone"], "zone", secret_for(lost)) == VALUE
+
+
+async def test_after_a_new_grant_the_stolen_seed_opens_no_new_key(tree: Tree) -> None:
+    root, zone = tree["global"], tree["zone"]
+    old = [await key_of(root, domain) for domain in ("global", "zone")]
+    await until(lambda: has(zone, old[0]))
+    stolen: Any = SimpleNamespace(shared=zone.replica.keys.store.shared)
+    await zone.stop()
+    granted = Ed25519Signer.generate()
+    (zone.directory / "key.pem").unlink()
+    granted.save(zone.directory / "key.pem")
+    zone.signer = None  # type: ignore[assignment]  # It reads the file.
+    revocation = signing_key_pb2.RevokeControllerRequest(
+        controller=zone.name, reason="stolen", public_key=granted.public_key
+    )
+    await tree["a"].stub.RevokeController(revocation, metadata=PRINCIPAL)
+    await until(lambda: exclusions(root.state, "global"), "the revocation")
+    await zone.start()
+    await until(zone.host.failure.done, "the news of its revocation")
+    await zone.stop()
+    await zone.start()
+    new = [await key_of(root, domain) for domain in ("global", "zone")]
+    await until(lambda: all(has(zone, key) for key in (*old, *new)), "all keys")
+    thief = DomainKeys(stolen, zone.state, zone.config.controller)
+    assert not any(thief.private(key.name) for key in new)
+
+
+async def test_no_revocation_in_a_region_keeps_the_root_from_making_a_key(tree: Tree) -> None:
+    root = tree["global"]
+    seal = facts_pb2.StreamSealed(controller="zone-control", domain="zone", incarnation=2**32 - 1)
+    await tree["a"].write(Key("zone", "controllers/zone-control", STREAM_SEALED), seal)
+    await until(lambda: exclusions(root.state, "global"), "the revocation")
+    revocation = signing_key_pb2.RevokeControllerRequest(controller="a-control", reason="stolen")
+    await root.stub.RevokeController(revocation, metadata=PRINCIPAL)
+    assert (await key_of(root, "global")).generation == 2**32
+
+
+async def test_a_secret_is_refused_where_no_node_could_read_it(tree: Tree) -> None:
+    root = tree["global"]
+    for domain in ("t1", "t2"):
+        await call(root, "CreateDomain", domain_id=domain, spec={"parent": "global"})
+    values = {"configuration": {"password": secret_for(await key_of(root, "t1"))}}
+    writes: dict[str, Any] = {
+        "CreatePolicy": {"policy_id": "p", "spec": values},
+        "CreateRollout": {"rollout_id": "r", "spec": {"target": {"components": {"db": values}}}},
+        "CreateNode": {"node_id": "n", "desired_state": values},
+    }
+    for method, fields in writes.items():
+        assert "is for the nodes of domain t1" in await refusal(root, method, domain="t2", **fields)
+        await call(root, method, domain="t1", **fields)
+    await call(root, "CreatePolicy", domain="global", **writes["CreatePolicy"])
+
+
+async def test_a_new_authority_confirms_the_same_key_again(
+    tree: Tree, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    region = tree["b"]
+    name = (await key_of(region, "b")).name
+    for directory in ("first", "second"):
+        authorities = CertificateTree(tmp_path / directory, {"global": "", "b": "global"})
+        current = authorities.controller("b").read()
+        with monkeypatch.context() as patch:
+            patch.setattr(region.replica, "credentials", SimpleNamespace(current=current))
+            decide = await region.host.get(SecretKeyReconciler).reconcile("b")
+            assert callable(decide)
+            await region.submit(decide)
+            key = published_key("b").require(region.state)
+        assert key.name == name
+        check_domain_key(key, "b", ("global", "b"), current.roots)

@@ -1,0 +1,105 @@
+"""Which child is asked for a tunnel, and who may attach to it."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import aclosing
+from pathlib import Path
+from typing import Any
+
+import grpc.aio
+import pytest
+
+from controller.auth.caller import Caller
+from controller.errors.exceptions import ServiceError
+from controller.features.tunnels.api import MAX_TUNNELS_EACH, Tunnels
+from souverix.v1 import node_pb2, tunnel_pb2
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.linked_federation import PlayedChild, tree_in
+from tools.lab.waiting import until
+
+
+@pytest.fixture
+async def top(tmp_path: Path) -> AsyncIterator[Controller]:
+    async with tree_in(tmp_path) as tree:
+        top = tree.add("global")
+        tree.add("zone", "global", master="global-control")
+        await top.start()
+        await until(lambda: "zone" in top.state.authority.records)
+        await top.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="n1", domain="zone"))
+        yield top
+
+
+async def linked(top: Controller, **hello: Any) -> PlayedChild:
+    child = PlayedChild(top, "zone-control", "zone")
+    await child.begin(**hello)
+    return child
+
+
+async def open_tunnel(top: Controller) -> Any:
+    call = top.stub.ForwardPort()
+    await call.write(tunnel_pb2.ForwardPortRequest(node="n1", port="ssh"))
+    return call
+
+
+@pytest.mark.parametrize(
+    ("hello", "cause"),
+    [
+        ({}, "zone-control takes no tunnels"),
+        ({"takes_tunnels": True, "sync_interval_ms": 60_000}, "no standing link to zone-control"),
+    ],
+)
+async def test_an_earlier_or_periodic_child_is_named(
+    top: Controller, hello: dict[str, Any], cause: str
+) -> None:
+    child = await linked(top, **hello)
+    with pytest.raises(grpc.aio.AioRpcError, match=cause):
+        await (await open_tunnel(top)).read()
+    child.call.cancel()
+
+
+async def test_a_controller_that_enforces_no_roles_vouches_for_none(top: Controller) -> None:
+    child = await linked(top, takes_tunnels=True)
+    call = await open_tunnel(top)
+    assert not (await child.receive("tunnel")).role_checked
+    call.cancel()
+
+
+async def test_only_the_child_that_was_asked_attaches_and_only_once(top: Controller) -> None:
+    child = await linked(top, takes_tunnels=True)
+    call = await open_tunnel(top)
+    asked = await child.receive("tunnel")
+
+    async def attach(
+        name: str = "zone-control", of: str = "zone", node: str = "n1", id: bytes = asked.id
+    ) -> None:
+        async def requests() -> AsyncIterator[tunnel_pb2.AttachTunnelRequest]:
+            yield tunnel_pb2.AttachTunnelRequest(node=node, id=id)
+
+        caller = Caller(f"controller:{name}", "", issued_by=of)
+        async with aclosing(top.host.get(Tunnels).attach_tunnel(requests(), caller)) as responses:
+            await anext(responses)
+
+    for wrong in (attach("other"), attach(of="other"), attach(node="n2"), attach(id=bytes(16))):
+        with pytest.raises(ServiceError, match="no such tunnel"):
+            await wrong
+    await attach()
+    with pytest.raises(ServiceError, match="no such tunnel"):
+        await attach()
+    with pytest.raises(grpc.aio.AioRpcError, match="lost the connection of zone-control"):
+        await call.read()
+
+
+async def test_one_caller_has_a_limited_number_and_they_end_when_the_node_moves(
+    top: Controller,
+) -> None:
+    child, calls = await linked(top, takes_tunnels=True), []
+    for _ in range(MAX_TUNNELS_EACH):
+        calls.append(await open_tunnel(top))
+        await child.receive("tunnel")
+    with pytest.raises(grpc.aio.AioRpcError, match="close one"):
+        await (await open_tunnel(top)).read()
+    await top.stub.MoveNode(node_pb2.MoveNodeRequest(name="nodes/n1", domain="global"))
+    for call in calls:
+        with pytest.raises(grpc.aio.AioRpcError, match="n1 is not a node of zone now"):
+            await call.read()

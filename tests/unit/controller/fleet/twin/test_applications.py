@@ -1,0 +1,51 @@
+"""Whether a node's report shows a component as added or removed."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from controller.fleet.rollout.wanted import Report
+from controller.fleet.supply.admission_policy import main_component
+from controller.fleet.supply.applications import compare_updater
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import drift_pb2, node_pb2
+
+EARLIER = node_pb2.ActualState(reported_version="1")
+
+
+def report(**web: Any) -> node_pb2.ActualState:
+    components = [{"name": "web", "is_application": True, **web}] if web else []
+    return node_pb2.ActualState(applications={"updaters": ["files"]}, components=components)
+
+
+@pytest.mark.parametrize(
+    ("declared", "actual", "verdict"),
+    [
+        ("files", report(updater="files"), "done"),
+        ("removed", report(), "done"),
+        ("purged", report(updater="removed"), "drift"),
+        ("removed", report(updater="files"), "drift"),
+        ("files", report(updater="purged", updates=[{"reason": "unsigned"}]), "drift unsigned"),
+        ("systemd", report(), "drift the node's owner has not allowed"),
+        ("removed", report(is_application=False), "drift web is declared in the node's own"),
+        ("files", EARLIER, "drift its agent is too old"),
+        ("removed", EARLIER, "unknown"),
+        ("files", report(updater=""), "unknown"),
+    ],
+)
+def test_drift_and_rollouts_agree(
+    declared: str, actual: node_pb2.ActualState, verdict: str
+) -> None:
+    drift = drift_pb2.ComponentDrift(desired=declared)
+    component = next(iter(actual.components), node_pb2.ComponentState(name="web"))
+    is_known = compare_updater(actual, component, drift)
+    found = f"drift {drift.obstacle}" if drift.severity else "done"
+    assert (found if is_known else "unknown").startswith(verdict)
+    wanted = facts_pb2.WantedComponent(name="web", updater=declared)
+    assert Report(actual, "").has([wanted], "") == (verdict == "done")
+
+
+def test_the_only_application_is_not_the_main_component() -> None:
+    assert not main_component(None, report(updater="files"))

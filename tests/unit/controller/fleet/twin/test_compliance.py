@@ -1,0 +1,97 @@
+"""Whether a node complies with its policies, and what waits for it."""
+
+from __future__ import annotations
+
+import pytest
+
+from controller.fleet.drift_onset import onset_of
+from controller.fleet.sync_debt import pending_updates
+from controller.fleet.twin.drift import DriftAnalyzer, NodeDrift
+from controller.fleet.twin.node import find_node
+from souverix.v1 import drift_pb2
+from tests.federation_fixture import ROOT, MemoryController
+from tests.unit.controller.fleet.twin.drift_steps import (
+    NODE,
+    desire,
+    put_policy,
+    report,
+    shown,
+    tree_with_node,
+)
+
+
+@pytest.fixture
+def tree() -> MemoryController:
+    return tree_with_node()
+
+
+def compared(tree: MemoryController) -> NodeDrift:
+    node_at = find_node(tree.state, NODE)
+    assert node_at is not None
+    return DriftAnalyzer(tree.state, tree.now_ms).drift_of(node_at)
+
+
+def compliance(tree: MemoryController) -> tuple[str, float | None]:
+    found = shown(tree).compliance
+    state = drift_pb2.ComplianceState.Name(found.state).removeprefix("COMPLIANCE_STATE_")
+    return state, found.score if found.HasField("score") else None
+
+
+def test_compliance_is_unknown_only_while_no_violation_is_known_and_a_rule_is_unchecked(
+    tree: MemoryController,
+) -> None:
+    assert compliance(tree) == ("NO_RULES", None)
+    put_policy(tree, ROOT, config={"a": 1, "b": 1}, target_version="2.0")
+    assert compliance(tree) == ("UNKNOWN", None)
+    report(tree, {"a": 1, "b": 1})
+    assert compliance(tree) == ("UNKNOWN", None)
+    report(tree, {"a": 1, "b": 2})
+    assert compliance(tree) == ("VIOLATING", 0.5)
+    report(tree, {"a": 1, "b": 1}, reported_version="2.0")
+    assert compliance(tree) == ("COMPLIANT", 1)
+    desire(tree, policy="none-such")
+    assert compliance(tree) == ("UNKNOWN", None)
+
+
+def test_changed_files_violate_the_policy_that_brings_them_and_go_back_to_it(
+    tree: MemoryController,
+) -> None:
+    put_policy(tree, ROOT, components={"web": {"target_version": "1"}})
+    report(tree, components=[{"name": "web", "version": "1", "files": {}}])
+    assert compliance(tree) == ("COMPLIANT", 1)
+    report(tree, components=[{"name": "web", "version": "1", "files": {"changed_paths": ["a"]}}])
+    assert compliance(tree) == ("VIOLATING", 0.5)
+    assert pending_updates(compared(tree)) == (0, 1, 0)
+    assert onset_of(tree.state, NODE, compared(tree)) == (tree.now_ms, False)
+
+    desire(tree, components={"web": {"target_version": "1"}})
+    assert compliance(tree) == ("NO_RULES", None)
+    assert onset_of(tree.state, NODE, compared(tree)) == (None, True)
+
+
+def test_a_hash_does_not_tell_whether_the_key_of_a_policy_differs(tree: MemoryController) -> None:
+    put_policy(tree, ROOT, components={"web": {"configuration": {"a": 1}}})
+    report(tree, components=[{"name": "web", "version": "1", "config_hash": "other"}])
+    assert compliance(tree) == ("VIOLATING", 0)
+    own = {"web": {"configuration": {"b": 1}}}
+    desire(tree, components=own, configuration_mode="CONFIGURATION_MODE_MERGE")
+    assert compliance(tree) == ("UNKNOWN", None)
+
+
+def test_what_a_policy_declares_waits_once_for_each_component(tree: MemoryController) -> None:
+    web = {"web": {"target_version": "2", "updater": "files", "configuration": {"a": 1}}}
+    put_policy(tree, ROOT, config={"a": 1, "b": 1}, target_version="2.0", components=web)
+    report(tree, {}, reported_version="1.0", applications={})
+    assert pending_updates(compared(tree)) == (2, 2, 1)
+    report(tree, {"a": "1", "b": 1}, reported_version="v2.0", policy="base", applications={})
+    assert pending_updates(compared(tree)) == (1, 1, 0)
+
+
+@pytest.mark.parametrize(("reported", "count"), [("files", 1), ("removed", 0)])
+def test_a_removal_is_owed_until_it_is_reported(
+    tree: MemoryController, reported: str, count: int
+) -> None:
+    desire(tree, components={"web": {"updater": "removed"}})
+    web = {"name": "web", "is_application": True, "updater": reported}
+    report(tree, components=[web], applications={})
+    assert pending_updates(compared(tree)) == (count, 0, 0)

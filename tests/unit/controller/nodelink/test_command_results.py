@@ -1,0 +1,97 @@
+"""The results of commands that a controller does not take as a node sends them."""
+
+from __future__ import annotations
+
+import pytest
+
+from controller.fleet.command.delivery import Target
+from controller.fleet.command.messages import delivery_key
+from federation.events.aspects import (
+    DELIVERY,
+)
+from souverix.agent.v1 import nodelink_pb2
+from souverix.v1 import command_pb2
+from tests.federation_fixture import ROOT
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.nodelink.command_steps import (
+    SUCCEEDED,
+    deliveries,
+    issue,
+    reached,
+    result,
+)
+from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
+
+DISPATCHED = command_pb2.DELIVERY_STATE_DISPATCHED
+REJECTED = command_pb2.DELIVERY_STATE_REJECTED
+
+
+async def test_invalid_values_in_the_output_of_a_command_do_not_reach_the_log(
+    served: Controller,
+) -> None:
+    agent = ScriptedAgent(served)
+    await agent.greet()
+    command = await issue(served, "n1")
+    await agent.hear("command")
+    await agent.say(result=result(command.id, level=float("nan"), port=1))
+    await reached(served, command.name, SUCCEEDED)
+    write = served.replica.state.winner(delivery_key(Target(ROOT, command.id, "n1")))
+    assert write is not None
+    assert dict(write.event().delivery.output.items()) == {"level": None, "port": 1}
+
+
+async def test_an_earlier_agents_rejection_of_a_withheld_version_is_explained(
+    served: Controller,
+) -> None:
+    agent = ScriptedAgent(served)
+    await agent.greet()
+    command = await issue(served, "n1")
+    await agent.hear("command")
+    error = "apply_config needs a document; an empty one is {}"
+    await agent.say(
+        result=nodelink_pb2.CommandResult(
+            command_id=command.id, state=REJECTED, error_message=error
+        )
+    )
+    assert "is held back" in (await reached(served, command.name, REJECTED)).error_message
+
+
+async def test_an_earlier_agent_cannot_succeed_by_ignoring_a_removal(served: Controller) -> None:
+    agent = ScriptedAgent(served)
+    await agent.greet(takes_releases=True)
+    await issue(
+        served, "n1", action={"apply_config": {"components": {"web": {"updater": "purged"}}}}
+    )
+    assert not (await agent.hear("command")).command.action.apply_config.ByteSize()
+
+
+@pytest.mark.usefixtures("outside")
+async def test_an_earlier_agent_cannot_succeed_by_ignoring_templates(served: Controller) -> None:
+    agent = ScriptedAgent(served)
+    await agent.greet(takes_releases=True)
+    await issue(served, "n1", action={"apply_config": {"document": {"souverix/files": {"a": ""}}}})
+    action = (await agent.hear("command")).command.action
+    assert action == command_pb2.Action(apply_config={})
+
+
+async def test_a_result_of_an_unknown_command_is_not_acknowledged(served: Controller) -> None:
+    agent = ScriptedAgent(served)
+    await agent.greet()
+    await agent.say(result=result("0" * 32))
+    command = await issue(served, "n1")
+    await agent.say(result=result(command.id))
+    assert (await agent.hear("result_ack")).result_ack.command_id == command.id
+
+
+async def test_a_node_cannot_answer_for_another(served: Controller) -> None:
+    await served.create_node("n2")
+    agent, other = ScriptedAgent(served), ScriptedAgent(served, "n2")
+    await agent.greet()
+    await other.greet()
+    command = await issue(served, "n1")
+    await agent.hear("command")
+    await other.say(result=result(command.id))
+    await other.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
+    assert (await other.hear()).WhichOneof("kind") == "heartbeat_ack"
+    assert (await deliveries(served, command.name))[0].state == DISPATCHED
+    assert served.body(ROOT, f"commands/{command.id}/n2", DELIVERY) is None

@@ -1,0 +1,190 @@
+"""Each kind of evidence lowers the trust score, in the twin and in the columns alike."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from controller.features.nodes.reads import whole_node
+from controller.fleet.facts import timestamp
+from controller.fleet.revocation.targets import subject_of
+from controller.fleet.supply.hardware import check_hardware, keep_first_hardware
+from controller.fleet.trust_score import Doubt, trust_with
+from controller.readmodel.snapshot import ALL_ROWS, Snapshot
+from federation.events import aspects
+from souverix.trust.certificates import key_hash_of, to_der
+from souverix.v1 import node_pb2, observation_pb2, revocation_pb2, supply_chain_pb2
+from tests.certificates import CertificateTree
+from tests.federation_fixture import controller_below
+from tests.unit.controller.auth.secured_calls import Region
+from tests.unit.controller.readmodel.column_checks import Follower
+from tests.unit.controller.readmodel.fleets import CutOff
+
+REGION, ZONE = "region-a", "edge-zone-a1"
+HOUR_MS = 3_600_000
+
+
+class Scene:
+    """A node against which nothing speaks, as its region knows it."""
+
+    def __init__(self, tree: CertificateTree) -> None:
+        region = Region(tree)
+        self.region = region.controller
+        self.zone = controller_below(self.region, f"{ZONE}-control", ZONE)
+        self.authority = tree.authorities[ZONE].certificate
+        region.state_authority(ZONE, self.authority)
+        self.follower, self.now_ms = Follower(self.region), self.region.now_ms
+        self.write(aspects.EXISTENCE, exists=True)
+        self.write(aspects.PLACEMENT, domain=ZONE, epoch=1)
+        self.write(aspects.NODE_SPEC, hardware={"serial": "S-1"})
+        self.write(aspects.INVENTORY, hardware={"serial": "S-1"})
+        self.write(aspects.ACTUAL_STATE)
+        self.write(aspects.LINK_STATE, mode="CONNECTIVITY_MODE_LIVE")
+        self.write(
+            aspects.ATTESTATION,
+            state="INTEGRITY_STATE_VERIFIED",
+            last_verified_time=timestamp(self.now_ms),
+            expire_time=timestamp(self.now_ms + 4 * HOUR_MS),
+        )
+        self.present(
+            fingerprint="aa" * 32, serial_number="1f", renewed_from=[b"\xbb" * 32], began_s=100
+        )
+        assert self.trust() == (1.0, [])
+
+    def write(self, aspect: Any, subject: str = "nodes/n1", /, **fields: Any) -> None:
+        self.zone.submit(
+            lambda p: p.write(ZONE, subject, aspect, aspect.message(**fields), principal="user:a")
+        )
+        self.region.receive_from(self.zone)
+
+    def present(self, began_s: int, **fields: Any) -> None:
+        issuer = {"issuer_domain": ZONE, "issuer_key": key_hash_of(self.authority)}
+        self.write(aspects.TRUST_CHAIN, line_time={"seconds": began_s}, **issuer, **fields)
+
+    def revoke(self, domain: str, **kind: Any) -> None:
+        spec = revocation_pb2.RevocationSpec(certificates=kind)
+        subject = subject_of(spec.certificates)
+        self.region.submit(
+            lambda p: p.write(domain, subject, aspects.REVOCATION, spec, principal="user:a")
+        )
+
+    def trust(self, hours: int = 0, *, is_cut: bool = False) -> tuple[float, list[str]]:
+        """Returns the score and its reasons after some hours. Twin and columns must agree."""
+        self.follower.follow()
+        self.follower.settle()
+        state, now_ms = self.follower.state, self.now_ms + hours * HOUR_MS
+        cut = {ZONE: self.now_ms} if is_cut else {}
+        trust = whole_node(state, "nodes/n1", CutOff(state, now_ms, cut)).trust
+        snapshot = Snapshot(self.follower.live.columns, now_ms, cut)
+        assert snapshot.column("trust").item() == trust.trust_score
+        assert trust_with(snapshot.doubts(ALL_ROWS).item()).reasons == trust.reasons
+        return trust.trust_score, [each.reason for each in trust.reasons]
+
+
+@pytest.fixture
+def scene(certificate_tree: CertificateTree) -> Scene:
+    return Scene(certificate_tree)
+
+
+@pytest.mark.parametrize(
+    ("aspect", "fields", "score", "reason"),
+    [
+        (aspects.ATTESTATION, {"state": "INTEGRITY_STATE_FAILED"}, 0, "ATTESTATION_FAILED"),
+        (aspects.LIFECYCLE, {"phase": "LIFECYCLE_PHASE_QUARANTINED"}, 0, "ISOLATED"),
+        (aspects.RETURN_INCIDENT, {"kind": "INCIDENT_KIND_TWO_AGENTS"}, 0.25, "AGENT_REFUSED"),
+        (aspects.INVENTORY, {"hardware": {"serial": "S-2"}}, 0.25, "HARDWARE_DIFFERENT"),
+        (aspects.INVENTORY, {}, 0.75, "HARDWARE_UNKNOWN"),
+        (aspects.INVENTORY, {"first_hardware": {"serial": "S-1"}}, 0.25, "SERIAL_VANISHED"),
+        (
+            aspects.ACTUAL_STATE,
+            {"components": [{"name": "a"}, {"name": "b", "version": "1"}]},
+            0.25,
+            "SOFTWARE_UNVERIFIED",
+        ),
+        (
+            aspects.ACTUAL_STATE,
+            {"components": [{"name": "a", "health": "RUNTIME_HEALTH_UNKNOWN"}]},
+            0.5,
+            "SOFTWARE_UNKNOWN",
+        ),
+    ],
+)
+def test_one_bad_fact_outweighs_all_good_ones(
+    scene: Scene, aspect: Any, fields: dict[str, Any], score: float, reason: str
+) -> None:
+    scene.write(aspect, **fields)
+    assert scene.trust() == (score, [reason])
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [
+        {"fingerprint": "aa" * 32},
+        {"fingerprint": "bb" * 32},
+        {"serial_number": "1f"},
+        {"identity": {"principal": "node:n1", "issued_before": {"seconds": 200}}},
+    ],
+)
+def test_each_revocation_counts_until_the_node_has_another_certificate(
+    scene: Scene, kind: dict[str, Any]
+) -> None:
+    scene.revoke(REGION, **kind)
+    assert scene.trust() == (1, []), "only the issuer's domain can revoke"
+    scene.revoke(ZONE, **kind)
+    assert scene.trust() == (0, ["CERTIFICATE_REVOKED"])
+    scene.present(fingerprint="cc" * 32, serial_number="2f", began_s=200)
+    assert scene.trust() == (1, [])
+
+
+def test_a_withdrawn_authority_takes_its_nodes_along(scene: Scene) -> None:
+    aspect = aspects.CERTIFICATE_AUTHORITY
+    fact = aspect.message(domain=ZONE, withdrawn=[{"certificate": to_der(scene.authority)}])
+    scene.region.submit(
+        lambda p: p.write(ZONE, f"domains/{ZONE}", aspect, fact, principal="user:a")
+    )
+    assert scene.trust() == (0, ["AUTHORITY_REVOKED"])
+
+
+def test_evidence_ages(scene: Scene) -> None:
+    assert scene.trust(2) == (1, [])
+    assert scene.trust(3) == (0.75, ["ATTESTATION_OLD"])
+    assert scene.trust(25) == (0.25, ["ATTESTATION_INVALID"])
+    assert scene.trust(1, is_cut=True) == (0.75, ["NOT_CURRENT"])
+    assert "UNHEARD" in scene.trust(25, is_cut=True)[1]
+
+
+def test_a_node_cannot_replace_its_first_hardware() -> None:
+    previous = None
+    for serial in ("S-1", "", "S-2"):
+        hardware = {"serial": serial}
+        inventory = observation_pb2.Inventory(hardware=hardware, first_hardware=hardware)
+        keep_first_hardware(inventory, previous)
+        previous = inventory
+    check = check_hardware(node_pb2.NodeSpec(), inventory)
+    assert check.state == supply_chain_pb2.HARDWARE_STATE_DIFFERENT
+    assert [(each.expected, each.reported) for each in check.differences] == [("S-1", "S-2")]
+
+
+def test_the_documentation_has_the_same_table() -> None:
+    page = (Path(__file__).parents[4] / "docs/concepts/trust-score.md").read_text()
+    assert "\n".join(f"| `{d.name}` | {d.limit:g} | {d.text} |" for d in Doubt) in page
+
+
+def test_a_revoked_node_has_no_known_good_state(scene: Scene) -> None:
+    scene.write(aspects.ACTUAL_STATE, runtime={"health": "RUNTIME_HEALTH_OK"})
+    state = scene.region.state
+    freshness = CutOff(state, scene.now_ms, {})
+    assert whole_node(state, "nodes/n1", freshness).HasField("last_known_good")
+    scene.revoke(ZONE, serial_number="1f")
+    assert not whole_node(state, "nodes/n1", freshness).HasField("last_known_good")
+
+
+def test_a_vanished_serial_is_accepted_until_one_appears(scene: Scene) -> None:
+    scene.write(aspects.INVENTORY, first_hardware={"serial": "S-1"})
+    assert scene.trust() == (0.25, ["SERIAL_VANISHED"])
+    scene.write(aspects.NODE_SPEC, hardware={"serial": "none"})
+    assert scene.trust() == (0.75, ["HARDWARE_UNKNOWN"])
+    scene.write(aspects.INVENTORY, first_hardware={"serial": "S-1"}, hardware={"serial": "S-2"})
+    assert scene.trust() == (0.25, ["HARDWARE_DIFFERENT"])

@@ -1,0 +1,53 @@
+"""The secrets that a node keeps: for its ways back, and to mask them."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+
+from souverix.node.storage import node_secrets
+from souverix.node.storage.node_secrets import NodeSecrets
+from souverix.trust.errors import SecretNotDelivered
+from souverix.trust.secret_values import encrypted, id_of
+
+
+def send(secrets: NodeSecrets, value: str, *in_use: str) -> str:
+    """Gives the node a domain's secret, and returns the configuration that has it."""
+    names, key_name = ("password",), f"zone/{'0' * 16}/{'1' * 16}"
+    text = encrypted(value, X25519PrivateKey.generate().public_key(), names, key_name)
+    own = encrypted(value, secrets.read_or_make_key().public_key(), names)
+    secrets.keep({id_of(text): (names, own)}, lambda: in_use)
+    return json.dumps({"password": text})
+
+
+def test_old_secrets_are_dropped_unless_they_are_in_use(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(node_secrets, "MAX_UNUSED_BYTES", 300)
+    secrets = NodeSecrets(tmp_path)
+    working = send(secrets, "works")
+    failed = [send(secrets, f"fails {number}", working) for number in range(3)]
+    assert secrets.decrypted(working) == '{"password":"works"}'
+    assert secrets.masked("fails 1, fails 2") == "[secret], [secret]"
+    with pytest.raises(SecretNotDelivered, match="of domain zone is not on this node"):
+        secrets.decrypted(failed[0])
+
+
+def test_with_another_key_a_domains_secret_must_only_be_sent_again(tmp_path: Path) -> None:
+    secrets = NodeSecrets(tmp_path)
+    config = send(secrets, "works")
+    (tmp_path / node_secrets.KEY_FILE).unlink()
+    secrets.read_or_make_key()
+    with pytest.raises(SecretNotDelivered):
+        secrets.decrypted(config)
+
+
+def test_a_secret_is_masked_as_programs_print_it(tmp_path: Path) -> None:
+    secrets = NodeSecrets(tmp_path)
+    for value in ('a"b c', "secret", "{\nfirst line\n}"):
+        send(secrets, value)
+    for printed in ('a"b c', r"a\"b c", "a%22b%20c", "YSJiIGM=", "first line"):
+        assert secrets.masked(f"{{{printed}}}") == "{[secret]}"

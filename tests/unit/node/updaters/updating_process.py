@@ -1,0 +1,71 @@
+"""The real updating process with one component, which gets its targets as from an agent."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import sys
+from collections.abc import Callable
+
+from souverix.node.updates import records
+from souverix.node.updates.declaration import APPLICATION_FILE, PAYLOADS_DIRECTORY
+from souverix.node.updates.states import State
+from souverix.payloads.files import name_of
+from souverix.trust.canonical_json import canonical_object
+from tests.processes import ProcessStarter
+from tests.unit.node.updaters.calling import Target, Updater
+
+
+class Application:
+    """Is added with the program, the name and the variables of an updater."""
+
+    def __init__(self, start_process: ProcessStarter, updater: Updater) -> None:
+        place, name = updater.own_directory, updater.environment["SOUVERIX_COMPONENT"]
+        self._updater = updater.program.name
+        self.directory = place / "applications" / name
+        self._shared = place / "state/components" / name
+        self._shared.joinpath(PAYLOADS_DIRECTORY).mkdir(parents=True)
+        self._shared.joinpath(APPLICATION_FILE).touch()
+        settings = place / "node.toml"
+        settings.write_text(
+            f'[applications]\nupdaters = ["{self._updater}"]\ndirectory = "{self.directory.parent}"\n'
+            "inspect_interval_s = 1\nhealthy_s = 0.01\n"
+        )
+        self._process = start_process(
+            "updates",
+            [sys.executable, "-P", "-m", "souverix.node.updates", settings, place / "state"],
+            env={**os.environ, **updater.environment},
+        )
+
+    @property
+    def record(self) -> records.Record:
+        """What the process has written down."""
+        return records.read_record(self._shared, records.Record) or records.Record()
+
+    def after(self, action: Callable[[], object]) -> tuple[State, str]:
+        """Returns how the update ends that follows from an action, and why."""
+        before = self.record.history[:1]
+        action()
+        self._process.wait_until(
+            lambda: self.record.history[:1] != before, "an update ends", within_s=180
+        )
+        last = self.record.history[0]
+        return last.state, last.reason
+
+    def bring_to(self, release: Target, **values: object) -> tuple[State, str]:
+        """Declares a release with a configuration."""
+        assert release.payload
+        shutil.copy(release.payload, self._shared / PAYLOADS_DIRECTORY / name_of(release.digest))
+        target = records.Target(
+            version=release.version,
+            payload=release.digest,
+            config=canonical_object(json.dumps(values).encode()),
+            updater=self._updater,
+        )
+        return self.after(lambda: records.write_record(self._shared, target))
+
+    def end(self, removal: str) -> tuple[State, str]:
+        """Declares it as removed or purged."""
+        target = records.Target(updater=removal)
+        return self.after(lambda: records.write_record(self._shared, target))

@@ -1,0 +1,88 @@
+"""The window between the two ends of a tunnel."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Iterator
+from dataclasses import dataclass
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from souverix.cli.commands.tunnels.call import MAX_WAITING_FRAMES, Tunnel
+from souverix.client.errors import ClientError
+from souverix.tasks import first_done
+from souverix.tunnels.endpoint import MAX_WINDOW_BYTES, Endpoint, Local
+from souverix.tunnels.frames import TunnelError
+from souverix.v1.tunnel_pb2 import ForwardPortRequest, ForwardPortResponse, TunnelFrame
+
+
+@dataclass
+class Wire:
+    """Takes any number of frames, as a connection with large buffers does."""
+
+    incoming: asyncio.Queue[TunnelFrame]
+    outgoing: asyncio.Queue[TunnelFrame]
+    sent_bytes: int = 0
+
+    async def receive(self) -> TunnelFrame:
+        return await self.incoming.get()
+
+    async def send(self, frame: TunnelFrame) -> None:
+        self.sent_bytes += len(frame.data)
+        self.outgoing.put_nowait(frame)
+        await asyncio.sleep(0)
+
+
+async def endless() -> bytes:
+    return bytes(256 * 1024)
+
+
+async def test_a_reader_that_stops_holds_back_its_sender_but_not_the_other_direction() -> None:
+    near = Wire(asyncio.Queue(), asyncio.Queue())
+    far = Wire(near.outgoing, near.incoming)
+    taken_bytes, is_enough = 0, asyncio.Event()
+
+    async def take_some(data: bytes) -> None:
+        nonlocal taken_bytes
+        if taken_bytes > 3 * MAX_WINDOW_BYTES:
+            await asyncio.Event().wait()
+        taken_bytes += len(data)
+
+    async def take_all(_: bytes) -> None:
+        if near.sent_bytes > 10 * MAX_WINDOW_BYTES:
+            is_enough.set()
+
+    ends = Endpoint(near, Local(endless, take_some)), Endpoint(far, Local(endless, take_all))
+    await first_done(*(each.run() for each in ends), is_enough.wait())
+    assert 0 < far.sent_bytes - taken_bytes <= MAX_WINDOW_BYTES
+
+
+async def test_more_than_was_granted_breaks_the_tunnel() -> None:
+    wire, written = Wire(asyncio.Queue(), asyncio.Queue()), asyncio.Queue[bytes]()
+    wire.incoming.put_nowait(TunnelFrame(data=await endless()))
+    with pytest.raises(TunnelError, match="more than it was granted"):
+        await Endpoint(wire, Local(endless, written.put)).run()
+    assert written.empty()
+
+
+@pytest.mark.usefixtures("outside")
+async def test_a_node_that_grants_all_and_takes_nothing_does_not_fill_the_callers_memory() -> None:
+    reads, has_read = 0, threading.Event()
+
+    def stream(_: object) -> Iterator[ForwardPortResponse]:
+        yield ForwardPortResponse(frame={"grant": {"total_bytes": 2**60}})
+        has_read.wait()
+
+    async def read() -> bytes:
+        nonlocal reads
+        reads += 1
+        has_read.set()
+        return b"x" if reads < 1000 else b""
+
+    client: Any = SimpleNamespace(stream=stream)
+    with pytest.raises(ClientError, match="before its last byte"):
+        await Tunnel(client, ForwardPortRequest()).run(Local(read, asyncio.Queue[bytes]().put))
+    assert 0 < reads <= MAX_WAITING_FRAMES

@@ -1,0 +1,71 @@
+"""Which logs a node has, and what it sends of them."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from souverix.node.settings import checked
+from souverix.node.tunnels.log_reading import LEFT_OUT, MAX_LINE_BYTES, reading
+from souverix.node.tunnels.log_sources import command_for
+from souverix.node.updates.declaration import Declared
+from souverix.node.updates.installation import Installation, Setup, Setups
+from souverix.tunnels.frames import TunnelError
+from souverix.v1.tunnel_pb2 import TunnelRequest
+
+COMPONENTS = {
+    "web": {"updater": "systemd", "environment": {"UNIT": "nginx.service"}},
+    "db": {"updater": "systemd", "environment": {"UNIT": "db.service"}},
+    "box": {"updater": "podman", "environment": {"NAME": "box-1"}},
+}
+
+
+@pytest.mark.parametrize(
+    ("name", "argument"),
+    [
+        ("", "--unit=souverix-node"),
+        ("web", "--unit=nginx.service"),
+        ("box", "CONTAINER_NAME=box-1"),
+        ("added", "--unit=redis.service"),
+        ("db", "/var/log/db"),
+        ("cron", "--unit=cron"),
+    ],
+)
+def test_components_and_applications_have_logs(tmp_path: Path, name: str, argument: str) -> None:
+    settings = checked(
+        components=COMPONENTS,
+        logs=["cron"],
+        applications={"directory": str(tmp_path)},
+        tunnels={"logs": {"db": "/var/log/db"}},
+    )
+    setup = Setup(updater="systemd", environment={"UNIT": "redis.service"})
+    Installation("added", Declared(applications=settings.applications)).write(Setups(current=setup))
+    assert argument in command_for(
+        settings, TunnelRequest(logs={"component": name}, role_checked=True)
+    )
+
+
+def test_the_owner_can_close_the_default_logs() -> None:
+    settings = checked(components=COMPONENTS, logs=["cron"], tunnels={"default_logs": False})
+    with pytest.raises(TunnelError, match="it has: none"):
+        command_for(settings, TunnelRequest(logs={"component": "web"}, role_checked=True))
+
+
+def test_without_roles_only_the_owner_opens_a_log() -> None:
+    request = TunnelRequest(logs={"component": "web"})
+    with pytest.raises(TunnelError, match="no controller on the way enforces roles"):
+        command_for(checked(components=COMPONENTS), request)
+    for tunnels in ({"default_logs": True}, {"logs": {"web": "nginx.service"}}):
+        settings = checked(components=COMPONENTS, tunnels=tunnels)
+        assert "--unit=nginx.service" in command_for(settings, request)
+
+
+@pytest.mark.usefixtures("outside")
+async def test_no_secret_is_cut_in_two_before_it_is_masked(tmp_path: Path) -> None:
+    file, sent = tmp_path / "log", b""
+    file.write_bytes(b"sesame\n" * 100_000 + b"sesame" * MAX_LINE_BYTES + b"\nlast sesame")
+    async with reading(["cat", str(file)], lambda text: text.replace("sesame", "*")) as local:
+        while data := await local.read():
+            sent += data
+    assert sent == b"*\n" * 100_000 + LEFT_OUT + b"last *"
