@@ -41,6 +41,7 @@ NEWEST_ETCD_VERSION = "v3.7.4"
 CONDA_PACKAGES = {
     "cosign2": "cosign=2.6",
     "cosign3": "cosign=3.0",
+    "osv-scanner": "osv-scanner=2.2",
     "redis-cli": "redis-server=8.8",
     "redis-server": "redis-server=8.8",
     "syft": "syft=1.44",

@@ -1,0 +1,1 @@
+"""Advisories: which nodes have known vulnerabilities, and what fixes them."""

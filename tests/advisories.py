@@ -1,0 +1,27 @@
+"""The cases of `tests/advisory_cases`, and invented advisories."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+CASES = Path(__file__).parent / "advisory_cases"
+
+
+def case(name: str) -> bytes:
+    """Returns a file of the cases, such as "osv-withdrawn"."""
+    return (CASES / f"{name}.json").read_bytes()
+
+
+def affected(ecosystem: str, name: str, events: str, **fields: Any) -> dict[str, Any]:
+    """Returns an entry of a record. `events` is a text such as "introduced=0 fixed=1.2"."""
+    pairs = (event.split("=") for event in events.split())
+    ranges = [{"type": "ECOSYSTEM", "events": [{kind: version} for kind, version in pairs]}]
+    return {"package": {"ecosystem": ecosystem, "name": name}, "ranges": ranges, **fields}
+
+
+def record(id_: str, *entries: dict[str, Any], **fields: Any) -> bytes:
+    """Returns an OSV record."""
+    whole = {"id": id_, "modified": "2026-01-01T00:00:00Z", "affected": entries, **fields}
+    return json.dumps(whole).encode()
