@@ -29,12 +29,14 @@ LIST_REQUESTS = {
     "conflicts": ("conflict_pb2", "ListConflictsRequest"),
     "domains": ("domain_pb2", "ListDomainsRequest"),
     "enrollments": ("enrollment_pb2", "ListEnrollmentsRequest"),
+    "exemptions": ("vex_pb2", "ListExemptionsRequest"),
     "join-tokens": ("enrollment_pb2", "ListJoinTokensRequest"),
     "nodes": ("node_pb2", "ListNodesRequest"),
     "policies": ("policy_pb2", "ListPoliciesRequest"),
     "relationships": ("graph_pb2", "ListRelationshipsRequest"),
     "revocations": ("revocation_pb2", "ListRevocationsRequest"),
     "rollouts": ("rollout_pb2", "ListRolloutsRequest"),
+    "vex-documents": ("vex_pb2", "ListVexDocumentsRequest"),
 }
 
 

@@ -28,6 +28,7 @@ MODULES = {
     "enrollment/enrollments": "trust.enrollment",
     "envelope/envelopes": "fleet.artifacts",
     "event/events": "fleet.history",
+    "exemption/exemptions": "trust.vex",
     "file/files": "config_files",
     "graph": "fleet.graph",
     "history": "fleet.history",
@@ -61,6 +62,7 @@ MODULES = {
     "unverified-node/unverified-nodes": "fleet.components",
     "verdict/verdicts": "fleet.artifacts",
     "verification-summary/verification-summaries": "fleet.artifacts",
+    "vex-document/vex-documents": "trust.vex",
     "waiver/waivers": "fleet.drift",
 }
 #: The singular and the plural of a kind, by either of them.

@@ -22,7 +22,13 @@ from souverix.internal.v1.moves_pb2 import DomainMove
 from souverix.v1 import enrollment_pb2
 
 #: The resources that apply to the domains below theirs, by collection.
-_INHERITED = {"policies": "policies", "bindings": "role bindings", "artifacts": "artifacts"}
+_INHERITED = {
+    "policies": "policies",
+    "bindings": "role bindings",
+    "artifacts": "artifacts",
+    "vex-documents": "VEX documents",
+    "exemptions": "exemptions",
+}
 
 #: The fields of a domain's description that apply to the domains below it.
 _RULES = (

@@ -11,10 +11,9 @@ proved for all.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
 from functools import partial
 from types import MappingProxyType
-from typing import Any, Final
+from typing import Final
 
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric.utils import Prehashed
@@ -22,8 +21,8 @@ from cryptography.hazmat.primitives.asymmetric.utils import Prehashed
 from controller.features.supply.evaluation import Evaluation, Proved, Subject
 from controller.features.supply.sboms.sbom import MAX_SBOM_BYTES, MEDIA_TYPE, read_sbom
 from controller.features.supply.sboms.sbom import MAX_VALUES as MAX_SBOM_VALUES
+from controller.features.supply.signatures import Signed, signers_of
 from controller.features.supply.summaries import SUMMARY_TYPE, read_summary
-from controller.fleet.supply.certificates import BadChain, verify_chain
 from controller.fleet.supply.trust import Signer, Trust
 from controller.fleet.supply.verification import SummaryKey, Verification
 from souverix.formatting import enum_name
@@ -54,14 +53,6 @@ CONTRADICTIONS: Final = frozenset(
 _SIGNATURE: Final = artifact_pb2.REQUIREMENT_SIGNATURE
 _PROVENANCE: Final = artifact_pb2.REQUIREMENT_PROVENANCE
 _SBOM: Final = artifact_pb2.REQUIREMENT_SBOM
-
-
-@dataclass(slots=True)
-class _Signed:
-    """A trusted signer of an envelope, and when the trust expires."""
-
-    signer: Signer
-    expire_ms: int | None
 
 
 def verify_artifact(
@@ -162,7 +153,7 @@ def _verify_envelope(
         envelope = read_envelope(_document_of(evaluation, signed), MAX_ATTESTATION_BYTES)
         certificates = signed.certificates or envelope.certificates
         usable = evaluation.usable_signers
-        signers = _signers_of(evaluation, usable, certificates, partial(signed_by, envelope))
+        signers = signers_of(evaluation.now_ms, usable, certificates, partial(signed_by, envelope))
         controllers = [key for key in evaluation.summary_keys if signed_by(envelope, key.key)]
         if not signers and not controllers:
             message = f"signed by nobody whom domain {evaluation.trust.domain} believes"
@@ -191,60 +182,11 @@ def _verify_envelope(
         _verify_statement(evaluation, evidence, statement, signers, name)
 
 
-def _signers_of(
-    evaluation: Evaluation,
-    usable: Sequence[Signer],
-    certificates: Sequence[bytes],
-    signed: Callable[[PublicKey], bool],
-) -> list[_Signed]:
-    """Returns the signers among `usable` whose keys signed. `signed` tells whether a key did.
-
-    If no trusted key signed directly, raises `BadDocument` if the certificates lead to no trusted root, or if they do,
-    but their key did not sign.
-    """
-    trusted_signers = [_Signed(s, s.expire_ms) for s in usable if any(map(signed, s.keys))]
-    if not certificates:
-        return trusted_signers
-    try:
-        chain_signers, key = _signers_for_chain(evaluation, usable, certificates)
-        if chain_signers and not signed(key):
-            message = "its certificates lead to a root that is believed, and its signature is not their key's"
-            raise BadDocument("SIGNATURE_BROKEN", message)
-    except BadDocument:
-        # Certificates can only add trust. Bad ones do not spoil a signature by a trusted key.
-        if trusted_signers:
-            return trusted_signers
-        raise
-    return trusted_signers + chain_signers
-
-
-def _signers_for_chain(
-    evaluation: Evaluation, usable: Sequence[Signer], certificates: Sequence[bytes]
-) -> tuple[list[_Signed], Any]:
-    """Returns the signers whose roots issued the certificates, and the certified key. Raises `BadChain`."""
-    trusted_signers: list[_Signed] = []
-    key: PublicKey | None = None
-    broken: BadChain | None = None
-    for signer in usable:
-        for root in signer.roots:
-            try:
-                chain = verify_chain(certificates, root, evaluation.now_ms)
-            except BadChain as error:
-                broken = error
-                continue
-            key = chain.key
-            ends = [end for end in (chain.expire_ms, signer.expire_ms) if end is not None]
-            trusted_signers.append(_Signed(signer, min(ends)))
-    if not trusted_signers and broken is not None:
-        raise BadDocument("CHAIN_BROKEN", str(broken)) from broken
-    return trusted_signers, key
-
-
 def _verify_statement(
     evaluation: Evaluation,
     evidence: str,
     statement: Statement,
-    signers: Sequence[_Signed],
+    signers: Sequence[Signed],
     name: str,
 ) -> None:
     subjects = evaluation.subjects_of(statement)
@@ -364,7 +306,7 @@ def _verify_summary(
     evaluation: Evaluation,
     evidence: str,
     statement: Statement,
-    signers: Sequence[_Signed],
+    signers: Sequence[Signed],
     controllers: Sequence[SummaryKey],
 ) -> None:
     trusted = [s for s in signers if artifact_pb2.SIGNER_USE_SUMMARY in s.signer.uses]
@@ -412,7 +354,7 @@ def _verify_payload_signature(
         return verifies(key, signature.signature, digest, Prehashed(hashes.SHA256()))
 
     try:
-        signers = _signers_of(evaluation, usable, signature.certificates, signed)
+        signers = signers_of(evaluation.now_ms, usable, signature.certificates, signed)
     except BadDocument as error:
         evaluation.reject(evidence, error.reason, str(error))
         return

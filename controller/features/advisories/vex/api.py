@@ -1,0 +1,108 @@
+"""VexService."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from typing import Any, Final
+
+from controller.auth.caller import Caller
+from controller.features.advisories.vex.documents import read_document
+from controller.features.advisories.vex.live import DOCUMENT, EXEMPTION, LiveSuppressions
+from controller.features.supply.sboms.purls import missing_namespace, read_purl
+from controller.fleet.facts import Facts
+from controller.fleet.twin.drift_waivers import MAX_WAIVER_DAYS
+from controller.fleet.twin.fields import MAX_VALUE_BYTES, MAX_WORD_BYTES, check_text
+from controller.replica.replica import Replica
+from controller.rpc.host import Host
+from controller.rpc.resources import ResourceMethods
+from controller.scheduling.steady_clock import wall_clock_ms
+from federation.errors import InvalidField
+from souverix.trust.evidence.documents import BadDocument
+from souverix.v1 import vex_pb2
+
+_DAY_MS: Final = 86_400_000
+_VULNERABILITY_ID: Final = re.compile(r"\w{1,32}-[\w.:-]{1,95}", re.ASCII)
+
+
+def install(host: Host) -> LiveSuppressions:
+    """Serves VEX documents and exemptions, and returns what they suppress."""
+    replica = host.replica
+    suppressions = LiveSuppressions(replica.state)
+    host.serve(vex_pb2, VexDocumentMethods(replica, suppressions), ExemptionMethods(replica))
+    return suppressions
+
+
+class VexDocumentMethods(ResourceMethods[vex_pb2.VexDocument]):
+    """VEX documents. They are read and verified in threads."""
+
+    kind = DOCUMENT
+
+    def __init__(self, replica: Replica, suppressions: LiveSuppressions) -> None:
+        super().__init__(replica)
+        self._suppressions = suppressions
+
+    async def create(self, request: Any, caller: Caller) -> Any:
+        """Declares a document. Raises `InvalidField` if it is too large, unsigned or unreadable."""
+        if (size_bytes := request.spec.ByteSize()) > MAX_VALUE_BYTES:
+            raise InvalidField(
+                "spec",
+                f"is {size_bytes} bytes; at most {MAX_VALUE_BYTES} are allowed after compression with gzip: "
+                "split the document, and sign each part",
+            )
+        try:
+            await asyncio.to_thread(read_document, request.spec)
+        except BadDocument as error:
+            raise InvalidField(
+                "spec.content", f"is unusable: {error}", document_reason=error.reason
+            ) from error
+        reply = await super().create(request, caller)
+        if reply.HasField("document"):
+            await self._suppressions.fill_status(reply.document)
+        return reply
+
+    async def get(self, request: Any, caller: Caller) -> Any:
+        """Returns a document, and whether it counts."""
+        reply = await super().get(request, caller)
+        await self._suppressions.fill_status(reply.document)
+        return reply
+
+    async def list(self, request: Any, caller: Caller) -> Any:
+        """Returns a page of documents without their contents, and whether each counts."""
+        reply = await super().list(request, caller)
+        await self._suppressions.current()  # It keeps the verdicts for the next list.
+        for document in reply.documents:
+            await self._suppressions.fill_status(document)
+            document.ClearField("spec")
+        return reply
+
+
+class ExemptionMethods(ResourceMethods[vex_pb2.Exemption]):
+    """Exemptions."""
+
+    kind = EXEMPTION
+
+    def check(self, spec: vex_pb2.ExemptionSpec) -> None:
+        """Raises `InvalidField`."""
+        if not _VULNERABILITY_ID.fullmatch(spec.vulnerability):
+            raise InvalidField("spec.vulnerability", "must be one id, such as CVE-2021-44228")
+        if not spec.reason.strip():
+            raise InvalidField("spec.reason", "is required: say why no action is needed")
+        check_text(spec.reason, "spec.reason")
+        if not 0 < spec.expire_time.ToMilliseconds() - wall_clock_ms() <= MAX_WAIVER_DAYS * _DAY_MS:
+            raise InvalidField(
+                "spec.expire_time",
+                f"must be within the next {MAX_WAIVER_DAYS} days: give a duration, such as 30d",
+            )
+        check_text(spec.component, "spec.component", MAX_WORD_BYTES)
+        if spec.component and spec.hosts_only:
+            raise InvalidField("spec.hosts_only", "excludes a component; create two exemptions")
+        purl = read_purl(spec.purl)
+        if spec.purl and (not purl or purl.package.is_anywhere or missing_namespace(purl.package)):
+            raise InvalidField(
+                "spec.purl", "must be a whole package URL, such as pkg:deb/debian/libssl3"
+            )
+
+    def complete(self, resource: vex_pb2.Exemption, facts: Facts, subject: str) -> None:
+        """Says whether it has ended."""
+        resource.expired = resource.spec.expire_time.ToMilliseconds() <= wall_clock_ms()

@@ -1,0 +1,107 @@
+"""Derives the suppressions from a replica's state when they are asked for. No verdict is stored."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, Final, NamedTuple
+
+from controller.features.advisories.vex.documents import Verdict, verify_document
+from controller.features.advisories.vex.suppressions import Source, Suppressions
+from controller.fleet.resource import ResourceKind
+from controller.fleet.supply.trust import policy_events_along, trust_of
+from controller.scheduling.steady_clock import wall_clock_ms
+from federation.events import aspects
+from federation.events.codec import Write
+from federation.events.identifiers import Key
+from federation.state.state import Applied, State
+from souverix.v1 import vex_pb2
+
+DOCUMENT: Final = ResourceKind(vex_pb2.VexDocument, "vex-documents", aspects.VEX_DOCUMENT)
+EXEMPTION: Final = ResourceKind(vex_pb2.Exemption, "exemptions", aspects.EXEMPTION)
+
+_SUBJECTS: Final = (DOCUMENT.subject(""), EXEMPTION.subject(""))
+
+
+class _Declared(NamedTuple):
+    """A document or an exemption, with all other facts that decide about it."""
+
+    source: Source
+    domain: str
+    write: Write[Any]
+    policies: tuple[bytes, ...]
+
+
+class _Verified(NamedTuple):
+    """A verdict, and what it was made from."""
+
+    spec: vex_pb2.VexDocumentSpec
+    policies: tuple[bytes, ...]
+    verdict: Verdict
+
+
+class LiveSuppressions:
+    """The suppressions of one replica, master or standby."""
+
+    def __init__(self, state: State) -> None:
+        self._state = state
+        self._lock = asyncio.Lock()
+        self._declared: tuple[list[_Declared], list[_Declared]] = ([], [])
+        self._verified: dict[str, _Verified] = {}
+        self._current = Suppressions()
+
+    @staticmethod
+    def is_changed_by(applied: Applied) -> bool:
+        """Tells whether a commit may change the suppressions."""
+        return bool(
+            applied.of(DOCUMENT.aspect, EXEMPTION.aspect, aspects.SUPPLY_POLICY, aspects.AUTHORITY)
+        ) or any(key.subject.startswith(_SUBJECTS) for key in applied.of(aspects.EXISTENCE))
+
+    async def current(self) -> Suppressions:
+        """Returns what counts now. It is the same object until facts or the time change it."""
+        async with self._lock:
+            documents, exemptions = declared = self._read(DOCUMENT), self._read(EXEMPTION)
+            if declared != self._declared or _has_passed(self._current.expire_ms):
+                verdicts = []
+                for source, domain, write, _ in documents:
+                    verified = await self._verify(source.name, domain, write.body())
+                    self._verified[source.name] = verified  # A cancelled call loses no work.
+                    verdicts.append((source, verified.verdict))
+                self._verified = {each.name: self._verified[each.name] for each, _ in verdicts}
+                specs = [(each.source, each.write.body()) for each in exemptions]
+                self._current = await asyncio.to_thread(
+                    Suppressions, verdicts, specs, wall_clock_ms()
+                )
+                self._declared = declared
+            return self._current
+
+    async def fill_status(self, document: vex_pb2.VexDocument) -> None:
+        """Fills the fields that say whether a document counts. It need not be written."""
+        verified = await self._verify(document.name, document.domain, document.spec)
+        document.MergeFrom(verified.verdict.status)
+
+    async def _verify(self, name: str, domain: str, spec: vex_pb2.VexDocumentSpec) -> _Verified:
+        policies, known = policy_events_along(self._state, domain), self._verified.get(name)
+        if known and known[:2] == (spec, policies) and not _has_passed(known.verdict.expire_ms):
+            return known
+        trust = trust_of(self._state, domain)
+        verdict = await asyncio.to_thread(verify_document, spec, trust, wall_clock_ms())
+        return _Verified(spec, policies, verdict)
+
+    def _read(self, kind: ResourceKind[Any]) -> list[_Declared]:
+        state, declared = self._state, []
+        by_domain: dict[str, tuple[frozenset[str], tuple[bytes, ...]]] = {}
+        for domain, subject in sorted(state.subjects_everywhere(kind.collection)):
+            write = state.winner(Key(domain, subject, kind.aspect))
+            if write is None or not kind.exists(state, domain, subject):
+                continue
+            if domain not in by_domain:
+                subtree = frozenset(state.authority.subtree_of(domain))
+                by_domain[domain] = subtree, policy_events_along(state, domain)
+            subtree, policies = by_domain[domain]
+            source = Source(kind.name(domain, subject), subtree, write.principal)
+            declared.append(_Declared(source, domain, write, policies))
+        return declared
+
+
+def _has_passed(time_ms: int | None) -> bool:
+    return time_ms is not None and wall_clock_ms() >= time_ms
