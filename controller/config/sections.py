@@ -11,6 +11,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Annotated
 
+from controller.config.advisories import AdvisoriesSection
 from controller.config.downstream import DownstreamRules, DownstreamSection
 from controller.config.history import HistorySection
 from controller.config.receivers import (
@@ -431,6 +432,7 @@ class ControllerConfig:
     listen: ListenSection = field(default_factory=ListenSection)
     log: LogSection = field(default_factory=LogSection)
     history: HistorySection = field(default_factory=HistorySection)
+    advisories: AdvisoriesSection = field(default_factory=AdvisoriesSection)
     #: Without this section, there is no TLS, and only loopback addresses are accepted.
     tls: TlsSection | None = None
     #: Without this section, this controller issues no certificates.

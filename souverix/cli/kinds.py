@@ -8,6 +8,7 @@ from typing import Any
 #: The kinds, as SINGULAR/PLURAL, with their modules in `commands`. Of several, the first has the most used commands.
 MODULES = {
     "advice": "fleet.policies",
+    "advisory/advisories": "feeds",
     "affected-node/affected-nodes": "fleet.components",
     "agent-key/agent-keys": "fleet.node_writes",
     "artifact/artifacts": "fleet.artifacts",
@@ -29,6 +30,7 @@ MODULES = {
     "envelope/envelopes": "fleet.artifacts",
     "event/events": "fleet.history",
     "exemption/exemptions": "trust.vex",
+    "feed/feeds": "feeds",
     "file/files": "config_files",
     "graph": "fleet.graph",
     "history": "fleet.history",

@@ -1,0 +1,1 @@
+"""Feeds: how advisories are imported, stored, and passed down the tree (decision 166)."""

@@ -1,0 +1,25 @@
+"""Archives of advisories, and their import."""
+
+from __future__ import annotations
+
+import io
+import zipfile
+from collections.abc import Iterable
+from typing import Any
+
+from souverix.v1.advisory_feed_pb2 import ImportAdvisoriesRequest
+
+
+def archive_of(records: Iterable[bytes]) -> bytes:
+    """Returns a zip archive with the files 0.json, 1.json and so on."""
+    file = io.BytesIO()
+    with zipfile.ZipFile(file, "w") as archive:
+        for number, content in enumerate(records):
+            archive.writestr(zipfile.ZipInfo(f"{number}.json"), content, zipfile.ZIP_DEFLATED)
+    return file.getvalue()
+
+
+async def import_at(stub: Any, content: bytes, **call: Any) -> Any:
+    """Imports an archive or one record through the API."""
+    pieces = (content[at : at + 500_000] for at in range(0, len(content), 500_000))
+    return await stub.ImportAdvisories((ImportAdvisoriesRequest(data=p) for p in pieces), **call)
