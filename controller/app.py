@@ -13,6 +13,7 @@ from controller.config.sections import ControllerConfig
 from controller.eventlog.port import Log
 from controller.features import (
     access,
+    advisories,
     alerts,
     attention,
     attestation,
@@ -67,6 +68,7 @@ FEATURES: tuple[Feature, ...] = (
     tunnels.install,
     rollouts.install,
     supply.install,
+    advisories.install,
     attestation.install,
     conflicts.install,
     graph.install,

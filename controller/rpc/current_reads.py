@@ -96,12 +96,15 @@ COUNTING_METHODS: Final = frozenset(
     {
         "CountNodes",
         "FindAffectedNodes",
+        "FindVulnerableNodes",
         "GetDomain",
         "GetGroupedGraph",
         "ListDomains",
         "ListEvents",
+        "ListNodeVulnerabilities",
         "ListNodes",
         "ListUnverifiedNodes",
+        "ListVulnerabilities",
     }
 )
 

@@ -118,6 +118,20 @@ NODE_DRIFT = Metric(
     "Nodes by drift state, as of their last known reports",
     ("souverix.domain", "souverix.drift.state"),
 )
+VULNERABILITIES = Metric(
+    "souverix.vulnerabilities",
+    "gauge",
+    "{vulnerability}",
+    "Vulnerabilities of the nodes, by severity; or undecided, or suppressed. Absent without a feed",
+    ("souverix.vulnerability.class",),
+)
+VULNERABILITY_UNKNOWN_NODES = Metric(
+    "souverix.vulnerability.unknown_nodes",
+    "gauge",
+    "{node}",
+    "Nodes that may have more vulnerabilities, because an SBOM or a feed is missing. Absent without a feed",
+    (),
+)
 ROLLOUT_NODES = Metric(
     "souverix.rollout.nodes",
     "gauge",

@@ -71,7 +71,7 @@ class SbomQueries(Part):
             mask &= result != RANK[artifact_pb2.EXPOSURE_AFFECTED]
         rows = self._replica.nodes.columns.ids.next_rows(mask, page.after, page.size + 1).tolist()
         reply = artifact_pb2.FindAffectedNodesResponse(
-            counts=_counts(result),
+            counts=exposure_counts(result),
             version_scheme=question.scheme,
             oldest_sbom_time=optional_timestamp(self._sboms.nodes.oldest_ms(result)),
             as_of_time=freshness_of(self._replica).oldest(domains),
@@ -177,7 +177,7 @@ class SbomQueries(Part):
         return await self._sboms.document(domain, claim)
 
 
-def _counts(result: Ranks) -> artifact_pb2.ExposureCounts:
+def exposure_counts(result: Ranks) -> artifact_pb2.ExposureCounts:
     """Counts the nodes. Each exposure has a field of its name."""
     counts = {
         artifact_pb2.Exposure.Name(exposure).removeprefix("EXPOSURE_").lower(): int(

@@ -25,6 +25,8 @@ _NO_RELEASES: Final = -5
 #: change the answer, so it comes before all else that is unknown.
 RANKED: Final = (
     artifact_pb2.EXPOSURE_NOT_AFFECTED,
+    artifact_pb2.EXPOSURE_SUPPRESSED,
+    artifact_pb2.EXPOSURE_UNKNOWN_NO_FEED,
     artifact_pb2.EXPOSURE_UNKNOWN_NOT_COVERED,
     artifact_pb2.EXPOSURE_UNKNOWN_NOT_MEASURED,
     artifact_pb2.EXPOSURE_UNKNOWN_NO_SBOM,
@@ -101,6 +103,8 @@ class NodeDocuments:
     """The documents of each node, by its row in the columns."""
 
     def __init__(self, columns: NodeColumns) -> None:
+        #: Grows whenever a node may have got other documents.
+        self.revision = 0
         self._columns = columns
         self._host = np.full(FIRST_ROWS, NOT_READ, np.int32)
         self._observed_ms = np.zeros(FIRST_ROWS, np.int64)
@@ -116,6 +120,7 @@ class NodeDocuments:
     def put_host(self, row: int, document: int, observed_ms: int) -> None:
         """Stores the document of a row's host, and when the node observed it (ms)."""
         self._reserve(row + 1)
+        self.revision += 1
         self._host[row] = document
         self._observed_ms[row] = observed_ms
 
@@ -133,6 +138,13 @@ class NodeDocuments:
     def host_document(self, row: int) -> int:
         """Returns the document number of a row's host, or a value in its place."""
         return int(self._host[row]) if row < len(self._host) else NOT_READ
+
+    def hosts(self, rows: npt.NDArray[np.int64]) -> tuple[npt.NDArray[np.int32], int | None]:
+        """Returns what `host_document` does for some rows, and their oldest observation time (ms) or None."""
+        self._reserve(len(self._columns))
+        observed_ms = self._observed_ms[rows]
+        observed_ms = observed_ms[observed_ms > NEVER]
+        return self._host[rows], int(observed_ms.min()) if len(observed_ms) else None
 
     def evaluate(self, ranks: DocumentRanks, selected: npt.NDArray[np.bool_]) -> Ranks:
         """Returns the rank of each row. It is `OUTSIDE` unless the row is selected."""

@@ -40,6 +40,7 @@ from controller.features.supply.sboms.sbom import (
 )
 from controller.features.supply.sboms.store import Document, SbomStore
 from controller.fleet.facts import domains_of, home_of
+from controller.fleet.supply.installed import Installed
 from controller.fleet.twin.measurements import Change
 from controller.fleet.twin.node_flags import HAS_BLOBS, may_be
 from controller.readmodel.ids import GROWTH
@@ -109,6 +110,8 @@ class LiveSboms:
     ) -> None:
         self.nodes = NodeDocuments(replica.nodes.columns)
         self.lineage = Lineage(replica, self._requeue_all)
+        #: Grows whenever documents were added to the store.
+        self.store_revision = 0
         self._replica = replica
         self._blobs = blobs
         self._exchange = exchange
@@ -176,17 +179,29 @@ class LiveSboms:
         parsed = await asyncio.to_thread(read_named, content, sbom.digest) if content else None
         return parsed if isinstance(parsed, Sbom) else None
 
+    async def release_number(self, sbom: DeclaredSbom) -> int:
+        """Returns the number of a release's SBOM in the index, or the value in its place. No node has to run it.
+
+        Asks peers for a document that is not here, but does not wait for them. Raises `OSError`.
+        """
+        document = self._release_documents.get(sbom)
+        if document is None and (content := await self._exchange.read(sbom)) is not None:
+            document = await self._index_release(sbom, content)
+        return _number_of(document)
+
     def running_on(self, row: int) -> list[Running]:
         """Returns the components of the node in a row."""
         columns, domain = self._replica.nodes.columns, self._value_of("domain", row)
-        running = []
-        for installed in self._value_of("installed", row):
-            release = self._releases.of(domain, installed)
-            document = self._release_documents.get(release.sbom) if release.sbom else None
-            running.append(
-                Running(installed.component or columns.ids.id_of(row), release, document)
-            )
-        return running
+        return [
+            self.running(domain, each, each.component or columns.ids.id_of(row))
+            for each in self._value_of("installed", row)
+        ]
+
+    def running(self, domain: str, installed: Installed, name: str) -> Running:
+        """Returns a component of the nodes of a domain, under a name."""
+        release = self._releases.of(domain, installed)
+        document = self._release_documents.get(release.sbom) if release.sbom else None
+        return Running(name, release, document)
 
     def claim_of(self, subject: str) -> tuple[str, SbomClaim | None]:
         """Returns the domain of a node, and the SBOM that its inventory names."""
@@ -305,24 +320,28 @@ class LiveSboms:
     async def _read_release(self, sbom: DeclaredSbom) -> bool:
         """Reads the SBOM of a release. Returns False while it is missing, and an artifact names it."""
         content = await self._exchange.read(sbom)
-        document: Document | None = _MISMATCH
         if content is None:
             if declared_sbom(self._replica.state, sbom.domain, sbom.digest) is not None:
                 return False
             del self._waiting_releases[sbom]
             return True
-        if content:
-            document = (await asyncio.to_thread(self.store.lookup, [sbom.digest])).get(sbom.digest)
-        if document is None:
-            parsed = await asyncio.to_thread(read_named, content, sbom.digest)
-            added = await self._add([(sbom.digest, parsed or _MISMATCH.reason)])
-            if (document := added.get(sbom.digest)) is None:
-                return False
+        if (document := await self._index_release(sbom, content)) is None:
+            return False
         self._release_documents[sbom] = document
         if len(self._release_documents) > DOCUMENT_CACHE_SIZE:
             self._release_documents.popitem(last=False)
         self._requeue_domains(self._waiting_releases.pop(sbom))
         return True
+
+    async def _index_release(self, sbom: DeclaredSbom, content: bytes) -> Document | None:
+        """Returns the entry of a release's SBOM, which may be new. None: the index is full."""
+        if not content:
+            return _MISMATCH
+        entries = await asyncio.to_thread(self.store.lookup, [sbom.digest])
+        if not entries:
+            parsed = await asyncio.to_thread(read_named, content, sbom.digest)
+            entries = await self._add([(sbom.digest, parsed or _MISMATCH.reason)])
+        return entries.get(sbom.digest)
 
     async def _indexed(self, owned: Owned) -> Document | None:
         """Returns a document of the index, or None if it is not there, or the domain has not sent it."""
@@ -388,6 +407,7 @@ class LiveSboms:
 
     async def _add(self, documents: list[tuple[str, Sbom | str]]) -> dict[str, Document]:
         added = await asyncio.to_thread(self.store.add, documents)
+        self.store_revision += 1
         if len(added) < len({digest for digest, _ in documents}):
             _log.error("SBOM index is full", extra={"path": str(self._path)})
         return added

@@ -78,7 +78,7 @@ NO_SOURCE: Final = 0
 
 #: Notes about a type of packages, stored as versions. The first: the document covers this type. The second: it does not
 #: name the sources of such packages.
-_COVERED: Final = "covered"
+COVERED: Final = "covered"
 _SOURCELESS: Final = "sourceless"
 
 
@@ -222,7 +222,7 @@ class SbomStore:
                         Package(*row[:3]).purl(row.version, row.distro_release),
                         self._members(row.id),
                     )
-            covered = [self._noted(each, _COVERED, count) for each in (type_, EVERY_KIND)]
+            covered = [self._noted(each, COVERED, count) for each in (type_, EVERY_KIND)]
             uncovered = ~(covered[0] | covered[1])
             if purl.is_source:
                 uncovered |= self._noted(type_, _SOURCELESS, count)
@@ -267,6 +267,32 @@ class SbomStore:
         with self._lock:
             count: int = self._db.execute("SELECT count(*) FROM component").fetchone()[0]
         return count
+
+    def components_after(self, last: int) -> tuple[dict[int, Component], int]:
+        """Returns the components and notes with an id above `last`, by id, and the number of documents at that time."""
+        with self._lock:
+            count = self._db.execute("SELECT ifnull(max(id), -1) + 1 FROM document").fetchone()[0]
+            rows = self._db.execute(
+                "SELECT component.id, own.type, own.namespace, own.name, version, ifnull(origin.name, ''),"
+                " source_version, distro_release FROM component JOIN package AS own ON own.id = package"
+                " LEFT JOIN package AS origin ON origin.id = source WHERE component.id > ?",
+                (last,),
+            ).fetchall()
+        return {row[0]: Component(Package(*row[1:4]), *row[4:]) for row in rows}, count
+
+    def postings(
+        self, components: Sequence[int], segments: range
+    ) -> Iterator[list[tuple[int, int, bytes]]]:
+        """Yields batches of component, segment and stored members. Other calls can run between two batches."""
+        for start in range(0, len(components), MAX_QUERY_VALUES):
+            chunk = components[start : start + MAX_QUERY_VALUES]
+            with self._lock:
+                rows = self._db.execute(
+                    "SELECT component, segment, members FROM posting WHERE segment >= ? AND segment < ?"  # noqa: S608 placeholders only
+                    f" AND component IN ({','.join('?' * len(chunk))})",
+                    (segments.start, segments.stop, *chunk),
+                ).fetchall()
+            yield rows
 
     def _open(self) -> sqlite3.Connection:
         """Opens the file. Replaces it by an empty one if it is unreadable or has another version. If the disk accepts
@@ -418,7 +444,7 @@ def _notes(sbom: Sbom) -> Iterator[Component]:
     yield from sbom.components
     yield from sbom.doubtful
     for type_ in sbom.covers:
-        yield Component(Package(type_, "", ""), _COVERED)
+        yield Component(Package(type_, "", ""), COVERED)
     for type_ in sbom.without_sources:
         yield Component(Package(type_, "", ""), _SOURCELESS)
 

@@ -1,0 +1,232 @@
+"""Answers which vulnerabilities nodes and releases have, and which nodes have a vulnerability."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections import defaultdict
+from collections.abc import Sequence
+from itertools import takewhile
+from typing import Any, Final, NamedTuple
+
+import numpy as np
+
+from controller.auth.caller import Caller
+from controller.features.advisories.feeds.live import LiveFeeds
+from controller.features.advisories.matching.gauges import VulnerabilityGauges
+from controller.features.advisories.matching.live import LiveMatches
+from controller.features.advisories.matching.messages import (
+    SEVERITIES,
+    counts_of,
+    coverage_of,
+    message_without_findings,
+    vulnerability_message,
+)
+from controller.features.advisories.matching.postings import Numbers
+from controller.features.advisories.matching.survey import Finding, Survey
+from controller.features.advisories.osv.evaluation import Status
+from controller.features.advisories.vex.live import LiveSuppressions
+from controller.features.supply.artifacts import ArtifactMethods
+from controller.features.supply.sboms.api import MAX_PURLS, exposure_counts
+from controller.features.supply.sboms.exposure import NEVER, OUTSIDE, RANK, RANKED, Ranks
+from controller.features.supply.sboms.index import LiveSboms
+from controller.fleet.facts import timestamp
+from controller.fleet.twin.fields import check_id
+from controller.replica.node_rules import freshness_of, required_node
+from controller.replica.replica import Replica
+from controller.rpc.host import Host
+from controller.rpc.paging import PageBudget, listed, page_of
+from controller.rpc.scopes import Scope
+from controller.rpc.selection import select_nodes
+from controller.rpc.services import Part
+from federation.errors import InvalidField
+from souverix.v1 import artifact_pb2, vulnerability_pb2
+
+#: Answers that are computed at once. More would only compete for the interpreter, and take the threads of other work.
+ANSWERS_AT_ONCE: Final = 2
+
+#: Vulnerabilities that are shown for one id. An advisory about a kernel can name hundreds.
+MAX_NAMED: Final = 16
+
+_ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.:+-]{0,127}")
+
+
+def install(host: Host, feeds: LiveFeeds, suppressions: LiveSuppressions) -> LiveMatches:
+    """Matches on master and standby, and serves the answers and the gauges."""
+    replica, sboms = host.replica, host.get(LiveSboms)
+    matches = LiveMatches(replica, sboms, feeds, suppressions)
+    host.run_always(matches)
+    host.serve(vulnerability_pb2, VulnerabilityQueries(replica, sboms, matches))
+    gauges = VulnerabilityGauges(replica, matches)
+    host.run_always(gauges)
+    host.add_gauges(gauges.read)
+    return matches
+
+
+class VulnerabilityQueries(Part):
+    """Answers from the feeds and the SBOMs that one replica has."""
+
+    def __init__(self, replica: Replica, sboms: LiveSboms, matches: LiveMatches) -> None:
+        super().__init__(replica)
+        self._sboms = sboms
+        self._matches = matches
+        self._turn = asyncio.Semaphore(ANSWERS_AT_ONCE)
+
+    async def list_vulnerabilities(
+        self, request: vulnerability_pb2.ListVulnerabilitiesRequest, caller: Caller
+    ) -> vulnerability_pb2.ListVulnerabilitiesResponse:
+        """Lists the vulnerabilities of the nodes in some domains."""
+        domains = Scope(self._replica, request).domains()
+        async with self._turn:
+            return await self._list(request, await self._survey(request, domains), domains)
+
+    async def list_node_vulnerabilities(
+        self, request: vulnerability_pb2.ListNodeVulnerabilitiesRequest, caller: Caller
+    ) -> vulnerability_pb2.ListNodeVulnerabilitiesResponse:
+        """Lists the vulnerabilities of a node. Raises `NotFound`."""
+        subject = f"nodes/{check_id(request.node, 'node')}"
+        domain = required_node(self._state, subject).home.domain
+        row = self._replica.nodes.read_now(subject)
+        survey = await self._matches.of_rows(np.array([] if row is None else [row], np.int64))
+        async with self._turn:
+            return await self._list(request, survey, [domain])
+
+    async def list_artifact_vulnerabilities(
+        self, request: vulnerability_pb2.ListArtifactVulnerabilitiesRequest, caller: Caller
+    ) -> vulnerability_pb2.ListArtifactVulnerabilitiesResponse:
+        """Lists the vulnerabilities of a release. Raises `NotFound`."""
+        domain, subject = ArtifactMethods.kind.named(request.name)
+        artifact = ArtifactMethods.kind.required(self._state, domain, subject)
+        survey = await self._matches.of_release(domain, artifact.name, artifact.spec)
+        async with self._turn:
+            return await self._list(request, survey, [domain])
+
+    async def find_vulnerable_nodes(
+        self, request: vulnerability_pb2.FindVulnerableNodesRequest, caller: Caller
+    ) -> vulnerability_pb2.FindVulnerableNodesResponse:
+        """Finds the nodes that have a vulnerability. Raises `InvalidWrite` for a text that is no id."""
+        if not _ID.fullmatch(id_ := request.vulnerability):
+            raise InvalidField("vulnerability", f"{id_[:80]!r} is no id such as CVE-2021-44228")
+        page, domains = page_of(request), Scope(self._replica, request).domains()
+        async with self._turn:
+            survey = await self._survey(request, domains)
+            found = await asyncio.to_thread(_find, request, survey)
+            ids = self._replica.nodes.columns.ids
+            mask = np.zeros(len(ids), np.bool_)
+            mask[found.listed_rows] = True
+            rows = ids.next_rows(mask, page.after, page.size + 1).tolist()
+            on_page = {row: ids.id_of(row) for row in rows[: page.size]}
+            nodes = await asyncio.to_thread(_exposures, survey, found, on_page)
+        reply = found.reply
+        reply.nodes.extend(takewhile(PageBudget().try_add, map(self._with_sbom, nodes)))
+        if len(rows) > len(reply.nodes):
+            reply.next_page_token = page.token(reply.nodes[-1].node)
+        return self._with_age(reply, domains)
+
+    async def _survey(self, request: Any, domains: Sequence[str]) -> Survey:
+        selection = await select_nodes(self._replica, request, domains)
+        return await self._matches.of_rows(np.flatnonzero(selection.mask))
+
+    async def _list(self, request: Any, survey: Survey, domains: Sequence[str]) -> Any:
+        return self._with_age(await asyncio.to_thread(list_page, request, survey), domains)
+
+    def _with_age(self, reply: Any, domains: Sequence[str]) -> Any:
+        if (as_of_time := freshness_of(self._replica).oldest(domains)) is not None:
+            reply.as_of_time.CopyFrom(as_of_time)
+        return reply
+
+    def _with_sbom(self, node: artifact_pb2.NodeExposure) -> artifact_pb2.NodeExposure:
+        if (claim := self._sboms.sbom_of(f"nodes/{node.node}")) is not None:
+            node.sbom_digest = node.components[0].sbom_digest = claim.digest
+            if claim.observed_ms != NEVER:
+                node.sbom_time.CopyFrom(timestamp(claim.observed_ms))
+        return node
+
+
+def list_page(request: Any, survey: Survey) -> Any:
+    """Returns the reply to one of the three lists, without its time. Blocks. Raises `InvalidWrite`."""
+    present = survey.vulnerabilities()
+    shown = {
+        each.order: each
+        for each in present
+        if (request.include_suppressed or each.status is not Status.NOT_AFFECTED)
+        and request.severity in (0, SEVERITIES[each.severity.level])
+    }
+
+    def message(order: str) -> vulnerability_pb2.Vulnerability:
+        matched = shown[order]
+        return vulnerability_message(
+            survey, matched, survey.findings(matched), include_suppressed=request.include_suppressed
+        )
+
+    return listed(request, shown, message, counts=counts_of(present), coverage=coverage_of(survey))
+
+
+class _Found(NamedTuple):
+    """The exposure of a survey's nodes to what one id names."""
+
+    #: Without nodes.
+    reply: vulnerability_pb2.FindVulnerableNodesResponse
+    findings: Sequence[Finding]
+    by_use: Ranks
+    by_row: Ranks
+    listed_rows: Numbers
+
+
+def _find(request: vulnerability_pb2.FindVulnerableNodesRequest, survey: Survey) -> _Found:
+    named = survey.look_up(request.vulnerability)
+    reply = vulnerability_pb2.FindVulnerableNodesResponse(coverage=coverage_of(survey))
+    findings, shown = [], reply.vulnerabilities
+    for matched in named.matched:
+        findings += (own := survey.findings(matched))
+        if own and len(shown) < MAX_NAMED:
+            shown.append(vulnerability_message(survey, matched, own, include_suppressed=True))
+    others = sorted(set(named.names) - {each.id for each in shown})[: MAX_NAMED - len(shown)]
+    shown.extend(message_without_findings(named, name) for name in others)
+    by_use = survey.ranks(named, findings)
+    by_row = np.full(survey.uses.rows.max(initial=-1) + 1, OUTSIDE)
+    np.maximum.at(by_row, survey.uses.rows, by_use)
+    reply.counts.CopyFrom(exposure_counts(by_row))
+    return _Found(reply, findings, by_use, by_row, _listed_rows(request, survey, findings, by_row))
+
+
+def _listed_rows(
+    request: vulnerability_pb2.FindVulnerableNodesRequest,
+    survey: Survey,
+    findings: Sequence[Finding],
+    by_row: Ranks,
+) -> Numbers:
+    is_listed = (by_row > RANK[artifact_pb2.EXPOSURE_SUPPRESSED]) & request.include_unknown
+    for each in findings if request.include_suppressed else ():
+        if each.suppression is not None:
+            is_listed[survey.uses.rows[each.uses]] = True
+    is_listed[by_row == RANK[artifact_pb2.EXPOSURE_AFFECTED]] = not request.exclude_affected
+    return np.flatnonzero(is_listed)
+
+
+def _exposures(
+    survey: Survey, found: _Found, ids: dict[int, str]
+) -> list[artifact_pb2.NodeExposure]:
+    """Returns the answers for some nodes, whose ids are given by row."""
+    uses, purls = survey.uses, defaultdict(set)
+    is_on_page = np.isin(uses.rows, list(ids))
+    for finding in found.findings:
+        purl = finding.purl
+        for use in finding.uses[is_on_page[finding.uses]].tolist():
+            purls[use].add(purl)
+    nodes = {
+        row: artifact_pb2.NodeExposure(node=id_, exposure=RANKED[found.by_row.item(row)])
+        for row, id_ in ids.items()
+    }
+    for use in np.flatnonzero(is_on_page).tolist():
+        node, place = nodes[uses.rows.item(use)], uses.places[uses.place_codes.item(use)]
+        node.domain = place.domain
+        node.purls[:] = sorted(purls[use].union(node.purls))[:MAX_PURLS]
+        node.components.add(
+            component=(place.component or node.node) if node.components else "",
+            exposure=RANKED[found.by_use.item(use)],
+            purls=sorted(purls[use])[:MAX_PURLS],
+            sbom_digest=place.sbom_digest,
+            artifact=place.artifact,
+        )
+    return list(nodes.values())

@@ -1,0 +1,67 @@
+"""Exports how many vulnerabilities the nodes have. Without a feed nothing is exported, because zero would be wrong."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Hashable, Sequence
+from typing import Final
+
+from controller.features.advisories.matching.live import LiveMatches
+from controller.features.advisories.matching.messages import counts_of
+from controller.features.advisories.matching.survey import Survey
+from controller.replica.replica import Replica
+from controller.scheduling.work_queue import WorkQueue
+from controller.telemetry import catalogue
+from controller.telemetry.catalogue import GaugeValue
+
+#: The pause after a count, as a multiple of its duration. The SBOMs of a large fleet change all the time.
+PAUSE_FACTOR: Final = 20
+
+
+class VulnerabilityGauges:
+    """Counts in the background, and only while somebody reads the gauges. `run` must be running."""
+
+    def __init__(self, replica: Replica, matches: LiveMatches) -> None:
+        self._replica = replica
+        self._matches = matches
+        errors = replica.telemetry.instrument(catalogue.RECONCILE_ERRORS)
+        self._queue: WorkQueue[str] = WorkQueue(type(self).__name__, errors)
+        self._values: Sequence[GaugeValue] = ()
+        self._revision: Hashable | None = None
+
+    def read(self) -> Sequence[GaugeValue]:
+        """Returns the result of the last count, and asks for the next."""
+        self._queue.add("gauges")
+        return self._values
+
+    async def run(self) -> None:
+        """Counts on request, until cancelled."""
+        await self._replica.replayed()
+        while True:
+            await self._queue.wait()
+            for key in self._queue.due():
+                with self._queue.attempt(key):
+                    await self._count()
+                    self._queue.done(key)
+
+    async def _count(self) -> None:
+        revision = await self._matches.revision()
+        if revision is None:
+            self._values = ()
+        elif revision != self._revision:
+            survey = await self._matches.of_domains(self._replica.state.authority.records)
+            if survey.feeds:
+                self._values, spent_s = await asyncio.to_thread(_values_of, survey)
+                await asyncio.sleep(PAUSE_FACTOR * spent_s)
+        self._revision = revision
+
+
+def _values_of(survey: Survey) -> tuple[list[GaugeValue], float]:
+    """Returns the gauges, and the seconds of processor time that they took."""
+    began_s = time.thread_time()
+    counts = counts_of(survey.vulnerabilities())
+    values: list[GaugeValue] = [(catalogue.VULNERABILITY_UNKNOWN_NODES, survey.unknown_nodes())]
+    for name in counts.DESCRIPTOR.fields_by_name:
+        values.append((catalogue.VULNERABILITIES, getattr(counts, name), name))
+    return values, time.thread_time() - began_s

@@ -1,0 +1,179 @@
+"""Keeps the matches of a running replica, and makes surveys from them.
+
+A change of a feed starts a pass. New SBOMs are matched when somebody asks, so a node's report causes no work here.
+During a long pass, answers come from the previous one, and say so.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import time
+from collections.abc import Hashable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from typing import Final
+
+import numpy as np
+
+from controller.features.advisories.feeds.live import LiveFeeds
+from controller.features.advisories.matching.matcher import Matcher
+from controller.features.advisories.matching.matches import Matches
+from controller.features.advisories.matching.postings import Numbers
+from controller.features.advisories.matching.survey import Stores, Survey
+from controller.features.advisories.matching.uses import Place, Uses, node_uses, release_uses
+from controller.features.advisories.vex.live import LiveSuppressions
+from controller.features.advisories.vex.products import Product, product_of
+from controller.features.supply.sboms.exposure import NO_SBOM, NOT_READ
+from controller.features.supply.sboms.index import LiveSboms
+from controller.fleet.supply.installed import Installed
+from controller.fleet.supply.platforms import contents_of, installed_digest
+from controller.replica.replica import Replica
+from controller.scheduling.work_queue import WorkQueue
+from controller.sync.stored_sboms import DeclaredSbom
+from controller.telemetry import catalogue
+from federation.events.aspects import ARTIFACT
+from souverix.v1 import advisory_feed_pb2, artifact_pb2
+
+#: Seconds of a pass for which a survey of nodes waits. Most passes take milliseconds.
+NODES_WAIT_S: Final = 2.0
+
+#: The same for a release. Its SBOM is often new, so the previous pass says nothing about it.
+RELEASE_WAIT_S: Final = 10.0
+
+#: The only key of the queue.
+_PASS: Final = "matching"  # noqa: S105 no password
+
+
+class LiveMatches:
+    """The matches of one replica. `run` must be running."""
+
+    def __init__(
+        self, replica: Replica, sboms: LiveSboms, feeds: LiveFeeds, vex: LiveSuppressions
+    ) -> None:
+        self._replica = replica
+        self._sboms = sboms
+        self._feeds = feeds
+        self._vex = vex
+        errors = replica.telemetry.instrument(catalogue.RECONCILE_ERRORS)
+        self._queue: WorkQueue[str] = WorkQueue(type(self).__name__, errors)
+        self._matcher: Matcher | None = None
+        #: Ids of advisories that wait for a pass: at most all that the feeds have.
+        self._changed: set[str] = set()
+        self._feed_revision = 0
+        #: Since when a pass is due or running, in monotonic seconds. None: none is.
+        self._due_since_s: float | None = None
+        self._passed = asyncio.Condition()
+        #: The result of the last pass, and what it began with.
+        self._matches = Matches()
+        self._matched_feeds: Sequence[advisory_feed_pb2.Feed] = ()
+        self._matched_revision = -1
+
+    async def run(self) -> None:
+        """Runs the passes, until cancelled. One that fails is repeated from scratch."""
+        with self._feeds.listen(self._on_feeds):
+            await self._feeds.loaded.wait()
+            while True:
+                self._request_pass()
+                await self._queue.wait()
+                for key in self._queue.due():
+                    with self._queue.attempt(key):
+                        await self._match()
+                        self._queue.done(key)
+
+    async def revision(self) -> Hashable | None:
+        """Returns a value that changes whenever a survey may give another answer. None: there is no feed."""
+        await self._feeds.loaded.wait()
+        if not self._feeds.current:
+            return None
+        self._request_pass()
+        return self._matched_revision, self._sboms.nodes.revision, await self._vex.current()
+
+    async def of_domains(self, domains: Iterable[str]) -> Survey:
+        """Returns a survey of the nodes of some domains."""
+        nodes = self._replica.nodes
+        await nodes.caught_up()
+        return await self.of_rows(np.flatnonzero(nodes.columns.in_domains(set(domains))))
+
+    async def of_rows(self, rows: Numbers) -> Survey:
+        """Returns a survey of the nodes in some rows of the columns."""
+        product = functools.cache(self._product)
+
+        def releases_of(domain: str, on_node: Sequence[Installed]) -> Iterator[tuple[int, Place]]:
+            for installed in on_node:
+                running = self._sboms.running(domain, installed, installed.component)
+                _, artifact, version, sbom = running.release
+                names = (installed.component, artifact, version, sbom.digest if sbom else "")
+                yield running.number, Place(domain, product(artifact, installed.digest), *names)
+
+        uses = await node_uses(self._replica.nodes.columns, self._sboms.nodes, rows, releases_of)
+        return await self._survey(uses, NODES_WAIT_S)
+
+    async def of_release(
+        self, domain: str, artifact: str, spec: artifact_pb2.ArtifactSpec, declared_in: str = ""
+    ) -> Survey:
+        """Returns a survey of all platforms of a release, with what is suppressed in `domain`. Raises `OSError`.
+
+        The artifact need not exist yet. Its SBOMs are those of `declared_in`, or else of the domain in its name. Peers
+        are asked for one that is not here; until it arrives, it counts as not read.
+        """
+        await self._feeds.loaded.wait()
+        owner, contents = declared_in or artifact.split("/")[1], []
+        for content in contents_of(spec):
+            sbom = content.sbom if content.HasField("sbom") else spec.sbom
+            document = NOT_READ if sbom.digest else NO_SBOM
+            if sbom.digest and self._feeds.current:
+                document = await self._sboms.release_number(DeclaredSbom.of(owner, sbom))
+            product = product_of(spec, installed_digest(content))
+            place = Place(domain, product, spec.component, artifact, spec.version, sbom.digest)
+            contents.append((document, place))
+        return await self._survey(release_uses(contents), RELEASE_WAIT_S)
+
+    @property
+    def _input_revision(self) -> int:
+        return self._feed_revision + self._sboms.store_revision
+
+    def _product(self, artifact: str, digest: str) -> Product:
+        """Returns the product of a release. Without a release there is no SBOM, and so nothing to suppress."""
+        spec = ARTIFACT.read(self._replica.state, *artifact.split("/", 2)[1:]) if artifact else None
+        return product_of(spec or artifact_pb2.ArtifactSpec(), digest)
+
+    async def _survey(self, uses: Uses, wait_s: float) -> Survey:
+        await self._feeds.loaded.wait()
+        if not self._feeds.current:
+            return Survey(None, Matches(), (), await self._vex.current(), uses)
+        wanted = self._input_revision
+        self._request_pass()
+        if self._due_since_s is not None:
+            left_s = self._due_since_s + wait_s - time.monotonic()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(left_s), self._passed:
+                    await self._passed.wait_for(lambda: self._matched_revision >= wanted)
+        suppressions = await self._vex.current()
+        # A feed also becomes old while nothing changes.
+        is_latest = self._matched_revision == self._input_revision
+        feeds = self._feeds.listed() if is_latest else self._matched_feeds
+        stores = Stores(self._feeds.store, self._sboms.store)
+        is_current = self._matched_revision >= wanted
+        return Survey(stores, self._matches, feeds, suppressions, uses, is_current)
+
+    def _on_feeds(self, ids: frozenset[str]) -> None:
+        self._changed |= ids
+        self._feed_revision += 1
+        self._request_pass()
+
+    def _request_pass(self) -> None:
+        is_behind = self._matched_revision < self._input_revision
+        if is_behind and self._feeds.current and self._due_since_s is None:
+            self._due_since_s = time.monotonic()
+            self._queue.add(_PASS)
+
+    async def _match(self) -> None:
+        revision, feeds = self._input_revision, self._feeds.listed()
+        changed, self._changed = self._changed, set()
+        matcher = self._matcher or Matcher(self._feeds.store, self._sboms.store)
+        self._matcher = None  # A failure leaves it half updated.
+        self._matches = await asyncio.to_thread(matcher.update, changed)
+        self._matcher, self._matched_feeds, self._matched_revision = matcher, feeds, revision
+        self._due_since_s = None
+        async with self._passed:
+            self._passed.notify_all()
