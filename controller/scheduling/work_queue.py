@@ -98,9 +98,14 @@ class WorkQueue(Generic[K]):
         return bool(self._ready) or (next_s is not None and next_s <= time.monotonic())
 
     @property
+    def has_backlog(self) -> bool:
+        """Whether keys or scans wait for their turn. The passing of time alone does not change this."""
+        return bool(self._ready or self._scans) or self._scanned is not None
+
+    @property
     def is_idle(self) -> bool:
         """Whether there is nothing to process now."""
-        return not (self.has_due or self._scans or self._scanned is not None)
+        return not (self.has_backlog or self.has_due)
 
     def due(self, slice_s: float = SLICE_S) -> Iterator[K]:
         """Removes and yields the keys to process, for one slice of time. Use `attempt` and `done` for each."""

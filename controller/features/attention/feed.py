@@ -109,7 +109,8 @@ class AttentionFeed:
     @property
     def _is_idle(self) -> bool:
         is_screened = self._screening.is_idle and not self._changed_below
-        return is_screened and self._sources.is_idle and self.queue.is_refreshed
+        # A probe that has just become due is no backlog: nothing is known that the items do not show.
+        return is_screened and not self._sources.has_backlog and self.queue.is_refreshed
 
     def is_enabled(self, kind: AttentionKind) -> bool:
         """Returns whether a kind creates items. A kind with weight 0 creates none."""

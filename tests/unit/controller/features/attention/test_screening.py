@@ -195,6 +195,14 @@ async def test_changes_for_many_nodes_make_groups_without_reading_the_nodes() ->
         assert items == fed.plain_items()
 
 
+async def test_a_probe_that_becomes_due_does_not_make_the_items_incomplete() -> None:
+    fed = Fed(tree())
+    async with running(fed, fed.feed):
+        await fed.items(fed.feed)
+        with patch.object(time, "monotonic", return_value=time.monotonic() + feed_module.SWEEP_S):
+            assert fed.feed.complete
+
+
 async def test_a_report_that_only_a_check_has_seen_is_not_kept() -> None:
     fed = Fed(tree())
     fed.write(NODES[:1], EXISTS, PLACED, report())
