@@ -1,0 +1,78 @@
+"""Each advisory of `tests/advisory_cases` has the outcome that the README there gives, with each SBOM."""
+
+from __future__ import annotations
+
+import functools
+
+import pytest
+
+from controller.features.advisories.osv.evaluation import (
+    NOT_AFFECTED,
+    Doubt,
+    Status,
+    Verdict,
+    doubt_about,
+    evaluate,
+)
+from controller.features.advisories.osv.records import read_advisory
+from controller.features.advisories.osv.severity import Level, Severity
+from controller.features.advisories.osv.vulnerabilities import vulnerability_names
+from controller.features.supply.sboms.sbom import Component, read_sbom
+from tests.advisories import CASES, case
+
+
+def yes(fixed: str, level: Level = Level.UNKNOWN, score: float = 0) -> Verdict:
+    return Verdict(Status.AFFECTED, fixed, Severity(level, score))
+
+
+def unknown(doubt: Doubt) -> Verdict:
+    return Verdict(Status.UNKNOWN, doubt=doubt)
+
+
+OUTCOMES = {
+    "debian-backport": {},
+    "debian-source-version": {"debian-12 libalder1": yes("5.0-2+deb12u1")},
+    "debian-same-flaw-again": {"debian-12 libalder1": yes("5.0-2+deb12u1")},
+    "debian-unfixed": {"debian-12 birch": yes("", Level.UNIMPORTANT)},
+    "withdrawn": {},
+    "ubuntu-purl-names-the-fix": {"ubuntu-22.04 libcedar2": yes("3.1-1ubuntu0.3", Level.LOW)},
+    "redhat-streams": {"rhel-9 elm-libs": yes("1:3.0.7-28.el9_4")},
+    "alma-related": {"almalinux-9 elm-libs": yes("1:3.0.7-28.el9_4")},
+    "alma-other-module-stream": {"almalinux-9 fir": unknown(Doubt.OTHER_STREAM)},
+    "maven-three-entries": {"image logger-core": yes("2.15.0", Level.CRITICAL, 10.0)},
+    "go-zero-is-no-version": {"image hazel": yes("0.17.0")},
+    "go-custom-ranges": {"image ivy": unknown(Doubt.CUSTOM_RANGE)},
+    "pypi-unsorted": {"image juniper-tools": yes("2.15.9")},
+    "pypi-bound-is-no-version": {"image juniper-tools": unknown(Doubt.BAD_RANGE)},
+}
+
+
+@functools.cache
+def components() -> dict[str, Component]:
+    return {
+        f"{path.stem.removeprefix('sbom-')} {component.package.name}": component
+        for path in CASES.glob("sbom-*")
+        for component in read_sbom(path.read_bytes()).components
+    }
+
+
+@pytest.mark.parametrize("name", sorted(path.stem for path in CASES.glob("osv-*")))
+def test_a_case_has_its_outcome_and_affects_nothing_else(name: str) -> None:
+    advisory = read_advisory(case(name))
+    verdicts = {where: evaluate(advisory, each) for where, each in components().items()}
+    found = {where: each for where, each in verdicts.items() if each != NOT_AFFECTED}
+    assert found == OUTCOMES[name.removeprefix("osv-")]
+
+
+def test_all_components_of_the_cases_can_be_matched() -> None:
+    assert set(map(doubt_about, components().values())) == {None}
+
+
+def test_one_cve_is_one_vulnerability_and_two_stay_two() -> None:
+    names = ("debian-source-version", "debian-same-flaw-again", "alma-related", "redhat-streams")
+    assert vulnerability_names([read_advisory(case(f"osv-{name}")) for name in names]) == {
+        "x_TEST-02": ("CVE-2099-0002",),
+        "x_TEST-03": ("CVE-2099-0002",),
+        "x_TEST-07": ("CVE-2099-0007",),
+        "x_TEST-08": ("CVE-2099-0007", "CVE-2099-0008"),
+    }
