@@ -65,6 +65,7 @@ MODULES = {
     "verdict/verdicts": "fleet.artifacts",
     "verification-summary/verification-summaries": "fleet.artifacts",
     "vex-document/vex-documents": "trust.vex",
+    "vulnerability/vulnerabilities": "vulnerabilities",
     "waiver/waivers": "fleet.drift",
 }
 #: The singular and the plural of a kind, by either of them.

@@ -16,6 +16,7 @@ _EQUIVALENTS = {
     "drain": "set lifecycle NAME enter-maintenance --duration 4h --reason TEXT",
     "uncordon": "set lifecycle NAME leave-maintenance",
     "exec": "command run-script NAME --script SCRIPT",
+    "who-runs": "get affected-nodes NAME",
     "top": "get overview",
     "status": "federation status",
     "cluster-info": "federation status",

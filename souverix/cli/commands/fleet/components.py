@@ -5,6 +5,7 @@ Every answer also shows what is unknown.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
 import click
@@ -12,13 +13,16 @@ import click
 from souverix.cli import listing, options, verbs
 from souverix.cli.commands import projections
 from souverix.cli.commands.fleet.artifacts import UNVERIFIED
+from souverix.cli.commands.vulnerabilities import print_findings, suppressed_option
 from souverix.cli.listing import send_list
 from souverix.cli.requests import send
 from souverix.cli.results import Columns, age, columns_of, note_freshness, present, show_table, word
 from souverix.cli.session import Session
+from souverix.client.errors import BadInput
+from souverix.client.vulnerabilities import is_vulnerability_id, unknown_in
 from souverix.formatting import counted
 from souverix.settings.options import option
-from souverix.v1 import artifact_pb2
+from souverix.v1 import artifact_pb2, vulnerability_pb2
 
 #: Package URLs shown for a node; `-o json` has all of them.
 PURLS_SHOWN = 3
@@ -60,11 +64,12 @@ VERSIONS: Columns = {
 CHANGES = {"PACKAGE": "purl", "BEFORE": "versions_before", "AFTER": "versions_after"}
 
 
-@verbs.get.command("affected-nodes", short_help="List the nodes that run a package.")
-@click.argument("purl", metavar="PACKAGE")
+@verbs.get.command("affected-nodes", short_help="List the nodes with a package or a vulnerability.")
+@click.argument("purl", metavar="PACKAGE|VULNERABILITY")
 @click.argument("version_range", metavar="[RANGE]", default="")
 @options.scope_options
 @option("--unknown", "Include nodes for which this is unknown.", "include_unknown")
+@suppressed_option
 @projections.node_options()
 @projections.window_options(no_past="`souverixctl get sboms NODE` shows what one node had before")
 @listing.options(artifact_pb2.FindAffectedNodesRequest, of_nodes=True)
@@ -76,24 +81,30 @@ def get_affected_nodes(session: Session, **given: Any) -> None:
     source package of this name are found too. Write RANGE as advisories do: '<3.0.11-1', '>=4.0 <4.17.20',
     '[2.0,2.17.1)', or a vers URI.
 
+    VULNERABILITY is a CVE id, or the id of an advisory. The controller's feeds then give the packages and ranges. If no
+    feed has the id, all nodes are unknown.
+
     A node counts as unknown, never as safe, if its host or a component has no SBOM, if an SBOM does not cover this kind
     of package, or if the versions cannot be compared. The exit code is 0 whether nodes are found or not.
 
     \b
+    souverixctl get affected-nodes CVE-2021-44228
     souverixctl get affected-nodes log4j-core '<2.17.1'
     souverixctl get affected-nodes 'pkg:deb/debian/openssl?distro=debian-12' '<3.0.11-1~deb12u2'
     souverixctl get affected-nodes 'pkg:deb/debian/gcc-12?arch=source' '<12.2.0-14+deb12u1'
     souverixctl get affected-nodes pkg:pypi/cryptography '<42' --unknown -o json
     """
+    if is_vulnerability_id(given["purl"]):
+        _find_vulnerable(session, given)
+        return
+    if given["include_suppressed"]:
+        raise BadInput("only vulnerabilities are suppressed, not packages", "remove --suppressed")
     request = artifact_pb2.FindAffectedNodesRequest()
     reply = send_list(session, request, given, AFFECTED, "no node is known to run it")
     if session.output.is_table:
-        _print_counts(session, reply)
-        known = reply.counts.affected + reply.counts.not_affected
-        if reply.counts.nodes > known and not given["include_unknown"]:
-            session.output.note(
-                "--unknown lists the nodes for which this is unknown, each with the reason"
-            )
+        _print_counts(session, reply.counts, given)
+        if reply.HasField("oldest_sbom_time"):
+            session.output.note(f"the oldest SBOM is {age(reply, 'oldest_sbom_time')} old")
         if reply.counts.unknown_not_covered and not given["purl"].startswith("pkg:"):
             session.output.note(
                 "a name may be any kind of package; a package URL can also tell which nodes are not affected"
@@ -101,9 +112,24 @@ def get_affected_nodes(session: Session, **given: Any) -> None:
     note_freshness(session, reply)
 
 
-def _print_counts(session: Session, reply: artifact_pb2.FindAffectedNodesResponse) -> None:
+def _find_vulnerable(session: Session, given: Mapping[str, Any]) -> None:
+    if given["version_range"]:
+        raise BadInput(
+            f"{given['purl']} is read as a vulnerability, whose advisories give the range",
+            "remove RANGE; for a package of this name, give its package URL",
+        )
+    request = vulnerability_pb2.FindVulnerableNodesRequest(vulnerability=given["purl"])
+    reply = send_list(session, request, given, AFFECTED, "no node is known to be affected")
+    if session.output.is_table:
+        _print_counts(session, reply.counts, given)
+        print_findings(session, reply)
+    note_freshness(session, reply)
+
+
+def _print_counts(
+    session: Session, counts: artifact_pb2.ExposureCounts, given: Mapping[str, Any]
+) -> None:
     """Prints the counts, including what is unknown."""
-    counts = reply.counts
     unknown_counts = {
         "without an SBOM": counts.unknown_no_sbom,
         "with a component that is not measured": counts.unknown_not_measured,
@@ -111,14 +137,18 @@ def _print_counts(session: Session, reply: artifact_pb2.FindAffectedNodesRespons
         "with a refused SBOM": counts.unknown_invalid_sbom,
         "with a version that cannot be compared": counts.unknown_version,
         "with an SBOM that does not cover this kind of package": counts.unknown_not_covered,
+        "for lack of a feed": counts.unknown_no_feed,
     }
     text = ", ".join(f"{number} {label}" for label, number in unknown_counts.items() if number)
+    suppressed = f", {counts.suppressed} suppressed" if counts.suppressed else ""
     session.output.line(
-        f"{counts.affected} of {counted(counts.nodes, 'node')} affected, {counts.not_affected} not;"
+        f"{counts.affected} of {counted(counts.nodes, 'node')} affected, {counts.not_affected} not{suppressed};"
         f" unknown: {text or 'none'}"
     )
-    if reply.HasField("oldest_sbom_time"):
-        session.output.note(f"the oldest SBOM is {age(reply, 'oldest_sbom_time')} old")
+    if unknown_in(counts) and not given["include_unknown"]:
+        session.output.note(
+            "--unknown lists the nodes for which this is unknown, each with the reason"
+        )
 
 
 @verbs.get.command("sboms")
