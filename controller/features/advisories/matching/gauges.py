@@ -61,7 +61,7 @@ def _values_of(survey: Survey) -> tuple[list[GaugeValue], float]:
     """Returns the gauges, and the seconds of processor time that they took."""
     began_s = time.thread_time()
     counts = counts_of(survey.vulnerabilities())
-    values: list[GaugeValue] = [(catalogue.VULNERABILITY_UNKNOWN_NODES, survey.unknown_nodes())]
-    for name in counts.DESCRIPTOR.fields_by_name:
-        values.append((catalogue.VULNERABILITIES, getattr(counts, name), name))
+    names = counts.DESCRIPTOR.fields_by_name
+    values: list[GaugeValue] = [(catalogue.VULNERABILITIES, getattr(counts, n), n) for n in names]
+    values.append((catalogue.VULNERABILITY_UNKNOWN_NODES, survey.unknown_nodes()))
     return values, time.thread_time() - began_s

@@ -130,7 +130,7 @@ class LiveMatches:
 
     @property
     def _input_revision(self) -> int:
-        return self._feed_revision + self._sboms.store_revision
+        return self._feed_revision + self._sboms.added_count
 
     def _product(self, artifact: str, digest: str) -> Product:
         """Returns the product of a release. Without a release there is no SBOM, and so nothing to suppress."""

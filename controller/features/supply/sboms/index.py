@@ -110,8 +110,6 @@ class LiveSboms:
     ) -> None:
         self.nodes = NodeDocuments(replica.nodes.columns)
         self.lineage = Lineage(replica, self._requeue_all)
-        #: Grows whenever documents were added to the store.
-        self.store_revision = 0
         self._replica = replica
         self._blobs = blobs
         self._exchange = exchange
@@ -141,6 +139,11 @@ class LiveSboms:
             if self._opened is None:
                 self._opened = SbomStore(self._path)
             return self._opened
+
+    @property
+    def added_count(self) -> int:
+        """How many documents were added to the store since it was opened. Does not block."""
+        return self._opened.added_count if self._opened is not None else 0
 
     def close(self) -> None:
         """Closes the index."""
@@ -325,23 +328,25 @@ class LiveSboms:
                 return False
             del self._waiting_releases[sbom]
             return True
-        if (document := await self._index_release(sbom, content)) is None:
+        if await self._index_release(sbom, content) is None:
             return False
-        self._release_documents[sbom] = document
-        if len(self._release_documents) > DOCUMENT_CACHE_SIZE:
-            self._release_documents.popitem(last=False)
         self._requeue_domains(self._waiting_releases.pop(sbom))
         return True
 
     async def _index_release(self, sbom: DeclaredSbom, content: bytes) -> Document | None:
         """Returns the entry of a release's SBOM, which may be new. None: the index is full."""
-        if not content:
-            return _MISMATCH
-        entries = await asyncio.to_thread(self.store.lookup, [sbom.digest])
-        if not entries:
+        document: Document | None = _MISMATCH
+        if content:
+            document = (await asyncio.to_thread(self.store.lookup, [sbom.digest])).get(sbom.digest)
+        if document is None:
             parsed = await asyncio.to_thread(read_named, content, sbom.digest)
-            entries = await self._add([(sbom.digest, parsed or _MISMATCH.reason)])
-        return entries.get(sbom.digest)
+            added = await self._add([(sbom.digest, parsed or _MISMATCH.reason)])
+            if (document := added.get(sbom.digest)) is None:
+                return None
+        self._release_documents[sbom] = document
+        if len(self._release_documents) > DOCUMENT_CACHE_SIZE:
+            self._release_documents.popitem(last=False)
+        return document
 
     async def _indexed(self, owned: Owned) -> Document | None:
         """Returns a document of the index, or None if it is not there, or the domain has not sent it."""
@@ -407,7 +412,6 @@ class LiveSboms:
 
     async def _add(self, documents: list[tuple[str, Sbom | str]]) -> dict[str, Document]:
         added = await asyncio.to_thread(self.store.add, documents)
-        self.store_revision += 1
         if len(added) < len({digest for digest, _ in documents}):
             _log.error("SBOM index is full", extra={"path": str(self._path)})
         return added

@@ -140,6 +140,8 @@ class SbomStore:
     """The index in one file. All calls block on disk I/O. Calls from several threads run one after the other."""
 
     def __init__(self, path: Path, max_bytes: int = MAX_FILE_BYTES) -> None:
+        #: Documents that were added since the file was opened.
+        self.added_count = 0
         self._path = path
         self._max_bytes = max_bytes
         self._lock = threading.Lock()
@@ -198,6 +200,7 @@ class SbomStore:
                     self._note(number, _notes(sbom), open_bitmaps)
                 number += 1
             self._write(number - 1, open_bitmaps)
+            self.added_count += len(added)
         return existing | added
 
     def find(self, question: Question) -> PackageMatches:

@@ -1,0 +1,253 @@
+"""What a controller answers about vulnerabilities: true, or unknown with its reason; by calls over gRPC."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sqlite3
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+
+from controller.features.advisories.matching.live import LiveMatches
+from controller.features.advisories.matching.matcher import Matcher
+from controller.scheduling.steady_clock import utc_now
+from controller.telemetry import catalogue
+from souverix.v1 import artifact_pb2, node_pb2, vex_pb2
+from souverix.v1 import vulnerability_pb2 as pb
+from tests.advisories import CASES, affected, case, record
+from tests.feeds import archive_of, import_at
+from tests.unit.controller.features.supply.sboms.running import (
+    FIXED,
+    LOG4J,
+    VULNERABLE,
+    add_node,
+    complete,
+    declare,
+    measure,
+    upload,
+    web,
+)
+from tests.unit.controller.features.supply.supplied import report
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.linked_federation import tree_in
+from tests.unit.controller.rpc.neighbours import ADMIN, ALICE, OURS, THEIRS, neighbours
+from tests.unit.controller.rpc.neighbours import record as write
+from federation.events.aspects import INVENTORY
+from federation.events.identifiers import Key
+from souverix.trust.documents import sha256_digest
+from souverix.v1 import observation_pb2
+from tests.unit.controller.single_controllers import refusal
+from tools.lab.waiting import until
+
+CVE = "CVE-2099-44228"
+LOG4SHELL = record(
+    "GHSA-aaaa",
+    affected("Maven", "org.apache.logging.log4j:log4j-core", "introduced=2.0 fixed=2.15.0"),
+    aliases=[CVE],
+    database_specific={"severity": "CRITICAL"},
+)
+OLD_JAVA = complete(f"{LOG4J}@2.14.1")
+
+
+async def learn(place: Controller, *records: bytes, **call: Any) -> None:
+    await import_at(place.stub, archive_of(records), **call)
+
+
+async def settled(method: Any, request: Any, **call: Any) -> Any:
+    """Returns the first reply for which everything is read and matched."""
+
+    async def reply() -> Any:
+        coverage = (found := await method(request, **call)).coverage
+        is_unread = any(e.exposure == artifact_pb2.EXPOSURE_UNKNOWN_NOT_READ for e in coverage.gaps)
+        return None if is_unread or coverage.matching else found
+
+    return await until(reply, "a settled reply")
+
+
+async def listing(place: Controller, **fields: Any) -> Any:
+    await place.idle()
+    return await settled(place.stub.ListVulnerabilities, pb.ListVulnerabilitiesRequest(**fields))
+
+
+async def exposures(place: Controller, id_: str = CVE, **fields: Any) -> dict[str, str]:
+    await place.idle()
+    request = pb.FindVulnerableNodesRequest(vulnerability=id_, **fields)
+    nodes = (await settled(place.stub.FindVulnerableNodes, request)).nodes
+    return {n.node: artifact_pb2.Exposure.Name(n.exposure).removeprefix("EXPOSURE_") for n in nodes}
+
+
+def gaps_in(reply: Any) -> dict[str, int]:
+    return {each.reason: each.nodes for each in reply.coverage.gaps}
+
+
+async def test_each_case_has_its_outcome(root: Controller) -> None:
+    for host in ("debian-12", "ubuntu-22.04", "rhel-9", "almalinux-9"):
+        await report(root, host.partition("-")[0], case(f"sbom-{host}"))
+    await declare(root, "global", "1", sbom=await upload(root, case("sbom-image")))
+    await report(root, "image", None)
+    await measure(root, "image", web("1"))
+    await learn(root, *(path.read_bytes() for path in CASES.glob("osv-*")))
+    whole = await listing(root)
+
+    async def fixes(node: str) -> dict[str, set[str]]:
+        request = pb.ListNodeVulnerabilitiesRequest(node=node)
+        listed = (await root.stub.ListNodeVulnerabilities(request)).vulnerabilities
+        return {v.id: {"?" if f.reason else f.fixed_version for f in v.findings} for v in listed}
+
+    for node in ("debian","ubuntu","rhel","almalinux","image"): print(await fixes(node))
+    assert (whole.vulnerabilities[0].id, whole.vulnerabilities[0].score) == ("CVE-2099-0011", 10)
+    assert whole.counts.undecided == 3
+    assert set(await exposures(root, "cve-2099-0007")) == {"rhel", "almalinux"}
+    assert set(await exposures(root, "CVE-2099-0008")) == {"almalinux"}
+    assert set(await exposures(root, "X_test-11")) == {"image"}
+    assert not await exposures(root, "CVE-2099-0001")
+
+    paged, token = [], ""
+    while token or not paged:
+        page = await listing(root, page_size=4, page_token=token)
+        paged, token = [*paged, *page.vulnerabilities], page.next_page_token
+    assert paged == list(whole.vulnerabilities)
+    unimportant = await listing(root, severity="VULNERABILITY_SEVERITY_UNIMPORTANT")
+    assert "CVE-2099-0004" in [each.id for each in unimportant.vulnerabilities]
+    assert len(unimportant.vulnerabilities) == unimportant.counts.unimportant
+
+
+async def test_what_cannot_be_ruled_out_is_unknown(root: Controller) -> None:
+    nameless = json.loads(FIXED)
+    nameless["components"] = [{"type": "library", "name": "Log4j-core", "version": "2.14.1"}]
+    debian = "pkg:deb/debian/bash@5?upstream=bash&distro=debian-"
+    hosts = {
+        "fixed": FIXED,
+        "bookworm": complete(f"{debian}12"),
+        "stretch": complete(f"{debian}9"),
+        "arch": complete("pkg:alpm/arch/bash@5"),
+        "python": complete("pkg:pypi/flask@1"),
+        "partial": FIXED.replace(b'"complete"', b'"incomplete"'),
+        "nameless": json.dumps(nameless).encode(),
+        "invalid": b"{}",
+        "silent": None,
+    }
+    for node, document in hosts.items():
+        await report(root, node, document)
+    nothing_known = dict.fromkeys(hosts, "UNKNOWN_NO_FEED")
+    assert gaps_in(await listing(root)) == {"this controller has no feed": 9}
+    assert await exposures(root, include_unknown=True) == nothing_known
+
+    await learn(root, LOG4SHELL, record("DSA-1", affected("Debian:12", "zsh", "introduced=0")))
+    await import_at(root.stub, record("PYSEC-1", affected("PyPI", "django", "introduced=0")))
+    assert await exposures(root, "CVE-2099-1", include_unknown=True) == nothing_known
+    assert await exposures(root, include_unknown=True) == {
+        **dict.fromkeys(("stretch", "arch", "python"), "UNKNOWN_NO_FEED"),
+        "partial": "UNKNOWN_NOT_COVERED",
+        "nameless": "UNKNOWN_VERSION",
+        "invalid": "UNKNOWN_INVALID_SBOM",
+        "silent": "UNKNOWN_NO_SBOM",
+    }
+    reply = await listing(root)
+    assert (reply.coverage.nodes, reply.coverage.unknown_nodes, len(gaps_in(reply))) == (9, 7, 7)
+    assert {"no advisories for Debian 9", "only single records for PyPI"} < gaps_in(reply).keys()
+    assert [each.HasField("content_time") for each in reply.coverage.feeds] == [True, True, False]
+
+
+async def test_answers_follow_releases_reports_and_exemptions(root: Controller) -> None:
+    await learn(root, LOG4SHELL)
+    for version, document in (("1", VULNERABLE), ("2", FIXED)):
+        await declare(root, "global", version, sbom=await upload(root, document))
+    for node, host in (("both", OLD_JAVA), ("container", FIXED), ("silent", None)):
+        await report(root, node, host)
+        await measure(root, node, web("1"))
+    (found,) = (await listing(root)).vulnerabilities
+    assert (found.id, list(found.aliases), found.affected_nodes) == (CVE, ["GHSA-aaaa"], 3)
+    assert [(each.component, each.nodes) for each in found.findings] == [("web", 3), ("", 1)]
+    request = pb.FindVulnerableNodesRequest(vulnerability=CVE, page_size=1)
+    request.page_token = (await root.stub.FindVulnerableNodes(request)).next_page_token
+    (second,) = (await root.stub.FindVulnerableNodes(request)).nodes
+    assert [(e.component, len(e.purls)) for e in second.components] == [("", 0), ("web", 1)]
+
+    spec = vex_pb2.ExemptionSpec(vulnerability="GHSA-aaaa", reason="not used", component="web")
+    spec.expire_time.FromDatetime(utc_now() + timedelta(days=1))
+    await root.stub.CreateExemption(
+        vex_pb2.CreateExemptionRequest(domain="global", exemption_id="e", spec=spec)
+    )
+    (found,) = (await listing(root)).vulnerabilities
+    assert (found.affected_nodes, found.suppressed_nodes, found.finding_count) == (1, 2, 1)
+    assert await exposures(root, include_suppressed=True) == {
+        "both": "AFFECTED",
+        "container": "SUPPRESSED",
+        "silent": "UNKNOWN_NO_SBOM",
+    }
+    await report(root, "both", FIXED, 2)
+    reply = await listing(root)
+    assert (len(reply.vulnerabilities), reply.counts) == (0, pb.VulnerabilityCounts(suppressed=1))
+    await measure(root, "both", web("2"))
+    assert set(await exposures(root, include_suppressed=True)) == {"container", "silent"}
+
+
+async def test_a_zone_answers_for_a_release_that_nobody_runs_and_after_a_restart_alone(
+    tmp_path: Path,
+) -> None:
+    async with tree_in(tmp_path) as tree:
+        top, zone = tree.add("global"), tree.add("zone", "global")
+        await top.start()
+        await declare(top, "global", "1", sbom=await upload(top, VULNERABLE))
+        await declare(top, "global", "2")
+        await zone.start()
+        await until(lambda: len(list(zone.state.subjects_of("global", "artifacts"))) == 2, "both")
+        await until(zone.session_up, "the session")
+        await learn(zone, LOG4SHELL)
+
+        async def of_release(version: str) -> Any:
+            name = f"domains/global/artifacts/web-{version}"
+            request = pb.ListArtifactVulnerabilitiesRequest(name=name)
+            return await settled(zone.stub.ListArtifactVulnerabilities, request)
+
+        (found,) = (await of_release("1")).vulnerabilities
+        assert (found.findings[0].fixed_version, found.affected_nodes) == ("2.15.0", 0)
+        assert gaps_in(await of_release("2")) == {"no SBOM": 0}
+        await add_node(zone, "a")
+        await measure(zone, "a", web("1"))
+        await top.stop()
+        await zone.stop()
+        await zone.start()
+        assert await exposures(zone) == {"a": "AFFECTED"}
+
+
+async def test_calls_are_answered_during_a_pass_and_a_failed_one_is_repeated(
+    root: Controller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await report(root, "a", OLD_JAVA)
+    await learn(root, record("PYSEC-1", affected("PyPI", "django", "introduced=0")))
+    before = await listing(root)
+
+    def fail(*_: Any) -> None:
+        raise sqlite3.OperationalError("disk I/O error")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Matcher, "update", fail)
+        await learn(root, LOG4SHELL)
+        request = pb.FindVulnerableNodesRequest(vulnerability=CVE)
+        reply = await root.stub.FindVulnerableNodes(request)
+    assert reply.coverage.matching
+    assert reply.coverage.feeds == before.coverage.feeds
+    assert reply.counts == artifact_pb2.ExposureCounts(nodes=1, unknown_not_read=1)
+    assert await exposures(root) == {"a": "AFFECTED"}
+
+
+async def test_gauges_are_absent_without_a_feed_and_follow_a_withdrawal(root: Controller) -> None:
+    def shown() -> dict[Any, float]:
+        values = (value for read in root.host.gauge_readers for value in read())
+        return {name[0]: n for metric, n, *name in values if metric is catalogue.VULNERABILITIES}
+
+    await report(root, "a", OLD_JAVA)
+    shown()
+    await root.idle()
+    assert not shown()
+    await learn(root, LOG4SHELL)
+    await until(lambda: shown().get("critical") == 1, "the vulnerability")
+    later = "2026-02-01T00:00:00Z"
+    await import_at(root.stub, record("GHSA-aaaa", modified=later, withdrawn=later))
+    await until(lambda: shown().get("critical") == 0, "the withdrawal")

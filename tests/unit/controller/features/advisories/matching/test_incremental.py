@@ -1,0 +1,188 @@
+"""After any sequence of new SBOMs and changed advisories, the answers are those of a plain evaluation from scratch."""
+
+from __future__ import annotations
+
+import random
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import numpy as np
+import pytest
+
+from controller.features.advisories.feeds.importing import import_into
+from controller.features.advisories.feeds.store import FeedStore
+from controller.features.advisories.matching import matcher as matcher_module
+from controller.features.advisories.matching.matcher import Matcher
+from controller.features.advisories.matching.matches import Matches
+from controller.features.advisories.matching.postings import components_in, documents_with
+from controller.features.advisories.matching.survey import Stores, Survey
+from controller.features.advisories.matching.uses import Place, Uses
+from controller.features.advisories.osv.ecosystems import package_key
+from controller.features.advisories.osv.evaluation import Status, evaluate
+from controller.features.advisories.osv.records import Advisory, read_advisory
+from controller.features.advisories.osv.vulnerabilities import vulnerability_names
+from controller.features.advisories.vex.suppressions import Suppressions
+from controller.features.supply.sboms.purls import Package
+from controller.features.supply.sboms.sbom import Component, Sbom
+from controller.features.supply.sboms.store import SEGMENT, SbomStore
+from souverix.v1 import artifact_pb2
+from tests.advisories import affected, record
+
+NOW_MS = 1_800_000_000_000
+
+
+def pypi(name: str, version: str) -> Component:
+    return Component(Package("pypi", "", name), version)
+
+
+CATALOGUE = [
+    *(pypi(name, version) for name in "abc" for version in ("1", "2", "3", "odd")),
+    *(
+        Component(Package("deb", "debian", f"{kind}{name}"), "9", name, version, release)
+        for kind in ("", "lib")
+        for name in "ab"
+        for version in "13"
+        for release in ("12", "13")
+    ),
+]
+
+
+class World:
+    """Both stores, and plain copies of what is in them."""
+
+    def __init__(self, stores: Stores) -> None:
+        self.stores = stores
+        self.matcher = Matcher(*stores)
+        self.advisories: dict[str, Advisory] = {}
+        self.documents: list[list[Component]] = []
+
+    def learn(self, content: bytes) -> frozenset[str]:
+        advisory = read_advisory(content)
+        self.advisories[advisory.id] = advisory
+        (path := self.stores.feeds.path.with_name("record.json")).write_bytes(content)
+        return import_into(self.stores.feeds, path, NOW_MS).changed
+
+    def add(self, *documents: list[Component]) -> None:
+        sboms = [Sbom("1.6", tuple(each), 0, 0, covers=frozenset("*")) for each in documents]
+        self.stores.sboms.add([(str(n), each) for n, each in enumerate(sboms, len(self.documents))])
+        self.documents += documents
+
+    def survey(self, matches: Matches, pairs: list[tuple[int, int]]) -> Survey:
+        """Returns a survey of pairs of row and document."""
+        rows, documents = np.array(pairs).T
+        uses = Uses(documents, rows, np.zeros_like(rows), [Place("zone")], len(set(rows)))
+        feeds = list(self.stores.feeds.feeds().values())
+        return Survey(self.stores, matches, feeds, Suppressions(), uses)
+
+    def plainly(self, pairs: list[tuple[int, int]]) -> dict[Any, Any]:
+        verdicts, rows = defaultdict(list), defaultdict(set)
+        in_force = [each for each in self.advisories.values() if not each.is_withdrawn]
+        for row, component in ((r, c) for r, document in pairs for c in self.documents[document]):
+            about = [each for each in in_force if package_key(component) in each.entries]
+            for id_, names in vulnerability_names(about).items():
+                verdict = evaluate(self.advisories[id_], component)
+                for name in names if verdict.status is not Status.NOT_AFFECTED else ():
+                    verdicts[name, component].append(verdict)
+                    rows[name, component].add(row)
+        return {
+            key: (*(max(each[field] for each in some) for field in range(3)), len(rows[key]))
+            for key, some in verdicts.items()
+        }
+
+
+@pytest.fixture
+def world(tmp_path: Path) -> Iterator[World]:
+    with closing(FeedStore(tmp_path / "f")) as feeds, closing(SbomStore(tmp_path / "s")) as sboms:
+        yield World(Stores(feeds, sboms))
+
+
+def random_record(chance: random.Random, step: int) -> bytes:
+    entries = [
+        affected(
+            chance.choice(["PyPI", "PyPI", "Debian:12", "Debian:13"]),
+            chance.choice("abc"),
+            f"introduced={chance.choice('01')} {chance.choice(['fixed=2', 'fixed=4', ''])}",
+        )
+        for _ in range(chance.randint(1, 3))
+    ]
+    others = chance.sample(["CVE-1", "CVE-2", "A-1", "A-2", "A-3"], chance.randrange(3))
+    fields: dict[str, Any] = {chance.choice(["aliases", "aliases", "upstream"]): others}
+    fields["modified"] = f"2026-01-01T00:{step:02}:00Z"
+    fields["database_specific"] = {"severity": chance.choice(["LOW", "HIGH", ""])}
+    if chance.random() < 0.2:
+        fields["withdrawn"] = fields["modified"]
+    return record(f"A-{chance.randrange(7)}", *entries, **fields)
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_incremental_results_equal_a_plain_evaluation(world: World, seed: int) -> None:
+    chance, changed, compared = random.Random(seed), set[str](), 0
+    for step in range(50):
+        if step == 0 or chance.random() < 0.3:
+            world.add(chance.sample(CATALOGUE, 4))
+        else:
+            changed |= world.learn(random_record(chance, step))
+        if chance.random() < 0.3:
+            world.matcher.update()  # A pass can read a change before it is told of it.
+        if chance.random() < 0.4:
+            continue
+        matches, changed = world.matcher.update(changed), set()
+        pairs = [(chance.randrange(4), chance.randrange(len(world.documents))) for _ in range(6)]
+        survey = world.survey(matches, pairs)
+        found = {
+            (matched.id, each.package): (*each.verdict[:3], survey.nodes([each]))
+            for matched in survey.vulnerabilities()
+            for each in survey.findings(matched)
+        }
+        assert found == world.plainly(pairs)
+        assert {each.id for each in survey.vulnerabilities()} == {name for name, _ in found}
+        fresh = Matcher(*world.stores).update()
+        assert matches.vulnerabilities == fresh.vulnerabilities
+        assert matches.modified_ms == fresh.modified_ms
+        assert survey.gaps() == world.survey(fresh, pairs).gaps()
+        compared += len(found)
+    assert compared
+
+
+def test_only_what_is_new_is_evaluated(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(matcher_module, "evaluate", counted := Mock(wraps=evaluate))
+    world.add(*[CATALOGUE] * 50)
+    for name in "abc":
+        world.learn(record(f"A-{name}", affected("PyPI", name, "introduced=0")))
+    world.matcher.update()
+    assert counted.call_count == 3 * 4
+    world.matcher.update(world.learn(record("NEW", affected("PyPI", "a", "introduced=0"))))
+    assert counted.call_count == 3 * 4 + 4
+    world.add([*CATALOGUE, pypi("a", "7")])
+    world.matcher.update()
+    assert counted.call_count == 3 * 4 + 4 + 2
+
+
+def test_what_is_newer_than_the_matches_is_unknown(world: World) -> None:
+    world.add([pypi("a", "3")])
+    world.learn(record("OLD", affected("PyPI", "a", "introduced=0 fixed=2")))
+    matches = world.matcher.update()
+    world.add([pypi("a", "1")])
+    world.learn(record("NEW", affected("PyPI", "a", "introduced=0")))
+    old, new = (world.survey(matches, [(0, document)]) for document in (0, 1))
+    assert old.exposure("OLD") == artifact_pb2.EXPOSURE_NOT_AFFECTED
+    assert old.exposure("NEW") == new.exposure("OLD") == artifact_pb2.EXPOSURE_UNKNOWN_NOT_READ
+    assert (old.unread(), new.unread()) == (set(), {("zone", "")})
+
+
+def test_lists_and_bitmaps_are_read_across_segments(world: World) -> None:
+    end, store = SEGMENT + 1500, world.stores.sboms
+    world.add(*([pypi("a", str(d)) for d in (2, 7, 101, 8200) if n % d == 1] for n in range(end)))
+    components, _ = store.components_after(0)
+    divisors = {id_: int(each.version) for id_, each in components.items() if each.package.name}
+    for first in (0, 17, SEGMENT, SEGMENT + 5):
+        for ids in ([*divisors], *([each] for each in divisors)):
+            expected = [any(n % divisors[i] == 1 for i in ids) for n in range(first, end)]
+            assert documents_with(store, ids, first, end).tolist() == expected
+    for numbers in ([], [0], [1], [8, 8201], [102], [8284, 3]):
+        present = {id_ for id_, d in divisors.items() if any(n % d == 1 for n in numbers)}
+        assert components_in(store, divisors, np.array(numbers, np.int64)) == present
