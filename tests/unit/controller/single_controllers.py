@@ -15,6 +15,7 @@ from grpc_status import rpc_status
 
 from controller.features import (
     access,
+    advisories,
     attention,
     attestation,
     commands,
@@ -49,6 +50,7 @@ FEATURES = tuple(
         commands,
         rollouts,
         supply,
+        advisories,
         attestation,
         graph,
         attention,

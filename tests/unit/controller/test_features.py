@@ -18,7 +18,7 @@ from controller.config.sections import (
     LogSection,
     TrustSection,
 )
-from controller.features import policies
+from controller.features import advisories, policies, supply
 from controller.features.attention.feed import AttentionFeed
 from controller.features.policies.api import PolicyMethods
 from controller.pki.signing import Ed25519Signer
@@ -27,6 +27,9 @@ from controller.rpc.host import Feature, Host
 CONTROLLER = Path(controller.features.__file__).parents[1]
 SOURCES = {path.relative_to(CONTROLLER): path.read_text() for path in CONTROLLER.rglob("*.py")}
 REPLICA = Path("replica/replica.py")
+
+#: Advisories are matched against the SBOM index.
+NEEDS: dict[Feature, list[Feature]] = {advisories.install: [supply.install]}
 
 
 @pytest.fixture
@@ -51,7 +54,7 @@ def test_every_feature_is_listed_once() -> None:
 async def test_a_feature_starts_without_the_others(
     config: ControllerConfig, install: Feature
 ) -> None:
-    async with assemble(config, [install]) as host:
+    async with assemble(config, [*NEEDS.get(install, ()), install]) as host:
         host.start()
         await host.serving()
         assert host.listeners.port

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import sqlite3
 from datetime import timedelta
@@ -12,11 +11,13 @@ from typing import Any
 import grpc
 import pytest
 
-from controller.features.advisories.matching.live import LiveMatches
 from controller.features.advisories.matching.matcher import Matcher
 from controller.scheduling.steady_clock import utc_now
 from controller.telemetry import catalogue
-from souverix.v1 import artifact_pb2, node_pb2, vex_pb2
+from federation.events.aspects import INVENTORY
+from federation.events.identifiers import Key
+from souverix.trust.documents import sha256_digest
+from souverix.v1 import artifact_pb2, domain_pb2, observation_pb2, vex_pb2
 from souverix.v1 import vulnerability_pb2 as pb
 from tests.advisories import CASES, affected, case, record
 from tests.feeds import archive_of, import_at
@@ -34,12 +35,8 @@ from tests.unit.controller.features.supply.sboms.running import (
 from tests.unit.controller.features.supply.supplied import report
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.linked_federation import tree_in
-from tests.unit.controller.rpc.neighbours import ADMIN, ALICE, OURS, THEIRS, neighbours
+from tests.unit.controller.rpc.neighbours import ADMIN, ALICE, OURS, neighbours
 from tests.unit.controller.rpc.neighbours import record as write
-from federation.events.aspects import INVENTORY
-from federation.events.identifiers import Key
-from souverix.trust.documents import sha256_digest
-from souverix.v1 import observation_pb2
 from tests.unit.controller.single_controllers import refusal
 from tools.lab.waiting import until
 
@@ -98,7 +95,22 @@ async def test_each_case_has_its_outcome(root: Controller) -> None:
         listed = (await root.stub.ListNodeVulnerabilities(request)).vulnerabilities
         return {v.id: {"?" if f.reason else f.fixed_version for f in v.findings} for v in listed}
 
-    for node in ("debian","ubuntu","rhel","almalinux","image"): print(await fixes(node))
+    el9 = {"1:3.0.7-28.el9_4"}
+    assert await fixes("debian") == {"CVE-2099-0002": {"5.0-2+deb12u1"}, "CVE-2099-0004": {""}}
+    assert await fixes("ubuntu") == {"CVE-2099-0006": {"3.1-1ubuntu0.3"}}
+    assert await fixes("rhel") == {"CVE-2099-0007": el9}
+    assert await fixes("almalinux") == {
+        "CVE-2099-0007": el9,
+        "CVE-2099-0008": el9,
+        "CVE-2099-0009": {"?"},
+    }
+    assert await fixes("image") == {
+        "CVE-2099-0011": {"2.15.0"},
+        "x_TEST-13": {"0.17.0"},
+        "x_TEST-16": {"2.15.9"},
+        "x_TEST-15": {"?"},
+        "x_TEST-18": {"?"},
+    }
     assert (whole.vulnerabilities[0].id, whole.vulnerabilities[0].score) == ("CVE-2099-0011", 10)
     assert whole.counts.undecided == 3
     assert set(await exposures(root, "cve-2099-0007")) == {"rhel", "almalinux"}
@@ -251,3 +263,36 @@ async def test_gauges_are_absent_without_a_feed_and_follow_a_withdrawal(root: Co
     later = "2026-02-01T00:00:00Z"
     await import_at(root.stub, record("GHSA-aaaa", modified=later, withdrawn=later))
     await until(lambda: shown().get("critical") == 0, "the withdrawal")
+
+
+async def test_a_person_learns_nothing_of_another_domain(tmp_path: Path) -> None:
+    async with neighbours(tmp_path) as top:
+        await top.stub.CreateDomain(
+            domain_pb2.CreateDomainRequest(domain_id="other", spec={"parent": "global"}), **ADMIN
+        )
+        await top.create_node("hidden", "other")
+        for domain, node, sbom in ((OURS, "own", FIXED), ("other", "hidden", OLD_JAVA)):
+            await top.host.blobs.put(digest := sha256_digest(sbom), sbom, domain)
+            blob = observation_pb2.BlobRef(name="sbom", digest=digest, size_bytes=len(sbom))
+            inventory = observation_pb2.Inventory(blobs=[blob])
+            await write(top, Key(domain, f"nodes/{node}", INVENTORY), inventory)
+        await learn(top, LOG4SHELL, **ADMIN)
+        await top.idle()
+        stub, everything = top.stub, pb.ListVulnerabilitiesRequest()
+        assert (await settled(stub.ListVulnerabilities, everything, **ADMIN)).counts.critical == 1
+
+        reply = await stub.ListVulnerabilities(everything, **ALICE)
+        assert (reply.counts.critical, reply.coverage.nodes, gaps_in(reply)) == (0, 1, {})
+        request = pb.FindVulnerableNodesRequest(vulnerability=CVE)
+        found = await stub.FindVulnerableNodes(request, **ALICE)
+        assert found.counts == artifact_pb2.ExposureCounts(nodes=1, not_affected=1)
+        assert not found.vulnerabilities[0].findings
+        hidden = pb.ListNodeVulnerabilitiesRequest(node="hidden")
+        code, _, _ = await refusal(stub.ListNodeVulnerabilities(hidden, **ALICE))
+        assert code is grpc.StatusCode.PERMISSION_DENIED
+
+
+async def test_a_domain_without_nodes_has_no_vulnerabilities(root: Controller) -> None:
+    await learn(root, LOG4SHELL)
+    assert not (await listing(root)).vulnerabilities
+    assert not await exposures(root, include_unknown=True)
