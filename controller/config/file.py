@@ -60,6 +60,7 @@ def problems(config: ControllerConfig) -> Iterator[str]:
     yield from _repeated("downstream.domains", "domain", config.downstream.domains)
     yield from _repeated("history.domains", "domain", config.history.domains)
     yield from _repeated("lifecycle.domains", "domain", config.lifecycle.domains)
+    yield from _repeated("advisories.sources", "name", config.advisories.sources)
     yield from _repeated("webhooks", "name", config.webhooks)
     for section_path, limits in (
         ("connectivity", thresholds),

@@ -80,6 +80,7 @@ def named_files(config: ControllerConfig) -> Iterator[NamedFile]:
             (f"webhooks.{webhook.name}.secret_file", webhook.secret_file, True),
             (f"webhooks.{webhook.name}.ca", webhook.ca, False),
         ]
+    named += [(f"advisories.sources.{s.name}.ca", s.ca, False) for s in config.advisories.sources]
     if config.audit_receiver is not None:
         named += [
             ("audit_receiver.ca", config.audit_receiver.ca, False),

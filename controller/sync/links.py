@@ -23,13 +23,14 @@ from controller.replica.replica import Replica
 from controller.sync.blobs import BlobExchange
 from controller.sync.child_budgets import ChildBudgets
 from controller.sync.driver import TICK_S, SessionDriver, monotonic_ms, wall_ms
+from controller.sync.feeds import FeedExchange
 from controller.sync.forwarded_writes import Forwards, LocalExecutor
 from controller.sync.parent_addresses import ParentAddresses
+from controller.sync.peer_view import PeerView
 from controller.sync.sboms import SbomExchange
 from controller.sync.schedules import Schedules
 from federation.events.identifiers import StreamId
-from federation.sync.child_limits import Use, Wait
-from federation.sync.lag import SyncDebt
+from federation.sync.child_limits import Wait
 from federation.sync.link.transport import PeerPath
 from federation.sync.phases import Phase
 from federation.sync.session import Session
@@ -56,31 +57,6 @@ QUIET_S = 1.0
 
 
 @dataclass(frozen=True, slots=True)
-class PeerView:
-    """A peer as operators see it. Times are in milliseconds since the epoch; None: never, or not known."""
-
-    controller: str
-    domain: str
-    role: PeerRole
-    phase: Phase
-    address: str
-    last_seen_ms: int | None
-    debt: SyncDebt | None
-    skew_ms: int | None
-    last_error: str
-    next_attempt_ms: int | None
-    last_in_sync_ms: int | None
-    #: How much of its limits a child has used.
-    uses: Sequence[Use] = ()
-    #: What waits because a limit is used up: at the child, or here if the peer is the parent.
-    waits: Sequence[Wait] = ()
-    #: When the next periodic sync is due, if the link is closed and on time; or when held changes are sent.
-    next_sync_ms: int | None = None
-    #: True if the peer lacks only reports that wait for the next tick.
-    lacks_only_new_reports: bool = False
-
-
-@dataclass(frozen=True, slots=True)
 class _PeerHistory:
     last_seen_ms: int | None = None
     last_error: str = ""
@@ -103,6 +79,7 @@ class Links:
     def __init__(self) -> None:
         self.parent: SessionDriver | None = None
         self.children: dict[str, SessionDriver] = {}
+        self.feeds = FeedExchange(self.children)
         self._history: dict[str, _PeerHistory] = {}
         #: By peer, the last session that exchanged events. Even after its end, it knows what the peer acknowledged.
         self._last_session: dict[str, Session] = {}
@@ -205,6 +182,7 @@ class Links:
             self._replace(earlier, driver)
         self.children[driver.session.peer] = driver
         driver.advertise(self._advertised)
+        self.feeds.live(driver)
         for domain, positions in self._replica.durability.vectors().items():
             driver.durable_above(domain, positions)
 
@@ -256,6 +234,8 @@ class Links:
             exchange.on_want(driver, frame.want_chunks)
         elif kind == "chunk":
             exchange.on_chunk(driver, frame.chunk)
+        elif kind == "feeds":
+            self.feeds.on_notice(driver, frame.feeds)
         elif kind == "tunnel":
             self.on_tunnel(driver, frame.tunnel)
 

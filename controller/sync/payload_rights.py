@@ -26,6 +26,8 @@ class PayloadRights:
         self, replica: Replica, owners: Owners, ask_parent: AskParent | None = None
     ) -> None:
         self.owners = owners
+        #: Digests of the payloads that every domain below may have: packs of advisories.
+        self.public: set[str] = set()
         self._state = replica.state
         self._own_domain = replica.config.controller.domain
         self._ask_parent = ask_parent
@@ -33,6 +35,8 @@ class PayloadRights:
 
     async def allows(self, readers: Collection[str], digest: str) -> bool:
         """Tells whether one of some domains may have a payload, by what is known here. Raises `OSError`."""
+        if digest in self.public:
+            return True
         owners = await self.owners.of(digest)
         return may_have(self._state, self._own_domain, readers, digest, owners)
 

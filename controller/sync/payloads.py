@@ -41,7 +41,7 @@ class PayloadsOfParent:
     async def fetch(self, digest: str, offset: int, limits: LinkLimits = NO_LIMITS) -> Pieces:
         """Yields a payload from an offset on. `limits` are those of the link. Raises `PayloadError`."""
         self._check_may_connect()
-        pieces = download(await self._addresses(), self._tls, digest, offset, limits)
+        pieces = download(await self.addresses(), self._tls, digest, offset, limits)
         async with aclosing(pieces):
             async for piece in pieces:
                 yield piece
@@ -49,7 +49,7 @@ class PayloadsOfParent:
     async def find_delta(self, digest: str, bases: Sequence[str]) -> payload_pb2.Delta | None:
         """Names a delta (`souverix.payloads.download.FindDelta`). Raises `PayloadUnavailable`."""
         self._check_may_connect()
-        return await find_delta(await self._addresses(), self._tls, digest, bases)
+        return await find_delta(await self.addresses(), self._tls, digest, bases)
 
     async def owners(self, digest: str) -> payload_pb2.GetPayloadOwnersResponse:
         """Asks which domains of this subtree own a payload. Raises `PayloadUnavailable`.
@@ -81,7 +81,7 @@ class PayloadsOfParent:
 
         try:
             async with asyncio.timeout(REQUEST_TIMEOUT_S) as limit:
-                await asyncio.gather(*map(ask, await self._addresses()))
+                await asyncio.gather(*map(ask, await self.addresses()))
         except TimeoutError:
             problems.append(f"a replica of {self._parent.controller} did not answer in time")
         problems += [answer.problem for answer in answers if answer.problem]
@@ -96,8 +96,8 @@ class PayloadsOfParent:
                 "this controller connects to its parent only when told to: upload the payload here"
             )
 
-    async def _addresses(self) -> list[str]:
-        """The replica of the open session first: if all children ask the same one, it fetches a payload only once."""
+    async def addresses(self) -> list[str]:
+        """Returns the open session's address first: if all children ask one replica, it fetches a payload only once."""
         session, addresses = self._links.parent, self._links.parent_addresses
         if not self._replica.is_master:
             await addresses.load()

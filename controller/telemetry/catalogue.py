@@ -146,6 +146,13 @@ ATTENTION_ITEMS = Metric(
     "Items of the attention queue, also those that somebody has acknowledged",
     ("souverix.attention.kind", "souverix.attention.severity"),
 )
+FEED_AGE = Metric(
+    "souverix.feed.age",
+    "gauge",
+    "s",
+    "Age of the newest record in the last whole archive of a feed of advisories",
+    ("souverix.feed.ecosystem",),
+)
 RECEIVER_DELAY = Metric(
     "souverix.receiver.delay",
     "gauge",

@@ -36,6 +36,7 @@ def hello_of(state: State, settings: Settings, clock: int) -> sync_pb2.Hello:
         master_for_ms=settings.master_for_ms,
         takes_replicas=settings.peer_role is PeerRole.PARENT,
         takes_tunnels=settings.peer_role is PeerRole.PARENT,
+        takes_feeds=settings.peer_role is PeerRole.PARENT,
         serves_sboms=True,
     )
 

@@ -60,6 +60,7 @@ ALLOWED: Final[Mapping[Phase, Mapping[str, str]]] = {
         "run_shown": "what it forgot",
         "flush": "an operator at the child does not want to wait for the downstream frequency",
         "tunnel": "a parent asks for a tunnel to a node",
+        "feeds": "a parent says that its feeds of advisories have changed",
         "replicas": "a parent says where its replicas are reached",
         "heartbeat": "liveness",
     },

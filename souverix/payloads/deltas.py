@@ -17,7 +17,6 @@ from functools import partial
 from pathlib import Path
 from typing import IO
 
-from souverix.payloads.delta_codec import MAX_BYTES
 from souverix.payloads.download import FindDelta, Source
 from souverix.payloads.errors import PayloadDamaged, PayloadError
 from souverix.payloads.files import (
@@ -114,6 +113,13 @@ class DeltaPayloads(Payloads):
             self._searches[key].add_done_callback(partial(self._end_search, key))
         return await asyncio.shield(self._searches[key])
 
+    async def cache_file(self, file: IO[bytes]) -> str:
+        """Stores a copy of a file that was just written. Returns its digest. Raises `PayloadError`, `OSError`."""
+        size_bytes = file.tell()
+        digest = await on_disk(_digest_of, file)
+        await self._arrival(digest, partial(_pieces_of, file, size_bytes)).wait_beyond(size_bytes)
+        return digest
+
     async def delete(self, digest: str) -> None:
         """Like `Payloads.delete`, with the deltas that lead to the payload: they contain parts of it."""
         await super().delete(digest)
@@ -164,9 +170,7 @@ class DeltaPayloads(Payloads):
                             await on_disk(file.write, data)
                     if file.tell() <= MAX_RATIO * delta.payload_size_bytes:
                         delta.size_bytes = file.tell()
-                        delta.digest = await on_disk(_digest_of, file)
-                        source = partial(_pieces_of, file, delta.size_bytes)
-                        await self._arrival(delta.digest, source).wait_beyond(MAX_BYTES)
+                        delta.digest = await self.cache_file(file)
             except (PayloadError, OSError) as error:
                 fields = {"digest": delta.payload_digest, "base": delta.base_digest}
                 _log.warning("failed to make a delta", extra={**fields, "error": str(error)})

@@ -189,13 +189,20 @@ class Payloads:
 
     async def take(self, digest: str, source: Source) -> None:
         """Takes an upload, and keeps it until it is deleted. It continues a fetch. Raises `PayloadError`, `OSError`."""
+        await self._take(digest, source, KEPT)
+
+    async def cache(self, digest: str, source: Source) -> None:
+        """Like `take`, for a copy that makes room for other payloads."""
+        await self._take(digest, source, CACHED)
+
+    async def _take(self, digest: str, source: Source, place: str) -> None:
         while (fetch := self._fetches.get(digest)) is not None:
             await asyncio.sleep(0)  # Cancelled before it runs, it could not end its arrival.
             fetch.cancel()
             await asyncio.wait({fetch})
         self._check_idle(digest)
         transfer = self._transfers[digest] = _Transfer()
-        await self._run_transfer(digest, transfer, source, KEPT)
+        await self._run_transfer(digest, transfer, source, place)
         await transfer.wait_beyond(0)
 
     async def make_room(self, coming: Collection[payload_pb2.Payload] = ()) -> None:

@@ -35,7 +35,7 @@ from controller.scheduling.deadline_queue import DeadlineQueue
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.scheduling.time_slices import TimeSlices
 from controller.scheduling.work_queue import MAX_COUNTED_S, WorkQueue
-from controller.sync.links import PeerView
+from controller.sync.peer_view import PeerView
 from controller.telemetry import catalogue
 from controller.telemetry.catalogue import GaugeValue
 from federation.events.aspects import ATTENTION_MARK, ATTESTATION_POLICY, RETIREMENT, SUPPLY_POLICY

@@ -10,7 +10,7 @@ from controller.features.attention.conditions import Condition
 from controller.fleet.attention.rules import Limits
 from controller.fleet.attention.signals import Signals
 from controller.replica.replica import Replica
-from controller.sync.links import PeerView
+from controller.sync.peer_view import PeerView
 
 
 class ProbeContext(NamedTuple):

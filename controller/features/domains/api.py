@@ -55,7 +55,7 @@ from controller.rpc.past import domains_at, freshness_at, past_time_ms
 from controller.rpc.scopes import asks_for_past, retired_since
 from controller.rpc.services import Part
 from controller.rpc.watching import Watch, reply_of
-from controller.sync.links import PeerView
+from controller.sync.peer_view import PeerView
 from federation.errors import AlreadyExists, InvalidField, InvalidWrite, NotFound, WrongState
 from federation.events.aspects import AUTHORITY, DOMAIN_SPEC, EXISTENCE
 from federation.events.identifiers import Key

@@ -15,7 +15,7 @@ from controller.readmodel.lineage import refs_of
 from controller.replica.replica import Replica
 from controller.rpc.past import OutOfReach, PastReader
 from controller.rpc.walk import Walk
-from controller.sync.links import PeerView
+from controller.sync.peer_view import PeerView
 from federation.events.codec import Term, stream_from_message
 from federation.sync.phases import Phase
 from federation.writes.transfers import authority_key

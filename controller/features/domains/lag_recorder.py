@@ -15,7 +15,7 @@ from controller.features.domains.lag_history import Lag, LagHistory
 from controller.replica.journal import Journal
 from controller.replica.node_rules import freshness_of
 from controller.replica.replica import Replica
-from controller.sync.links import PeerView
+from controller.sync.peer_view import PeerView
 from federation.events.identifiers import is_valid_id
 
 #: Seconds between two measurements. So the largest values of a minute include short peaks.

@@ -33,7 +33,7 @@ from controller.rpc.past import everything_at, freshness_at, past_time_ms
 from controller.rpc.resources import ResourceMethods
 from controller.rpc.scopes import Scope
 from controller.rpc.selection import Selection, select_nodes
-from controller.sync.links import PeerView
+from controller.sync.peer_view import PeerView
 from federation.errors import InvalidField, NotFound
 from federation.events.aspects import RELATIONSHIP
 from federation.events.identifiers import is_valid_id

@@ -21,7 +21,8 @@ from controller.rpc.services import Part
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.bundle.ledger import Ledger
 from controller.sync.bundle.peers import peer_of
-from controller.sync.links import Links, PeerView
+from controller.sync.links import Links
+from controller.sync.peer_view import PeerView
 from controller.sync.strategy import strategy_of
 from federation.errors import InvalidField, WrongState
 from federation.events.clock import wall_ms_of

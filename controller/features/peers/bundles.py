@@ -7,7 +7,7 @@ import contextlib
 import logging
 import shutil
 import tempfile
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable
 from pathlib import Path
 
 import grpc
@@ -152,6 +152,7 @@ class BundleMethods(Part):
                     counter=manifest.counter,
                     payloads=[*options.payloads.included, *options.payloads.lacking],
                     images=options.payloads.images,
+                    feed_packs=options.payloads.feed_packs,
                 )
                 yield controller_pb2.ExportBundleResponse(summary=summary)
 
@@ -200,7 +201,32 @@ class BundleMethods(Part):
                     await cancel_and_wait(running)
                     if importer.imported is not None and not check_only:
                         await run_uninterrupted(self._audit_import(caller, importer.imported))
+            if not check_only:
+                await self._take_feeds(imported.exporter, importer.feed_packs)
             yield controller_pb2.ImportBundleResponse(result=imported)
+
+    async def _take_feeds(self, exporter: str, packs: Iterable[str]) -> None:
+        """Hands on what a bundle has brought of feeds, or has asked for. Raises `PayloadError`, `OSError`."""
+        if (feeds := self._links.feeds.bundled) is None:
+            return
+        for digest in packs:
+            await feeds.merge(digest)
+        if (wanted := self.ledger.wanted_feeds().get(exporter)) is not None:
+            feeds.heard(exporter, wanted)
+
+    async def _choose_packs(
+        self, request: controller_pb2.ExportBundleRequest, peer: BundlePeer, sboms: SbomChoice
+    ) -> list[str]:
+        """Returns the digests of the packs of advisories for a peer. Raises `PayloadError`, `OSError`."""
+        feeds, known = self._links.feeds.bundled, self.ledger.peer(peer.controller)
+        if feeds is None or peer.is_parent or ALL in request.without_payloads:
+            return []
+        if known is not None and known.HasField("import_time") and not known.takes_feeds:
+            return []  # An earlier release would keep each pack for ever.
+        packs = await feeds.packs_for(
+            peer.controller, peer.domain, sboms.included, full=request.full
+        )
+        return [digest for digest in packs if digest not in request.without_payloads]
 
     async def _export_options(self, request: controller_pb2.ExportBundleRequest) -> ExportOptions:
         """Returns the export that a request describes. Raises `InvalidWrite`, `NotFound`, `OSError`."""
@@ -240,6 +266,13 @@ class BundleMethods(Part):
             sboms = await choose_sboms(
                 self._links.sboms, peer.scope, held, digests, known.wanted_sboms
             )
+            payloads.feed_packs = await self._choose_packs(request, peer, sboms)
+            payloads.included += [
+                await self._payloads.stat(each)
+                for each in payloads.feed_packs
+                if each not in digests
+            ]
+        feeds = self._links.feeds.bundled
         now_ms = wall_clock_ms()
         return ExportOptions(
             peer,
@@ -250,6 +283,7 @@ class BundleMethods(Part):
             held,
             payloads,
             sboms,
+            await feeds.wanted() if feeds is not None and peer.is_parent else None,
         )
 
     async def _choose_payloads(

@@ -22,11 +22,13 @@ def install(host: Host) -> None:
     listeners = (host.node_links.links.advertise, host.links.advertise)
     reconciler = ReplicaReconciler(directory, listeners, bool(host.config.log.member_address))
     host.run_on_master(reconciler, needs_signing_key=False)
-    content = ContentMethods(host.replica, host.blobs, host.payloads)
+    content = ContentMethods(host.replica, host.blobs, host.payloads, host.links.feeds)
     host.serve(content_pb2, content, machines_only=True)
     host.serve(replica_pb2, ReplicaMethods(host.replica, directory, content))
     if is_shared(host.config):
-        copying = Copying(host.replica, directory, host.blobs, host.payloads, host.issuer)
+        copying = Copying(
+            host.replica, directory, host.blobs, host.payloads, host.issuer, host.links.feeds
+        )
         host.run_always(copying)
         host.before_serving(copying.begin)
         host.signals.provide(CopiesSignal, content.signals)

@@ -15,6 +15,7 @@ from controller.replica.blobs import BlobStore, ChunkMissing, InvalidChunk
 from controller.replica.replica import Replica
 from controller.rpc.calls import ANONYMOUS
 from controller.rpc.services import Part
+from controller.sync.feeds import FeedExchange
 from controller.sync.kept_payloads import KeptPayloads
 from federation.errors import InvalidField, NotFound, WrongState
 from souverix.internal.v1 import content_pb2
@@ -27,9 +28,12 @@ NOTICE_AFTER_S = 120.0
 class ContentMethods(Part):
     """The content of one replica. The methods raise `AccessDenied` for all but its controller."""
 
-    def __init__(self, replica: Replica, blobs: BlobStore, payloads: KeptPayloads) -> None:
+    def __init__(
+        self, replica: Replica, blobs: BlobStore, payloads: KeptPayloads, feeds: FeedExchange
+    ) -> None:
         super().__init__(replica)
         self._blobs = blobs
+        self._feeds = feeds
         self._payloads = payloads
         self._additions: dict[int, Additions] = {
             content_pb2.CONTENT_STORE_BLOBS: blobs.additions,
@@ -55,7 +59,9 @@ class ContentMethods(Part):
         if request.store not in self._additions:
             raise InvalidField("store", "is required")
         self._heard(request.replica, for_blobs=request.store == content_pb2.CONTENT_STORE_BLOBS)
-        return await self._additions[request.store].after(request)
+        reply = await self._additions[request.store].after(request)
+        reply.feed_stamp = self._feeds.own_stamp
+        return reply
 
     async def download_index(
         self, request: content_pb2.DownloadIndexRequest, caller: Caller

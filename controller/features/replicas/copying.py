@@ -24,6 +24,7 @@ from controller.replica.blobs import BlobStore, BlobStoreError
 from controller.replica.directory import ReplicaDirectory
 from controller.replica.replica import Replica
 from controller.scheduling.tasks import cancel_and_wait
+from controller.sync.feeds import FeedExchange
 from controller.sync.kept_payloads import KeptPayloads, deletions_first
 from souverix.dial.dialer import Connection, Dialer
 from souverix.internal.v1 import content_pb2, content_pb2_grpc
@@ -64,11 +65,13 @@ class Copying:
         blobs: BlobStore,
         payloads: KeptPayloads,
         issuer: Issuer | None,
+        feeds: FeedExchange,
     ) -> None:
         self._replica = replica
         self._own = replica.config.controller.replica
         self._directory = directory
         self._blobs = blobs
+        self._feeds = feeds
         self._payloads = payloads
         self._issuer = issuer
 
@@ -101,6 +104,7 @@ class Copying:
         del others[self._own]
         for additions in (self._blobs.additions, self._payloads.additions):
             additions.expect(others)
+        self._feeds.expect(others)
         return others
 
     async def segment(self, commit: int) -> bytes | None:
@@ -172,6 +176,7 @@ class Copying:
         try:
             while True:
                 reply = await stub.GetAdditions(request, timeout=SILENCE_S)
+                self._feeds.heard(request.source, reply.feed_stamp)
                 if reply.has_gap or (indexing is None and not request.has_index):
                     await cancel_and_wait(*filter(None, [indexing]))
                     request.has_index = False

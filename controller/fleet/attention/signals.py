@@ -37,6 +37,23 @@ class BackupSignal(NamedTuple):
     problem: str = ""
 
 
+class OldFeedSignal(NamedTuple):
+    """A feed of advisories is old."""
+
+    ecosystem: str
+    #: Of its content, such as "2026-01-01". Empty: it has had no whole archive.
+    day: str
+    #: Whether an SBOM here or below names the ecosystem.
+    is_needed: bool
+
+
+class FeedSourceSignal(NamedTuple):
+    """The last update of the feeds from a source has failed."""
+
+    source: str
+    problem: str
+
+
 class CopiesSignal(NamedTuple):
     """Another replica is not known to have all blobs and payloads of this one."""
 

@@ -27,7 +27,7 @@ from federation.events.identifiers import Lane, StreamId
 from federation.state.data_policy import BLOBS, restricting_domain
 from federation.sync.bundles import Selection, positions
 from souverix.formats.bundle.writer import BundleWriter
-from souverix.internal.v1 import bundle_pb2, event_pb2, sync_pb2
+from souverix.internal.v1 import bundle_pb2, event_pb2, feeds_pb2, sync_pb2
 from souverix.payloads.transfers import Payloads
 
 #: Bytes of the log read at once, as in a sync session.
@@ -50,6 +50,8 @@ class ExportOptions:
     held: Mapping[StreamId, int]
     payloads: PayloadChoice = field(default_factory=PayloadChoice)
     sboms: SbomChoice = field(default_factory=SbomChoice)
+    #: None: the recipient is not the parent, or this controller takes no feeds.
+    wanted_feeds: feeds_pb2.WantedFeeds | None = None
 
 
 class Exporter:
@@ -118,6 +120,8 @@ class Exporter:
             await writing
         finally:
             await cancel_and_wait(writing)
+        if (wanted := self._options.wanted_feeds) is not None and wanted.feeds:
+            await asyncio.to_thread(self._writer.put_wanted_feeds, wanted)
         return await asyncio.to_thread(self._writer.finish)
 
     async def _put_payload(self, digest: str) -> None:
@@ -204,6 +208,8 @@ def _new_manifest(replica: Replica, options: ExportOptions) -> bundle_pb2.Manife
         root_chain=state.keys.roots.successions,
         payload_owners=[bundle_pb2.PayloadOwner(**o._asdict()) for o in options.payloads.owners],
         images=options.payloads.images,
+        feed_packs=options.payloads.feed_packs,
+        takes_feeds=options.wanted_feeds is not None,
     )
     for image in manifest.images:
         image.ClearField("release")  # Manifests are not encrypted.

@@ -40,7 +40,7 @@ from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
 from souverix.formats.bundle.errors import BundleRefused, Reason
 from souverix.formats.bundle.reader import BundleReader
-from souverix.internal.v1 import bundle_pb2, event_pb2
+from souverix.internal.v1 import bundle_pb2, event_pb2, feeds_pb2
 from souverix.payloads.errors import PayloadUnavailable
 from souverix.payloads.files import Piece, Pieces
 from souverix.payloads.transfers import Payloads
@@ -126,6 +126,9 @@ class Importer:
         self.done = 0
         self.total = 0
         self.imported: controller_pb2.ImportResult | None = None
+        #: After the import: the digests of the parent's packs of advisories that end in this volume.
+        self.feed_packs: list[str] = []
+        self._wanted_feeds: feeds_pb2.WantedFeeds | None = None
         self._replica = replica
         self._blobs = blobs
         self._payloads = payloads
@@ -168,6 +171,9 @@ class Importer:
                 result.outcome = controller_pb2.IMPORT_OUTCOME_APPLIED
                 del result.payloads[:]
                 result.payloads.extend(await self._payloads_of(manifest))
+        if peer.is_parent:
+            ended = {p.digest for p in manifest.payloads if p.offset + p.length == p.size_bytes}
+            self.feed_packs = [each for each in manifest.feed_packs if each in ended]
         await run_uninterrupted(self._acknowledge(manifest, result))
         return result
 
@@ -243,6 +249,8 @@ class Importer:
         while (content := await asyncio.to_thread(next, contents, None)) is not None:
             sboms = [Owned(chunk.domain, chunk.digest) for chunk in content.values if chunk.sbom]
             has_new_sbom = has_new_sbom or bool(sboms and await lacking_chunks(self._blobs, sboms))
+            if content.HasField("wanted_feeds"):
+                self._wanted_feeds = content.wanted_feeds
             for run in content.runs:
                 status = _classify(checker, run)
                 if (
@@ -297,10 +305,12 @@ class Importer:
     async def _store_payload(
         self, reader: BundleReader, contents: _Contents, part: bundle_pb2.PayloadPart
     ) -> None:
-        """Stores one part of a payload permanently. The payload is verified when its last part arrives."""
+        """Stores one part of a payload: permanently, unless it is a pack. It is verified when its last part arrives."""
+        is_pack = part.digest in reader.manifest.feed_packs
+        take = self._payloads.cache if is_pack else self._payloads.take
         async with aclosing(self._pieces(reader, contents, part)) as pieces:
             try:
-                await self._payloads.take(part.digest, partial(_skip_bytes, pieces))
+                await take(part.digest, partial(_skip_bytes, pieces))
             except PayloadUnavailable:
                 payload = await self._payloads.stat(part.digest)
                 if not part.offset + part.length <= payload.held_bytes < part.size_bytes:
@@ -416,7 +426,9 @@ class Importer:
         await durability.advance(manifest.exporter_domain, positions)
         for level in manifest.acknowledged_above:
             await durability.advance(level.durable_at, held_positions(level.positions, state))
-        await asyncio.to_thread(self._ledger.imported, manifest, positions, self._now_ms)
+        await asyncio.to_thread(
+            self._ledger.imported, manifest, positions, self._now_ms, self._wanted_feeds
+        )
 
 
 async def _settle(in_flight: Iterable[_Proposed], result: controller_pb2.ImportResult) -> None:

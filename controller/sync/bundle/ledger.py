@@ -18,7 +18,7 @@ from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import StreamId
 from federation.state.state import State
 from federation.sync.bundles import held_positions
-from souverix.internal.v1 import bundle_pb2, sync_pb2
+from souverix.internal.v1 import bundle_pb2, feeds_pb2, sync_pb2
 from souverix.trust.durable_files import write_durably
 
 _log = logging.getLogger(__name__)
@@ -52,6 +52,10 @@ class Ledger:
         peer = self._loaded().get(controller)
         return set() if peer is None else set(peer.held_payloads)
 
+    def wanted_feeds(self) -> dict[str, feeds_pb2.WantedFeeds]:
+        """Returns the feeds that children have asked for in their newest bundles, by controller."""
+        return {id_: peer.wanted_feeds for id_, peer in self._loaded().items() if peer.takes_feeds}
+
     def known_ms(self, offered: bundle_pb2.Manifest) -> int:
         """Returns the latest creation time of the imported bundles, in milliseconds since the epoch; 0 if there are
         none.
@@ -72,7 +76,11 @@ class Ledger:
         self._save()
 
     def imported(
-        self, manifest: bundle_pb2.Manifest, positions: Mapping[StreamId, int], now_ms: int
+        self,
+        manifest: bundle_pb2.Manifest,
+        positions: Mapping[StreamId, int],
+        now_ms: int,
+        wanted_feeds: feeds_pb2.WantedFeeds | None = None,
     ) -> None:
         """Records that a peer's bundle was imported, and what the peer says it holds. An older bundle never lowers
         these positions.
@@ -86,6 +94,9 @@ class Ledger:
             peer.imported_incarnation, peer.imported_counter = version
             peer.imported_create_time.CopyFrom(manifest.create_time)
             peer.held_payloads[:] = manifest.held_payloads
+            peer.takes_feeds = manifest.takes_feeds
+            if wanted_feeds is not None:
+                peer.wanted_feeds.CopyFrom(wanted_feeds)
             del peer.wanted_sboms[:]
             peer.wanted_sboms.extend(manifest.wanted_sboms[:MAX_WANTED])
         peer.import_time.FromMilliseconds(now_ms)

@@ -27,6 +27,8 @@ class PayloadChoice:
     owners: list[Owned] = field(default_factory=list)
     #: The images to which the payloads belong.
     images: list[release_pb2.ImagePayloads] = field(default_factory=list)
+    #: Digests of the included payloads that are packs of advisories.
+    feed_packs: list[str] = field(default_factory=list)
 
     @property
     def size_bytes(self) -> int:

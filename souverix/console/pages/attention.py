@@ -61,6 +61,8 @@ STEPS = {
     "certificate ending": _CONTROLLERS,
     "child limit": _CONTROLLERS,
     "child refused": _CONTROLLERS,
+    "feed old": _CONTROLLERS,
+    "feed update failed": _CONTROLLERS,
     "controller clock off": _CONTROLLERS,
     "controller sync debt": _CONTROLLERS,
     "copies missing": _CONTROLLERS,

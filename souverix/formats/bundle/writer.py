@@ -31,7 +31,7 @@ from souverix.formats.bundle.layout import (
     header,
     signed_form,
 )
-from souverix.internal.v1 import bundle_pb2, event_pb2, sync_pb2
+from souverix.internal.v1 import bundle_pb2, event_pb2, feeds_pb2, sync_pb2
 
 #: Compression level of segments. Events are similar to each other: level 1 reduces them to a fifth, as fast as the
 #: disk.
@@ -110,6 +110,11 @@ class BundleWriter:
         self._content.values.append(chunk)
         self._content_bytes += len(chunk.data)
 
+    def put_wanted_feeds(self, wanted: feeds_pb2.WantedFeeds) -> None:
+        """Adds the feeds that the exporter asks for."""
+        self._flush_if_full(wanted.ByteSize())
+        self._content.wanted_feeds.CopyFrom(wanted)
+
     def finish(self) -> list[Path]:
         """Writes the volumes, numbered from 1, and returns their paths.
 
@@ -136,7 +141,7 @@ class BundleWriter:
             self._flush()
 
     def _flush(self) -> None:
-        if not (self._content.runs or self._content.values):
+        if not self._content.ListFields():
             return
         volume = self._store(self._content, self._content_events)
         for run in self._content.runs:

@@ -24,7 +24,8 @@ from controller.config.sections import (
 from controller.eventlog.port import Log
 from controller.pki.signing import Ed25519Signer
 from controller.rpc.host import Feature, Host
-from controller.sync.links import Links, PeerView
+from controller.sync.links import Links
+from controller.sync.peer_view import PeerView
 from federation.events.aspects import (
     CERTIFICATE_AUTHORITY,
     EXISTENCE,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Final
 
@@ -31,17 +31,22 @@ SILENCE_S: Final = 60.0
 
 
 class FeedMethods(Part):
-    """The feeds of one replica."""
+    """The feeds of one replica. `copied` waits for the other replicas, and returns those that lack something."""
 
-    def __init__(self, replica: Replica, feeds: LiveFeeds) -> None:
+    def __init__(
+        self, replica: Replica, feeds: LiveFeeds, copied: Callable[[], Awaitable[list[str]]]
+    ) -> None:
         super().__init__(replica)
         self._feeds = feeds
+        self._copied = copied
         #: One upload at a time: each can fill the disk.
         self._uploading = asyncio.Lock()
 
     async def list_feeds(self, request: ListFeedsRequest, caller: Caller) -> ListFeedsResponse:
         """Returns the feeds, and the sources that fail."""
-        return ListFeedsResponse(feeds=self._feeds.listed(), problems=self._feeds.problems)
+        return ListFeedsResponse(
+            feeds=self._feeds.listed(), problems=self._feeds.problems | self._feeds.waits
+        )
 
     async def import_advisories(
         self, requests: AsyncIterator[ImportAdvisoriesRequest], caller: Caller
@@ -76,6 +81,7 @@ class FeedMethods(Part):
                 "ADVISORIES_STORAGE_FAILED",
                 f"the import failed on the disk of this controller's data_dir: {error}",
             ) from error
+        reply.lacking_replicas.extend(await self._copied())
         return reply
 
     async def _import(

@@ -27,9 +27,6 @@ MAX_RELEASES: Final = 256
 #: How far `modified` may be ahead of the clock. No correction could replace a record from the future.
 MAX_AHEAD_MS: Final = 86_400_000
 
-#: Share of the last archive's records that a whole one has. Publishers withdraw records, and seldom delete them.
-WHOLE_SHARE: Final = 0.9
-
 
 class Imported(NamedTuple):
     """The outcome of an import."""
@@ -120,18 +117,17 @@ class _Import:
     def note_archive(self, whole: bool) -> None:
         for ecosystem in self._own_ecosystems():
             state, tally = self._change.state(ecosystem), self.tallies[ecosystem]
-            if not whole and tally.count < WHOLE_SHARE * state.archive.advisory_count:
-                if tally.content_ms > state.archive.content_ms:
-                    self.reply.partial_ecosystems.append(ecosystem)
-                continue
             before = state.archive.SerializeToString()
             archive = WholeArchive(
                 content_ms=tally.content_ms,
                 advisory_count=tally.count,
                 unreadable_count=self.reply.unreadable_count,
+                peak_count=max(tally.count, state.archive.peak_count if whole else 0),
                 releases=sorted(tally.releases)[:MAX_RELEASES],
             )
             merge_archive(state, archive)
+            if state.archive.content_ms < tally.content_ms:
+                self.reply.partial_ecosystems.append(ecosystem)
             if state.archive.SerializeToString() != before:
                 state.imports[self._change.origin] = self._number
 

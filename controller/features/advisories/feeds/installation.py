@@ -2,20 +2,58 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from controller.features.advisories.feeds.api import FeedMethods
+from controller.features.advisories.feeds.distribution import Distribution
 from controller.features.advisories.feeds.live import LiveFeeds
+from controller.features.advisories.feeds.offers import FeedOffers
+from controller.features.advisories.feeds.presence import Presence
+from controller.features.supply.sboms.index import LiveSboms
+from controller.fleet.attention.signals import FeedSourceSignal, OldFeedSignal
 from controller.rpc.host import Host
+from controller.scheduling.steady_clock import wall_clock_ms
+from controller.telemetry import catalogue
+from souverix.internal.v1 import feeds_pb2
 from souverix.v1 import advisory_feed_pb2
 
 
 def install(host: Host) -> LiveFeeds:
-    """Serves the feeds."""
-    feeds = LiveFeeds(host.config.controller.data_dir, host.config.advisories.max_age_days)
+    """Imports feeds, passes them on, and tells their age. Raises `ConfigError`."""
+    settings = host.config.advisories
+    feeds = LiveFeeds(host.config.controller.data_dir, settings.max_age_days)
+    offers = FeedOffers(host, feeds)
+    distribution = Distribution(host, feeds, offers, Presence(host.replica, host.get(LiveSboms)))
+    host.links.feeds.bundled = distribution
 
     async def loaded() -> None:
         await feeds.loaded.wait()
 
+    def old_feeds() -> Iterator[OldFeedSignal]:
+        for feed in feeds.listed():
+            if feed.old:
+                day = feed.content_time.ToJsonString()[:10] if feed.HasField("content_time") else ""
+                yield OldFeedSignal(feed.ecosystem, day, feed.ecosystem in distribution.needed)
+
+    def ages() -> Iterator[catalogue.GaugeValue]:
+        for ecosystem, state in feeds.states.items():
+            if state.HasField("archive"):
+                age_s = max(0, wall_clock_ms() - state.archive.content_ms) / 1000
+                yield catalogue.FEED_AGE, age_s, ecosystem
+
     host.run_always(feeds)
+    host.run_always(distribution)
     host.before_serving(loaded)
-    host.serve(advisory_feed_pb2, FeedMethods(host.replica, feeds))
+    host.serve(advisory_feed_pb2, FeedMethods(host.replica, feeds, distribution.copied))
+    host.serve(feeds_pb2, offers, machines_only=True)
+    host.signals.provide(OldFeedSignal, old_feeds)
+    host.signals.provide(
+        FeedSourceSignal, lambda: map(FeedSourceSignal._make, feeds.problems.items())
+    )
+    host.add_gauges(ages)
+    for source in settings.sources:
+        # Not at the top: httpx loads slowly.
+        from controller.features.advisories.feeds.sources import ScheduledSource
+
+        host.run_on_master(ScheduledSource(source, feeds), needs_signing_key=False)
     return feeds

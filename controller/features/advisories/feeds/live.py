@@ -10,9 +10,11 @@ from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import TypeVar
 
+from zstandard import ZstdError
+
 from controller.features.advisories.feeds.archives import MAX_FILE_BYTES, BadFile
 from controller.features.advisories.feeds.importing import import_into
-from controller.features.advisories.feeds.packs import merge_pack
+from controller.features.advisories.feeds.packs import Merged, merge_pack
 from controller.features.advisories.feeds.states import feed_of
 from controller.features.advisories.feeds.store import FeedStore, check_room
 from controller.scheduling.steady_clock import wall_clock_ms
@@ -40,6 +42,8 @@ class LiveFeeds:
         self.loaded = asyncio.Event()
         #: Why the last update from a source has failed, by source.
         self.problems: dict[str, str] = {}
+        #: Likewise, for links that are down or closed to payloads. These are no attention item.
+        self.waits: dict[str, str] = {}
         self._directory = directory
         self._max_age_ms = max_age_days * 86_400_000
         self._listeners: list[Listener] = []
@@ -75,13 +79,13 @@ class LiveFeeds:
         finally:
             self._listeners.remove(listener)
 
-    def note(self, source: str, problem: str) -> None:
-        """Notes why an update from a source has failed. Empty: it has succeeded."""
-        if problem and problem != self.problems.get(source):
-            _log.warning("failed to update feeds", extra={"source": source, "error": problem})
-            self.problems[source] = problem
-        elif not problem:
-            self.problems.pop(source, None)
+    def note(self, source: str, problem: str, *, is_wait: bool = False) -> None:
+        """Notes why an update from a source has failed, or waits. Empty: it has succeeded."""
+        before = self.problems.pop(source, ""), self.waits.pop(source, "")
+        if problem:
+            (self.waits if is_wait else self.problems)[source] = problem
+            if problem not in before:
+                _log.warning("failed to update feeds", extra={"source": source, "error": problem})
 
     @asynccontextmanager
     async def received(self, name: str, pieces: AsyncIterable[bytes]) -> AsyncIterator[Path]:
@@ -107,14 +111,17 @@ class LiveFeeds:
             feed.old = feed.ecosystem in old
         return reply
 
-    async def merge(self, payloads: PayloadStore, digest: str) -> str:
-        """Merges a pack. Returns its ecosystem if its base is not here. Raises `BadFile`, `OSError`."""
+    async def merge(self, payloads: PayloadStore, digest: str) -> None:
+        """Merges a pack. Raises `BadFile`, `OSError`."""
 
-        def work() -> tuple[str, frozenset[str]]:
+        def work() -> tuple[Merged, frozenset[str]]:
             with payloads.open(digest) as file:
-                return merge_pack(self.store, file)
+                merged = merge_pack(self.store, file)
+            return merged, merged.changed
 
-        return await self._change(work)
+        ecosystem, has_base, _ = await self._change(work)
+        problem = "it has got changes without what came before: export the parent's next bundle with --full"
+        self.note(f"feed {ecosystem}", "" if has_base else problem, is_wait=True)
 
     async def _change(self, work: Callable[[], tuple[T, frozenset[str]]]) -> T:
         async def run() -> T:
@@ -122,7 +129,7 @@ class LiveFeeds:
                 try:
                     result, changed = await asyncio.to_thread(work)
                     self._publish(await asyncio.to_thread(self.store.states), changed)
-                except sqlite3.Error as error:
+                except (sqlite3.Error, ZstdError) as error:
                     raise OSError(f"{self.store.path.name}: {error}") from error
                 return result
 

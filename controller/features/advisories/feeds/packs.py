@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from itertools import chain
-from typing import IO, Final
+from typing import IO, Final, NamedTuple
 
 import zstandard
 from google.protobuf.message import DecodeError, Message
@@ -26,6 +26,16 @@ MAX_MESSAGE_BYTES: Final = MAX_ADVISORY_BYTES + 1024
 _LENGTH_BYTES: Final = 4
 
 
+class Merged(NamedTuple):
+    """The outcome of a merge."""
+
+    ecosystem: str
+    #: Whether the store had the imports that the pack leaves out.
+    has_base: bool
+    #: Ids of the advisories that are new or newer.
+    changed: frozenset[str]
+
+
 def write_pack(store: FeedStore, ecosystem: str, base: Mapping[str, int], file: IO[bytes]) -> None:
     """Writes what a feed has beyond some imports. Blocks. Raises `OSError`, `sqlite3.Error`."""
     compressor = zstandard.ZstdCompressor(write_checksum=True)
@@ -37,16 +47,13 @@ def write_pack(store: FeedStore, ecosystem: str, base: Mapping[str, int], file: 
         writer.write(bytes(_LENGTH_BYTES))
 
 
-def merge_pack(store: FeedStore, file: IO[bytes]) -> tuple[str, frozenset[str]]:
-    """Merges a pack, all or nothing. Returns its ecosystem if the store lacks its base, and the changed ids.
-
-    Blocks. Raises `BadFile`, `OSError`, `sqlite3.Error`.
-    """
+def merge_pack(store: FeedStore, file: IO[bytes]) -> Merged:
+    """Merges a pack, all or nothing. Blocks. Raises `BadFile`, `OSError`, `sqlite3.Error`."""
     messages = _messages(file)
     try:
         header = FeedPackHeader.FromString(next(messages, b""))
         if (ecosystem := header.state.ecosystem) not in ECOSYSTEMS:
-            return "", frozenset()  # The sender is of a later release.
+            return Merged(ecosystem, True, frozenset())  # The sender is of a later release.
         with store.changing() as change:
             for data in messages:
                 try:
@@ -59,7 +66,7 @@ def merge_pack(store: FeedStore, file: IO[bytes]) -> tuple[str, frozenset[str]]:
                 merge(change.state(ecosystem), header.state)
     except (zstandard.ZstdError, DecodeError, OverflowError) as error:
         raise BadFile(f"a pack of advisories is damaged: {error}") from error
-    return "" if has_base else ecosystem, frozenset(change.changed)
+    return Merged(ecosystem, has_base, frozenset(change.changed))
 
 
 def _merge_advisory(change: Transaction, ecosystem: str, packed: PackedAdvisory) -> None:
@@ -82,3 +89,5 @@ def _messages(file: IO[bytes]) -> Iterator[bytes]:
 
     while size_bytes := int.from_bytes(read(_LENGTH_BYTES), "big"):
         yield read(size_bytes)
+    if reader.read(1):  # The checksum is verified at the end.
+        raise DecodeError("bytes follow its end")

@@ -156,6 +156,14 @@ class NodeDocuments:
         result: Ranks = (highest - OUTSIDE) * selected + OUTSIDE
         return result
 
+    def documents_in(self, domains: set[str]) -> npt.NDArray[np.int32]:
+        """Returns the numbers of the documents that the nodes of some domains have, with repeats."""
+        self._reserve(len(self._columns))
+        rows = np.flatnonzero(self._columns.in_domains(domains))
+        sets = (self._sets.sets.values[code] for code in np.unique(self._releases[rows]).tolist())
+        numbers = np.concatenate([self._host[rows], *(np.array(each, np.int32) for each in sets)])
+        return np.compress(numbers >= 0, numbers)
+
     def oldest_ms(self, ranks: Ranks) -> int | None:
         """Returns the oldest observation time (ms) among the SBOMs of the queried hosts, or None if there is none."""
         observed_ms = self._observed_ms[: len(ranks)]

@@ -297,6 +297,25 @@ class SbomStore:
                 ).fetchall()
             yield rows
 
+    def packages_after(self, number: int) -> list[tuple[int, Package]]:
+        """Returns the packages that were added after one, in order, with their numbers from 1."""
+        with self._lock:
+            query = "SELECT * FROM package WHERE id > ? AND name != '' ORDER BY id"
+            return [(row[0], Package(*row[1:])) for row in self._db.execute(query, (number,))]
+
+    def has_any(self, packages: Iterable[int], documents: npt.NDArray[np.int32]) -> bool:
+        """Tells whether one of some documents contains one of some packages, all by number."""
+        asked = np.bincount(documents, minlength=documents.max(initial=0) + SEGMENT) > 0
+        query = "SELECT segment, members FROM component JOIN posting ON component = id WHERE package = ?"
+        for package in packages:
+            with self._lock:
+                rows = self._db.execute(query, (package,)).fetchall()
+            for segment, members in rows:
+                part = asked[segment * SEGMENT :][:SEGMENT]
+                if part.any() and (part & _bits(members)).any():
+                    return True
+        return False
+
     def _open(self) -> sqlite3.Connection:
         """Opens the file. Replaces it by an empty one if it is unreadable or has another version. If the disk accepts
         no writes, the index is in memory until the next start.

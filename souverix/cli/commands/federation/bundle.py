@@ -232,6 +232,8 @@ def _show_export(
                 f"payload {payload.digest} is needed there, but is not here for that domain{why}: upload it to the "
                 "master with --domain, or import its image there, and export again"
             )
+        elif payload.digest in summary.feed_packs:
+            session.output.note(f"advisories {payload.digest}, {decimal(payload.size_bytes)}")
         elif payload.digest not in in_images:
             session.output.note(f"payload {payload.digest}, {decimal(payload.size_bytes)}")
     until = format_time(summary.expire_time)

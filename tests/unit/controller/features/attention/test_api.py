@@ -18,7 +18,7 @@ from controller.fleet.facts import timestamp
 from controller.pki.signing import Ed25519Signer
 from controller.rpc.paging import encode_token, query_digest
 from controller.scheduling.steady_clock import utc_now
-from controller.sync.links import PeerView
+from controller.sync.peer_view import PeerView
 from federation.events.aspects import ATTENTION_MARK, PEER_LINK
 from federation.events.identifiers import Key
 from federation.sync.lag import SyncDebt

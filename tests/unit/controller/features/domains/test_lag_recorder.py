@@ -11,7 +11,7 @@ import pytest
 
 from controller.features.domains import lag_recorder, point_history
 from controller.features.domains.lag_recorder import LagRecorder
-from controller.sync.links import PeerView
+from controller.sync.peer_view import PeerView
 from federation.sync.lag import SyncDebt
 from federation.sync.phases import Phase
 from federation.sync.settings import PeerRole

@@ -8,7 +8,7 @@ import pytest
 from google.protobuf import duration_pb2
 
 from controller.sync.bundle.ledger import Ledger
-from controller.sync.links import PeerView
+from controller.sync.peer_view import PeerView
 from federation.errors import InvalidWrite, WrongState
 from federation.events.aspects import EXISTENCE, PLACEMENT
 from federation.events.identifiers import Key

@@ -1,0 +1,207 @@
+"""Feeds travel down the tree, by link and by bundle, and between replicas."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from datetime import datetime
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import grpc
+import pytest
+
+from controller.config.upstream import SyncSection
+from controller.features.advisories.feeds import distribution
+from controller.features.advisories.feeds.live import LiveFeeds
+from souverix.formats.bundle.writer import MIN_VOLUME_BYTES
+from souverix.internal.v1 import feeds_pb2, feeds_pb2_grpc
+from souverix.payloads import limited_link
+from souverix.payloads.limited_link import read_usage
+from souverix.payloads.link_limits import LinkLimits
+from souverix.v1 import controller_pb2
+from souverix.v1.artifact_pb2 import FindAffectedNodesRequest
+from souverix.v1.domain_pb2 import DomainSpec
+from tests.feeds import import_at
+from tests.unit.controller.features.advisories.feeds.invented import archive, flaw, summary
+from tests.unit.controller.features.peers.bundle_results import result_of
+from tests.unit.controller.features.replicas.replicated import Replicas, replicas  # noqa: F401
+from tests.unit.controller.features.supply.sboms import running
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.linked_federation import tree_in
+from tests.unit.controller.sync.blob_steps import describe
+from tools.lab.waiting import until
+
+GO = flaw("G", 2, "Go")
+
+
+@pytest.fixture(autouse=True)
+def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(distribution, "INTERVAL_S", 0.05)
+
+
+def feeds_at(place: Controller) -> Any:
+    return summary(place.host.get(LiveFeeds).listed())
+
+
+async def has(place: Controller, **feeds: Any) -> None:
+    await until(lambda: feeds_at(place) == feeds, f"{feeds} at {place.name}")
+
+
+async def run(zone: Controller, kind: str) -> None:
+    """Adds a node that runs a package of a type, and waits until its SBOM is read."""
+    sbom = await running.upload(zone, running.complete(f"pkg:{kind}/fir@1"))
+    await running.declare(zone, zone.config.controller.domain, kind, sbom=sbom)
+    await running.add_node(zone, kind)
+    await running.measure(zone, kind, running.web(kind))
+    await is_read(zone, kind)
+
+
+async def is_read(place: Controller, kind: str) -> None:
+    async def found() -> Any:
+        request = FindAffectedNodesRequest(purl=f"pkg:{kind}/fir")
+        return (await place.stub.FindAffectedNodes(request)).nodes
+
+    await until(found, "the SBOM")
+
+
+async def export(source: Controller, to: Controller, **fields: Any) -> list[bytes]:
+    volumes: list[bytes] = []
+    request = controller_pb2.ExportBundleRequest(audience=to.name, **fields)
+    async for reply in source.stub.ExportBundle(request):
+        if reply.HasField("volume"):
+            volumes.append(b"")
+        elif reply.data:
+            volumes[-1] += reply.data
+    return volumes
+
+
+async def take(place: Controller, volume: bytes, **fields: Any) -> Any:
+    pieces = (volume[at : at + 2**20] for at in range(0, len(volume), 2**20))
+    requests = (controller_pb2.ImportBundleRequest(data=piece, **fields) for piece in pieces)
+    return await result_of(place.stub.ImportBundle(requests))
+
+
+async def carry(source: Controller, to: Controller, **fields: Any) -> int:
+    """Returns the bytes of payloads."""
+    (volume,) = await export(source, to, **fields)
+    return sum(each.size_bytes for each in (await take(to, volume)).payloads)
+
+
+async def test_a_link_carries_what_is_needed_below_and_then_what_has_changed(
+    tmp_path: Path,
+) -> None:
+    async with tree_in(tmp_path) as tree:
+        top, region = tree.add("global"), tree.add("region", "global")
+        zone = tree.add("zone", "region")
+        zone.config = replace(zone.config, uplink=LinkLimits(max_kib_per_s=100_000))
+        await tree.start()
+        # The region cannot see what the zone needs.
+        await describe(zone, DomainSpec(kept_data=["DATA_KIND_BLOBS"]))
+        await run(zone, "pypi")
+        assert not zone.host.get(LiveFeeds).store.path.exists()
+        await import_at(top.stub, archive(1, 3, GO, size_bytes=50_000))
+        await has(zone, PyPI=(3, 1))
+        await import_at(zone.stub, flaw("OWN", 9))
+        await import_at(top.stub, archive(2, 4, size_bytes=50_000))
+        await has(zone, PyPI=(5, 2))
+        assert 0 < read_usage(zone.config.controller.data_dir).carried_bytes < 70_000
+
+        await region.stop()
+        await run(zone, "golang")
+        await region.start()
+        await has(zone, PyPI=(5, 2), Go=(1, 2))
+        assert feeds_at(top) == feeds_at(region) == {"PyPI": (4, 2), "Go": (1, 2)}
+
+        for name in (top.name, "stranger"):
+            stub = feeds_pb2_grpc.FeedSyncServiceStub(region.channel_as(None))
+            with pytest.raises(grpc.aio.AioRpcError, match="no child or replica"):
+                await stub.FindFeedPacks(feeds_pb2.FindFeedPacksRequest(controller=name))
+
+
+async def test_a_pack_keeps_to_the_volume_of_a_day_and_continues_when_the_feed_has_changed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    day = SimpleNamespace(now=lambda zone: datetime(2030, 1, 1, tzinfo=zone))
+    monkeypatch.setattr(limited_link, "datetime", day)
+    async with tree_in(tmp_path) as tree:
+        limits = LinkLimits(max_kib_per_s=200, max_mib_per_day=0.1)
+        top, zone = tree.add("global"), tree.add("zone", "global")
+        zone.config = replace(zone.config, uplink=limits)
+        await tree.start()
+        await run(zone, "pypi")
+        await import_at(top.stub, archive(1, 3, size_bytes=170_000))
+        await until(lambda: "used up" in str(zone.host.get(LiveFeeds).waits), "the limit")
+        assert not feeds_at(zone)
+        await import_at(top.stub, flaw("NEW", 2))
+        day.now = lambda zone: datetime(2030, 1, 2, tzinfo=zone)
+        await has(zone, PyPI=(4, 1))
+
+
+async def test_bundles_carry_feeds_and_heal(tmp_path: Path) -> None:
+    async with tree_in(tmp_path) as tree:
+        top, region = tree.add("global"), tree.add("region", "global")
+        zone = tree.add("zone", "region", sync=SyncSection(mode="manual"))
+        await tree.start()
+        await until(lambda: zone.links.parent is None, "the end of the first session")
+        await import_at(top.stub, archive(1, 3, GO, size_bytes=MIN_VOLUME_BYTES))
+        await run(zone, "pypi")
+        await import_at(region.stub, GO)
+        await carry(zone, region)
+        await has(region, PyPI=(3, 1), Go=(1, 2))
+        assert not await carry(region, zone, without_payloads=["all"])
+        first, second = await export(region, zone, volume_bytes=MIN_VOLUME_BYTES)
+        assert (await take(zone, second)).outcome == controller_pb2.IMPORT_OUTCOME_GAP
+        await take(zone, first)
+        await take(zone, second, check_only=True)
+        assert not feeds_at(zone)
+        await take(zone, second)
+        assert feeds_at(zone) == {"PyPI": (3, 1)}
+        assert (await take(zone, second)).outcome == controller_pb2.IMPORT_OUTCOME_ALREADY_APPLIED
+        assert not zone.host.payloads.store.kept()
+
+        await import_at(zone.stub, flaw("OWN", 9))
+        assert not await carry(zone, region)
+        await region.stop()
+        await region.start()
+        assert not await carry(region, zone)
+        await import_at(region.stub, archive(2, 4))
+        (late,) = await export(region, zone)
+        await import_at(region.stub, archive(3, 5))
+        assert await carry(region, zone) < 1000
+        await take(zone, late)
+        assert (feeds_at(zone), feeds_at(region)["PyPI"]) == ({"PyPI": (6, 3)}, (5, 3))
+
+
+async def test_a_child_that_has_never_asked_gets_what_its_nodes_need(tmp_path: Path) -> None:
+    async with tree_in(tmp_path) as tree:
+        top, zone = tree.add("global"), tree.add("zone", "global")
+        sibling = tree.add("sibling", "global")
+        await tree.start()
+        await run(zone, "pypi")
+        await is_read(top, "pypi")
+        await run(sibling, "golang")
+        await is_read(top, "golang")
+        await zone.stop()
+        await import_at(top.stub, archive(1, 3, GO))
+        (volume,) = await export(top, zone)
+        await top.stop()
+        await zone.start()
+        await take(zone, volume)
+        assert feeds_at(zone) == {"PyPI": (3, 1)}
+
+        zone.links.feeds.bundled = None  # As an earlier release.
+        await top.start()
+        await carry(zone, top)
+        assert not await carry(top, zone, full=True)
+
+
+async def test_an_import_outlives_its_replica(replicas: Replicas) -> None:  # noqa: F811
+    second = await replicas.start("r2")
+    await replicas.in_step("r1")
+    assert not (await import_at(replicas.stubs["r1"], archive(1, 3, GO))).lacking_replicas
+    await replicas.lose("r1")
+    expected = {"PyPI": (3, 1), "Go": (1, 2)}
+    assert summary(second.get(LiveFeeds).listed()) == expected
+    third = (await replicas.start("r3")).get(LiveFeeds)
+    await until(lambda: summary(third.listed()) == expected, "the copy at a new replica")

@@ -1,0 +1,190 @@
+"""Imports and packs, without a controller."""
+
+from __future__ import annotations
+
+import io
+import random
+import time
+import zipfile
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import permutations
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from controller.features.advisories.feeds import archives, store
+from controller.features.advisories.feeds.archives import BadFile, records_in
+from controller.features.advisories.feeds.importing import import_into
+from controller.features.advisories.feeds.packs import Merged, merge_pack, write_pack
+from controller.features.advisories.feeds.states import stamp_of
+from tests.advisories import record
+from tests.feeds import archive_of
+from tests.unit.controller.features.advisories.feeds.invented import archive, flaw, summary
+
+NOW_MS = 1_800_000_000_000
+WITHDRAWAL = record("P-0", modified="2024-01-09T00:00:00Z", withdrawn="2024-01-09T00:00:00Z")
+
+
+class Store(store.FeedStore):
+    def add(self, content: bytes, **options: Any) -> Any:
+        (path := self.path.with_suffix(".in")).write_bytes(content)
+        return import_into(self, path, NOW_MS, **options).reply
+
+    def pack_for(self, other: Store) -> bytes:
+        held = other.states().get("PyPI")
+        write_pack(self, "PyPI", held.imports if held else {}, file := io.BytesIO())
+        return file.getvalue()
+
+    def take(self, pack: bytes) -> Merged:
+        return merge_pack(self, io.BytesIO(pack))
+
+    @property
+    def has(self) -> Any:
+        return summary(self.feeds().values())
+
+
+@pytest.fixture
+def stores(tmp_path: Path) -> Iterator[list[Store]]:
+    made = [Store(tmp_path / name) for name in "abc"]
+    yield made
+    for each in made:
+        each.close()
+
+
+@pytest.fixture
+def one(stores: list[Store]) -> Store:
+    return stores[0]
+
+
+def test_an_unreadable_record_is_named_and_costs_no_other(one: Store) -> None:
+    future = record("F", modified="2999-01-01T00:00:00Z")
+    reply = one.add(archive(3, 2, b"{", future, flaw("H", 9, "Hackage")))
+    assert [each.file for each in reply.unreadable] == ["2.json", "3.json"]
+    assert (reply.changed_count, reply.skipped_count, reply.feeds[0].unreadable_count) == (2, 1, 2)
+    assert one.has == {"PyPI": (2, 3)}
+
+
+def test_no_damaged_byte_loses_or_changes_a_record_unnoticed(tmp_path: Path) -> None:
+    records, path = [flaw("A", 1), flaw("B", 2)], tmp_path / "all.zip"
+    good = archive_of(records)
+    for at in range(2, len(good)):
+        for bit in (1, 128):
+            path.write_bytes(good[:at] + bytes([good[at] ^ bit]) + good[at + 1 :])
+            with suppress(BadFile):
+                assert [content for _, content in records_in(path)] == records, at
+
+
+def test_a_damaged_archive_changes_nothing(one: Store) -> None:
+    one.add(archive(2, 1))
+    before, good = one.states(), archive(5, 3)
+    at = good.index(b"2.json") + 20
+    for bad in (good[:-9], good[:at] + bytes(9) + good[at + 9 :], b"", b"<html>", archive_of([])):
+        with pytest.raises(BadFile):
+            one.add(bad)
+        assert (one.states(), one.get(["P-1"])) == (before, [])
+
+
+@pytest.mark.parametrize(
+    ("module", "limits", "said"),
+    [
+        (archives, {"MAX_RATIO": 0, "MAX_ADVISORY_BYTES": 300}, "unpacks to more"),
+        (archives, {"MAX_DIRECTORY_BYTES": 200}, "too many records"),
+        (store, {"RESERVED_BYTES": 2**60}, "make room"),
+    ],
+)
+def test_an_import_has_bounds(
+    one: Store, monkeypatch: pytest.MonkeyPatch, module: Any, limits: Any, said: str
+) -> None:
+    for name, value in limits.items():
+        monkeypatch.setattr(module, name, value)
+    with pytest.raises((BadFile, OSError), match=said):
+        one.add(archive(1, 9))
+    assert not one.has
+
+
+def test_an_archive_with_the_end_record_for_many_files_is_read(
+    one: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(zipfile, "ZIP_FILECOUNT_LIMIT", 2)
+    assert b"PK\x06\x06" in (content := archive(1, 3))
+    assert one.add(content).changed_count == 3
+
+
+def test_only_a_whole_archive_makes_a_feed_fresh(one: Store) -> None:
+    one.add(flaw("ONE", 20))
+    assert one.has == {"PyPI": (1, None)}
+    one.add(archive(3, 10, flaw("BOTH", 2, "PyPI", "Maven")))
+    assert one.has == {"PyPI": (12, 3), "Maven": (1, None)}
+    one.add(flaw("ONE", 21))
+    assert one.add(archive(22, 2)).partial_ecosystems == ["PyPI"]
+    assert one.has["PyPI"] == (12, 3)
+    one.add(archive(22, 2), whole=True)
+    one.add(archive(23, 2))
+    one.add(archive(3, 10))
+    assert one.has["PyPI"] == (12, 23)
+
+
+def test_a_small_archive_of_a_zone_does_not_hide_the_age_of_the_whole(stores: list[Store]) -> None:
+    top, zone, _ = stores
+    zone.add(archive(20, 1))
+    top.add(archive(3, 10))
+    zone.take(top.pack_for(zone))
+    assert zone.has == {"PyPI": (10, 3)}
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_a_withdrawal_without_packages_stays_and_travels(stores: list[Store], order: int) -> None:
+    top, zone, _ = stores
+    for content in [archive(1, 1), archive_of([WITHDRAWAL, flaw("B", 8)])][::order]:
+        top.add(content)
+        zone.take(top.pack_for(zone))
+    for each in (top, zone):
+        assert each.get(["P-0"])[0].is_withdrawn
+        assert [advisory.id for advisory in each.of_packages("PyPI", ["fir"])] == ["B"]
+        assert each.has == {"PyPI": (2, 8)}
+
+
+def test_an_advisory_is_found_by_its_present_names_only(one: Store) -> None:
+    one.add(flaw("A", 1, aliases=["CVE-1"]))
+    one.add(flaw("A", 2, "Go", aliases=["CVE-2"]))
+    assert one.named(["CVE-1"]) == one.of_packages("PyPI", ["fir"]) == []
+    assert one.named(["cve-2"]) == one.of_packages("Go", ["fir"]) == one.get(["A"]) != []
+
+
+def test_a_pack_without_its_base_does_not_make_a_feed_whole(stores: list[Store]) -> None:
+    top, zone, restored = stores
+    top.add(archive(1, 3))
+    zone.take(first := top.pack_for(zone))
+    top.add(archive(2, 4))
+    assert restored.take(top.pack_for(zone)) == ("PyPI", False, {"P-3"})
+    with pytest.raises(BadFile):
+        restored.take(first[:-9])
+    assert restored.has == {"PyPI": (1, None)}
+    restored.take(top.pack_for(restored))
+    restored.take(first)
+    assert restored.has == {"PyPI": (4, 2)}
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_stores_agree_after_lost_late_and_misdirected_packs(stores: list[Store], seed: int) -> None:
+    chance, packs, newest = random.Random(seed), [], dict[str, int]()
+    for step in range(40):
+        id_, day = f"A-{chance.randrange(12)}", chance.randint(1, 5)
+        newest[id_] = max(day, newest.get(id_, 0))
+        sender, other = chance.sample(stores, 2)
+        sender.add(flaw(id_, day, summary=str(step)))
+        packs.append(sender.pack_for(other))
+        chance.choice(stores).take(chance.choice(packs[-4:]))
+    for sender, other in permutations(stores, 2):
+        other.take(sender.pack_for(other))
+    first, second, third = ((each.get(newest), stamp_of(each.states().values())) for each in stores)
+    assert first == second == third
+    assert {each.id: time.gmtime(each.modified_ms / 1000).tm_mday for each in first[0]} == newest
+
+
+def test_a_corrupt_file_leaves_no_feeds(one: Store) -> None:
+    one.path.write_bytes(b"x" * 5000)
+    assert not one.has
+    assert one.add(archive(1, 1)).changed_count == 1
