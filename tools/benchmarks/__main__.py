@@ -37,6 +37,7 @@ BENCHMARKS = {
     "console": "tools.benchmarks.console",
     "agent": "tools.benchmarks.agent",
     "sbom": "tools.benchmarks.sbom",
+    "advisories": "tools.benchmarks.advisories",
     "payload": "tools.benchmarks.payload",
     "port-forward": "tools.benchmarks.port_forward",
     "rotation": "tools.benchmarks.rotation",

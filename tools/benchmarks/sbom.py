@@ -73,15 +73,10 @@ class Question(NamedTuple):
 def run() -> dict[str, Any]:
     """Returns the report: the 99th percentile of a hundred queries, in milliseconds."""
     chance = random.Random(SEED)
-    catalogue = [
-        _component(number, f"1.{version}.{number % 7}-1")
-        for number in range(PACKAGES)
-        for version in range(VERSIONS)
-    ]
-    fleet = _fleet()
+    catalogue, fleet = all_components(), fleet_of(NODES)
     with tempfile.TemporaryDirectory() as scratch:
         path = Path(scratch) / "sboms.sqlite"
-        columns, nodes, indexed_s = _index(path, catalogue, fleet)
+        columns, nodes, indexed_s = index_fleet(path, catalogue, fleet)
         store = SbomStore(path)
         questions = [_question(chance) for _ in range(QUERIES)]
         say(f"sbom: {QUERIES} queries")
@@ -116,6 +111,15 @@ def run() -> dict[str, Any]:
     )
 
 
+def all_components() -> list[Component]:
+    """Returns the catalogue: for each package in turn, its versions in ascending order."""
+    return [
+        _component(number, f"1.{version}.{number % 7}-1")
+        for number in range(PACKAGES)
+        for version in range(VERSIONS)
+    ]
+
+
 def _component(number: int, version: str) -> Component:
     """Returns a component with its source package, as in a Linux distribution."""
     package = _package(number)
@@ -129,32 +133,33 @@ def _package(number: int) -> Package:
     return Package("deb", "debian", f"package-{number}")
 
 
-def _fleet() -> npt.NDArray[np.int32]:
+def fleet_of(nodes: int) -> npt.NDArray[np.int32]:
     """Returns the components of each node, as indices into the catalogue."""
     chance = np.random.default_rng(SEED)
     images = np.stack([chance.choice(PACKAGES, COMPONENTS, replace=False) for _ in range(IMAGES)])
-    image = chance.integers(0, IMAGES, NODES)
-    patched = chance.integers(0, VERSIONS, NODES)
+    image = chance.integers(0, IMAGES, nodes)
+    patched = chance.integers(0, VERSIONS, nodes)
     packages = images[image]
     version = (patched[:, None] + packages) % VERSIONS
     for _ in range(OWN):
-        place = chance.integers(0, COMPONENTS, NODES)
-        version[np.arange(NODES), place] = chance.integers(0, VERSIONS, NODES)
+        place = chance.integers(0, COMPONENTS, nodes)
+        version[np.arange(nodes), place] = chance.integers(0, VERSIONS, nodes)
     return (packages * VERSIONS + version).astype(np.int32)
 
 
-def _index(
+def index_fleet(
     path: Path, catalogue: list[Component], fleet: npt.NDArray[np.int32]
 ) -> tuple[NodeColumns, NodeDocuments, float]:
-    say(f"sbom: indexing {NODES} documents of {COMPONENTS} components")
+    """Writes the SBOM index. Returns the nodes, their documents, and the seconds that the hosts' SBOMs took."""
+    say(f"sbom: indexing {len(fleet)} documents of {COMPONENTS} components")
     columns = NodeColumns()
-    columns.reserve(NODES)
-    for node in range(NODES):
+    columns.reserve(len(fleet))
+    for node in range(len(fleet)):
         columns.put(_node_id(node), NodeSummary(domain=f"zone-{node % ZONES}"))
     nodes = NodeDocuments(columns)
     store = SbomStore(path)
     began_s = time.perf_counter()
-    for first in range(0, NODES, LOT):
+    for first in range(0, len(fleet), LOT):
         lot: list[tuple[str, Sbom | str]] = [
             (
                 f"{node:064x}",
@@ -165,22 +170,27 @@ def _index(
         for number, document in enumerate(store.add(lot).values(), first):
             nodes.put_host(number, document.number, 1)
     indexed_s = time.perf_counter() - began_s
-    _add_releases(store, nodes)
+    _add_releases(store, nodes, len(fleet))
     store.close()
     return columns, nodes, indexed_s
 
 
-def _add_releases(store: SbomStore, nodes: NodeDocuments) -> None:
+def _add_releases(store: SbomStore, nodes: NodeDocuments, count: int) -> None:
     library = Package("maven", "org.example", "library")
     sboms: list[tuple[str, Sbom | str]] = [
         (f"release-{n}", Sbom("1.6", (Component(library, f"1.{n}"),), 1, 0, covers=COVERED))
         for n in range(RELEASES)
     ]
     numbers = [document.number for document in store.add(sboms).values()]
+    for node, releases in enumerate(running_releases(count)):
+        nodes.put_releases(node, [numbers[release] for release in releases])
+
+
+def running_releases(nodes: int) -> list[list[int]]:
+    """Returns the releases that each node runs. The SBOM of the release N has the digest "release-N"."""
     chance = random.Random(SEED)
-    choices = [chance.sample(numbers, RUNNING) for _ in range(ZONES * STATES)]
-    for node in range(NODES):
-        nodes.put_releases(node, choices[node % len(choices)])
+    choices = [chance.sample(range(RELEASES), RUNNING) for _ in range(ZONES * STATES)]
+    return [choices[node % len(choices)] for node in range(nodes)]
 
 
 def _node_id(node: int) -> str:

@@ -110,7 +110,7 @@ class VulnerabilityQueries(Part):
         page, domains = page_of(request), Scope(self._replica, request).domains()
         async with self._turn:
             survey = await self._survey(request, domains)
-            found = await asyncio.to_thread(_find, request, survey)
+            found = await asyncio.to_thread(find_exposure, request, survey)
             ids = self._replica.nodes.columns.ids
             mask = np.zeros(len(ids), np.bool_)
             mask[found.listed_rows] = True
@@ -162,7 +162,7 @@ def list_page(request: Any, survey: Survey) -> Any:
     return listed(request, shown, message, counts=counts_of(present), coverage=coverage_of(survey))
 
 
-class _Found(NamedTuple):
+class Found(NamedTuple):
     """The exposure of a survey's nodes to what one id names."""
 
     #: Without nodes.
@@ -173,7 +173,8 @@ class _Found(NamedTuple):
     listed_rows: Numbers
 
 
-def _find(request: vulnerability_pb2.FindVulnerableNodesRequest, survey: Survey) -> _Found:
+def find_exposure(request: vulnerability_pb2.FindVulnerableNodesRequest, survey: Survey) -> Found:
+    """Returns the exposure of all nodes to what the request's id names. Blocks."""
     named = survey.look_up(request.vulnerability)
     reply = vulnerability_pb2.FindVulnerableNodesResponse(coverage=coverage_of(survey))
     findings, shown = [], reply.vulnerabilities
@@ -187,7 +188,7 @@ def _find(request: vulnerability_pb2.FindVulnerableNodesRequest, survey: Survey)
     by_row = np.full(survey.uses.rows.max(initial=-1) + 1, OUTSIDE)
     np.maximum.at(by_row, survey.uses.rows, by_use)
     reply.counts.CopyFrom(exposure_counts(by_row))
-    return _Found(reply, findings, by_use, by_row, _listed_rows(request, survey, findings, by_row))
+    return Found(reply, findings, by_use, by_row, _listed_rows(request, survey, findings, by_row))
 
 
 def _listed_rows(
@@ -205,7 +206,7 @@ def _listed_rows(
 
 
 def _exposures(
-    survey: Survey, found: _Found, ids: dict[int, str]
+    survey: Survey, found: Found, ids: dict[int, str]
 ) -> list[artifact_pb2.NodeExposure]:
     """Returns the answers for some nodes, whose ids are given by row."""
     uses, purls = survey.uses, defaultdict(set)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-from itertools import groupby
 from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
@@ -73,9 +72,14 @@ def intervals_of(scheme: str, range_: Range) -> tuple[Interval, ...] | None:
 
 def _intervals(events: list[tuple[Any, str, str]], is_open: bool) -> list[Interval]:
     """Walks up triples of key, kind and version. `is_open` says whether the versions below all of them are affected."""
+    steps: list[tuple[Any, dict[str, str]]] = []
+    for key, kind, version in sorted(events, key=itemgetter(0)):
+        # Not `==`: for Debian's keys, it compares the spelling.
+        if not steps or steps[-1][0] < key:
+            steps.append((key, {}))
+        steps[-1][1][kind] = version
     intervals, first = [], None
-    for key, equal in groupby(sorted(events, key=itemgetter(0)), itemgetter(0)):
-        kinds = {kind: version for _, kind, version in equal}
+    for key, kinds in steps:
         begins = kinds.pop("introduced", None) is not None
         if begins and is_open:
             continue  # If one interval ends here, the next follows without a gap.

@@ -52,6 +52,11 @@ def test_a_listed_version_is_affected_whatever_the_ranges_say() -> None:
     assert answers == [UNFIXED, UNFIXED, Doubt.BAD_RANGE]
 
 
+def test_two_spellings_of_a_version_are_one_bound() -> None:
+    entry = affected("Debian:12", "oak", "introduced=1.02 fixed=3 introduced=0 fixed=1.2")
+    assert answer("deb/debian/oak@2?distro=debian-12", entry) == "3"
+
+
 def test_commits_alone_decide_nothing() -> None:
     entry = affected("PyPI", "oak", "", ranges=[{"type": "GIT", "events": [{"introduced": "0"}]}])
     assert answer("pypi/oak@1", entry) == Doubt.BAD_RANGE
