@@ -38,6 +38,8 @@ MAX_RETRY_AFTER_S = 5.0
 MAX_EMPTY_STREAMS = 5
 # The largest page that a controller returns.
 MAX_PAGE_SIZE = 1000
+# Lists that each page of a reply has in full.
+_ON_EACH_PAGE = {"souverix.v1.FindVulnerableNodesResponse.vulnerabilities"}
 # The first page has as many entries as this number divided by the seconds that the handshake took.
 FIRST_PAGE_SIZE_S = 250
 # Pages are sized to take about this many seconds and a handshake's time, because a cut loses a whole page.
@@ -209,8 +211,7 @@ class AsyncClient:
             if merged is None:
                 merged = page
             else:
-                merged.MergeFrom(page)
-                merged.next_page_token = page.next_page_token
+                _add_page(merged, page)
             items = next(field.name for field in page.DESCRIPTOR.fields if field.is_repeated)
             count = len(getattr(merged, items))
         if merged.next_page_token:
@@ -416,6 +417,15 @@ def _resume_token(reply: Any) -> str:
     """Returns the token in the reply or in its bookmark, or ""."""
     bookmark = getattr(reply, "bookmark", None)
     return getattr(reply, "resume_token", "") or getattr(bookmark, "resume_token", "")
+
+
+def _add_page(merged: Any, page: Any) -> None:
+    """Appends the lists of a page. What is about the whole answer is replaced: a merge would repeat its lists."""
+    for field, _ in page.ListFields():
+        if not field.is_repeated or field.full_name in _ON_EACH_PAGE:
+            merged.ClearField(field.name)
+    merged.MergeFrom(page)
+    merged.next_page_token = page.next_page_token
 
 
 def _copy(request: Any) -> Any:

@@ -6,6 +6,7 @@ from typing import Any
 
 from souverix.cli import listing, options, verbs
 from souverix.cli.commands import projections
+from souverix.cli.output.table import Minor, Wide
 from souverix.cli.results import Columns, age, columns_of, due, note_freshness, show_table
 from souverix.cli.session import Session
 from souverix.client.errors import BadInput
@@ -49,7 +50,8 @@ VULNERABILITIES: Columns = {
     "PACKAGES": packages_of,
     "FIXED IN": fixes_of,
     "WHY": lambda each: "; ".join(dict.fromkeys(filter(None, map(_why, each.findings)))),
-    **columns_of("score", "summary"),
+    Wide("SCORE"): "score",
+    Minor("SUMMARY"): "summary",
 }
 FINDINGS: Columns = {
     "PACKAGE": lambda finding: package_in(finding.purl),

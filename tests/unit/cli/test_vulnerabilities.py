@@ -1,0 +1,76 @@
+"""Vulnerabilities, as the command line tells them: also what it leaves open."""
+
+from __future__ import annotations
+
+import json
+import time
+
+import pytest
+
+from souverix.client.vulnerabilities import is_vulnerability_id
+from souverix.v1 import artifact_pb2
+from souverix.v1 import vulnerability_pb2 as api
+from tests.unit.cli.conftest import Serve
+from tests.unit.cli.scripted import ScriptedController, ctl
+
+CVE = "CVE-2099-0001"
+
+
+def test_ids_are_told_from_the_names_of_packages() -> None:
+    ids = "cve-2021-44228 ghsa-jfh8-c2jp-5v3q DLA-12-1 dsa-5417-1 RHSA-2024:1234 openSUSE-SU-2024:11-1 x_TEST-16"
+    names = "log4j-core gcc-12 PyYAML libpcre2-8-0 java-17-openjdk XML-Parser pkg:pypi/cve-bin-tool"
+    assert list(filter(is_vulnerability_id, f"{ids} {names}".split())) == ids.split()
+
+
+async def test_an_empty_list_says_what_was_not_checked(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    reply = api.ListNodeVulnerabilitiesResponse(coverage=api.AdvisoryCoverage(nodes=1))
+    reply.coverage.gaps.add(reason="no feed for Go", nodes=1)
+    reply.coverage.feeds.add(ecosystem="PyPI", old=True)
+    reply.coverage.feeds.add(ecosystem="npm", old=True).content_time.FromSeconds(
+        int(time.time() - 30.01 * 86400)
+    )
+    controller.on(api.ListNodeVulnerabilitiesRequest, reply)
+    ran = await ctl("get", "vulnerabilities", "--node", "n1", "--server", await serve(controller))
+    assert "unknown for 1 of 1 node: no feed for Go" in ran.out
+    assert "feeds: PyPI (single records only), npm (30d old: too old)" in ran.out
+
+
+async def test_an_id_that_no_feed_has_is_unknown(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    counts = artifact_pb2.ExposureCounts(nodes=2, unknown_no_feed=2)
+    controller.on(api.FindVulnerableNodesRequest, api.FindVulnerableNodesResponse(counts=counts))
+    ran = await ctl("get", "affected-nodes", CVE, "--server", await serve(controller))
+    assert "0 of 2 nodes affected, 0 not; unknown: 2 for lack of a feed" in ran.out
+    assert "create advisories" in ran.err
+
+
+async def test_what_each_page_repeats_is_told_once(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    pages = [api.FindVulnerableNodesResponse(next_page_token=token) for token in ("next", "")]
+    for node, page in zip(("n1", "n2"), pages, strict=True):
+        page.nodes.add(node=node)
+        page.coverage.feeds.add(ecosystem="PyPI")
+        page.vulnerabilities.add(id=CVE)
+    controller.on(api.FindVulnerableNodesRequest, *pages)
+    ran = await ctl("get", "affected-nodes", CVE, "-o", "json", "--server", await serve(controller))
+    reply = json.loads(ran.out)
+    assert len(reply["nodes"]) == 2
+    assert len(reply["vulnerabilities"]) == len(reply["coverage"]["feeds"]) == 1
+
+
+@pytest.mark.parametrize(
+    ("line", "error"),
+    [
+        ("get vulnerabilities --node n1 --artifact d/a", "cannot be combined"),
+        ("get vulnerabilities --artifact d/a -l site=quay", "cannot be combined"),
+        (f"get affected-nodes {CVE} <2", "remove RANGE"),
+        ("get affected-nodes openssl --suppressed", "remove --suppressed"),
+        (f"who-runs {CVE}", f"souverixctl get affected-nodes {CVE}"),
+    ],
+)
+async def test_no_part_of_a_question_is_ignored(line: str, error: str) -> None:
+    assert error in (await ctl(*line.split())).err
