@@ -100,6 +100,7 @@ nav:
           - how-to/pin-signers.md
           - how-to/change-pins.md
           - how-to/find-affected-nodes.md
+          - how-to/import-advisories.md
           - how-to/attest-nodes.md
           - how-to/check-hardware.md
       - Federation:
@@ -214,6 +215,7 @@ nav:
           - develop/protocol/slow-node-links.md
           - develop/protocol/signed-messages.md
           - develop/protocol/bundles.md
+          - develop/protocol/feeds.md
           - develop/protocol/example.md
       - Faults found:
           - develop/faults/README.md

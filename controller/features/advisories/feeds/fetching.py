@@ -13,7 +13,7 @@ from controller.features.advisories.feeds.live import LiveFeeds
 from souverix.dial.dialer import Dialer
 from souverix.internal.v1 import feeds_pb2, feeds_pb2_grpc
 from souverix.payloads.download import OPTIONS
-from souverix.payloads.errors import PayloadError, PayloadUnavailable
+from souverix.payloads.errors import PayloadError, PayloadPostponed, PayloadUnavailable
 from souverix.payloads.transfers import Payloads
 from souverix.trust.channels import ClientTls
 
@@ -94,6 +94,8 @@ class Fetcher:
             return False
         try:
             await self._bring(digest)
+        except PayloadPostponed:
+            raise
         except PayloadError:
             if (await self._payloads.stat(digest)).held_bytes <= held_bytes:
                 return False

@@ -34,6 +34,7 @@ from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
 from souverix.trust.renewal import sign
 from souverix.v1 import audit_pb2, replica_pb2
+from tests.advisories import case
 from tests.etcd_process import EtcdProcess
 from tests.processes import ProcessStarter
 from tests.unit.controller.enrolling import enrolling, laid_out
@@ -242,6 +243,7 @@ async def write_resources(check: Auditor, builder: CryptoSigner) -> None:
     await check("UploadSbom", "upload", "-> global", data=sbom.encode())
     await check("UploadEnvelope", "upload", "-> global", data=envelope.document)
     await check("UploadPayload", "upload", "-> global", digest=DIGEST, size_bytes=1, data=b"x")
+    await check("ImportAdvisories", "import", "-> 1 advisories", data=case("osv-pypi-unsorted"))
     await check("DeletePayload", "delete", "true ->", digest=DIGEST)
 
 
