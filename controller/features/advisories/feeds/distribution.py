@@ -104,7 +104,10 @@ class Distribution:
     async def packs_for(
         self, child: str, domain: str, sboms: Collection[DeclaredSbom], *, full: bool
     ) -> list[str]:
-        """Returns the packs of the ecosystems that a child has asked for, or is known here to need."""
+        """Returns the packs of the ecosystems that a child has asked for, or is known here to need.
+
+        Raises `PayloadUnavailable`, `OSError`.
+        """
         if not self._exchange.in_use.is_set():
             return []
         await self._recall()
@@ -118,7 +121,9 @@ class Distribution:
             return await self._offers.packs(held)
         except PayloadError as error:
             advice = "export with --without-payload all to leave them out"
-            raise type(error)(f"the advisories cannot be packed ({error}); {advice}") from error
+            raise PayloadUnavailable(
+                f"the advisories cannot be packed ({error}); {advice}"
+            ) from error
 
     async def merge(self, digest: str) -> None:
         """Merges a pack that is among the payloads. Raises `PayloadError`, `OSError`."""

@@ -31,7 +31,7 @@ KINDS = (attention_pb2.ATTENTION_KIND_FEED_OLD, attention_pb2.ATTENTION_KIND_FEE
 async def items_say(place: Controller, *texts: str) -> None:
     async def matching() -> bool:
         reply = await place.stub.ListAttentionItems(attention_pb2.ListAttentionItemsRequest())
-        said = [each.message for each in reply.items if each.kind in KINDS]
+        said = [each.cause for each in reply.items if each.kind in KINDS]
         return len(said) == len(texts) and all(text in " ".join(said) for text in texts)
 
     await until(matching, f"items with {texts}")
