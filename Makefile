@@ -31,10 +31,11 @@ ENGINE ?= $(firstword $(shell command -v docker podman))
 BASE ?= debian:bookworm-slim
 # More workers than cores, because tests with processes mostly wait. Each worker starts whole federations.
 TEST_WORKERS ?= 5
+SYSTEM_TEST_WORKERS ?= 3
 PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt
 PYTEST := $(BIN)/pytest tests --dist loadfile --no-loadscope-reorder
 
-.PHONY: setup tools proto lint test-quick test test-system sim bench demo tour demo-check pictures docs constraints packages image clean help
+.PHONY: setup tools proto lint test-quick test system-tools test-system sim bench demo tour demo-check pictures docs constraints packages image clean help
 .DEFAULT_GOAL := help
 
 help: ## list all targets
@@ -93,10 +94,12 @@ test-quick: setup ## run the tests that need no other process or network; use it
 test: setup $(TOOLS) ## run all tests except those of test-system
 	$(PYTEST) -n $(TEST_WORKERS) -m "not system"
 
-test-system: setup $(TOOLS) ## run the tests that need clusters, earlier releases, the host's tools, or minutes
+system-tools: setup $(TOOLS)
 	$(BIN)/python -m tests.earlier_release
 	$(PYTHON) tools/install.py --system
-	$(PYTEST) -n auto -m system
+
+test-system: system-tools ## run the tests that need clusters, earlier releases, the host's tools, or minutes
+	$(PYTEST) -n $(SYSTEM_TEST_WORKERS) -m system
 
 sim: setup ## run simulated fleets: make sim SEEDS=10000 START=0
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --start $(START)
