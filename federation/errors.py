@@ -78,6 +78,12 @@ class NotVerified(WrongState):
     reason = "VERSION_NOT_VERIFIED"
 
 
+class AboveSeverityLimit(WrongState):
+    """A release has a vulnerability above the limit of the domain. Take another release, or create an exemption."""
+
+    reason = "ABOVE_SEVERITY_LIMIT"
+
+
 class AuthorityError(FederationError):
     """Another controller must execute the request, or an operator must transfer the authority."""
 

@@ -14,6 +14,7 @@ import contextlib
 import logging
 from typing import Any, NoReturn
 
+from controller.fleet.supply.release_review import ReleaseReview
 from controller.auth.authorizer import Authorizer
 from controller.config.sections import ControllerConfig
 from controller.errors.exceptions import JournalClosed
@@ -103,6 +104,8 @@ class Replica:
         self.changes = Changes()
         #: The clock that decides when something has expired for good.
         self.steady_clock = SteadyClock()
+        #: None: the feature `advisories` is not installed.
+        self.release_review: ReleaseReview | None = None
         #: Decides who may call which method.
         self.authorizer = Authorizer(
             self.state,

@@ -7,12 +7,14 @@ import secrets
 from collections.abc import Callable
 from typing import Any
 
+from controller.fleet.supply.release_review import ReviewedRelease
+from controller.rpc.facts.severity_checks import ReviewNeeded
 from controller.auth.caller import Caller
 from controller.auth.methods import method_of, response_to
 from controller.fleet.facts import Facts
 from controller.replica.node_rules import OPERATE, Permissions, autonomy_of, check_autonomy
 from controller.replica.replica import Replica
-from controller.replica.writes import Forwarded, WriteCall, WriteContext
+from controller.replica.writes import Executed, Forwarded, WriteCall, WriteContext
 from controller.rpc.facts.rules import RuleCheck
 from controller.rpc.request_fields import check_enums
 from controller.rpc.template_checks import check_templates
@@ -48,6 +50,7 @@ async def write(
     check_enums(request)
     await check_templates(request)
     reply, previewed = response_to(request), False
+    reviews: dict[ReviewedRelease, str] = {}
 
     def decide_and_preview(context: WriteContext) -> None:
         nonlocal previewed
@@ -55,7 +58,7 @@ async def write(
             context = context._replace(is_bound=is_bound(replica))
         else:
             check_autonomy(context, permissions, domain)
-        check_rules = RuleCheck(replica, caller, request, context.proposal)
+        check_rules = RuleCheck(replica, caller, request, context.proposal, reviews)
         decide(context._replace(check_rules=check_rules))
         check_rules(context)
         if request.validate_only:
@@ -63,7 +66,9 @@ async def write(
             show(context.proposal, reply)
             previewed = True
 
-    result = await replica.writer.execute(
+    result = await _execute(
+        replica,
+        reviews,
         WriteCall(
             caller=caller,
             method=method_of(request),
@@ -87,6 +92,19 @@ async def write(
         for written in getattr(reply, "results", (reply,)):
             written.receipt.CopyFrom(result.receipt)
     return reply
+
+
+async def _execute(
+    replica: Replica, reviews: dict[ReviewedRelease, str], call: WriteCall
+) -> Executed | Forwarded:
+    """Makes a write. Each repetition has reviewed at least one more of the releases that the request names."""
+    while True:
+        try:
+            return await replica.writer.execute(call)
+        except ReviewNeeded as needed:
+            review = replica.release_review
+            for release in needed.releases:
+                reviews[release] = await review.why_refused(release) if review else ""
 
 
 async def write_as_parent(

@@ -23,6 +23,7 @@ _DETAILS_KEY = "grpc-status-details-bin"
 _REPEAT_LATER = "the message names the cause; repeat later"
 # Advice if the controller's answer contains no next step, by status and by reason.
 _NEXT_STEPS: Mapping[grpc.StatusCode | str, str] = {
+    "ABOVE_SEVERITY_LIMIT": "take a fixed release, or accept the risk with `souverixctl create exemption`",
     grpc.StatusCode.INVALID_ARGUMENT: "correct the input",
     grpc.StatusCode.NOT_FOUND: "`souverixctl get …` lists what this controller knows; recent writes at other"
     " controllers may not have arrived here yet",

@@ -5,8 +5,8 @@ from __future__ import annotations
 import itertools
 from collections.abc import Iterable, Sequence
 
-from souverix.formatting import counted
-from souverix.v1 import advice_pb2, rollout_pb2
+from souverix.formatting import counted, enum_name
+from souverix.v1 import advice_pb2, rollout_pb2, supply_chain_pb2
 
 #: Longest id of a rollout.
 _MAX_ID = 63
@@ -41,6 +41,28 @@ def not_updated_in(waves: Sequence[rollout_pb2.RolloutWaveCounts]) -> str:
 def describe_content(content: rollout_pb2.RolloutContent) -> str:
     """Says what a name in a target stood for when the revision was written."""
     return f"{content.name} is {', '.join(content.digests) or 'only a name'}"
+
+
+def describe_update(change: rollout_pb2.VulnerabilityChange) -> str:
+    """Names an update, such as "web from 1.0 to 1.1"."""
+    origin = change.from_version and f"from {change.from_version}"
+    return " ".join(filter(None, (change.component, origin, f"to {change.to_version}")))
+
+
+def vulnerability_lines(change: rollout_pb2.VulnerabilityChange) -> list[str]:
+    """Says which vulnerabilities an update fixes, brings and keeps, and what is not known."""
+    samples = {"fixes": change.fixes, "brings": change.brings, "keeps": change.keeps}
+    lines = [f"{verb} {describe_sample(each)}" for verb, each in samples.items() if each.count]
+    lines += [f"unknown: {reason}" for reason in change.unknown]
+    return lines or ["no known vulnerability before or after"]
+
+
+def describe_sample(sample: rollout_pb2.VulnerabilitySample) -> str:
+    """Names some vulnerabilities, such as "CVE-2021-44228 (critical) and 3 more"."""
+    severities = supply_chain_pb2.VulnerabilitySeverity.DESCRIPTOR
+    named = ", ".join(f"{e.id} ({enum_name(severities, e.severity).lower()})" for e in sample.worst)
+    others = sample.count - len(sample.worst)
+    return f"{named} and {others} more" if others else named
 
 
 def without_pending(report: rollout_pb2.ExplainRolloutResponse) -> str:

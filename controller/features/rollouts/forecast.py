@@ -13,6 +13,8 @@ from typing import Final
 import numpy as np
 from google.protobuf.struct_pb2 import Struct
 
+from controller.fleet.supply.release_review import ReleaseChange
+from controller.features.rollouts.vulnerabilities import release_changes
 from controller.features.rollouts.nodes import Rows
 from controller.fleet.facts import Facts, state_of
 from controller.fleet.layers.documents import Keys, changes, value_at
@@ -58,6 +60,8 @@ class Forecast:
         self._facts, self._rollout, self._sees = facts, rollout, sees
         self._supply_policy = AdmissionPolicy(facts, 0)
         self._laying = cache(lambda domain: Laying(facts, domain, rollout, now_ms))
+        #: The updates that `warnings` has found, with their numbers of nodes.
+        self.changes: Counter[ReleaseChange] = Counter()
 
     def warnings(self, snapshot: Snapshot, rows: Rows) -> list[str]:
         """Returns what may not work as expected, for people. `rows` are the nodes that are still to get the target."""
@@ -71,6 +75,9 @@ class Forecast:
             domain = columns.values["domain"].values[columns.column("domain")[row]]
             if (record := self._laying(domain).begin(f"nodes/{node}", 0)) is not None:
                 unexamined -= number
+                report, wanted = report_of(self._facts, domain, f"nodes/{node}"), record.attempts[-1].wanted
+                for change in release_changes(self._supply_policy, domain, report, wanted):
+                    self.changes[change] += number
                 for text in dict.fromkeys(self._of_node(domain, f"nodes/{node}", record)):
                     numbers[text] += number
                     examples.setdefault(text, node)

@@ -7,6 +7,8 @@ from collections.abc import Iterator, Sequence
 
 import numpy as np
 
+from controller.features.rollouts.vulnerabilities import compared, limits_below, refusals
+from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.auth.caller import Caller
 from controller.features.nodes.reads import snapshot_of
 from controller.features.rollouts.accounts import NODE_STATES, added, budget_of, slots_taken
@@ -108,6 +110,14 @@ class RolloutReports(Part):
         sees = self._replica.authorizer.sees(caller)
         forecast = Forecast(self._state, planned, freshness.now_ms, sees)
         reply.warnings.extend(forecast.warnings(snapshot, np.concatenate(due_rows)))
+        if (review := self._replica.release_review) is not None:
+            stored = declaration_of(self._state, owner, planned.subject).spec
+            before = stored if is_edit else rollout_pb2.RolloutSpec()
+            if refused := await refusals(review, AdmissionPolicy(self._state, 0), planned, before):
+                reply.obstacles.extend(refused)
+            else:
+                reply.warnings.extend(await limits_below(review, planned, forecast.changes))
+            reply.vulnerability_changes.extend(await compared(review, forecast.changes))
         return reply
 
     async def explain_rollout(

@@ -150,6 +150,8 @@ def check_supply_policy(spec: artifact_pb2.SupplyPolicySpec) -> None:
             raise InvalidField(field, "is none that this version knows")
     if spec.min_slsa_build_level > MAX_BUILD_LEVEL:
         raise InvalidField("spec.min_slsa_build_level", f"is 0 to {MAX_BUILD_LEVEL}")
+    if spec.severity_limit == supply_chain_pb2.VULNERABILITY_SEVERITY_UNKNOWN:
+        raise InvalidField("spec.severity_limit", "is a known severity, such as HIGH, or absent")
     if len(spec.signers) > MAX_SIGNERS:
         raise InvalidField("spec.signers", f"holds more than {MAX_SIGNERS} signers")
     names = [signer.name for signer in spec.signers]

@@ -101,6 +101,8 @@ def _merged(events: tuple[bytes, ...]) -> artifact_pb2.SupplyPolicySpec:
         merged.enforcement = max(merged.enforcement, spec.enforcement)
         requirements.update(spec.requirements)
         merged.min_slsa_build_level = max(merged.min_slsa_build_level, spec.min_slsa_build_level)
+        if limits := [each.severity_limit for each in (merged, spec) if each.severity_limit]:
+            merged.severity_limit = min(limits)
         if not merged.closed:
             merged.signers.extend(spec.signers)
             merged.closed = spec.closed
@@ -113,6 +115,7 @@ def trust_digest(policy: artifact_pb2.SupplyPolicySpec) -> str:
     relevant = artifact_pb2.SupplyPolicySpec()
     relevant.CopyFrom(policy)
     relevant.enforcement = artifact_pb2.ENFORCEMENT_MODE_UNSPECIFIED
+    relevant.ClearField("severity_limit")
     return sha256_digest(relevant.SerializeToString(deterministic=True))
 
 

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Mapping
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from google.protobuf.message import Message
 
+from controller.fleet.supply.release_review import ReviewedRelease
 from controller.auth.authorizer import Authorizer
 from controller.auth.caller import Caller
 from controller.auth.methods import method_of
@@ -66,6 +67,8 @@ class FactChange(NamedTuple, Generic[B]):
     nodes: LiveColumns
     #: What `once` has computed for this request.
     computed: dict[Hashable, Any]
+    #: For the releases that were reviewed for this request: why each is refused. Empty: it is not.
+    reviews: Mapping[ReviewedRelease, str]
 
     @property
     def written(self) -> B:

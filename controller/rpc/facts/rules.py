@@ -7,11 +7,12 @@ it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Hashable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import Message
 
+from controller.fleet.supply.release_review import ReviewedRelease
 from controller.auth.caller import Caller
 from controller.auth.methods import method_of
 from controller.auth.roles import Role
@@ -33,6 +34,7 @@ from controller.rpc.facts import (
     release_checks,
     rollout_checks,
     secret_checks,
+    severity_checks,
     supply_checks,
 )
 from controller.rpc.facts import checks as fact_checks
@@ -84,6 +86,7 @@ CHECKS: Final[dict[Aspect, tuple[Check, ...]]] = {
         approval_checks.check_node,
         purge_checks.check_node,
         secret_checks.check_domains,
+        severity_checks.check_versions,
     ),
     PLACEMENT: (
         fact_checks.check_move,
@@ -98,6 +101,7 @@ CHECKS: Final[dict[Aspect, tuple[Check, ...]]] = {
         policy_checks.check_command,
         approval_checks.check_command,
         freeze_checks.check_command,
+        severity_checks.check_command,
     ),
     RELATIONSHIP: (fact_checks.check_edge,),
     ARTIFACT: (
@@ -106,6 +110,7 @@ CHECKS: Final[dict[Aspect, tuple[Check, ...]]] = {
         policy_checks.check_supply_policy,
         approval_checks.check_artifact,
         release_checks.check_artifact,
+        severity_checks.check_artifact,
     ),
     POLICY: (
         supply_checks.check_policy,
@@ -114,6 +119,7 @@ CHECKS: Final[dict[Aspect, tuple[Check, ...]]] = {
         approval_checks.check_named_policy,
         purge_checks.check_policy,
         secret_checks.check_domains,
+        severity_checks.check_versions,
     ),
     ROLLOUT: (
         supply_checks.check_rollout,
@@ -121,6 +127,7 @@ CHECKS: Final[dict[Aspect, tuple[Check, ...]]] = {
         rollout_checks.check_undo,
         rollout_checks.check_edit,
         secret_checks.check_domains,
+        severity_checks.check_versions,
     ),
     ROLLOUT_ORDER: (rollout_checks.check_order,),
     DOMAIN_SPEC: (fact_checks.check_domain_existence,),
@@ -158,8 +165,9 @@ class RuleCheck:
     """Applies the rules to what one request drafts in a proposal from now on."""
 
     def __init__(
-        self, replica: Replica, caller: Caller, request: Message, proposal: Proposal
+        self, replica: Replica, caller: Caller, request: Message, proposal: Proposal, reviews: Mapping[ReviewedRelease, str]
     ) -> None:
+        self._reviews = reviews
         self._authorizer = replica.authorizer
         self._nodes = replica.nodes
         self._caller = caller
@@ -190,6 +198,7 @@ class RuleCheck:
                 self._authorizer,
                 self._nodes,
                 self._computed,
+                self._reviews,
             )
             if key.aspect in (DESIRED_STATE, POLICY):
                 before.keep(ranks_key(key))

@@ -43,6 +43,7 @@ STEPS = {
     "rollout held": Step("See why", "rollouts/{id}"),
     "enrollment pending": Step("Review", "enrollments"),
     "artifact held back": Step("See the artifacts", "artifacts"),
+    "vulnerability": Step("See the vulnerabilities", "vulnerabilities"),
     "revoked caller": Step("See the revocations", "revocations"),
     "log set back": Step("See the conflicts", "conflicts"),
     "feed old": Step("See the feeds", "vulnerabilities"),
@@ -98,6 +99,16 @@ def cause_of(item: attention_pb2.AttentionItem) -> str:
 def step_of(item: attention_pb2.AttentionItem, back: str) -> Step:
     """Returns the button for the next step. An action returns to the page `back`; without one, none is offered."""
     kind, base = label(item, "kind"), f"/domains/{item.domain}/"
+    if kind == "vulnerability":
+        match shlex.split(item.next_step)[1:]:
+            case ["create", "rollout", name, *options] if back:
+                form = {"domain": item.domain, "id": short_name(name), "back": back}
+                form |= zip((each.removeprefix("--") for each in options[::2]), options[1::2], strict=False)
+                return Step("Roll out the fix", f"/do/start-rollout?{urlencode(form)}")
+            case ["rollout", "status", name]:
+                return Step("See the rollout", f"{base}rollouts/{quote(short_name(name))}")
+            case ["get", "affected-nodes", vulnerability, *_]:
+                return Step("See the nodes", f"{base}software?{urlencode({'purl': vulnerability})}")
     is_of_nodes = all(each.startswith("nodes/") for each in item.examples or [item.resource])
     if is_of_nodes and (item.examples or item.node_count > 1):
         text, selected = "See the nodes", _filter_of(item)

@@ -454,6 +454,12 @@ POLICIES = Resource(
             "enforcement",
             type=options.EnumChoice(artifact_pb2.EnforcementMode),
         ),
+        option(
+            "--severity-limit",
+            "Refuse a release with a vulnerability above this severity when it is newly declared. What is in force"
+            " stays, and an undo is never refused. critical refuses nothing.",
+            type=click.Choice(("unimportant", "low", "medium", "high", "critical"), case_sensitive=False),
+        ),
     ),
 )
 POLICIES.add_describe(

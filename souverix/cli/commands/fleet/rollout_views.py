@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
+from souverix.client.rollouts import describe_update, vulnerability_lines
 from souverix.cli.output.times import seconds_of
 from souverix.cli.results import Columns, cells, scoped_id, show_table, word
 from souverix.cli.session import Session
@@ -75,6 +76,12 @@ def show_plan(
     session.output.note(
         f"{counted(nodes, 'node')}; about {time}, going by their earlier updates (10m for a node that has had none)"
     )
+    for change in plan.vulnerability_changes:
+        feeds = f", by advisories up to {change.feed_time.ToJsonString()[:10]}" * change.HasField("feed_time")
+        session.output.line()
+        session.output.line(f"Vulnerabilities, {describe_update(change)} on {counted(change.nodes, 'node')}{feeds}:")
+        for line in vulnerability_lines(change):
+            session.output.line(f"  {line}")
     for obstacle in plan.obstacles:
         session.output.warn(f"it would stop: {obstacle}")
     show_warnings(session, plan.warnings)

@@ -240,6 +240,8 @@ group = Verbs(
 def plan(session: Session, **given: Any) -> None:
     """Say which nodes a rollout would update, what would stop it, and what may not work. Nothing is written.
 
+    It also says which vulnerabilities the new releases fix and bring.
+
     It takes the same options as `create rollout`. If the rollout exists, they change it as in `set rollout`.
 
     \b
