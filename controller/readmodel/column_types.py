@@ -77,7 +77,7 @@ class Field:
     at_most: int | None = None
     #: For an optional number: what it is compared as when it is not set. None: it matches no comparison then.
     unset_as: int | None = None
-    #: For a column of tuples: the index within the tuple.
+    #: For a column of tuples: the index within the tuple. For a set of words: within each member.
     part: int | None = None
     #: Both are set from the declaration of the column.
     column: str = ""
@@ -87,6 +87,14 @@ class Field:
     def names(self) -> list[str]:
         """The short names."""
         return self.short_names.split()
+
+    def value_in(self, stored: Any) -> Any:
+        """Returns its part of a value of the column."""
+        if self.part is None:
+            return stored
+        if self.compared_as is FieldType.TAGS:
+            return tuple(dict.fromkeys(filter(None, (each[self.part] for each in stored))))
+        return stored[self.part]
 
     @cached_property
     def descriptors(self) -> list[Any]:

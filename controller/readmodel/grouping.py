@@ -132,12 +132,12 @@ class Grouping:
         if field.type is FieldType.ENUM:
             is_known = code and code in field.descriptor.enum_type.values_by_number
             return (enum_name(field.descriptor.enum_type, code) if is_known else None,)
-        value: Any = snapshot.columns.values[field.column].values[code]
+        value: Any = field.value_in(snapshot.columns.values[field.column].values[code])
         if field.type is FieldType.TAGS:
             return value or (None,)
         if field.type is FieldType.LABELS:
             return (next((text for name, text in value if name == self._label), None),)
-        return ((value if field.part is None else value[field.part]) or None,)
+        return (value or None,)
 
     def condition(self, value: str | None) -> str:
         """Returns the filter that selects the nodes with a value, or those without any."""

@@ -10,7 +10,7 @@ announced singly until the last one has recovered, unless one is more severe tha
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from controller.features.attention.catalogue import KINDS
 from controller.features.attention.conditions import Cause
@@ -55,15 +55,16 @@ class Announcements:
         return receivers_pb2.WebhookRecord(open=self.open.values(), waiting=self.waiting)
 
     def due(
-        self, items: Iterable[Item], queue: AttentionQueue, now_s: float, *, complete: bool
+        self, items: Iterable[Item], queue: AttentionQueue, now_s: float, *, complete: bool, may_exist: Callable[[Cause], bool] = lambda _: False
     ) -> list[tuple[EventType, str]]:
         """Returns the notifications that are due, each with the item's id.
 
         `items` are those that matter to it. Without `complete`, the queue may lack items, so none has ended.
+        Nor has one whose cause `may_exist`.
         """
         differences = list(self._differences(items))
         if complete:
-            ended = (id_ for id_, item in self.open.items() if not _is_active(item, queue))
+            ended = (id_ for id_, item in self.open.items() if not _is_active(item, queue, may_exist))
             differences += ((EventType.ENDED, id_) for id_ in ended)
         self._since_s = {each: self._since_s.get(each, now_s) for each in differences}
         return [each for each, at_s in self._since_s.items() if now_s - at_s >= self._delay_s]
@@ -129,11 +130,12 @@ def _size_limit_for(item: attention_pb2.AttentionItem) -> float:
     return MAX_RECORD_BYTES * (1 - RESERVED_SHARE * (Severity.CRITICAL - item.severity))
 
 
-def _is_active(item: attention_pb2.AttentionItem, queue: AttentionQueue) -> bool:
+def _is_active(item: attention_pb2.AttentionItem, queue: AttentionQueue, may_exist: Callable[[Cause], bool]) -> bool:
     """Tells whether the cause of an item exists; for a group, as long as one member has the problem."""
     kind = KINDS.get(item.kind)
     if kind is None:
         return False
     if item.examples:
         return queue.has_any(kind, item.domain)
-    return queue.since_of(Cause(kind, item.domain, item.resource)) is not None
+    cause = Cause(kind, item.domain, item.resource)
+    return queue.since_of(cause) is not None or may_exist(cause)

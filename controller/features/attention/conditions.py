@@ -24,7 +24,8 @@ class AttentionKind:
     weight: float
     #: What is wrong and where, in a few words, with `{id}` of the subject or `{domain}`.
     title: str
-    #: Title of a group of such items, with `{count}` and `{domain}`.
+    #: Title of a group of such items, with `{count}` and `{domain}`. Empty: they are never grouped, and their
+    #: source limits their number.
     group: str
     #: Arguments of `souverixctl` that show the members of a group, with `{domain}`.
     group_step: str = "get nodes --domain {domain}"

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import islice
@@ -19,7 +19,7 @@ import numpy as np
 
 from controller.features.attention.catalogue import declared
 from controller.features.attention.checks.trust import check_attestation, check_supply_chain
-from controller.features.attention.conditions import AttentionKind, CheckResult, Condition
+from controller.features.attention.conditions import AttentionKind, Cause, CheckResult, Condition
 from controller.features.attention.node_check import NodeCheck
 from controller.features.attention.probe import Probe, ProbeContext
 from controller.features.attention.queue import AttentionQueue
@@ -27,7 +27,8 @@ from controller.features.attention.scores import weight_of
 from controller.features.attention.screening import Rows, Screening
 from controller.features.attention.sources import FactSources
 from controller.fleet.attention.rules import Limits, Weights
-from controller.fleet.attention.signals import Signals
+from controller.fleet.attention.signals import Signals, VulnerabilityItem, VulnerabilitySignal
+from controller.features.attention.probes.vulnerabilities import VULNERABILITY, condition_of
 from controller.fleet.twin.measurements import Change
 from controller.readmodel.live_columns import SLICE
 from controller.replica.replica import Replica
@@ -63,6 +64,9 @@ DESCRIBED_AT_ONCE = 4
 #: The source that has all nodes screened: at the start, and after a failure.
 _ALL_NODES = "all nodes"
 
+#: Begins the source of the vulnerabilities of a domain. A thousand domains are too many for one run of a probe.
+_VULNERABILITIES = "vulnerabilities of "
+
 _PROBES = declared(Probe)
 
 
@@ -97,6 +101,9 @@ class AttentionFeed:
         self._requeued: DeadlineQueue[str] = DeadlineQueue()
         #: For some checks of nodes, the domains below which something changed that only they read.
         self._changed_below: dict[NodeCheck, set[str]] = {}
+        #: The signal that was last read, and its items by source.
+        self._matched: VulnerabilitySignal | None = None
+        self._vulnerabilities: dict[str, list[VulnerabilityItem]] = {}
         self._changed = asyncio.Event()
         #: Whether everything was evaluated at some time since the start. Until then, a missing item may not have ended.
         self.has_caught_up = False
@@ -104,7 +111,17 @@ class AttentionFeed:
     @property
     def complete(self) -> bool:
         """Returns whether the items show everything that this replica knows."""
+        signals = self._signals.read(VulnerabilitySignal)
+        if any(each.items is None or each is not self._matched for each in signals):
+            return False
         return self.has_caught_up and self._is_idle and not self._nodes.freshness().pending
+
+    def may_exist(self, cause: Cause) -> bool:
+        """Tells whether a cause may exist although the queue does not have it."""
+        if cause.kind is not VULNERABILITY or cause.domain in self._state.authority.retired:
+            return False
+        signals = self._signals.read(VulnerabilitySignal) if self.is_enabled(cause.kind) else ()
+        return any(each.may_exist(cause.domain, cause.subject) for each in signals)
 
     @property
     def _is_idle(self) -> bool:
@@ -199,12 +216,16 @@ class AttentionFeed:
         while (late := self._requeued.take(now_ms)) is not None:
             self._sources.add(late)
         self._facts.begin(now_ms)
+        self._note_vulnerabilities()
         with self._sources.attempt(_ALL_NODES):
             self._screen(now_ms)
         for source in sources:
             with self._sources.attempt(source):
                 if source in self._named_sources:
                     self._put(source, self._named_sources[source](now_ms))
+                elif source.startswith(_VULNERABILITIES):
+                    items = self._vulnerabilities.get(source, ())
+                    self._put(source, CheckResult(tuple(condition_of(e, now_ms) for e in items)))
                 else:
                     self._put(*self._read(source))
                 self._sources.done(source)
@@ -254,6 +275,17 @@ class AttentionFeed:
         return conditions
 
     # Sources other than facts.
+
+    def _note_vulnerabilities(self) -> None:
+        """Adds the sources of the domains whose vulnerabilities have changed."""
+        signal = next(self._signals.read(VulnerabilitySignal), None)
+        if signal is self._matched:
+            return
+        old, new = self._vulnerabilities, defaultdict(list)
+        for item in (signal.items if signal else None) or ():
+            new[_VULNERABILITIES + item.domain].append(item)
+        self._matched, self._vulnerabilities = signal, new
+        self._sources.add_all(each for each in old | new if old.get(each) != new.get(each))
 
     def _run_probes(self, now_ms: int, *, slow: bool) -> CheckResult:
         self._sources.add("slow probes" if slow else "probes", SLOW_SWEEP_S if slow else SWEEP_S)

@@ -259,7 +259,7 @@ class AttentionQueue:
         """
         for bucket_key in list(self._dirty):
             bucket = self._buckets[bucket_key]
-            if len(bucket.members) <= self._group_above:
+            if not self._is_group(bucket_key):
                 bucket.is_grouped = False
                 if max_described > 0:
                     max_described -= self._describe_members(bucket_key, max_described)
@@ -331,9 +331,13 @@ class AttentionQueue:
             bucket = self._buckets[bucket_key] = _Bucket()
         return bucket
 
+    def _is_group(self, bucket_key: tuple[AttentionKind, str]) -> bool:
+        members = self._buckets[bucket_key].members
+        return len(members) > self._group_above and bool(bucket_key[0].group)
+
     def _items_of(self, bucket_key: tuple[AttentionKind, str]) -> Iterator[Item]:
         bucket = self._buckets[bucket_key]
-        if len(bucket.members) > self._group_above:
+        if self._is_group(bucket_key):
             bucket.group()
             behind = [
                 severity

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, NamedTuple, TypeVar
+
+from controller.fleet.attention.rules import Severity
 
 S = TypeVar("S")
 
@@ -70,6 +72,27 @@ class ProviderKeysSignal(NamedTuple):
     problem: str
     #: Whether there are none, or a token has lately named a key that is not among them.
     refuses: bool
+
+
+class VulnerabilityItem(NamedTuple):
+    """The content of an item about vulnerabilities. The fields are those of its condition."""
+
+    domain: str
+    subject: str
+    about: str
+    severity: Severity
+    message: str
+    next_step: str
+    nodes: int = 0
+
+
+class VulnerabilitySignal(NamedTuple):
+    """What the feeds of a replica say about its nodes."""
+
+    #: None: nothing is matched yet.
+    items: Sequence[VulnerabilityItem] | None
+    #: Tells by domain and subject whether a cause may exist, also without an item.
+    may_exist: Callable[[str, str], bool]
 
 
 class RetirementNotice(NamedTuple):

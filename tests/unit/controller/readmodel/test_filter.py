@@ -206,6 +206,7 @@ def ordered(sign: str, one: Any, other: Any) -> bool:
 
 #: Fields whose value the twin does not show as such.
 NOT_SHOWN = (
+    "supply_chain.components.name",
     "drift_kinds",
     "search",
     "urgency",

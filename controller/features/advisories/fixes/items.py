@@ -1,0 +1,143 @@
+"""Keeps the attention items of vulnerabilities current, on master and standby. Without a feed it only waits."""
+
+from __future__ import annotations
+
+import asyncio
+import shlex
+import time
+from collections.abc import Hashable, Iterator
+from typing import Final
+
+from controller.features.advisories.feeds.live import LiveFeeds
+from controller.features.advisories.fixes.offers import MAX_IN_ITEM, Offer, Offers
+from controller.features.advisories.fixes.releases import Find, listed
+from controller.features.advisories.fixes.selection import OTHERS, Affected, Others, Selection
+from controller.features.advisories.matching.live import LiveMatches
+from controller.features.advisories.osv.severity import Level
+from controller.fleet.attention.rules import Severity
+from controller.fleet.attention.signals import VulnerabilityItem, VulnerabilitySignal
+from controller.replica.replica import Replica
+from controller.scheduling.steady_clock import wall_clock_ms
+from controller.scheduling.work_queue import WorkQueue
+from controller.telemetry import catalogue
+from federation.events import aspects
+from federation.state.state import Applied
+from souverix.formatting import counted
+
+#: Seconds between two looks for changes.
+POLL_S: Final = 1.0
+
+#: After a pass, this many times its duration is left to other work, but at most a minute.
+REST_FACTOR: Final = 9
+MAX_REST_S: Final = 60.0
+
+#: What nobody has rated may be severe: Go and AlmaLinux rate nothing.
+_SEVERITIES: Final = {
+    Level.CRITICAL: Severity.CRITICAL,
+    Level.HIGH: Severity.HIGH,
+    Level.MEDIUM: Severity.MEDIUM,
+    Level.UNKNOWN: Severity.MEDIUM,
+    Level.LOW: Severity.LOW,
+}
+
+#: Aspects that decide what is offered.
+_OF_OFFERS: Final = (
+    aspects.ARTIFACT, aspects.ARTIFACT_VERDICT, aspects.SUPPLY_POLICY, aspects.EXISTENCE,
+    aspects.ROLLOUT, aspects.ROLLOUT_RUN, aspects.AUTHORITY,
+)  # fmt: skip
+
+#: The only key of the queue.
+_ITEMS: Final = "items"
+
+
+class VulnerabilityItems:
+    """The items of one replica. `run` must be running."""
+
+    def __init__(self, replica: Replica, feeds: LiveFeeds, matches: LiveMatches, find: Find) -> None:
+        self._replica, self._feeds, self._matches, self._find = replica, feeds, matches, find
+        errors = replica.telemetry.instrument(catalogue.RECONCILE_ERRORS)
+        self._queue: WorkQueue[str] = WorkQueue(type(self).__name__, errors)
+        self._selection: Selection | None = None
+        #: What the selection and the offers rest on. `_commits` counts the commits that concern offers.
+        self._selected: Hashable = None
+        self._offered: Hashable = None
+        self._commits = 0
+        self._signal = VulnerabilitySignal(None, lambda _domain, _subject: True)
+
+    def signals(self) -> Iterator[VulnerabilitySignal]:
+        """Yields the result of the last pass; nothing without a feed."""
+        if self._feeds.current or not self._feeds.loaded.is_set():
+            yield self._signal
+
+    async def run(self) -> None:
+        """Runs until cancelled."""
+        await self._replica.replayed()
+        await self._feeds.loaded.wait()
+        has_changed = asyncio.Event()
+        with self._feeds.listen(lambda _: has_changed.set()):
+            if not self._feeds.current:
+                await has_changed.wait()
+        self._queue.add(_ITEMS)
+        with self._replica.changes.listen(self._on_commit):
+            while True:
+                for key in self._queue.due():
+                    with self._queue.attempt(key):
+                        began_s = time.monotonic()
+                        await self._refresh()
+                        rest_s = min(REST_FACTOR * (time.monotonic() - began_s), MAX_REST_S)
+                        self._queue.done(key, max(POLL_S, rest_s))
+                await self._queue.wait()
+
+    def _on_commit(self, applied: Applied) -> None:
+        self._commits += bool(applied.of(*_OF_OFFERS))
+
+    async def _refresh(self) -> None:
+        state, revision = self._replica.state, await self._matches.revision()
+        if self._selection is None or revision != self._selected:
+            survey = await self._matches.of_domains(state.authority.records)
+            if not survey.feeds:  # The first pass of matching has not ended.
+                return
+            self._selection = await asyncio.to_thread(Selection, survey, self._selection)
+            self._selected = revision
+        if (inputs := (revision, self._commits)) == self._offered:
+            return
+        offers = Offers(state, self._find, wall_clock_ms())
+        items = [_item_of_others(*each) for each in self._selection.others.items()]
+        for each in self._selection.affected:
+            has_offer = each.component and each.is_known
+            items.append(_item_of(each, await offers.of(each) if has_offer else Offer("")))
+            await asyncio.sleep(0)
+        self._signal = VulnerabilitySignal(items, self._selection.may_exist)
+        self._offered = None if offers.lacks_sboms else inputs
+
+
+def _item_of(affected: Affected, offer: Offer) -> VulnerabilityItem:
+    (level, score), nodes = affected.severity, len(affected.rows)
+    packages = (f"{name} {has} (fixed in {fixed})" for name, has, fixed in affected.packages)
+    parts = (
+        f"severity {level.name.lower()}{f' ({score:g})' if score else ''}",
+        f"{listed(packages, MAX_IN_ITEM)} on {counted(nodes, 'node')}",
+        offer.text if affected.is_known else "it is not known yet what is installed there now",
+    )
+    search = ("get", "affected-nodes", affected.vulnerability, "--domain", affected.domain)
+    place = f"in {affected.component}" if affected.component else "on hosts"
+    return VulnerabilityItem(
+        affected.domain,
+        affected.subject,
+        f"{affected.vulnerability} {place}",
+        _SEVERITIES[level],
+        "; ".join(filter(None, parts)),
+        shlex.join(("souverixctl", *(offer.command or search))),
+        nodes,
+    )
+
+
+def _item_of_others(domain: str, others: Others) -> VulnerabilityItem:
+    return VulnerabilityItem(
+        domain,
+        OTHERS,
+        "more vulnerabilities",
+        _SEVERITIES[others.worst],
+        f"{others.number} more with a fix, but without an item; the worst has severity {others.worst.name.lower()}",
+        f"souverixctl get vulnerabilities --domain {domain}",
+    )

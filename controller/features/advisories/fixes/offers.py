@@ -1,0 +1,130 @@
+"""Finds the release that fixes a vulnerability, and the command that rolls it out."""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import json
+import re
+from typing import Final, NamedTuple
+
+from controller.features.advisories.fixes.releases import Find, ReleaseFindings, listed, why_above_limit
+from controller.features.advisories.fixes.selection import Affected, needs_attention
+from controller.fleet.facts import exists
+from controller.fleet.rollout.demands import declaration_of
+from controller.fleet.rollout.edits import is_aborted
+from controller.fleet.rollout.undoing import is_downgrade
+from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.release_review import ReviewedRelease, versions_named
+from federation.events.aspects import ROLLOUT_RUN
+from federation.state.state import State
+from souverix.v1 import artifact_pb2, rollout_pb2
+
+#: Longest id of an offered rollout before its number. An id has at most 63 characters.
+MAX_STEM: Final = 56
+
+#: Most packages, reasons or other vulnerabilities that an item names.
+MAX_IN_ITEM: Final = 3
+
+_FREE: Final = (artifact_pb2.EXPOSURE_NOT_AFFECTED, artifact_pb2.EXPOSURE_SUPPRESSED)
+
+
+class Offer(NamedTuple):
+    """What fixes a vulnerability in a component, or why nothing does."""
+
+    text: str
+    #: Arguments of `souverixctl`. Empty: there is no such release.
+    command: tuple[str, ...] = ()
+
+
+class Offers:
+    """The offers of one pass. It caches artifacts and their findings."""
+
+    def __init__(self, state: State, find: Find, now_ms: int) -> None:
+        self._state, self._find = state, find
+        self._supply_policy = AdmissionPolicy(state, now_ms)
+        self._found: dict[ReviewedRelease, ReleaseFindings] = {}
+        self._later = functools.cache(self._later_releases)
+        #: Whether an SBOM was missing. No event tells that it has arrived.
+        self.lacks_sboms = False
+
+    async def of(self, affected: Affected) -> Offer:
+        """Offers the lowest verified release that would get no item; else the lowest without this vulnerability.
+
+        It is later than each affected version, and within the severity limits. Raises `OSError`.
+        """
+        domain, component = affected.domain, affected.component
+        fallback, obstacle = None, ""
+        for version, release, is_verified in self._later(domain, component, affected.versions):
+            findings, name = await self._findings(release), f"{component} {version}"
+            exposure = await findings.exposure(affected.vulnerability)
+            if exposure == artifact_pb2.EXPOSURE_AFFECTED:
+                continue
+            if exposure not in _FREE:
+                gaps = listed(findings.gaps, MAX_IN_ITEM) or "its SBOM does not tell"
+                obstacle = f"it is not known whether {name} has it: {gaps}"
+            elif not is_verified:
+                obstacle = f"{name} would fix it, but is not verified"
+            elif reason := await why_above_limit(self._state, release, self._findings):
+                obstacle = reason
+            else:
+                is_fixed = exposure == artifact_pb2.EXPOSURE_NOT_AFFECTED
+                text = f"{name} fixes it" if is_fixed else f"it is suppressed in {name}"
+                command = self._command(domain, component, version)
+                others = [id_ for id_, each in findings.affected.items() if needs_attention(each)]
+                if not others:
+                    return Offer(text, command)
+                fallback = fallback or Offer(f"{text}, but has {listed(others, MAX_IN_ITEM)}", command)
+        return fallback or Offer(obstacle or f"no later release of {component} is known to fix it")
+
+    def _later_releases(
+        self, domain: str, component: str, running: frozenset[str]
+    ) -> list[tuple[str, ReviewedRelease, bool]]:
+        """Returns the later versions, lowest first, each with its release and whether that is verified."""
+        index = self._supply_policy.index
+        versions = {
+            each.claim.version
+            for owner in index.path(domain)
+            for each in index.all_artifacts(owner)
+            if each.exists and each.claim.component == component
+        }
+        later = sorted(each for each in versions if all(is_downgrade(each, old) for old in running))
+        releases = []
+        for version in sorted(later, key=functools.cmp_to_key(_compare)):
+            if (artifact := self._supply_policy.artifact(domain, version, component)) is not None:
+                coverage, spec, _ = artifact
+                release = ReviewedRelease.of(domain, coverage.artifact, spec)
+                releases.append((version, release, coverage.is_verified))
+        return releases
+
+    async def _findings(self, release: ReviewedRelease) -> ReleaseFindings:
+        anywhere = release._replace(domain="")
+        findings = self._found.get(anywhere) or self._found.get(release)
+        if findings is None:
+            findings = await self._find(release)
+            self._found[release if findings.depends_on_domain else anywhere] = findings
+            self.lacks_sboms |= findings.is_unread
+        return findings
+
+    def _command(self, domain: str, component: str, version: str) -> tuple[str, ...]:
+        """Returns the command that creates the rollout, or that shows it while it goes on."""
+        stem = re.sub("[^a-z0-9]+", "-", f"fix-{component}-{version}".lower())[:MAX_STEM].rstrip("-")
+        id_, numbers = stem, itertools.count(2)
+        while exists(self._state, domain, subject := f"rollouts/{id_}"):
+            rollout = declaration_of(self._state, domain, subject)
+            run = ROLLOUT_RUN.read(self._state, domain, subject)
+            is_completed = run is not None and run.state == rollout_pb2.ROLLOUT_STATE_COMPLETED
+            named = versions_named(self._supply_policy, domain, rollout.spec)
+            if (component, version) in named and not (is_completed or is_aborted(self._state, rollout)):
+                return "rollout", "status", f"{domain}/{id_}"
+            id_ = f"{stem}-{next(numbers)}"
+        is_plain = re.fullmatch("[a-z][a-z0-9-]*", component)
+        nodes = f"installed:{component if is_plain else json.dumps(component, ensure_ascii=False)}"
+        if len(self._state.authority.subtree_of(domain)) > 1:  # Those below have their own items.
+            nodes += f" AND domain = {domain}"
+        target = ("--target-component", f"{component}={version}")
+        return "create", "rollout", f"{domain}/{id_}", *target, "--filter", nodes
+
+
+def _compare(first: str, second: str) -> int:
+    return is_downgrade(first, second) - is_downgrade(second, first)

@@ -1,0 +1,179 @@
+"""Selects the vulnerabilities that get attention items: the worst of each domain. All functions block."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final, NamedTuple
+from urllib.parse import quote
+
+import numpy as np
+
+from controller.features.advisories.matching.matches import WORST_FIRST, Matched
+from controller.features.advisories.matching.postings import Numbers
+from controller.features.advisories.matching.survey import Finding, Survey
+from controller.features.advisories.osv.evaluation import Status
+from controller.features.advisories.osv.severity import Level, Severity
+from controller.features.supply.sboms.exposure import NOT_MEASURED, NOT_READ
+
+#: Most items of single vulnerabilities in a domain. One old host has hundreds, and would hide all other kinds.
+MAX_ITEMS: Final = 20
+
+#: The subject of the item for all others.
+OTHERS: Final = "vulnerabilities/others"
+
+#: Ranks that one level takes, and the rank of what a domain does not have.
+_RANKS_PER_LEVEL: Final = 256
+_ABSENT: Final = _RANKS_PER_LEVEL * len(WORST_FIRST)
+
+
+class Affected(NamedTuple):
+    """The nodes of one domain that have a vulnerability in one component."""
+
+    domain: str
+    vulnerability: str
+    #: Empty: their hosts.
+    component: str
+    severity: Severity
+    rows: Numbers
+    #: The versions of the component that have it.
+    versions: frozenset[str]
+    #: Name, installed version and fixed version of each package.
+    packages: tuple[tuple[str, str, str], ...]
+    #: False: they had it, and it is not known what they have now.
+    is_known: bool = True
+
+    @property
+    def subject(self) -> str:
+        """The subject of its item."""
+        return subject_of(self.vulnerability, self.component)
+
+
+class Others(NamedTuple):
+    """The vulnerabilities of a domain beyond `MAX_ITEMS`. One in two components counts twice."""
+
+    number: int
+    worst: Level
+
+
+def subject_of(vulnerability: str, component: str) -> str:
+    """Returns the subject of an item."""
+    place = f"components/{component}" if component else "hosts"
+    return f"vulnerabilities/{quote(vulnerability, safe=':')}/{place}"
+
+
+def needs_attention(matched: Matched) -> bool:
+    """Tells whether a vulnerability is present, has a fix, and is not rated unimportant."""
+    is_present = matched.status is Status.AFFECTED
+    return is_present and matched.has_fix and matched.severity.level is not Level.UNIMPORTANT
+
+
+class Selection:
+    """What needs attention in a survey of nodes. `earlier` is the previous selection of this process."""
+
+    def __init__(self, survey: Survey, earlier: Selection | None) -> None:
+        self._survey = survey
+        places = survey.uses.places
+        self._codes = {name: n for n, name in enumerate(dict.fromkeys(e.domain for e in places))}
+        of_places = np.array([self._codes[each.domain] for each in places], np.int64)
+        self._domain_of_use = of_places[survey.uses.place_codes]
+        #: By subject, its rank in each domain. Severities differ between distributions, and so between domains.
+        self._ranks: dict[str, Numbers] = {}
+        self.others: dict[str, Others] = {}
+        self.affected = list(self._worst())
+        self.affected += self._unknown_now(earlier.affected if earlier else ())
+        #: Domains and components that have had an unread SBOM ever since the start, and their items in that time.
+        self._never_read: set[tuple[str, str]] = survey.unread()
+        self._shown = {(each.domain, each.subject) for each in self.affected}
+        self._shown |= {(domain, OTHERS) for domain in self.others}
+        self._once_shown: set[tuple[str, str]] = set(self._shown)
+        if earlier is not None:
+            self._never_read &= earlier._never_read
+            self._once_shown |= {each for each in earlier._once_shown if self._is_unread(*each)}
+
+    def may_exist(self, domain: str, subject: str) -> bool:
+        """Tells whether the cause of an item may exist, also if it has made room, or was found before the start."""
+        ranks, code = self._ranks.get(subject), self._codes.get(domain)
+        is_present = ranks is not None and code is not None and ranks[code] < _ABSENT
+        if is_present or (domain, subject) in self._shown:
+            return True
+        return (domain, subject) not in self._once_shown and self._is_unread(domain, subject)
+
+    def _is_unread(self, domain: str, subject: str) -> bool:
+        if subject == OTHERS:
+            return any(each == domain for each, _ in self._never_read)
+        return (domain, subject.partition("/components/")[2]) in self._never_read
+
+    def _worst(self) -> Iterator[Affected]:
+        causes = []
+        for matched in filter(needs_attention, self._survey.vulnerabilities()):
+            for component, findings in self._by_component(matched).items():
+                ranks = np.full(len(self._codes), _ABSENT, np.int16)
+                for finding in sorted(findings, key=_rank_of, reverse=True):
+                    ranks[self._domain_of_use[finding.uses]] = _rank_of(finding)
+                self._ranks[subject := subject_of(matched.id, component)] = ranks
+                causes.append((subject, matched, component))
+        # The order of equals must not depend on other domains, or each controller would choose other items.
+        causes.sort(key=lambda each: each[0], reverse=True)
+        table = np.array([self._ranks[subject] for subject, _, _ in causes])
+        chosen = defaultdict(list)
+        for domain, code in self._codes.items() if causes else ():
+            ranks = table[:, code]
+            order = ranks.argsort(kind="stable")[: np.count_nonzero(ranks < _ABSENT)]
+            for number in order[:MAX_ITEMS].tolist():
+                chosen[number].append(domain)
+            if len(rest := order[MAX_ITEMS:]):
+                self.others[domain] = Others(len(rest), WORST_FIRST[ranks[rest[0]] // _RANKS_PER_LEVEL])
+        for number, domains in chosen.items():
+            yield from self._affected(*causes[number][1:], domains)
+
+    def _by_component(self, matched: Matched) -> dict[str, list[Finding]]:
+        found = defaultdict(list)
+        for each in self._survey.findings(matched):
+            counts = each.is_affected and each.suppression is None
+            if counts and each.fixed_version and each.severity.level is not Level.UNIMPORTANT:
+                found[each.component].append(each)
+        return found
+
+    def _affected(self, matched: Matched, component: str, domains: Iterable[str]) -> Iterator[Affected]:
+        rows: dict[int, dict[Finding, Numbers]] = defaultdict(dict)
+        for finding in self._by_component(matched)[component]:
+            uses = finding.uses[self._domain_of_use[finding.uses].argsort()]
+            codes, starts = np.unique(self._domain_of_use[uses], return_index=True)
+            parts = np.split(self._survey.uses.rows[uses], starts[1:])
+            for code, part in zip(codes.tolist(), parts, strict=True):
+                rows[code][finding] = part
+        for domain in domains:
+            found = rows[self._codes[domain]]
+            packages = {(e.package.package.name, e.package.version, e.fixed_version) for e in found}
+            yield Affected(
+                domain,
+                matched.id,
+                component,
+                min(found, key=_rank_of).severity,
+                np.unique(np.concatenate(list(found.values()))),
+                frozenset(each.version for each in found),
+                tuple(sorted(packages)),
+            )
+
+    def _unknown_now(self, earlier: Sequence[Affected]) -> list[Affected]:
+        """Returns the earlier items whose nodes have an SBOM that is not read yet, or have measured nothing."""
+        uses, rows = self._survey.uses, defaultdict(list)
+        is_unknown = np.isin(uses.documents, (NOT_READ, NOT_MEASURED))
+        is_unknown |= uses.documents >= self._survey.matches.documents
+        for row, code in np.stack([uses.rows, uses.place_codes], 1)[is_unknown].tolist():
+            rows[uses.places[code].domain, uses.places[code].component].append(row)
+        kept: dict[str, list[Affected]] = defaultdict(list)
+        for each in earlier:
+            if unknown := rows.get((each.domain, each.component)):
+                ranks, left = self._ranks.get(each.subject), np.intersect1d(each.rows, unknown)
+                if len(left) and (ranks is None or ranks[self._codes[each.domain]] == _ABSENT):
+                    kept[each.domain].append(each._replace(rows=left, is_known=False))
+        return [each for items in kept.values() for each in items[:MAX_ITEMS]]
+
+
+def _rank_of(finding: Finding) -> int:
+    """Sorts the worst first. Within a level, components come before hosts, because a rollout can fix them."""
+    level, score = finding.severity
+    within_level = (0 if finding.component else _RANKS_PER_LEVEL // 2) + 100 - round(score * 10)
+    return WORST_FIRST.index(level) * _RANKS_PER_LEVEL + within_level
