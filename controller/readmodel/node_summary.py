@@ -237,7 +237,10 @@ class NodeSummary(NamedTuple):
     #: The component to which the node's version belongs; empty if it is not known.
     main_component: str = ""
     #: What it reports of its components.
-    installed: Annotated[tuple[Installed, ...], Field("supply_chain.components.name", "installed", compared_as=FieldType.TAGS, part=0)] = ()
+    installed: Annotated[
+        tuple[Installed, ...],
+        Field("supply_chain.components.name", "installed", compared_as=FieldType.TAGS, part=0),
+    ] = ()
     #: The id of the policy that it names, itself or by a layer.
     named_policy: str = ""
     #: From `outline_of`.

@@ -14,7 +14,6 @@ import contextlib
 import logging
 from typing import Any, NoReturn
 
-from controller.fleet.supply.release_review import ReleaseReview
 from controller.auth.authorizer import Authorizer
 from controller.config.sections import ControllerConfig
 from controller.errors.exceptions import JournalClosed
@@ -26,6 +25,7 @@ from controller.eventlog.witness import Continuity
 from controller.fleet.connectivity.table import ConnectivityTable
 from controller.fleet.revocation.entries import Revocations
 from controller.fleet.set_back import key_of, pause_s
+from controller.fleet.supply.release_review import ReleaseReview
 from controller.fleet.twin.freshness import LiveView
 from controller.fleet.twin.history import Histories
 from controller.pki.key_sharing import KeySharing

@@ -7,15 +7,15 @@ import secrets
 from collections.abc import Callable
 from typing import Any
 
-from controller.fleet.supply.release_review import ReviewedRelease
-from controller.rpc.facts.severity_checks import ReviewNeeded
 from controller.auth.caller import Caller
 from controller.auth.methods import method_of, response_to
 from controller.fleet.facts import Facts
+from controller.fleet.supply.release_review import ReviewedRelease
 from controller.replica.node_rules import OPERATE, Permissions, autonomy_of, check_autonomy
 from controller.replica.replica import Replica
 from controller.replica.writes import Executed, Forwarded, WriteCall, WriteContext
 from controller.rpc.facts.rules import RuleCheck
+from controller.rpc.facts.severity_checks import ReviewNeeded
 from controller.rpc.request_fields import check_enums
 from controller.rpc.template_checks import check_templates
 from controller.sync.autonomy import is_bound
@@ -80,7 +80,7 @@ async def write(
             request_id=request.request_id,
             validate_only=request.validate_only,
             durable_at=request.durable_at,
-        )
+        ),
     )
     if isinstance(result, Forwarded):
         reply.ParseFromString(result.response)

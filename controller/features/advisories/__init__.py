@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from controller.features.advisories.feeds.installation import install as install_feeds
+from controller.features.advisories.fixes.installation import install as install_fixes
 from controller.features.advisories.matching.api import install as install_matching
 from controller.features.advisories.vex.api import install as install_vex
 from controller.rpc.host import Host
@@ -11,3 +12,4 @@ from controller.rpc.host import Host
 def install(host: Host) -> None:
     """Serves feeds and suppressions, and matches the advisories against the SBOMs. Needs the feature `supply`."""
     install_matching(host, install_feeds(host), install_vex(host))
+    install_fixes(host)

@@ -55,7 +55,13 @@ class Announcements:
         return receivers_pb2.WebhookRecord(open=self.open.values(), waiting=self.waiting)
 
     def due(
-        self, items: Iterable[Item], queue: AttentionQueue, now_s: float, *, complete: bool, may_exist: Callable[[Cause], bool] = lambda _: False
+        self,
+        items: Iterable[Item],
+        queue: AttentionQueue,
+        now_s: float,
+        *,
+        complete: bool,
+        may_exist: Callable[[Cause], bool] = lambda _: False,
     ) -> list[tuple[EventType, str]]:
         """Returns the notifications that are due, each with the item's id.
 
@@ -64,7 +70,9 @@ class Announcements:
         """
         differences = list(self._differences(items))
         if complete:
-            ended = (id_ for id_, item in self.open.items() if not _is_active(item, queue, may_exist))
+            ended = (
+                id_ for id_, item in self.open.items() if not _is_active(item, queue, may_exist)
+            )
             differences += ((EventType.ENDED, id_) for id_ in ended)
         self._since_s = {each: self._since_s.get(each, now_s) for each in differences}
         return [each for each, at_s in self._since_s.items() if now_s - at_s >= self._delay_s]
@@ -130,7 +138,9 @@ def _size_limit_for(item: attention_pb2.AttentionItem) -> float:
     return MAX_RECORD_BYTES * (1 - RESERVED_SHARE * (Severity.CRITICAL - item.severity))
 
 
-def _is_active(item: attention_pb2.AttentionItem, queue: AttentionQueue, may_exist: Callable[[Cause], bool]) -> bool:
+def _is_active(
+    item: attention_pb2.AttentionItem, queue: AttentionQueue, may_exist: Callable[[Cause], bool]
+) -> bool:
     """Tells whether the cause of an item exists; for a group, as long as one member has the problem."""
     kind = KINDS.get(item.kind)
     if kind is None:

@@ -154,7 +154,11 @@ class Webhook:
         queue, announced, now_ms = self._feed.queue, self._announced, wall_clock_ms()
         messages = []
         for event_type, id_ in announced.due(
-            self._items(now_ms), queue, time.monotonic(), complete=self._feed.has_caught_up, may_exist=self._feed.may_exist
+            self._items(now_ms),
+            queue,
+            time.monotonic(),
+            complete=self._feed.has_caught_up,
+            may_exist=self._feed.may_exist,
         ):
             message = announced.open.get(id_)
             if event_type is not EventType.ENDED and (item := queue.get(id_)) is not None:

@@ -22,13 +22,13 @@ from controller.features.attention.checks.trust import check_attestation, check_
 from controller.features.attention.conditions import AttentionKind, Cause, CheckResult, Condition
 from controller.features.attention.node_check import NodeCheck
 from controller.features.attention.probe import Probe, ProbeContext
+from controller.features.attention.probes.vulnerabilities import VULNERABILITY, condition_of
 from controller.features.attention.queue import AttentionQueue
 from controller.features.attention.scores import weight_of
 from controller.features.attention.screening import Rows, Screening
 from controller.features.attention.sources import FactSources
 from controller.fleet.attention.rules import Limits, Weights
 from controller.fleet.attention.signals import Signals, VulnerabilityItem, VulnerabilitySignal
-from controller.features.attention.probes.vulnerabilities import VULNERABILITY, condition_of
 from controller.fleet.twin.measurements import Change
 from controller.readmodel.live_columns import SLICE
 from controller.replica.replica import Replica

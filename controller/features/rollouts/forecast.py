@@ -13,9 +13,8 @@ from typing import Final
 import numpy as np
 from google.protobuf.struct_pb2 import Struct
 
-from controller.fleet.supply.release_review import ReleaseChange
-from controller.features.rollouts.vulnerabilities import release_changes
 from controller.features.rollouts.nodes import Rows
+from controller.features.rollouts.vulnerabilities import release_changes
 from controller.fleet.facts import Facts, state_of
 from controller.fleet.layers.documents import Keys, changes, value_at
 from controller.fleet.rollout.attempts import State
@@ -24,6 +23,7 @@ from controller.fleet.rollout.laying import Laying
 from controller.fleet.rollout.undoing import why_no_way_back
 from controller.fleet.rollout.wanted import Report, report_of
 from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.release_review import ReleaseChange
 from controller.fleet.twin.configuration_drift import spell_path
 from controller.fleet.twin.drift_waivers import CONFIGURATION_FIELD
 from controller.fleet.twin.effective import EffectiveState, GovernedField, effective_state
@@ -75,7 +75,10 @@ class Forecast:
             domain = columns.values["domain"].values[columns.column("domain")[row]]
             if (record := self._laying(domain).begin(f"nodes/{node}", 0)) is not None:
                 unexamined -= number
-                report, wanted = report_of(self._facts, domain, f"nodes/{node}"), record.attempts[-1].wanted
+                report, wanted = (
+                    report_of(self._facts, domain, f"nodes/{node}"),
+                    record.attempts[-1].wanted,
+                )
                 for change in release_changes(self._supply_policy, domain, report, wanted):
                     self.changes[change] += number
                 for text in dict.fromkeys(self._of_node(domain, f"nodes/{node}", record)):

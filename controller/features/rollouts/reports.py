@@ -7,8 +7,6 @@ from collections.abc import Iterator, Sequence
 
 import numpy as np
 
-from controller.features.rollouts.vulnerabilities import compared, limits_below, refusals
-from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.auth.caller import Caller
 from controller.features.nodes.reads import snapshot_of
 from controller.features.rollouts.accounts import NODE_STATES, added, budget_of, slots_taken
@@ -19,6 +17,7 @@ from controller.features.rollouts.plan import obstacles, shortest_time_s
 from controller.features.rollouts.progress import State
 from controller.features.rollouts.run import Run, added_up
 from controller.features.rollouts.verdict import advise, why_unsafe
+from controller.features.rollouts.vulnerabilities import compared, limits_below, refusals
 from controller.fleet.command.delivery import Target
 from controller.fleet.command.desired_state import DesiredStates
 from controller.fleet.command.messages import delivery_to
@@ -31,6 +30,7 @@ from controller.fleet.rollout.evidence import reported_reason
 from controller.fleet.rollout.history import attempts_of, in_progress, last_of
 from controller.fleet.rollout.overlap import later_than, rollouts_reaching
 from controller.fleet.rollout.wanted import report_of
+from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.change_rules import check_levels
 from controller.fleet.twin.domain import check_domain, is_known
 from controller.fleet.twin.fields import check_id

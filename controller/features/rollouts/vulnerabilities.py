@@ -84,7 +84,7 @@ async def refusals(
 async def limits_below(
     review: ReleaseReview, rollout: Declaration, changes: Iterable[ReleaseChange]
 ) -> list[str]:
-    """Returns warnings about the limits of lower domains. A zone must not be able to stop the rollout of its siblings."""
+    """Returns warnings about the limits of lower domains. A zone must not stop the rollout of its siblings."""
     releases = (e.new for e in changes if e.new is not None and e.new.domain != rollout.owner)
     reasons = await _reasons(review, () if rollout.spec.undoes else releases)
     return [f"{reason}; that does not stop this rollout" for reason in reasons]

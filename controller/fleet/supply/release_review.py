@@ -48,7 +48,7 @@ class ReleaseReview(Protocol):
     """Answers from the feeds of this controller."""
 
     async def why_refused(self, release: ReviewedRelease) -> str:
-        """Returns why a release is above the severity limit of its domain, for people; empty if it is not known to be."""
+        """Returns why a release is above the severity limit of its domain, for people; empty if not known to be."""
 
     async def compare(self, change: ReleaseChange) -> rollout_pb2.VulnerabilityChange:
         """Returns what an update fixes and brings, without the number of nodes."""

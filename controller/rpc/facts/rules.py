@@ -12,12 +12,12 @@ from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import Message
 
-from controller.fleet.supply.release_review import ReviewedRelease
 from controller.auth.caller import Caller
 from controller.auth.methods import method_of
 from controller.auth.roles import Role
 from controller.fleet.facts import Facts, exists
 from controller.fleet.layers.ranks import ranks_key
+from controller.fleet.supply.release_review import ReviewedRelease
 from controller.replica.node_rules import (
     Permissions,
     check_autonomy,
@@ -165,7 +165,12 @@ class RuleCheck:
     """Applies the rules to what one request drafts in a proposal from now on."""
 
     def __init__(
-        self, replica: Replica, caller: Caller, request: Message, proposal: Proposal, reviews: Mapping[ReviewedRelease, str]
+        self,
+        replica: Replica,
+        caller: Caller,
+        request: Message,
+        proposal: Proposal,
+        reviews: Mapping[ReviewedRelease, str],
     ) -> None:
         self._reviews = reviews
         self._authorizer = replica.authorizer

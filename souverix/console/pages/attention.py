@@ -103,7 +103,9 @@ def step_of(item: attention_pb2.AttentionItem, back: str) -> Step:
         match shlex.split(item.next_step)[1:]:
             case ["create", "rollout", name, *options] if back:
                 form = {"domain": item.domain, "id": short_name(name), "back": back}
-                form |= zip((each.removeprefix("--") for each in options[::2]), options[1::2], strict=False)
+                form |= zip(
+                    (each.removeprefix("--") for each in options[::2]), options[1::2], strict=False
+                )
                 return Step("Roll out the fix", f"/do/start-rollout?{urlencode(form)}")
             case ["rollout", "status", name]:
                 return Step("See the rollout", f"{base}rollouts/{quote(short_name(name))}")

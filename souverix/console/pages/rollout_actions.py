@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
-from souverix.client.rollouts import describe_update, vulnerability_lines
 from souverix.client import AsyncClient, BadInput
+from souverix.client.rollouts import describe_update, vulnerability_lines
 from souverix.console.display import label
 from souverix.console.forms.action import Action, Field, Outcome, Panel
 from souverix.console.forms.effects import read_until
@@ -22,7 +22,12 @@ async def _plan(client: AsyncClient, outcome: Outcome) -> Mapping[str, Any]:
     request = rollout_pb2.PlanRolloutRequest(
         domain=rollout.domain, rollout_id=rollout.id, spec=rollout.spec
     )
-    return {"rollout": rollout, "plan": await client.call(request), "describe_update": describe_update, "vulnerability_lines": vulnerability_lines}
+    return {
+        "rollout": rollout,
+        "plan": await client.call(request),
+        "describe_update": describe_update,
+        "vulnerability_lines": vulnerability_lines,
+    }
 
 
 async def _standing(action: str, client: AsyncClient, outcome: Outcome) -> Mapping[str, Any]:

@@ -53,7 +53,9 @@ _ITEMS: Final = "items"
 class VulnerabilityItems:
     """The items of one replica. `run` must be running."""
 
-    def __init__(self, replica: Replica, feeds: LiveFeeds, matches: LiveMatches, find: Find) -> None:
+    def __init__(
+        self, replica: Replica, feeds: LiveFeeds, matches: LiveMatches, find: Find
+    ) -> None:
         self._replica, self._feeds, self._matches, self._find = replica, feeds, matches, find
         errors = replica.telemetry.instrument(catalogue.RECONCILE_ERRORS)
         self._queue: WorkQueue[str] = WorkQueue(type(self).__name__, errors)

@@ -8,7 +8,12 @@ import json
 import re
 from typing import Final, NamedTuple
 
-from controller.features.advisories.fixes.releases import Find, ReleaseFindings, listed, why_above_limit
+from controller.features.advisories.fixes.releases import (
+    Find,
+    ReleaseFindings,
+    listed,
+    why_above_limit,
+)
 from controller.features.advisories.fixes.selection import Affected, needs_attention
 from controller.fleet.facts import exists
 from controller.fleet.rollout.demands import declaration_of
@@ -74,7 +79,9 @@ class Offers:
                 others = [id_ for id_, each in findings.affected.items() if needs_attention(each)]
                 if not others:
                     return Offer(text, command)
-                fallback = fallback or Offer(f"{text}, but has {listed(others, MAX_IN_ITEM)}", command)
+                fallback = fallback or Offer(
+                    f"{text}, but has {listed(others, MAX_IN_ITEM)}", command
+                )
         return fallback or Offer(obstacle or f"no later release of {component} is known to fix it")
 
     def _later_releases(
@@ -108,14 +115,18 @@ class Offers:
 
     def _command(self, domain: str, component: str, version: str) -> tuple[str, ...]:
         """Returns the command that creates the rollout, or that shows it while it goes on."""
-        stem = re.sub("[^a-z0-9]+", "-", f"fix-{component}-{version}".lower())[:MAX_STEM].rstrip("-")
+        stem = re.sub("[^a-z0-9]+", "-", f"fix-{component}-{version}".lower())[:MAX_STEM].rstrip(
+            "-"
+        )
         id_, numbers = stem, itertools.count(2)
         while exists(self._state, domain, subject := f"rollouts/{id_}"):
             rollout = declaration_of(self._state, domain, subject)
             run = ROLLOUT_RUN.read(self._state, domain, subject)
             is_completed = run is not None and run.state == rollout_pb2.ROLLOUT_STATE_COMPLETED
             named = versions_named(self._supply_policy, domain, rollout.spec)
-            if (component, version) in named and not (is_completed or is_aborted(self._state, rollout)):
+            if (component, version) in named and not (
+                is_completed or is_aborted(self._state, rollout)
+            ):
                 return "rollout", "status", f"{domain}/{id_}"
             id_ = f"{stem}-{next(numbers)}"
         is_plain = re.fullmatch("[a-z][a-z0-9-]*", component)

@@ -104,7 +104,9 @@ class Reviewer:
     async def compare(self, change: ReleaseChange) -> rollout_pb2.VulnerabilityChange:
         """See `ReleaseReview.compare`."""
         component, before, after, *_ = change
-        result = rollout_pb2.VulnerabilityChange(component=component, from_version=before, to_version=after)
+        result = rollout_pb2.VulnerabilityChange(
+            component=component, from_version=before, to_version=after
+        )
         if await self._matches.revision() is None:
             result.unknown.append("this controller has no feed of advisories")
             return result
@@ -125,7 +127,9 @@ class Reviewer:
         unknown += new.undecided if new else ()
         reasons = [f"whether version {after} has {listed(unknown)}"] if unknown else []
         if suppressed:
-            reasons.append(f"version {after}: suppressed, but not known to be fixed: {listed(suppressed)}")
+            reasons.append(
+                f"version {after}: suppressed, but not known to be fixed: {listed(suppressed)}"
+            )
         reasons += [f"version {after}: {gap}" for gap in (new.gaps if new else ["no artifact"])]
         if before:
             gaps = old.gaps if old else ["the nodes have measured no declared release"]

@@ -123,7 +123,9 @@ class Selection:
             for number in order[:MAX_ITEMS].tolist():
                 chosen[number].append(domain)
             if len(rest := order[MAX_ITEMS:]):
-                self.others[domain] = Others(len(rest), WORST_FIRST[ranks[rest[0]] // _RANKS_PER_LEVEL])
+                self.others[domain] = Others(
+                    len(rest), WORST_FIRST[ranks[rest[0]] // _RANKS_PER_LEVEL]
+                )
         for number, domains in chosen.items():
             yield from self._affected(*causes[number][1:], domains)
 
@@ -135,7 +137,9 @@ class Selection:
                 found[each.component].append(each)
         return found
 
-    def _affected(self, matched: Matched, component: str, domains: Iterable[str]) -> Iterator[Affected]:
+    def _affected(
+        self, matched: Matched, component: str, domains: Iterable[str]
+    ) -> Iterator[Affected]:
         rows: dict[int, dict[Finding, Numbers]] = defaultdict(dict)
         for finding in self._by_component(matched)[component]:
             uses = finding.uses[self._domain_of_use[finding.uses].argsort()]

@@ -458,7 +458,9 @@ POLICIES = Resource(
             "--severity-limit",
             "Refuse a release with a vulnerability above this severity when it is newly declared. What is in force"
             " stays, and an undo is never refused. critical refuses nothing.",
-            type=click.Choice(("unimportant", "low", "medium", "high", "critical"), case_sensitive=False),
+            type=click.Choice(
+                ("unimportant", "low", "medium", "high", "critical"), case_sensitive=False
+            ),
         ),
     ),
 )

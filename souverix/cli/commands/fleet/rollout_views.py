@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from souverix.client.rollouts import describe_update, vulnerability_lines
 from souverix.cli.output.times import seconds_of
 from souverix.cli.results import Columns, cells, scoped_id, show_table, word
 from souverix.cli.session import Session
 from souverix.client.rollouts import (
     cut_off_notes,
+    describe_update,
     nodes_in,
     not_updated_in,
+    vulnerability_lines,
     without_pending,
 )
 from souverix.formatting import counted, format_duration
@@ -77,9 +78,13 @@ def show_plan(
         f"{counted(nodes, 'node')}; about {time}, going by their earlier updates (10m for a node that has had none)"
     )
     for change in plan.vulnerability_changes:
-        feeds = f", by advisories up to {change.feed_time.ToJsonString()[:10]}" * change.HasField("feed_time")
+        feeds = f", by advisories up to {change.feed_time.ToJsonString()[:10]}" * change.HasField(
+            "feed_time"
+        )
         session.output.line()
-        session.output.line(f"Vulnerabilities, {describe_update(change)} on {counted(change.nodes, 'node')}{feeds}:")
+        session.output.line(
+            f"Vulnerabilities, {describe_update(change)} on {counted(change.nodes, 'node')}{feeds}:"
+        )
         for line in vulnerability_lines(change):
             session.output.line(f"  {line}")
     for obstacle in plan.obstacles:

@@ -1,0 +1,82 @@
+"""Signed releases of "web". Version N has version N of the package "lib"."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+
+from controller.fleet.facts import timestamp
+from controller.scheduling.steady_clock import wall_clock_ms
+from federation.events.aspects import ACTUAL_STATE
+from souverix.v1 import artifact_pb2, node_pb2, vex_pb2
+from tests.advisories import affected, record
+from tests.feeds import archive_of, import_at
+from tests.unit.controller.features.supply.sboms.running import complete, declare, upload, web
+from tests.unit.controller.harness import Controller
+
+_KEY = ec.generate_private_key(ec.SECP256R1())
+_PEM = serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo
+FACTORY = artifact_pb2.TrustedSigner(
+    name="factory",
+    public_key_pem=_KEY.public_key().public_bytes(*_PEM).decode(),
+    uses=[artifact_pb2.SIGNER_USE_PAYLOAD],
+)
+
+
+def flaw(number: int, events: str, severity: str = "HIGH") -> bytes:
+    entry = affected("PyPI", "lib", events)
+    return record(f"CVE-2026-{number}", entry, database_specific={"severity": severity})
+
+
+async def publish(root: Controller, *records: bytes) -> None:
+    await import_at(root.stub, archive_of(records))
+
+
+def sbom_of(version: str) -> bytes:
+    return complete(f"pkg:pypi/lib@{version}")
+
+
+async def release(root: Controller, *versions: str, **spec: Any) -> None:
+    for version in versions:
+        signature = {"signature": _KEY.sign(version.encode(), ec.ECDSA(hashes.SHA256()))}
+        usual = {"payload_signature": signature}
+        if "sbom" not in spec:
+            usual["sbom"] = await upload(root, sbom_of(version))
+        await declare(root, "global", version, **usual | spec)
+
+
+async def runs(
+    root: Controller, node: str, version: str, domain: str = "global", **fields: Any
+) -> None:
+    if not any(each == f"nodes/{node}" for each in root.state.subjects_of(domain, "nodes")):
+        await root.stub.CreateNode(node_pb2.CreateNodeRequest(domain=domain, node_id=node))
+    report = node_pb2.ActualState(
+        components=[web(version, is_application=True, health="RUNTIME_HEALTH_OK", **fields)],
+        runtime={"health": "RUNTIME_HEALTH_OK"},
+        report_time=timestamp(wall_clock_ms()),
+    )
+    await root.submit(
+        lambda p: p.write(domain, f"nodes/{node}", ACTUAL_STATE, report, principal=f"node:{node}")
+    )
+
+
+async def exempt(root: Controller, number: int, domain: str = "global") -> None:
+    end = timestamp(wall_clock_ms() + 86_400_000)
+    spec = vex_pb2.ExemptionSpec(
+        vulnerability=f"CVE-2026-{number}", reason="unused", expire_time=end
+    )
+    await root.stub.CreateExemption(
+        vex_pb2.CreateExemptionRequest(domain=domain, exemption_id=f"e{number}", spec=spec)
+    )
+
+
+async def limit(root: Controller, word: str, domain: str = "global") -> None:
+    spec = {"severity_limit": f"VULNERABILITY_SEVERITY_{word}"}
+    policy = {"name": f"domains/{domain}/supply-policy", "spec": spec}
+    await root.stub.UpdateSupplyPolicy(artifact_pb2.UpdateSupplyPolicyRequest(policy=policy))
+
+
+def to(version: str) -> Any:
+    return {"components": {"web": {"target_version": version}}}

@@ -1,0 +1,203 @@
+"""Vulnerabilities with a fix get items, which offer a rollout and end only when their cause has."""
+
+from __future__ import annotations
+
+import shlex
+from typing import Any
+from urllib.parse import parse_qsl, urlsplit
+
+import pytest
+
+from controller.features.advisories.fixes.selection import MAX_ITEMS
+from controller.features.alerts.announcements import Announcements
+from controller.features.attention.feed import AttentionFeed
+from controller.features.supply.sboms.index import LiveSboms
+from souverix.console.pages.attention import step_of
+from souverix.internal.v1 import receivers_pb2
+from souverix.trust.documents import sha256_digest
+from souverix.v1 import attention_pb2, node_pb2, rollout_pb2
+from tests.unit.controller.features.advisories.fixes.flawed import (
+    FACTORY,
+    exempt,
+    flaw,
+    limit,
+    publish,
+    release,
+    runs,
+    sbom_of,
+    to,
+)
+from tests.unit.controller.features.rollouts.rollout_steps import (
+    add_nodes,
+    control,
+    start,
+    until_shown,
+    updating,
+)
+from tests.unit.controller.features.supply.sboms.running import upload
+from tests.unit.controller.features.supply.supplied import report, verify_controller
+from tests.unit.controller.harness import Controller
+from tools.lab.waiting import until
+
+
+async def items(root: Controller, count: int, saying: str = "") -> list[Any]:
+    """Waits for so many items. One of them has a text in its title, cause or next step."""
+    request = attention_pb2.ListAttentionItemsRequest(kinds=["ATTENTION_KIND_VULNERABILITY"])
+
+    async def matching() -> Any:
+        reply = await root.stub.ListAttentionItems(request)
+        texts = " ".join(f"{e.title} {e.cause} {e.next_step}" for e in reply.items)
+        return reply if reply.complete and len(reply.items) == count and saying in texts else None
+
+    reply = await until(matching, f"{count} items that say {saying!r}")
+    return sorted(reply.items, key=lambda each: each.title)
+
+
+def ended(root: Controller, announced: list[Any]) -> int:
+    """Returns of how many items a webhook would announce the end."""
+    feed, record = root.host.get(AttentionFeed), receivers_pb2.WebhookRecord(open=announced)
+    return len(
+        Announcements(record, 0).due((), feed.queue, 0, complete=True, may_exist=feed.may_exist)
+    )
+
+
+async def test_the_offered_rollout_reaches_only_nodes_with_the_component_and_ends_the_item(
+    root: Controller,
+) -> None:
+    await verify_controller(root, FACTORY)
+    await release(root, "1", "2")
+    await add_nodes(root, "bare", "n1")
+    await runs(root, "n1", "1")
+    await publish(root, flaw(1001, "introduced=0 fixed=2"))
+
+    (item,) = await items(root, 1, "create rollout")
+    assert (item.title, item.node_count) == ("global has CVE-2026-1001 in web", 1)
+    assert item.cause == "severity high; lib 1 (fixed in 2) on 1 node; web 2 fixes it"
+    assert (
+        item.next_step
+        == "souverixctl create rollout global/fix-web-2 --target-component web=2 --filter installed:web"
+    )
+    assert dict(parse_qsl(urlsplit(step_of(item, "/").address).query)) == {
+        "domain": "global",
+        "id": "fix-web-2",
+        "back": "/",
+        "target-component": "web=2",
+        "filter": "installed:web",
+    }
+    await start(root, "fix-web-2", target=to("2"), node_filter=shlex.split(item.next_step)[-1])
+    await items(root, 1, "rollout status global/fix-web-2")
+    await until(lambda: updating(root) == ["n1"], "the update")
+    await runs(root, "n1", "2")
+    await items(root, 0)
+    await until_shown(
+        root, rollout_pb2.ROLLOUT_STATE_COMPLETED, "domains/global/rollouts/fix-web-2"
+    )
+    assert ended(root, [item]) == 1
+
+
+async def test_the_lowest_later_verified_clean_release_is_offered(root: Controller) -> None:
+    await verify_controller(root, FACTORY)
+    await release(root, "1", "2", "3")
+    await runs(root, "n1", "2")
+    await publish(root, flaw(1001, "introduced=2 fixed=4"), flaw(1002, "introduced=6 fixed=7"))
+    await items(
+        root, 1, "no later release of web is known to fix it souverixctl get affected-nodes"
+    )
+    await release(root, "4", sbom=None)
+    await items(root, 1, "it is not known whether web 4 has it: no SBOM souverixctl get")
+    await release(root, "5", payload_signature=None)
+    await items(root, 1, "web 5 would fix it, but is not verified souverixctl get")
+    await release(root, "6")
+    await items(root, 1, "web 6 fixes it, but has CVE-2026-1002 souverixctl create")
+    await limit(root, "LOW")
+    await items(root, 1, "the severity limit of domain global is low souverixctl get")
+    await release(root, "10", "9")
+    await items(root, 1, "global/fix-web-9 ")
+    await start(root, "fix-web-9", target=to("9"))
+    await control(root, rollout_pb2.ROLLOUT_ACTION_ABORT, "domains/global/rollouts/fix-web-9")
+    await items(root, 1, "create rollout global/fix-web-9-2 ")
+
+
+async def test_each_domain_has_items_only_for_what_it_can_and_must_fix(root: Controller) -> None:
+    await verify_controller(root, FACTORY)
+    await root.declare("zone")
+    await release(root, "1", "2")
+    await report(root, "host", sbom_of("1"))
+    for node, domain in {"n1": "global", "z1": "zone", "z2": "zone"}.items():
+        await runs(root, node, "1", domain)
+    await publish(
+        root,
+        flaw(1001, "introduced=0 fixed=2", ""),
+        flaw(1002, "introduced=0"),
+        flaw(1003, "introduced=0 fixed=2", "negligible"),
+    )
+
+    found = await items(root, 3, "on 2 nodes")
+    assert {each.title: each.node_count for each in found} == {
+        "global has CVE-2026-1001 in web": 1,
+        "global has CVE-2026-1001 on hosts": 1,
+        "zone has CVE-2026-1001 in web": 2,
+    }
+    assert {each.severity for each in found} == {attention_pb2.ATTENTION_SEVERITY_MEDIUM}
+    offered = node_pb2.ListNodesRequest(filter=shlex.split(found[0].next_step)[-1])
+    assert [each.id for each in (await root.stub.ListNodes(offered)).nodes] == ["n1"]
+    await exempt(root, 1001, "zone")
+    assert {each.domain for each in await items(root, 2)} == {"global"}
+    await root.stub.DeleteNode(node_pb2.DeleteNodeRequest(name="nodes/n1"))
+    await items(root, 1, "on hosts")
+
+
+async def test_a_worse_one_gets_an_item_among_many_and_what_makes_room_has_not_ended(
+    root: Controller,
+) -> None:
+    await report(root, "host", sbom_of("1"))
+    await publish(
+        root, *(flaw(2000 + n, "introduced=0 fixed=2", "LOW") for n in range(MAX_ITEMS + 5))
+    )
+    before = await items(root, MAX_ITEMS + 1, "5 more with a fix")
+    await publish(root, flaw(1001, "introduced=0 fixed=2", "CRITICAL"))
+    after = await items(root, MAX_ITEMS + 1, "6 more with a fix")
+    assert after[0].severity == attention_pb2.ATTENTION_SEVERITY_CRITICAL
+    assert ended(root, before) == 0
+
+
+async def test_an_item_stays_while_it_is_unknown_what_its_own_nodes_have(root: Controller) -> None:
+    await release(root, "1")
+    await release(
+        root,
+        "2",
+        sbom={
+            "digest": sha256_digest(sbom_of("2")),
+            "media_type": "application/vnd.cyclonedx+json",
+            "size_bytes": len(sbom_of("2")),
+        },
+    )
+    await runs(root, "other", "1", digest="")
+    await runs(root, "n1", "1")
+    await publish(root, flaw(1001, "introduced=0 fixed=2"))
+    await items(root, 1, "not known whether web 2 has it")
+    await runs(root, "n1", "2")
+    await items(root, 1, "not known yet what is installed")
+    await upload(root, sbom_of("2"))
+    await items(root, 0)
+
+
+async def test_a_restart_ends_no_item(root: Controller, monkeypatch: pytest.MonkeyPatch) -> None:
+    await report(root, "host", sbom_of("1"))
+    await publish(root, flaw(1001, "introduced=0 fixed=2"))
+    announced = await items(root, 1)
+    await root.stop()
+
+    async def missing(*_: Any) -> bool:
+        return False
+
+    with monkeypatch.context() as patch:
+        patch.setattr(LiveSboms, "_process", missing)
+        await root.start()
+        assert ended(root, announced) == 0
+        await items(root, 0)
+        assert ended(root, announced) == 0
+    assert [each.id for each in await items(root, 1)] == [announced[0].id]
+    await report(root, "host", sbom_of("2"), 2)
+    await items(root, 0)
+    assert ended(root, announced) == 1

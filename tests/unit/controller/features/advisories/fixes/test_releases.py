@@ -1,0 +1,171 @@
+"""Plans say what they fix and bring. The severity limit refuses only what is newly declared."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+from controller.fleet.supply.trust import trust_of
+from souverix.client.rollouts import describe_update, vulnerability_lines
+from souverix.v1 import command_pb2, node_pb2, policy_pb2, rollout_pb2
+from tests.unit.controller.features.advisories.fixes.flawed import (
+    exempt,
+    flaw,
+    limit,
+    publish,
+    release,
+    runs,
+    to,
+)
+from tests.unit.controller.features.rollouts.rollout_steps import (
+    NAME,
+    add_nodes,
+    desired,
+    link,
+    start,
+    until_shown,
+    updating,
+)
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import refusal
+from tools.lab.waiting import until
+
+REFUSED = "web 1 has CVE-2026-1001 (high), and the severity limit of domain global is medium"
+
+
+async def plan(root: Controller, rollout_id: str = "", **spec: Any) -> Any:
+    request = rollout_pb2.PlanRolloutRequest(domain="global", rollout_id=rollout_id, spec=spec)
+    return await root.stub.PlanRollout(request)
+
+
+async def changes(root: Controller, **spec: Any) -> dict[str, list[str]]:
+    found = (await plan(root, **spec)).vulnerability_changes
+    return {f"{each.nodes}: {describe_update(each)}": vulnerability_lines(each) for each in found}
+
+
+async def test_a_plan_says_what_is_fixed_brought_kept_and_unknown(root: Controller) -> None:
+    await release(root, "1", "3")
+    await release(root, "4", sbom=None)
+    await runs(root, "n1", "1")
+    await runs(root, "n2", "1")
+    assert await changes(root, target=to("3")) == {
+        "2: web from 1 to 3": ["unknown: this controller has no feed of advisories"]
+    }
+    await publish(
+        root,
+        flaw(1001, "introduced=0 fixed=2"),
+        flaw(1002, "introduced=3", "CRITICAL"),
+        flaw(1003, "introduced=0", ""),
+    )
+    assert await changes(root, target=to("4")) == {
+        "2: web from 1 to 4": [
+            "unknown: whether version 4 has CVE-2026-1001, CVE-2026-1003",
+            "unknown: version 4: no SBOM",
+        ]
+    }
+    await runs(root, "n2", "1", digest="")
+    assert sorted(
+        map(vulnerability_lines, (await plan(root, target=to("3"))).vulnerability_changes)
+    ) == [
+        [
+            "brings CVE-2026-1002 (critical), CVE-2026-1003 (unknown)",
+            "unknown: version 1: the nodes have measured no declared release",
+        ],
+        [
+            "fixes CVE-2026-1001 (high)",
+            "brings CVE-2026-1002 (critical)",
+            "keeps CVE-2026-1003 (unknown)",
+        ],
+    ]
+
+
+async def test_the_limit_refuses_each_way_to_declare_a_release(root: Controller) -> None:
+    def policy(id_: str) -> Any:
+        spec = policy_pb2.PolicySpec(tags=["none"], **to("1"))
+        return root.stub.CreatePolicy(
+            policy_pb2.CreatePolicyRequest(domain="global", policy_id=id_, spec=spec)
+        )
+
+    def node(id_: str, version: str) -> Any:
+        return node_pb2.CreateNodeRequest(domain="global", node_id=id_, desired_state=to(version))
+
+    await release(root, "1")
+    await runs(root, "n1", "0")
+    await policy("earlier")
+    await limit(root, "MEDIUM")
+    await publish(
+        root,
+        flaw(1001, "introduced=0 fixed=3"),
+        flaw(1002, "introduced=0", "MEDIUM"),
+        flaw(1003, "introduced=0", ""),
+    )
+    action = command_pb2.Action(apply_config={"document": {}, **to("1")})
+    command = command_pb2.IssueCommandRequest(action=action, targets={"nodes": ["n1"]})
+    ways: list[Any] = [
+        partial(start, root, target=to("1")),
+        partial(start, root, target={"target_version": "web-1"}),
+        partial(start, root, target={"policy": "earlier"}),
+        partial(start, root, action=action),
+        partial(policy, "later"),
+        partial(root.stub.CreateNode, node("n2", "1")),
+        partial(root.stub.IssueCommand, command),
+    ]
+    for way in ways:
+        _, info, message = await refusal(way())
+        assert (info.reason, message) == ("ABOVE_SEVERITY_LIMIT", REFUSED)
+    assert (await refusal(release(root, "2")))[1].reason == "ABOVE_SEVERITY_LIMIT"
+    assert REFUSED in (await plan(root, target=to("1"))).obstacles
+    await release(root, "3")
+    batch = node_pb2.BatchCreateNodesRequest(items=[node("n3", "3"), node("n4", "1")])
+    assert [e.status.message for e in (await root.stub.BatchCreateNodes(batch)).results] == [
+        "",
+        REFUSED,
+    ]
+
+
+async def test_a_feed_changes_nothing_in_force_and_blocks_no_undo(root: Controller) -> None:
+    await release(root, "1", "2")
+    await add_nodes(root, "n1", is_live=False)
+    await runs(root, "n1", "1")
+    await start(root, target=to("2"))
+    trusted = trust_of(root.state, "global").digest
+    await limit(root, "MEDIUM")
+    await publish(root, flaw(1001, "introduced=0"))
+    assert trust_of(root.state, "global").digest == trusted
+    assert not (await plan(root, "r1", target=to("2"))).obstacles
+    await root.stub.UpdateRollout(
+        rollout_pb2.UpdateRolloutRequest(rollout={"name": NAME, "spec": {"max_failures": 3}})
+    )
+    await root.submit(partial(link, node="n1"))
+    await until(lambda: updating(root), "the update")
+    await root.clock.advance(1)
+    await runs(root, "n1", "2")
+    await until_shown(root, rollout_pb2.ROLLOUT_STATE_COMPLETED)
+
+    assert await changes(root, undoes=NAME) == {
+        "1: web from 2 to 1": ["keeps CVE-2026-1001 (high)"]
+    }
+    await start(root, "back", undoes=NAME)
+    await until(lambda: desired(root, "n1").components["web"].target_version == "1", "the undo")
+
+
+async def test_a_zone_can_neither_lift_a_limit_nor_stop_a_rollout_above(root: Controller) -> None:
+    await root.declare("zone")
+    await release(root, "1")
+    await runs(root, "z1", "0", "zone")
+    await publish(root, flaw(1001, "introduced=0"))
+    await limit(root, "LOW", "zone")
+    assert (
+        "domain zone is low; that does not stop" in (await plan(root, target=to("1"))).warnings[-1]
+    )
+    await start(root, target=to("1"))
+
+    await limit(root, "MEDIUM")
+    await limit(root, "CRITICAL", "zone")
+    await exempt(root, 1001, "zone")
+    own = rollout_pb2.CreateRolloutRequest(
+        domain="zone", rollout_id="own", spec={"target": to("1")}
+    )
+    assert (await refusal(root.stub.CreateRollout(own)))[2] == REFUSED
+    await exempt(root, 1001)
+    await root.stub.CreateRollout(own)
