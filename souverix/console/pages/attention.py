@@ -110,7 +110,7 @@ def step_of(item: attention_pb2.AttentionItem, back: str) -> Step:
             case ["rollout", "status", name]:
                 return Step("See the rollout", f"{base}rollouts/{quote(short_name(name))}")
             case ["get", "affected-nodes", vulnerability, *_]:
-                return Step("See the nodes", f"{base}software?{urlencode({'purl': vulnerability})}")
+                return Step("See the nodes", f"{base}vulnerabilities/{quote(vulnerability)}")
     is_of_nodes = all(each.startswith("nodes/") for each in item.examples or [item.resource])
     if is_of_nodes and (item.examples or item.node_count > 1):
         text, selected = "See the nodes", _filter_of(item)

@@ -75,6 +75,8 @@ class Offers:
             else:
                 is_fixed = exposure == artifact_pb2.EXPOSURE_NOT_AFFECTED
                 text = f"{name} fixes it" if is_fixed else f"it is suppressed in {name}"
+                if findings.gaps:
+                    text += f" as far as is known ({listed(findings.gaps, MAX_IN_ITEM)})"
                 command = self._command(domain, component, version)
                 others = [id_ for id_, each in findings.affected.items() if needs_attention(each)]
                 if not others:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from dataclasses import replace
 from typing import Final
 
 import grpc
@@ -11,22 +12,19 @@ import grpc
 from controller.errors.exceptions import ServiceError
 from controller.features.advisories.matching.live import LiveMatches
 from controller.features.advisories.matching.matches import Matched
+from controller.features.advisories.matching.messages import SEVERITIES
 from controller.features.advisories.matching.survey import Survey
 from controller.features.advisories.osv.evaluation import Status
-from controller.features.advisories.osv.severity import Level
 from controller.fleet.supply.release_review import ReleaseChange, ReviewedRelease
 from federation.events.aspects import SUPPLY_POLICY
 from federation.state.state import State
-from souverix.v1 import artifact_pb2, rollout_pb2, supply_chain_pb2
+from souverix.v1 import artifact_pb2, rollout_pb2
 
 #: Most vulnerabilities that a list or a refusal names, and most reasons in a plan. People do not read more.
 MAX_NAMED: Final = 10
 MAX_REASONS: Final = 8
 
-_SEVERITIES: Final = {
-    level: getattr(supply_chain_pb2, f"VULNERABILITY_SEVERITY_{level.name}") for level in Level
-}
-_LEVELS: Final = {severity: level for level, severity in _SEVERITIES.items()}
+_LEVELS: Final = {severity: level for level, severity in SEVERITIES.items()}
 
 
 class ReleaseFindings:
@@ -45,12 +43,21 @@ class ReleaseFindings:
         self._exposures: dict[str, int] = {}
 
     async def exposure(self, id_: str) -> int:
-        """Returns the worst `Exposure` of its platforms to a vulnerability."""
+        """Returns the worst `Exposure` of its platforms to a vulnerability, in the ecosystems of its advisories."""
         if id_ in self.affected:
             return artifact_pb2.EXPOSURE_AFFECTED
         if id_ not in self._exposures:
-            self._exposures[id_] = await asyncio.to_thread(self.survey.exposure, id_)
+            self._exposures[id_] = await asyncio.to_thread(self._exposure, id_)
         return self._exposures[id_]
+
+    def _exposure(self, id_: str) -> int:
+        """An image has packages of several ecosystems. A missing feed of another one is a gap, but hides no fix."""
+        named, matches = self.survey.look_up(id_), self.survey.matches
+        ecosystems = {key.ecosystem for key in named.packages}
+        origins = {
+            key: each for key, each in matches.origins.items() if key.ecosystem in ecosystems
+        }
+        return replace(self.survey, matches=replace(matches, origins=origins)).exposure(id_)
 
 
 Find = Callable[[ReviewedRelease], Awaitable[ReleaseFindings]]
@@ -155,4 +162,4 @@ def _fill(sample: rollout_pb2.VulnerabilitySample, vulnerabilities: Sequence[Mat
     if vulnerabilities:
         sample.count = len(vulnerabilities)
     for each in vulnerabilities[:MAX_NAMED]:
-        sample.worst.add(id=each.id, severity=_SEVERITIES[each.severity.level])
+        sample.worst.add(id=each.id, severity=SEVERITIES[each.severity.level])

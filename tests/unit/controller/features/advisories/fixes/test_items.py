@@ -34,7 +34,7 @@ from tests.unit.controller.features.rollouts.rollout_steps import (
     until_shown,
     updating,
 )
-from tests.unit.controller.features.supply.sboms.running import upload
+from tests.unit.controller.features.supply.sboms.running import complete, upload
 from tests.unit.controller.features.supply.supplied import report, verify_controller
 from tests.unit.controller.harness import Controller
 from tools.lab.waiting import until
@@ -116,6 +116,9 @@ async def test_the_lowest_later_verified_clean_release_is_offered(root: Controll
     await start(root, "fix-web-9", target=to("9"))
     await control(root, rollout_pb2.ROLLOUT_ACTION_ABORT, "domains/global/rollouts/fix-web-9")
     await items(root, 1, "create rollout global/fix-web-9-2 ")
+    image = complete("pkg:pypi/lib@8", "pkg:npm/left@1.0.0")
+    await release(root, "8", sbom=await upload(root, image))
+    await items(root, 1, "web 8 fixes it as far as is known (no feed for npm) souverixctl create")
 
 
 async def test_each_domain_has_items_only_for_what_it_can_and_must_fix(root: Controller) -> None:
