@@ -10,7 +10,7 @@ from google.protobuf.json_format import MessageToDict
 from souverix.cli.commands.fleet.rollouts import read_wave
 from souverix.client.errors import BadInput
 from souverix.client.rollouts import cut_off_notes, undo_of
-from souverix.v1 import node_pb2, rollout_pb2
+from souverix.v1 import artifact_pb2, node_pb2, rollout_pb2, supply_chain_pb2
 from souverix.v1.receipt_pb2 import WriteReceipt
 from souverix.v1.rollout_pb2 import Rollout, RolloutSpec, RolloutWave
 from tests.unit.cli.conftest import Serve
@@ -128,3 +128,42 @@ async def test_status_counts_nodes_that_were_left_out_and_a_watch_ends_at_a_paus
 def test_a_zone_that_is_cut_off_does_not_claim_that_the_others_stand_still() -> None:
     (note,) = cut_off_notes([rollout_pb2.RolloutDomain(domain="a", unreachable=True)])
     assert "the last that are known here" in note
+
+
+async def test_a_plan_names_vulnerabilities_and_the_age_of_the_feeds(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    script(controller)
+    plan = rollout_pb2.PlanRolloutResponse()
+    change = plan.vulnerability_changes.add(
+        component="web", from_version="1", to_version="2", nodes=3
+    )
+    change.feed_time.FromJsonString("2026-01-02T03:00:00Z")
+    change.fixes.count = 4
+    change.fixes.worst.add(id="CVE-2026-1", severity="VULNERABILITY_SEVERITY_HIGH")
+    controller.on(rollout_pb2.PlanRolloutRequest, plan)
+    ran = await ctl("rollout", "plan", "a/r", "--server", await serve(controller))
+    assert "web from 1 to 2 on 3 nodes, by advisories up to 2026-01-02:" in ran.out
+    assert "fixes CVE-2026-1 (high) and 3 more" in ran.out
+
+
+async def test_a_severity_limit_is_set_and_removed_alone(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    policy = artifact_pb2.SupplyPolicy(name="domains/a/supply-policy", domain="a")
+    controller.on(
+        artifact_pb2.GetSupplyPolicyRequest, artifact_pb2.GetSupplyPolicyResponse(policy=policy)
+    )
+    controller.on(
+        artifact_pb2.UpdateSupplyPolicyRequest,
+        artifact_pb2.UpdateSupplyPolicyResponse(policy=policy, receipt=RECEIPT),
+    )
+    command = ("set", "supply-policy", "a", "--server", await serve(controller))
+    await ctl(*command, "--severity-limit", "high")
+    await ctl(*command, "--unset", "severity-limit")
+    sent = controller.requests(artifact_pb2.UpdateSupplyPolicyRequest)
+    assert [each.update_mask.paths for each in sent] == [["spec.severity_limit"]] * 2
+    assert [each.policy.spec.severity_limit for each in sent] == [
+        supply_chain_pb2.VULNERABILITY_SEVERITY_HIGH,
+        0,
+    ]

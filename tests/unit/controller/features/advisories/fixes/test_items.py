@@ -29,10 +29,10 @@ from tests.unit.controller.features.advisories.fixes.flawed import (
 )
 from tests.unit.controller.features.rollouts.rollout_steps import (
     add_nodes,
+    attempt,
     control,
     start,
     until_shown,
-    updating,
 )
 from tests.unit.controller.features.supply.sboms.running import complete, upload
 from tests.unit.controller.features.supply.supplied import report, verify_controller
@@ -86,13 +86,14 @@ async def test_the_offered_rollout_reaches_only_nodes_with_the_component_and_end
     }
     await start(root, "fix-web-2", target=to("2"), node_filter=shlex.split(item.next_step)[-1])
     await items(root, 1, "rollout status global/fix-web-2")
-    await until(lambda: updating(root) == ["n1"], "the update")
+    await until(lambda: attempt(root, "n1"), "the update")
     await runs(root, "n1", "2")
     await items(root, 0)
     await until_shown(
         root, rollout_pb2.ROLLOUT_STATE_COMPLETED, "domains/global/rollouts/fix-web-2"
     )
     assert ended(root, [item]) == 1
+    assert attempt(root, "bare") is None
 
 
 async def test_the_lowest_later_verified_clean_release_is_offered(root: Controller) -> None:

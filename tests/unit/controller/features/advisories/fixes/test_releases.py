@@ -20,11 +20,11 @@ from tests.unit.controller.features.advisories.fixes.flawed import (
 from tests.unit.controller.features.rollouts.rollout_steps import (
     NAME,
     add_nodes,
+    attempt,
     desired,
     link,
     start,
     until_shown,
-    updating,
 )
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import refusal
@@ -137,8 +137,8 @@ async def test_a_feed_changes_nothing_in_force_and_blocks_no_undo(root: Controll
         rollout_pb2.UpdateRolloutRequest(rollout={"name": NAME, "spec": {"max_failures": 3}})
     )
     await root.submit(partial(link, node="n1"))
-    await until(lambda: updating(root), "the update")
-    await root.clock.advance(1)
+    await until(lambda: attempt(root, "n1"), "the update")
+    await root.clock.advance(seconds=1)
     await runs(root, "n1", "2")
     await until_shown(root, rollout_pb2.ROLLOUT_STATE_COMPLETED)
 
