@@ -101,6 +101,7 @@ nav:
           - how-to/change-pins.md
           - how-to/find-affected-nodes.md
           - how-to/import-advisories.md
+          - how-to/refuse-vulnerable-releases.md
           - how-to/attest-nodes.md
           - how-to/check-hardware.md
       - Federation:
