@@ -201,6 +201,10 @@ class Replica:
         """Why this controller may not sign now; empty when it may."""
         return self.keys.signing_blocked
 
+    def review_releases_with(self, review: ReleaseReview) -> None:
+        """Has writes and plans ask `review` about the vulnerabilities of releases."""
+        self.release_review = review
+
     def run_on_master(self, task: MasterTask, *, needs_signing_key: bool = True) -> None:
         """Registers a task that runs while this replica is master, and is cancelled when the mastership ends.
 

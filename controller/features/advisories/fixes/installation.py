@@ -13,7 +13,8 @@ from controller.rpc.host import Host
 def install(host: Host) -> None:
     """Reviews releases, and finds attention items. Feeds and matching must be installed."""
     replica, matches = host.replica, host.get(LiveMatches)
-    replica.release_review = reviewer = Reviewer(replica.state, matches)
+    reviewer = Reviewer(replica.state, matches)
+    replica.review_releases_with(reviewer)
     items = VulnerabilityItems(replica, host.get(LiveFeeds), matches, reviewer.findings)
     host.run_always(items)
     host.signals.provide(VulnerabilitySignal, items.signals)
