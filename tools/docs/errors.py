@@ -38,7 +38,7 @@ def page() -> str:
     explained = {reason for group in groups.values() for reason in group}
     raised: set[str] = set()
     named: set[str] = set()
-    for path, module in modules(*FOLDERS):
+    for path, module in modules(*FOLDERS, containing=f"[\"']{_REASON.pattern}[\"']"):
         named.update(_reasons(ast.walk(module)))
         declares = _DECLARING.fullmatch(path.name)
         raised.update(_reasons(ast.walk(module) if declares else _arguments_of_errors(module)))

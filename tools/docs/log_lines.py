@@ -73,7 +73,7 @@ def page() -> str:
 
 def log_lines(*folders: str) -> Iterator[LogLine]:
     """Yields the calls of loggers below some folders of the repository."""
-    for _, module in modules(*folders):
+    for _, module in modules(*folders, containing=rf"\.({'|'.join(LEVELS)})\("):
         for node in ast.walk(module):
             match node:
                 case ast.Call(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import re
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,11 +13,15 @@ ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs"
 
 
-def modules(*folders: str) -> Iterator[tuple[Path, ast.Module]]:
-    """Yields the modules below some folders of the repository, with their syntax trees."""
+def modules(*folders: str, containing: str) -> Iterator[tuple[Path, ast.Module]]:
+    """Yields the modules below some folders of the repository, with their syntax trees.
+
+    Only those whose text has a match of the pattern `containing` are parsed, because all would take seconds.
+    """
     for folder in folders:
         for path in sorted((ROOT / folder).rglob("*.py")):
-            yield path, ast.parse(path.read_text())
+            if re.search(containing, text := path.read_text()):
+                yield path, ast.parse(text)
 
 
 def explanations(name: str) -> dict[str, Any]:
