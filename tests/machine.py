@@ -63,6 +63,8 @@ rm -f var/lib/man-db/auto-update
 pivot_root . srv
 umount --lazy /srv
 if [ $# -gt 0 ]; then
+    # With these settings, apt would parse its lists anew at each call, and index the programs of desktops.
+    rm -f /etc/apt/apt.conf.d/docker-clean /etc/apt/apt.conf.d/50appstream
     apt-get -qq update
     DEBIAN_FRONTEND=noninteractive apt-get -qq install --yes --no-install-recommends "$@"
 fi

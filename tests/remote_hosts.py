@@ -20,6 +20,8 @@ INSTALLED = ("libjemalloc2", "openssh-client", "openssh-server")
 #: Lets root log in at all machines of one image, and gives them a journal.
 PREPARE = """
 set -e
+# SSH runs it before each command. That of a developer's machine can take longer than the command.
+rm -f ~root/.bashrc
 mkdir -p ~root/.ssh
 ssh-keygen -q -t ed25519 -N "" -f ~root/.ssh/id_ed25519
 cp ~root/.ssh/id_ed25519.pub ~root/.ssh/authorized_keys
