@@ -28,18 +28,25 @@ ADDRESSES = {host: f"192.0.2.{number}" for number, host in enumerate(HOSTS, 1)}
 
 #: What the pages install from Debian, on hosts that reach no mirror. The image has no policy against starting services.
 PREPARATION = """
-rm -f /etc/apt/apt.conf.d/docker-clean /usr/sbin/policy-rc.d
+rm -f /usr/sbin/policy-rc.d
 apt-get -qq install --yes --download-only etcd-server
 """
 
 #: Creates a node in each domain of the file `domains`, again and again, and lists those that were acknowledged.
+#: It calls the installed souverixctl within one process, because a start costs many times more than a write.
 WRITE = """
-while sleep 1; do
-    for domain in $(cat domains); do
-        node=write-$((++count))
-        if souverixctl create node $node --domain $domain; then echo $node $domain >> acknowledged; fi
-    done
-done > writes.log 2>&1 &
+/opt/souverix/ctl/bin/python -u - > writes.log 2>&1 <<'EOT' &
+import itertools, pathlib, time
+from souverix.cli.main import run
+
+nodes = (f"write-{count}" for count in itertools.count(1))
+with open("acknowledged", "a", buffering=1) as acknowledged:
+    while True:
+        for domain, node in zip(pathlib.Path("domains").read_text().split(), nodes):
+            if run(["create", "node", node, "--domain", domain]) == 0:
+                acknowledged.write(f"{node} {domain}\\n")
+        time.sleep(2)
+EOT
 """
 
 #: Gives a service the time that is in /etc/clock: "@" and a date, or "+0" for the true one.
@@ -249,13 +256,16 @@ def test_a_closed_site_is_retired(fleet: Fleet) -> None:
         fleet.hosts[name].power_off()
     fleet.play("how-to/retire-a-zone.md")
     fleet.write_in("global", "zone-1")
-    kept = {node for node, at in fleet.acknowledged().items() if at in ("global", "zone-1")}
-    listed = {
-        name.removeprefix("nodes/")
-        for name in fleet.run("souverixctl get nodes --current --limit 0 -o name").split()
-    }
-    assert {"edge-7", *kept} <= listed
-    assert listed.isdisjoint({"edge-8", *(fleet.acknowledged().keys() - kept)})
+    written = fleet.acknowledged()
+    kept = {node for node, at in written.items() if at in ("global", "zone-1")}
+
+    def list_with_kept() -> set[str]:
+        names = fleet.run("souverixctl get nodes --current --limit 0 -o name").split()
+        nodes = {name.removeprefix("nodes/") for name in names}
+        return nodes if {"edge-7", *kept} <= nodes else set()
+
+    listed = wait_until(list_with_kept, "the writes of the other domains at the root", WAIT_S)
+    assert listed.isdisjoint({"edge-8", *(written.keys() - kept)})
     fleet.wait_until_quiet()
 
 
