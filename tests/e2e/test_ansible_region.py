@@ -26,6 +26,16 @@ NODES = {"edge-1": "192.0.2.11", "edge-2": "192.0.2.12"}
 #: role supports.
 INSTALLED = ("ansible-core", "etcd-server", "python3-apt")
 
+#: Prints a run of the playbook. From its first change on, one read follows the other, and none may fail.
+PLAY_AND_READ = """
+PYTHONUNBUFFERED=1 ansible-playbook -i hosts.yml region.yml > played 2>&1 &
+while kill -0 $! 2> /dev/null; do
+    if grep -qs ^changed: played; then {read} > /dev/null || touch lost; else sleep 0.2; fi
+done
+cat played
+wait $! && ! [ -e lost ]
+"""
+
 
 @pytest.fixture
 def operator(outside: None, tmp_path: Path) -> Iterator[Machine]:
@@ -58,6 +68,15 @@ def inventory(controllers: dict[str, str] = CONTROLLERS) -> str:
     return json.dumps({**groups, "all": {"vars": variables}})
 
 
+def changes(played: str) -> dict[str, set[str]]:
+    """The tasks and handlers that have changed something in a run of the playbook, each with its hosts."""
+    changed: dict[str, set[str]] = {}
+    for task in re.split(r"(?m)^(?:TASK|RUNNING HANDLER) \[(?:souverix : )?", played):
+        for host in re.findall(r"(?m)^changed: \[([\w-]+)", task):
+            changed.setdefault(task.partition("]")[0], set()).add(host)
+    return changed
+
+
 def test_empty_hosts_become_a_region_that_grows(operator: Machine, tmp_path: Path) -> None:
     directory = tmp_path / "operator" / "deploy" / "ansible"
     (directory / "hosts.yml").write_text(inventory())
@@ -77,7 +96,9 @@ def test_empty_hosts_become_a_region_that_grows(operator: Machine, tmp_path: Pat
     )
 
     assert "control-1 has the log of the region" in refusal("hosts.yml --limit control-2,control-3")
-    run("ansible-playbook -i hosts.yml region.yml")
+    grown = changes(run("ansible-playbook -i hosts.yml region.yml"))
+    # The move of its log has given the first one the same settings already.
+    assert grown["Configure the controller"] == {"control-2", "control-3"}
     for address in CONTROLLERS.values():
         assert "before" in run(f"souverixctl --tls admin --server {address}:7443 get policies")
     servers = ",".join(f"{address}:7443" for address in CONTROLLERS.values())
@@ -85,22 +106,15 @@ def test_empty_hosts_become_a_region_that_grows(operator: Machine, tmp_path: Pat
     live = re.compile(r"^(\S+) .* LIVE ", re.MULTILINE)
     wait_until(lambda: live.findall(run(read)) == [*NODES], "all nodes are live")
 
-    again = run("ansible-playbook -i hosts.yml region.yml")
-    assert re.findall(r"^(\S+) .* changed=0 .* failed=0 ", again, re.MULTILINE) == [
-        *CONTROLLERS,
-        *NODES,
-    ], again
-
     assert "Restart=on-failure" in run(f"ssh {first} systemctl show --property=Restart etcd")
 
     assert "log.kind would change to sqlite on control-1" in refusal("one.yml")
 
-    # All controllers restart, but never all at once.
+    # All controllers restart, but never all at once. Nothing else changes.
     run("printf '[history]\nstate_days = 100\n' >> fleet/region-a/region-a.toml")
-    run(
-        "ansible-playbook -i hosts.yml region.yml & playbook=$!;"
-        f"while kill -0 $playbook 2> /dev/null; do {read} > /dev/null || touch lost; done;"
-        "wait $playbook && ! [ -e lost ]"
-    )
+    assert changes(run(PLAY_AND_READ.format(read=read))) == {
+        "Configure the controller": {*CONTROLLERS},
+        "Restart the controller": {*CONTROLLERS},
+    }
     for address in CONTROLLERS.values():
         assert "100" in run(f"ssh {address} cat /etc/souverix/region-a.toml")
