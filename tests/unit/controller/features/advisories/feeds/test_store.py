@@ -158,7 +158,7 @@ def test_a_pack_without_its_base_does_not_make_a_feed_whole(stores: list[Store])
     top.add(archive(1, 3))
     zone.take(first := top.pack_for(zone))
     top.add(archive(2, 4))
-    assert restored.take(top.pack_for(zone)) == ("PyPI", False, {"P-3"})
+    assert restored.take(top.pack_for(zone)) == ("PyPI", False, frozenset({"P-3"}))
     with pytest.raises(BadFile):
         restored.take(first[:-9])
     assert restored.has == {"PyPI": (1, None)}
