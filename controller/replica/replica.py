@@ -24,8 +24,8 @@ from controller.eventlog.recent_commits import RecentCommits
 from controller.eventlog.witness import Continuity
 from controller.fleet.connectivity.table import ConnectivityTable
 from controller.fleet.revocation.entries import Revocations
+from controller.fleet.rollout.release_review import ReleaseReview
 from controller.fleet.set_back import key_of, pause_s
-from controller.fleet.supply.release_review import ReleaseReview
 from controller.fleet.twin.freshness import LiveView
 from controller.fleet.twin.history import Histories
 from controller.pki.key_sharing import KeySharing

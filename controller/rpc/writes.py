@@ -10,7 +10,7 @@ from typing import Any
 from controller.auth.caller import Caller
 from controller.auth.methods import method_of, response_to
 from controller.fleet.facts import Facts
-from controller.fleet.supply.release_review import ReviewedRelease
+from controller.fleet.rollout.release_review import ReviewedRelease
 from controller.replica.node_rules import OPERATE, Permissions, autonomy_of, check_autonomy
 from controller.replica.replica import Replica
 from controller.replica.writes import Executed, Forwarded, WriteCall, WriteContext

@@ -20,10 +20,10 @@ from controller.fleet.layers.documents import Keys, changes, value_at
 from controller.fleet.rollout.attempts import State
 from controller.fleet.rollout.demands import Declaration
 from controller.fleet.rollout.laying import Laying
+from controller.fleet.rollout.release_review import ReleaseChange
 from controller.fleet.rollout.undoing import why_no_way_back
 from controller.fleet.rollout.wanted import Report, report_of
 from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.fleet.supply.release_review import ReleaseChange
 from controller.fleet.twin.configuration_drift import spell_path
 from controller.fleet.twin.drift_waivers import CONFIGURATION_FIELD
 from controller.fleet.twin.effective import EffectiveState, GovernedField, effective_state

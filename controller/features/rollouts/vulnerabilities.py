@@ -6,16 +6,16 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 
 from controller.fleet.rollout.demands import Declaration
-from controller.fleet.rollout.wanted import Report, Wanted
-from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.fleet.supply.platforms import content_for
-from controller.fleet.supply.release_review import (
+from controller.fleet.rollout.release_review import (
     ReleaseChange,
     ReleaseReview,
     ReviewedRelease,
     releases_of,
     versions_named,
 )
+from controller.fleet.rollout.wanted import Report, Wanted
+from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.platforms import content_for
 from controller.fleet.supply.releases import measured_release
 from souverix.v1 import artifact_pb2, release_pb2, rollout_pb2
 

@@ -17,7 +17,7 @@ from controller.auth.methods import method_of
 from controller.auth.roles import Role
 from controller.fleet.facts import Facts, exists
 from controller.fleet.layers.ranks import ranks_key
-from controller.fleet.supply.release_review import ReviewedRelease
+from controller.fleet.rollout.release_review import ReviewedRelease
 from controller.replica.node_rules import (
     Permissions,
     check_autonomy,

@@ -9,9 +9,9 @@ from collections.abc import Iterable
 from typing import Any
 
 from controller.fleet.facts import resource_name
+from controller.fleet.rollout.release_review import ReviewedRelease, releases_of, versions_named
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.admitted_content import names_software
-from controller.fleet.supply.release_review import ReviewedRelease, releases_of, versions_named
 from controller.fleet.supply.trust import effective_policy
 from controller.fleet.twin.effective import component_type_of
 from controller.rpc.facts.change import FactChange

@@ -18,9 +18,9 @@ from controller.features.advisories.fixes.selection import Affected, needs_atten
 from controller.fleet.facts import exists
 from controller.fleet.rollout.demands import declaration_of
 from controller.fleet.rollout.edits import is_aborted
+from controller.fleet.rollout.release_review import ReviewedRelease, versions_named
 from controller.fleet.rollout.undoing import is_downgrade
 from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.fleet.supply.release_review import ReviewedRelease, versions_named
 from federation.events.aspects import ROLLOUT_RUN
 from federation.state.state import State
 from souverix.v1 import artifact_pb2, rollout_pb2

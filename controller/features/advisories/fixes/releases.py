@@ -15,7 +15,7 @@ from controller.features.advisories.matching.matches import Matched
 from controller.features.advisories.matching.messages import SEVERITIES
 from controller.features.advisories.matching.survey import Survey
 from controller.features.advisories.osv.evaluation import Status
-from controller.fleet.supply.release_review import ReleaseChange, ReviewedRelease
+from controller.fleet.rollout.release_review import ReleaseChange, ReviewedRelease
 from federation.events.aspects import SUPPLY_POLICY
 from federation.state.state import State
 from souverix.v1 import artifact_pb2, rollout_pb2

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 from urllib.parse import quote
 
 import numpy as np
+import numpy.typing as npt
 
 from controller.features.advisories.matching.matches import WORST_FIRST, Matched
 from controller.features.advisories.matching.postings import Numbers
@@ -78,7 +79,7 @@ class Selection:
         of_places = np.array([self._codes[each.domain] for each in places], np.int64)
         self._domain_of_use = of_places[survey.uses.place_codes]
         #: By subject, its rank in each domain. Severities differ between distributions, and so between domains.
-        self._ranks: dict[str, Numbers] = {}
+        self._ranks: dict[str, npt.NDArray[np.int16]] = {}
         self.others: dict[str, Others] = {}
         self.affected = list(self._worst())
         self.affected += self._unknown_now(earlier.affected if earlier else ())
@@ -127,7 +128,8 @@ class Selection:
                     len(rest), WORST_FIRST[ranks[rest[0]] // _RANKS_PER_LEVEL]
                 )
         for number, domains in chosen.items():
-            yield from self._affected(*causes[number][1:], domains)
+            _, matched, component = causes[number]
+            yield from self._affected(matched, component, domains)
 
     def _by_component(self, matched: Matched) -> dict[str, list[Finding]]:
         found = defaultdict(list)
