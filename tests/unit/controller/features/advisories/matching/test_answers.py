@@ -118,7 +118,7 @@ async def test_each_case_has_its_outcome(root: Controller) -> None:
     assert set(await exposures(root, "X_test-11")) == {"image"}
     assert not await exposures(root, "CVE-2099-0001")
 
-    paged, token = [], ""
+    paged, token = list[pb.Vulnerability](), ""
     while token or not paged:
         page = await listing(root, page_size=4, page_token=token)
         paged, token = [*paged, *page.vulnerabilities], page.next_page_token

@@ -79,7 +79,7 @@ class World:
         return Survey(self.stores, matches, feeds, Suppressions(), uses)
 
     def plainly(self, pairs: list[tuple[int, int]]) -> dict[Any, Any]:
-        verdicts, rows = defaultdict(list), defaultdict(set)
+        verdicts, rows = defaultdict[Any, list[Any]](list), defaultdict(set)
         in_force = [each for each in self.advisories.values() if not each.is_withdrawn]
         for row, component in ((r, c) for r, document in pairs for c in self.documents[document]):
             about = [each for each in in_force if package_key(component) in each.entries]
