@@ -11,7 +11,7 @@ from souverix.cli.kinds import all_resources
 from souverix.cli.resources import Resource
 from souverix.client import AsyncClient
 from souverix.console.forms.action import Action, Field, Outcome, Panel, pinned
-from souverix.console.forms.command_line import safe_options
+from souverix.console.forms.command_line import is_safe, safe_options
 from souverix.console.pages import policy_preview, rollout_actions
 from souverix.console.resources.editing import Editor
 from souverix.console.resources.fields import fields_of, prose
@@ -94,6 +94,8 @@ def action_named(name: str) -> Action | None:
 def _create(kind: Resource, word: str, command: click.Command) -> Action | None:
     if word not in _ARGUMENTS and "DOMAIN/ID" not in (command.params[0].metavar or ""):
         return None
+    if not all(is_safe(each) for each in command.params if isinstance(each, click.Argument)):
+        return None  # It reads a file, and a form must not name one on the console's host.
     arguments, fields = _ARGUMENTS.get(word, ("{domain}/{id}", [_NAME]))
     options = {
         n: each for n, each in safe_options(command).items() if f"--{n}" not in arguments.split()
