@@ -44,6 +44,7 @@ from souverix.console.pages import (
     rollouts,
     search,
     software,
+    vulnerabilities,
 )
 from souverix.console.pages.graph.page import show_graph
 from souverix.console.past import in_present, keep_time
@@ -72,6 +73,8 @@ PAGES: Mapping[str, PageLoader] = {
     "/domains/{domain}/outages": outages.show_outages,
     "/domains/{domain}/graph": show_graph,
     "/domains/{domain}/software": software.find_package,
+    "/domains/{domain}/vulnerabilities": vulnerabilities.list_vulnerabilities,
+    "/domains/{domain}/vulnerabilities/{id}": software.show_vulnerability,
     "/domains/{domain}/rollouts": rollouts.list_rollouts,
     "/domains/{domain}/rollouts/{rollout}": rollouts.show_rollout,
     "/nodes/{node}": node.show_node,

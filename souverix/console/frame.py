@@ -14,6 +14,7 @@ MENU = (
         "/policies": "Policies",
         "/enrollments": "Enrollments",
         "/software": "Software",
+        "/vulnerabilities": "Vulnerabilities",
     },
     {"/conflicts": "Conflicts", "/authority": "Who decides", "/outages": "While you were apart"},
     {"/audit": "Audit log", "/role-bindings": "Access", "/more": "More"},

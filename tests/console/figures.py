@@ -98,6 +98,40 @@ class Figures:
 
     software = package
 
+    def _vulnerabilities(self, domain: str, node: str, **fields: Any) -> Any:
+        selected = node and f"id = {node}"
+        return self._rows("ListVulnerabilities", domain, node_filter=selected, **fields)
+
+    def vulnerabilities(self, domain: str, node: str = "", show: str = "") -> int:
+        return len(self._vulnerabilities(domain, node, include_suppressed=bool(show)))
+
+    def vulnerability_count(self, domain: str, field: str, node: str = "") -> int:
+        found = self._vulnerabilities(domain, node, include_suppressed=True)
+        if state := {"undecided": "UNKNOWN_VERSION", "suppressed": "SUPPRESSED"}.get(field):
+            return sum(each.exposure == MESSAGES[f"EXPOSURE_{state}"] for each in found)
+        severity = MESSAGES[f"VULNERABILITY_SEVERITY_{field.partition('_')[0].upper()}"]
+        return sum(each.severity == severity for each in found if each.affected_nodes)
+
+    def gap(self, domain: str, reason: str) -> Any:
+        gaps = self._ask("ListVulnerabilities", domain=domain, include_subtree=True).coverage.gaps
+        return next(each.nodes for each in gaps if each.reason == reason)
+
+    def vulnerable(self, domain: str, id: str, field: str) -> Any:
+        if field in ("unknown_nodes", "suppressed_nodes"):
+            listed = self._vulnerabilities(domain, "", include_suppressed=True)
+            return next(getattr(each, field) for each in listed if each.id == id)
+        fields = {"vulnerability": id, "include_unknown": True, "include_suppressed": True}
+        found = [each.exposure for each in self._rows("FindVulnerableNodes", domain, **fields)]
+        affected = found.count(artifact_pb2.EXPOSURE_AFFECTED)
+        suppressed = found.count(artifact_pb2.EXPOSURE_SUPPRESSED)
+        return {
+            "affected_nodes": affected,
+            "suppressed": suppressed,
+            "unknown": len(found) - affected - suppressed,
+            "not_affected": self.nodes(domain) - len(found),
+            "nodes": self.nodes(domain),
+        }[field]
+
     def command(self, name: str, field: str) -> Any:
         return reduce(
             lambda part, step: part[int(step)] if step.isdigit() else getattr(part, step),

@@ -11,6 +11,7 @@ import shlex
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -21,10 +22,12 @@ import httpx
 from souverix.client import Client, Context
 from souverix.client.rollouts import nodes_in
 from souverix.trust.identity import Kind
-from souverix.v1 import node_pb2, rollout_pb2
+from souverix.v1 import node_pb2, rollout_pb2, vulnerability_pb2
 from tests import forked_programs
+from tests.advisories import affected, record
 from tests.console.consoles import Person
 from tests.e2e.ctl import Ctl
+from tests.feeds import archive_of
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.link_proxy import LinkProxy
@@ -58,6 +61,9 @@ GATEWAY, RELAY, CRANE, BUOY = "gateway-1", "relay-1", "crane-1", "buoy-1"
 
 #: Policies of the harbour with a conflict. The region wrote channel 36, and then the harbour wrote 11.
 CONTESTED = ("radio", "radar", "beacon", "sonar")
+
+#: An invented flaw in a library of all nodes. It has no fix, so it is no item of the attention queue.
+FLAW = "CVE-2099-0001"
 
 #: A cut shows at once, and a loaded machine makes no node late.
 _CONNECTIVITY = "\n[connectivity]\nautonomous_after_s = 1.0\ndelayed_rtt_s = 30.0\n"
@@ -178,6 +184,7 @@ def staged(directory: Path) -> Iterator[Stage]:
         with patch("tools.lab.federation.start_process", forked_programs.start_process):
             _start(stage)
         _declare(stage)
+        _import_advisory(stage)
         _write_on_both_sides(stage)
         _roll_out(stage)
         _disturb(stage)
@@ -218,6 +225,28 @@ def _declare(stage: Stage) -> None:
     declared = "--target-version souverix-rempart-1.5.0 --config limit=400"
     stage.run(f"set desired-state {NODE} {declared}", HARBOUR)
     stage.request_enrollment(HARBOUR, "pier-1", "pier-2", "pier-3")
+
+
+def _import_advisory(stage: Stage) -> None:
+    advisory = record(
+        "x_TEST-1",
+        affected("PyPI", "grpcio", "introduced=0"),
+        aliases=[FLAW],
+        summary="An invented flaw",
+        severity=[{"type": "CVSS_V3", "score": "CVSS:3.1/AV:N/AC:L/PR:N/UI:N/S:U/C:H/I:N/A:N"}],
+        modified=f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}",
+    )
+    archive = stage.federation.directory / "advisories.zip"
+    archive.write_bytes(archive_of([advisory]))
+    stage.run(f"create advisories {archive}")
+
+    def is_found(at: str) -> bool:
+        request = vulnerability_pb2.FindVulnerableNodesRequest(vulnerability=FLAW)
+        counts = stage.client(ADMIN, at).call(request).counts
+        return bool(counts.affected) and not counts.unknown_not_read
+
+    for at in (TOP, *SIMULATED):
+        wait_until(partial(is_found, at), f"the flaw at {at}")
 
 
 def _write_on_both_sides(stage: Stage) -> None:

@@ -117,7 +117,6 @@ def print_findings(session: Session, reply: vulnerability_pb2.FindVulnerableNode
     """Prints what an id names, in which packages that is, and the age of the feeds."""
     for each in reply.vulnerabilities:
         severity = enum_field_name(each, "severity") + (f" {each.score:.1f}" if each.score else "")
-        session.output.line("")
         session.output.line(f"{each.id}, severity {severity}: {each.summary or 'no summary'}")
         if each.findings:
             show_table(session, FINDINGS, each.findings)
@@ -125,6 +124,10 @@ def print_findings(session: Session, reply: vulnerability_pb2.FindVulnerableNode
             session.output.note(f"and {more} more; --domain and --filter narrow the answer")
     if not reply.vulnerabilities:
         session.output.line("no feed of this controller has this id, so nothing is known about it")
+    elif reply.counts.unknown_no_feed:
+        for gap in reply.coverage.gaps:
+            if gap.ecosystem:
+                session.output.line(f"unknown: {gap.reason}")
     _print_feeds(session, reply.coverage)
 
 

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from souverix.client import AsyncClient, BadInput
+from souverix.client.vulnerabilities import is_vulnerability_id
 from souverix.console.display import parse_time
 from souverix.console.lists import Columns, Listing, sliced
 from souverix.console.pages.domains import site_of
@@ -48,7 +49,8 @@ async def find(client: AsyncClient, path: Mapping[str, str], query: Mapping[str,
     resources: dict[str, Any] = {}
     packages, nodes = {}, {}
     named = ""
-    for top in (await site_of(client)).visible_domains:
+    tops = (await site_of(client)).visible_domains
+    for top in tops:
         nodes[top] = await _nodes(client, top, text, query)
         if nodes[top][0].next_page and await _has_node(client, top, text.lower(), past):
             named = text.lower()
@@ -64,6 +66,7 @@ async def find(client: AsyncClient, path: Mapping[str, str], query: Mapping[str,
         "named": named,
         "matches": sliced(matches, query, COLUMNS, key="matches"),
         "packages": packages,
+        "vulnerable": tops if is_vulnerability_id(text) and not past else (),
         "nodes": {top: found for top, found in nodes.items() if found[0].rows},
         "has_labels": all(selected.startswith("search:") for _, selected in nodes.values()),
         "past": past,

@@ -1,15 +1,23 @@
-"""Which nodes run a package, such as one with a known weakness."""
+"""Which nodes run a package, or have a vulnerability."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import Any
-from urllib.parse import unquote
 
 from souverix.client import AsyncClient, Refused, StatusCode
-from souverix.console.lists import Columns, paged
+from souverix.client.vulnerabilities import (
+    fix_of,
+    is_vulnerability_id,
+    package_in,
+    place_of,
+    unknown_in,
+    why_of,
+)
+from souverix.console.lists import Columns, Listing, paged
+from souverix.console.pages.vulnerabilities import state_of
 from souverix.console.view import View
-from souverix.v1 import artifact_pb2
+from souverix.v1 import artifact_pb2, vulnerability_pb2
 
 ANSWERS = {
     artifact_pb2.EXPOSURE_AFFECTED: "Runs it",
@@ -19,6 +27,7 @@ ANSWERS = {
     artifact_pb2.EXPOSURE_UNKNOWN_VERSION: "The package or its version cannot be compared",
     artifact_pb2.EXPOSURE_UNKNOWN_NOT_COVERED: "Its list does not cover such packages",
     artifact_pb2.EXPOSURE_UNKNOWN_NOT_MEASURED: "It has not measured what it runs",
+    artifact_pb2.EXPOSURE_UNKNOWN_NO_FEED: "A feed is missing",
 }
 
 COLUMNS: Columns = {
@@ -46,16 +55,12 @@ async def find_package(
         include_unknown=shows_unknown,
         exclude_affected=shows_unknown,
     )
-
-    def total(reply: artifact_pb2.FindAffectedNodesResponse) -> int:
-        counts = reply.counts
-        unknown = counts.nodes - counts.affected - counts.not_affected
-        return unknown if shows_unknown else counts.affected
-
-    values: dict[str, Any] = {"asked": request, "nodes": None, "error": "", "package": _package}
+    if is_vulnerability_id(request.purl):
+        return await show_vulnerability(client, {**path, "id": request.purl}, query)
+    values: dict[str, Any] = {"asked": request, "nodes": None, "error": "", "package": package_in}
     try:
         if request.purl:
-            values["nodes"] = await paged(client, request, query, COLUMNS, total=total)
+            values["nodes"] = await _page(client, request, query)
     except Refused as refused:
         if refused.code is not StatusCode.INVALID_ARGUMENT:
             raise
@@ -63,6 +68,34 @@ async def find_package(
     return View("software", "Software", values, (request.domain,))
 
 
-def _package(purl: str) -> str:
-    """Returns the name and the version in a package URL."""
-    return unquote(purl.partition("?")[0].partition("#")[0].rpartition("/")[2].replace("@", " "))
+async def show_vulnerability(
+    client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
+) -> View:
+    """Shows a vulnerability, and which nodes of a domain and below have it, or for which this is not known."""
+    shows_unknown = query.get("show") == "unknown"
+    request = vulnerability_pb2.FindVulnerableNodesRequest(
+        vulnerability=path["id"],
+        domain=path["domain"],
+        include_subtree=True,
+        include_unknown=shows_unknown,
+        exclude_affected=shows_unknown,
+    )
+    nodes = await _page(client, request, query)
+    values = {
+        "asked": request,
+        "nodes": nodes,
+        "unknown": unknown_in(nodes.reply.counts),
+        "package": package_in,
+        "place_of": place_of,
+        "fix_of": fix_of,
+        "state_of": state_of,
+        "why_of": why_of,
+    }
+    return View("vulnerability", request.vulnerability, values, (request.domain,))
+
+
+async def _page(client: AsyncClient, request: Any, query: Mapping[str, str]) -> Listing:
+    def total(reply: artifact_pb2.FindAffectedNodesResponse) -> int:
+        return unknown_in(reply.counts) if request.include_unknown else reply.counts.affected
+
+    return await paged(client, request, query, COLUMNS, total=total)
