@@ -153,6 +153,8 @@ class Stage:
     links: list[TcpProxy]
     #: The link of the field nodes to zone a2's controller, also through such a proxy.
     field_link: TcpProxy
+    #: What is undone at the end, after all processes have stopped.
+    cleanups: contextlib.ExitStack
     #: The clients, which steps share.
     clients: dict[Context, AsyncClient] = field(default_factory=dict)
     #: What the clients said, for example when they asked another replica.
@@ -282,8 +284,9 @@ async def stage(directory: Path, display: Display) -> AsyncIterator[Stage]:
         heartbeat = f"heartbeat_interval_s = {FIELD_HEARTBEAT_S}"
         config = re.sub(r"(?m)^heartbeat_interval_s = .*", heartbeat, path.read_text())
         path.write_text(config + FIELD_CONNECTIVITY)
+        cleanups = stack.enter_context(contextlib.ExitStack())
         stack.callback(federation.stop)
-        set_up = Stage(display, federation, links, field_link)
+        set_up = Stage(display, federation, links, field_link, cleanups)
         stack.push_async_callback(set_up.close_clients)
         yield set_up
 

@@ -10,6 +10,7 @@ import grpc
 
 from souverix.client import Refused
 from tools.lab.display import duration
+from tools.tour.advisories import fix_a_vulnerability
 from tools.tour.airgap import cross_the_gap
 from tools.tour.attestation import attest
 from tools.tour.command import command_from_global
@@ -152,6 +153,11 @@ STEPS: Sequence[Step] = (
         "Who runs it?",
         "Agents tell what their hosts are made of; asked at global, the answer names every node with a package.",
         who_runs_it,
+    ),
+    Step(
+        "From an advisory to its fix, behind the air gap",
+        "Imported at global, it crosses by file. The island finds the flaw in a release, and offers the rollout.",
+        fix_a_vulnerability,
     ),
     Step(
         "A master is killed under writes",
