@@ -99,6 +99,7 @@ nav:
           - how-to/verify-artifacts.md
           - how-to/pin-signers.md
           - how-to/change-pins.md
+          - how-to/fix-a-vulnerability.md
           - how-to/find-affected-nodes.md
           - how-to/import-advisories.md
           - how-to/refuse-vulnerable-releases.md
@@ -152,6 +153,7 @@ nav:
       - concepts/twins.md
       - concepts/compliance.md
       - concepts/trust-score.md
+      - concepts/vulnerabilities.md
       - concepts/declarations.md
       - concepts/connectivity.md
       - concepts/lifecycle.md
