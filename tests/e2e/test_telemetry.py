@@ -180,10 +180,13 @@ def test_log_lines_in_a_trace_name_it(told: Told) -> None:
 
 def test_metrics_reach_the_receiver(told: Told) -> None:
     # Nobody is refused here, nothing fails, all of it goes in clear, without certificates, and to no other receivers.
-    # There are no backups, and no periodic links.
+    # There are no backups, no feeds, and no periodic links.
     absent = {
         catalogue.ATTENTION_ITEMS.name,
         catalogue.BACKUP_AGE.name,
+        catalogue.FEED_AGE.name,
+        catalogue.VULNERABILITIES.name,
+        catalogue.VULNERABILITY_UNKNOWN_NODES.name,
         catalogue.RECEIVER_DELAY.name,
         catalogue.RPC_REFUSALS.name,
         catalogue.SYNC_NEXT.name,

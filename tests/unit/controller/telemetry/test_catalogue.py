@@ -11,7 +11,7 @@ def test_no_metric_is_told_apart_by_node() -> None:
         "souverix.backlog.kind", "souverix.connectivity.mode", "souverix.drift.state",
         "souverix.log.store.state", "souverix.certificate.bearer", "souverix.reconciler",
         "souverix.rollout", "souverix.rollout.node.state", "souverix.attention.kind", "souverix.attention.severity",
-        "souverix.receiver",
+        "souverix.receiver", "souverix.feed.ecosystem", "souverix.vulnerability.class",
     }  # fmt: skip
     assert {name for metric in catalogue.METRICS for name in metric.attributes} <= allowed
 
