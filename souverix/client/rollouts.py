@@ -45,6 +45,8 @@ def describe_content(content: rollout_pb2.RolloutContent) -> str:
 
 def describe_update(change: rollout_pb2.VulnerabilityChange) -> str:
     """Names an update, such as "web from 1.0 to 1.1"."""
+    if not change.to_version:
+        return "all updates"
     origin = change.from_version and f"from {change.from_version}"
     return " ".join(filter(None, (change.component, origin, f"to {change.to_version}")))
 

@@ -110,13 +110,14 @@ class Reviewer:
 
     async def compare(self, change: ReleaseChange) -> rollout_pb2.VulnerabilityChange:
         """See `ReleaseReview.compare`."""
+        if await self._matches.revision() is None:  # Without names, a plan says this only once.
+            return rollout_pb2.VulnerabilityChange(
+                unknown=["this controller has no feed of advisories"]
+            )
         component, before, after, *_ = change
         result = rollout_pb2.VulnerabilityChange(
             component=component, from_version=before, to_version=after
         )
-        if await self._matches.revision() is None:
-            result.unknown.append("this controller has no feed of advisories")
-            return result
         old, new = [await self.findings(e) if e else None for e in (change.old, change.new)]
         had, has = (each.affected if each else {} for each in (old, new))
         fixed, unknown, suppressed = [], [], []

@@ -78,13 +78,12 @@ def show_plan(
         f"{counted(nodes, 'node')}; about {time}, going by their earlier updates (10m for a node that has had none)"
     )
     for change in plan.vulnerability_changes:
+        where = f" on {counted(change.nodes, 'node')}" if change.to_version else ""
         feeds = f", by advisories up to {change.feed_time.ToJsonString()[:10]}" * change.HasField(
             "feed_time"
         )
         session.output.line()
-        session.output.line(
-            f"Vulnerabilities, {describe_update(change)} on {counted(change.nodes, 'node')}{feeds}:"
-        )
+        session.output.line(f"Vulnerabilities, {describe_update(change)}{where}{feeds}:")
         for line in vulnerability_lines(change):
             session.output.line(f"  {line}")
     for obstacle in plan.obstacles:

@@ -49,7 +49,7 @@ async def test_a_plan_says_what_is_fixed_brought_kept_and_unknown(root: Controll
     await runs(root, "n1", "1")
     await runs(root, "n2", "1")
     assert await changes(root, target=to("3")) == {
-        "2: web from 1 to 3": ["unknown: this controller has no feed of advisories"]
+        "2: all updates": ["unknown: this controller has no feed of advisories"]
     }
     await publish(
         root,
