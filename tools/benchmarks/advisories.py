@@ -7,7 +7,7 @@ of 100 with their nodes counted. The product counts the nodes of other pages onl
 and matched, and its nodes are found as for `FindVulnerableNodes`.
 
 The product's parts run in this process, in threads as in a controller, without gRPC. Meanwhile, the event loop serves
-calls for the vulnerabilities of one node, from the previous pass. Their cost counts, too.
+calls for the vulnerabilities of one node, which is not matched yet. Their cost counts, too.
 
 All verdicts and counts are compared with what the records were made from, and those for PyPI also with osv-scanner.
 """
@@ -63,7 +63,7 @@ PAGE = 100
 RELEASE = 12
 
 #: Seconds between two calls during the pass.
-CALL_EVERY_S = 0.1
+CALL_EVERY_S = 0.5
 
 
 class Invented(NamedTuple):
@@ -149,7 +149,9 @@ def run(nodes: int = sbom.NODES, records: int = RECORDS, scanned: int = SCANNED)
             began_s = time.process_time()
             asyncio.run(fleet.first_page(fleet.rows))
             list_s = time.process_time() - began_s
-        say(f"advisories: {pass_s:.1f} s; now {scanned} calls of osv-scanner")
+        say(
+            f"advisories: {pass_s:.1f} s, a new record {max(new_s):.2f} s at most; now {scanned} calls of osv-scanner"
+        )
         rows = chance.sample(range(nodes), scanned)
         scanner_s = sum(_scan_s(scanner, directory, fleet, row, first) for row in rows)
     return report(

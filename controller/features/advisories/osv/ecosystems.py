@@ -6,6 +6,7 @@ Source: the OSV schema 1.7, "Defined ecosystems". An ecosystem is named without 
 
 from __future__ import annotations
 
+import functools
 import re
 from typing import Final, NamedTuple
 
@@ -42,6 +43,9 @@ ECOSYSTEMS: Final = {
     "npm": Ecosystem("npm"),
 }
 _NAMES: Final = {(each.type, each.distribution): name for name, each in ECOSYSTEMS.items()}
+
+#: Streams that stay parsed. All records of a feed repeat the same ones.
+STREAM_CACHE_SIZE: Final = 1024
 
 _RED_HAT: Final = re.compile(r"(enterprise_linux|rhel)(_[a-z0-9_]+)?:(\d+)(?:\.(\d+))?(?::.*)?")
 _BUILT_FOR: Final = re.compile(r"::el(\d+)")
@@ -92,6 +96,7 @@ def named_key(ecosystem: str, name: str) -> PackageKey:
     return PackageKey(ecosystem, pypi_name(name) if ecosystem == "PyPI" else name)
 
 
+@functools.lru_cache(STREAM_CACHE_SIZE)
 def read_ecosystem(text: str) -> tuple[str, Stream]:
     """Splits a text such as "Ubuntu:Pro:18.04:LTS" into the ecosystem and the stream."""
     name, _, suffix = text.partition(":")

@@ -74,9 +74,10 @@ _SERIES: Final = re.compile(r"(?:\d+:)?(\d+(?:\.\d+)?)")
 def evaluate(advisory: Advisory, component: Component) -> Verdict:
     """Returns what an advisory means for a component. See `doubt_about` for components that it may fail to name."""
     key, version = _named(component)
-    if key is None or advisory.is_withdrawn or not (entries := advisory.entries.get(key)):
+    if key is None or advisory.is_withdrawn or not (named := advisory.entries.get(key)):
         return NOT_AFFECTED
     scheme, release = component.package.type, component.distro_release
+    entries = [each for each in named if is_release(release, each.stream.release) is not False]
     verdicts = _verdicts(entries, scheme, release, version)
     if not verdicts:
         return NOT_AFFECTED
@@ -111,18 +112,16 @@ def _verdicts(entries: Sequence[Entry], scheme: str, release: str, version: str)
     general, own = [], []
     for entry in entries:
         stream = entry.stream
-        if (is_meant := is_release(release, stream.release)) is False:
-            continue
         if stream.marker and stream.marker in version.lower():
-            own.append((entry, is_meant))
+            own.append(entry)
         elif not stream.is_separate:
-            general.append((entry, is_meant))
+            general.append(entry)
     verdicts = []
     # An update stream has its own fixes, with lower versions than those of the main stream.
-    for entry, is_meant in own or general:
+    for entry in own or general:
         found = _find(entry, scheme, version)
         if isinstance(found, Interval):
-            found = (_doubt(entry, found, version) or found) if is_meant else Doubt.NO_RELEASE
+            found = _doubt(entry, found, release, version) or found
         if isinstance(found, Interval):
             verdicts.append(Verdict(Status.AFFECTED, found.fixed, entry.severity))
         elif found is not None:
@@ -154,8 +153,10 @@ def _is_listed(versions: Sequence[str], scheme: str, version: str) -> bool:
     return key is not None and any(other is not None and other == key for other in others)
 
 
-def _doubt(entry: Entry, interval: Interval, version: str) -> Doubt | None:
+def _doubt(entry: Entry, interval: Interval, release: str, version: str) -> Doubt | None:
     """Returns why a version may not be affected although it is in an interval."""
+    if not is_release(release, entry.stream.release):
+        return Doubt.NO_RELEASE
     if entry.has_custom_ranges and interval.is_unbounded:
         return Doubt.CUSTOM_RANGE
     if entry.stream.is_uncertain or (

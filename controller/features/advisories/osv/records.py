@@ -152,7 +152,7 @@ def _entry(affected: dict[str, Any], stream: Stream, general: Severity) -> Entry
     ranges = _items(affected, "ranges", dict)
     word = _word(affected, "ecosystem_specific", "urgency")
     word = word or _word(affected, "ecosystem_specific", "ubuntu_priority")
-    own = rate(_scores(affected), word, "")
+    own = rate(_scores(affected), word, "") if word or "severity" in affected else general
     return Entry(
         stream,
         tuple(_range(each) for each in ranges if each.get("type") != "GIT"),
