@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Iterator
 
 import pytest
@@ -22,5 +23,6 @@ def stage(outside: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[S
 @pytest.fixture(scope="module")
 def browser(outside: None) -> Iterator[Browser]:
     """Chromium. It ends with the module, because its event loop would stop asynchronous tests."""
-    with chromium() as browser:
+    # The same engine without the rest of a browser, which takes processor time for each window and page.
+    with chromium(shutil.which("chromium-headless-shell") or "chromium") as browser:
         yield browser

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import html
 import re
+import ssl
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 
 import httpx
 
@@ -23,6 +25,21 @@ def showing(ctl: Ctl) -> Iterator[str]:
     finally:
         process.kill()
         process.communicate()
+
+
+def http_client(address: str, roots: Path | None = None) -> httpx.Client:
+    """Returns a client for the console at an address. It trusts only `roots`: those of the host load slowly."""
+    trusted = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    if roots:
+        trusted.load_verify_locations(roots)
+    return httpx.Client(
+        base_url=address.partition("?")[0],
+        verify=trusted,
+        follow_redirects=True,
+        timeout=DEADLINE_S,
+        # The console can close an idle connection just when a request is sent. Unlike a browser, httpx then fails.
+        limits=httpx.Limits(max_keepalive_connections=0),
+    )
 
 
 class Person:
@@ -80,8 +97,6 @@ def text_of(page: httpx.Response) -> str:
 @contextmanager
 def console_of(ctl: Ctl) -> Iterator[Person]:
     """Somebody who has opened a console of their own."""
-    with showing(ctl) as address:
-        host = address.partition("?")[0]
-        with httpx.Client(base_url=host, follow_redirects=True, timeout=DEADLINE_S) as browser:
-            browser.get(address)
-            yield Person(browser)
+    with showing(ctl) as address, http_client(address) as browser:
+        browser.get(address)
+        yield Person(browser)

@@ -22,16 +22,24 @@ import httpx
 from souverix.client import Client, Context
 from souverix.client.rollouts import nodes_in
 from souverix.trust.identity import Kind
-from souverix.v1 import node_pb2, rollout_pb2, vulnerability_pb2
+from souverix.v1 import (
+    artifact_pb2,
+    conflict_pb2,
+    controller_pb2,
+    domain_pb2,
+    node_pb2,
+    rollout_pb2,
+    vulnerability_pb2,
+)
 from tests import forked_programs
 from tests.advisories import affected, record
-from tests.console.consoles import Person
+from tests.console.consoles import Person, http_client
 from tests.e2e.ctl import Ctl
 from tests.feeds import archive_of
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.link_proxy import LinkProxy
-from tools.lab.waiting import DEADLINE_S, wait_until
+from tools.lab.waiting import wait_until
 
 TOP, REGION, HARBOUR, MINE = "global", "north", "north-harbour", "north-mine"
 
@@ -116,8 +124,7 @@ class Stage:
     def http(self, user: str = ADMIN, at: str = "") -> httpx.Client:
         """Returns an HTTP client that has opened a person's console."""
         address = self.console(user, at)
-        home = address.partition("?")[0]
-        client = httpx.Client(base_url=home, follow_redirects=True, timeout=DEADLINE_S)
+        client = http_client(address)
         self._stack.enter_context(client).get(address, follow_redirects=False)
         return client
 
@@ -130,21 +137,26 @@ class Stage:
         return len(self.client(ADMIN, at).fetch_all(request).nodes)
 
     def cut(self, domain: str) -> None:
-        """Cuts the link to a domain's parent, and waits until both ends know it."""
+        """Cuts the link to a domain's parent, and waits until both ends and the top know it."""
         self._links[domain].cut()
         wait_until(lambda: all(self._know_of_cut(domain)), f"the cut of {domain}")
 
     def heal(self, domain: str) -> None:
         """Undoes `cut`."""
         self._links[domain].heal()
+        # By itself, the controller would dial up to half a minute later.
+        list(self.client(ADMIN, domain).stream(controller_pb2.SyncNowRequest()))
         wait_until(lambda: not any(self._know_of_cut(domain)), f"the link of {domain}")
 
     def _know_of_cut(self, domain: str) -> Iterator[bool]:
         parent = self.federation.plan(domain).parent
         for here, there in ((domain, parent), (parent, domain)):
-            peers = self.run("get peers", here)["peers"]
-            peer = next(each for each in peers if each["controller"] == f"{there}-control")
-            yield peer["state"] == "PEER_STATE_DISCONNECTED"
+            peers = self.client(ADMIN, here).call(controller_pb2.ListPeersRequest()).peers
+            peer = next(each for each in peers if each.controller == f"{there}-control")
+            yield peer.state == controller_pb2.PEER_STATE_DISCONNECTED
+        request = domain_pb2.GetDomainRequest(name=f"domains/{domain}")
+        for above in (parent, TOP):
+            yield self.client(ADMIN, above).call(request).domain.HasField("unreachable_since_time")
 
     def request_enrollment(self, domain: str, *nodes: str) -> None:
         """Has machines ask to join a zone. They do not wait for the approval."""
@@ -260,8 +272,11 @@ def _write_on_both_sides(stage: Stage) -> None:
         stage.run(f"{change} --config channel=36", REGION)
         stage.run(f"{change} --config channel=11 --config power_dbm=17", HARBOUR)
     stage.heal(HARBOUR)
+    request = conflict_pb2.ListConflictsRequest(domain=HARBOUR)
+    clients = [stage.client(ADMIN, at) for at in (HARBOUR, REGION, TOP)]
     wait_until(
-        lambda: len(stage.run("get conflicts").get("conflicts", [])) == len(CONTESTED), "conflicts"
+        lambda: all(len(each.call(request).conflicts) == len(CONTESTED) for each in clients),
+        "the conflicts at all levels",
     )
 
 
@@ -294,3 +309,10 @@ def _disturb(stage: Stage) -> None:
     for text in ("drift.state = DRIFTING", "phase = QUARANTINED", f"id = {BUOY} AND mode != LIVE"):
         wait_until(partial(stage.count, text), f"{text} at the top")
     stage.cut(MINE)
+    _wait_for_sboms(stage)
+
+
+def _wait_for_sboms(stage: Stage) -> None:
+    request = artifact_pb2.FindAffectedNodesRequest(domain=HARBOUR, purl="openssl")
+    client = stage.client(ADMIN, HARBOUR)
+    wait_until(lambda: not client.call(request).counts.unknown_not_read, "the SBOMs of the harbour")

@@ -5,12 +5,13 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from datetime import UTC, datetime
 from functools import cache
 from typing import Literal, NamedTuple
 
 import httpx
 import pytest
-from axe_playwright_python.sync_playwright import Axe
+from axe_playwright_python.base import AXE_SCRIPT
 from playwright.sync_api import Browser, ViewportSize, expect
 
 from souverix.client import Client
@@ -20,7 +21,7 @@ from tests.console.figures import MESSAGES, Figures, agrees
 from tests.console.stage import ADMIN, HARBOUR, HARBOUR_ADMIN, MINE_ADMIN, REGION, TOP, Stage
 from tests.console.windows import opened
 from tools.lab.browser import PHONE, WIDE
-from tools.lab.waiting import wait_until
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 #: Who looks, at which controller, and whether the harbour is cut off.
 VISITS = {
@@ -49,6 +50,15 @@ FOR_MACHINES = re.compile(
 COUNT = re.compile(
     r"^\d[\d,]*$|\d %|(?<![\w.:-])\d[\d,]* (of|node|domain|item|rollout|conflict|relay|package|event|polic)"
 )
+
+SCREENS: dict[Literal["light", "dark"], ViewportSize] = {"light": WIDE, "dark": PHONE}
+
+#: Returns what keeps people out of a page. All that axe reports would take long to leave the browser.
+BARRIERS = """async () => {
+  const {violations} = await axe.run({resultTypes: ["violations"]});
+  const found = violations.map((each) => `${each.help}: ${each.nodes[0].html}`);
+  return document.documentElement.scrollWidth > innerWidth ? [...found, "wider than the screen"] : found;
+}"""
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
 
@@ -156,27 +166,19 @@ def _read_again(http: httpx.Client, address: str) -> Document:
     return page
 
 
-@pytest.mark.parametrize(("theme", "size"), [("light", WIDE), ("dark", PHONE)])
-def test_no_page_keeps_anybody_out(
-    browser: Browser,
-    stage: Stage,
-    crawled: Crawled,
-    theme: Literal["light", "dark"],
-    size: ViewportSize,
-) -> None:
+def test_no_page_keeps_anybody_out(browser: Browser, stage: Stage, crawled: Crawled) -> None:
     problems = []
     for user, addresses in ((ADMIN, samples(crawled("fleet"))), (MINE_ADMIN, ["/"])):
         with opened(browser, stage.console(user)) as page:
-            page.emulate_media(color_scheme=theme)
-            page.set_viewport_size(size)
+            # A hidden page does not update itself, so it stays the same while it is checked.
+            page.add_init_script("Object.defineProperty(document, 'hidden', {value: true})")
+            page.add_init_script(AXE_SCRIPT)
             for address in addresses:
                 page.goto(address)
-                found = Axe().run(page).response["violations"]
-                problems += [
-                    f"{address}: {each['help']}: {each['nodes'][0]['html']}" for each in found
-                ]
-                if page.evaluate("document.documentElement.scrollWidth > innerWidth"):
-                    problems.append(f"{address}: wider than the screen")
+                for theme, size in SCREENS.items():
+                    page.emulate_media(color_scheme=theme)
+                    page.set_viewport_size(size)
+                    problems += [f"{address}, {theme}: {each}" for each in page.evaluate(BARRIERS)]
     assert not problems, "\n".join(problems)
 
 
@@ -187,3 +189,19 @@ def test_pages_can_be_read_without_scripts(
         for address in samples(crawled("fleet")):
             page.goto(address)
             expect(page.get_by_role("heading", level=1)).to_be_visible()
+
+
+def test_looking_back_begins_at_the_present(browser: Browser, stage: Stage) -> None:
+    # The field has whole minutes, and nothing is known of a time before the log began.
+    http = stage.http(HARBOUR_ADMIN)
+    wait_until(
+        lambda: http.get(f"/?at={datetime.now(UTC):%Y-%m-%dT%H:%M}").is_success,
+        "a minute that began after the federation",
+        2 * DEADLINE_S,
+    )
+    with opened(browser, stage.console(HARBOUR_ADMIN)) as page:
+        field = page.get_by_label("Look back to")
+        field.focus()
+        expect(field).not_to_have_value("")
+        page.get_by_role("button", name="Show").click()
+        expect(page.get_by_role("status")).to_contain_text("This is the past")

@@ -16,11 +16,11 @@ import pytest
 
 from souverix.client import Client, Context
 from souverix.v1 import domain_pb2
-from tests.console.consoles import fields_in, showing, text_of, wait_for_update
+from tests.console.consoles import fields_in, http_client, showing, text_of, wait_for_update
 from tests.e2e.ctl import Ctl
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
-from tools.lab.waiting import DEADLINE_S, wait_until
+from tools.lab.waiting import wait_until
 
 TOP = "global"
 ROLLOUT = f"{TOP}/gateway"
@@ -37,8 +37,7 @@ class Running:
     @contextmanager
     def browser(self) -> Iterator[httpx.Client]:
         """A browser that has opened the address."""
-        host = self.address.partition("?")[0]
-        with httpx.Client(base_url=host, follow_redirects=True, timeout=DEADLINE_S) as browser:
+        with http_client(self.address) as browser:
             browser.get(self.address)
             yield browser
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import ssl
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -16,7 +15,7 @@ from playwright.sync_api import Route
 
 from souverix.trust.files import IDENTITY_FILE, ROOTS_FILE
 from souverix.trust.identity import Kind
-from tests.console.consoles import fields_in, wait_for_update
+from tests.console.consoles import fields_in, http_client, wait_for_update
 from tests.e2e.ctl import Ctl
 from tests.e2e.oidc_provider import CLIENT, SECRET, OidcProvider
 from tests.processes import accepts_connections
@@ -46,10 +45,7 @@ class Shared:
     @contextmanager
     def browser(self, person: str = "") -> Iterator[httpx.Client]:
         """A browser, in which the person has signed in."""
-        trusted = ssl.create_default_context(cafile=self.roots)
-        with httpx.Client(
-            base_url=self.url, verify=trusted, follow_redirects=True, timeout=DEADLINE_S
-        ) as browser:
+        with http_client(self.url, self.roots) as browser:
             if person:
                 sign_in(browser, person)
             yield browser

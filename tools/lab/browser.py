@@ -18,12 +18,12 @@ _QUIET = ("--disable-background-networking", "--disable-component-update", "--di
 
 
 @contextmanager
-def chromium() -> Iterator[Browser]:
+def chromium(program: str = "chromium") -> Iterator[Browser]:
     """Runs the browser without a window."""
     with sync_playwright() as playwright:
         # As root, Chromium does not start with its sandbox.
         browser = playwright.chromium.launch(
-            executable_path=find_program("chromium"),
+            executable_path=find_program(program),
             args=_QUIET,
             chromium_sandbox=os.geteuid() != 0,
         )
