@@ -39,7 +39,7 @@ from tests.feeds import archive_of
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.link_proxy import LinkProxy
-from tools.lab.waiting import wait_until
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 TOP, REGION, HARBOUR, MINE = "global", "north", "north-harbour", "north-mine"
 
@@ -79,6 +79,9 @@ _CONNECTIVITY = "\n[connectivity]\nautonomous_after_s = 1.0\ndelayed_rtt_s = 30.
 #: Long, so that a loaded machine loses no lease and no node.
 _LEASE_TTL_S, _HEARTBEAT_INTERVAL_S = 60.0, 20.0
 
+#: How long a call waits for its answer. A loaded machine can take longer than the default.
+_TIMEOUT = f"{DEADLINE_S:.0f}s"
+
 
 class Stage:
     """The running federation. `at` is the domain whose controller is asked; by default, that of the person's role."""
@@ -100,7 +103,9 @@ class Stage:
 
     def ctl(self, user: str = ADMIN, at: str = "") -> Ctl:
         server, tls = self.credentials(user, at)
-        return Ctl(server, SOUVERIX_TLS=tls, SOUVERIX_PRINCIPAL=f"user:{user}")
+        return Ctl(
+            server, SOUVERIX_TLS=tls, SOUVERIX_PRINCIPAL=f"user:{user}", SOUVERIX_TIMEOUT=_TIMEOUT
+        )
 
     def run(self, line: str, at: str = TOP) -> Any:
         """Runs `souverixctl` as the fleet's administrator, and returns the reply as JSON."""
@@ -109,7 +114,8 @@ class Stage:
     def client(self, user: str = ADMIN, at: str = "") -> Client:
         server, tls = key = self.credentials(user, at)
         if key not in self._clients:
-            self._clients[key] = self._stack.enter_context(Client(Context(server=server, tls=tls)))
+            context = Context(server=server, tls=tls, timeout_s=DEADLINE_S)
+            self._clients[key] = self._stack.enter_context(Client(context))
         return self._clients[key]
 
     def console(self, user: str = ADMIN, at: str = "") -> str:
@@ -117,8 +123,9 @@ class Stage:
         server, tls = self.credentials(user, at)
         name = f"console-{user}-{at or ROLES[user][1]}"
         command = [sys.executable, "-m", "souverix.cli.main", "--server", server, "--tls", tls]
+        command += ["--timeout", _TIMEOUT, "console"]
         running = self.federation.processes.get(f"agent/{name}")
-        log = (running or self.federation.start_program(name, [*command, "console"])).log_path
+        log = (running or self.federation.start_program(name, command)).log_path
         return str(wait_until(lambda: re.findall(r"(http://\S+)\n", log.read_text()), name)[0])
 
     def http(self, user: str = ADMIN, at: str = "") -> httpx.Client:

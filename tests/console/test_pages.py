@@ -304,6 +304,7 @@ def test_a_site_that_is_cut_off_reads_what_it_has_decided_alone(stage: Stage) ->
 def test_nodes_that_run_a_package_are_apart_from_those_not_known(stage: Stage) -> None:
     page, http = f"/domains/{HARBOUR}/software?purl=openssl", stage.http(HARBOUR_ADMIN)
     stage.run(f"create node boxed --domain {HARBOUR}", HARBOUR)
+    wait_until(lambda: "boxed" in http.get(f"{page}&show=unknown").text, "the new node")
     running, unknown = (set(nodes_on(http.get(page + tab).text)) for tab in ("", "&show=unknown"))
     stage.client(HARBOUR_ADMIN).call(node_pb2.DeleteNodeRequest(name="nodes/boxed"))
     assert NODE in running - unknown
@@ -317,6 +318,8 @@ def test_the_next_page_and_the_export_keep_filter_and_order(stage: Stage) -> Non
     items = [node_pb2.CreateNodeRequest(node_id=each, spec=spec) for each in ids]
     client.call(node_pb2.BatchCreateNodesRequest(items=items))
     try:
+        # A list does not wait long for new nodes.
+        wait_until(lambda: stage.count('search:"éVO"', HARBOUR) == len(ids), "the new nodes")
         assert "exactly this name: spare" in text_of(http.get("/find?q=Spare"))
         first = http.get(NODES, params={"filter": 'search:"éVO"', "order": "id desc"}).text
         second, export = (
