@@ -43,7 +43,7 @@ FIRST_SEEDS = {
     "failed-canary-passes": 4,
     "waves-not-awaited": 2,
     "retired-keep-slots": 3,
-    "attempts-stay-behind": 28,
+    "attempts-stay-behind": 39,
 }
 
 #: The invariants of rollouts. The fleets for their bugs have rollouts, unless they are too large.
@@ -133,6 +133,8 @@ def test_a_planted_bug_is_found_by_the_check_of_its_invariant(
         monkeypatch.setattr("tests.simulation.run.RESTORED", 0.0)
     if PLANTED[name].invariant in OF_ROLLOUTS:
         monkeypatch.setattr("tests.simulation.rollouts.play.SHARE", 1.0)
+    if PLANTED[name].invariant == "I28":
+        monkeypatch.setattr("tests.simulation.rollouts.people.COMMANDS", 1.0)
     if name.startswith("retired-"):
         monkeypatch.setattr("tests.simulation.run.RETIRING", 1.0)
     if PLANTED[name].invariant == "I23":

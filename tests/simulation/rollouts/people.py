@@ -57,6 +57,9 @@ SOAK_MS, TIMEOUT_MS = 200, 2_500
 #: How often a person tries something that is refused or finds no controller, and the pause between.
 TRIES, PAUSE_MS = 6, 300
 
+#: Share of rollouts that have a command instead of a target.
+COMMANDS = 0.2
+
 #: What the targets of rollouts set.
 TARGETS = (
     (APP,),
@@ -182,7 +185,7 @@ class People:
         rollout.has_canary = world.happens(0.3) if has_canary is None else has_canary
         rollout.tag = TAG if world.happens(0.2) else ""
         rollout.allows_downgrade = world.happens(0.2)
-        rollout.is_command = world.happens(0.2)
+        rollout.is_command = world.happens(COMMANDS)
         fields = () if rollout.is_command else self._choice(TARGETS)
         self._at(rollout.owner, partial(self._create, rollout=rollout, fields=fields))
 
