@@ -19,6 +19,7 @@ from tests.console.stage import (
     ADMIN,
     BUOY,
     CRANE,
+    FLAW,
     HARBOUR,
     HARBOUR_ADMIN,
     MINE,
@@ -343,3 +344,23 @@ def test_somebody_with_two_zones_is_led_to_both_and_to_nothing_above(stage: Stag
         stage.run(f"delete domain {zone}")
         assert f'href="/domains/{zone}"' in page
     assert f'href="/domains/{TOP}' not in page
+
+
+def test_a_vulnerability_is_found_and_shown_with_its_exemption(stage: Stage) -> None:
+    http, page = stage.http(HARBOUR_ADMIN), f"/domains/{HARBOUR}/vulnerabilities"
+    for address in (page, f"{page}?node={NODE}", f"/find?q={FLAW}"):
+        assert f'{page}/{FLAW}"' in http.get(address).text
+    assert "no feed for Debian" in text_of(http.get(page))
+    assert NODE in nodes_on(http.get(f"/domains/{HARBOUR}/software?purl={FLAW.lower()}").text)
+    assert "nothing is known about it" in text_of(http.get(f"{page}/CVE-2099-9"))
+
+    why = f"--vulnerability {FLAW} --duration 1d --reason 'no port is open'"
+    stage.run(f"create exemption {HARBOUR}/closed {why}", HARBOUR)
+    usual, whole, one = (text_of(http.get(page + each)) for each in ("", "?show=all", f"/{FLAW}"))
+    told = stage.ctl(HARBOUR_ADMIN)("get", "vulnerabilities", "--suppressed").out
+    stage.run(f"delete exemption {HARBOUR}/closed", HARBOUR)
+    assert "1 suppressed" in usual
+    assert FLAW not in usual
+    assert FLAW in whole
+    assert "no port is open" in one
+    assert "no port is open" in told

@@ -34,6 +34,9 @@ LIBRARY_VERSIONS = {FLAWED: "2.14.1", FIXED: "2.15.0"}
 
 METADATA = f"{LIBRARY}.dist-info/METADATA"
 
+#: States of an update whose version runs. The tour does not wait for the soak time of the offered rollout.
+HEALTHY = (node_pb2.UPDATE_STATE_SOAKING, node_pb2.UPDATE_STATE_SUCCEEDED)
+
 
 async def fix_a_vulnerability(stage: Stage) -> str:
     """Lets a node of the island run a flawed release. Then goes from the advisory to the fix in five commands."""
@@ -56,7 +59,7 @@ async def fix_a_vulnerability(stage: Stage) -> str:
     expect(not (await _has_feed(stage, ISLAND)).value, f"{ISLAND} has a feed before the file")
     await Stick(stage).carry(REGION_B, ISLAND)
     item, took_s = await stage.until("an item that offers a rollout", lambda: _offer(island))
-    stage.display.happened(f"the island's attention queue has {item.title}: {item.cause}", took_s)
+    stage.display.happened(f"attention: {item.title}: {item.cause}", took_s)
     told = await play_line(stage, f"{ctl} get affected-nodes {VULNERABILITY}")
     expect(NODE in told, f"{NODE} is not named: {told}")
 
@@ -171,12 +174,12 @@ async def _check_library(stage: Stage, directory: Path, podman: Path | None, rel
 
 
 async def _runs(client: AsyncClient, version: str) -> Seen[bool]:
-    """Looks whether the update to a version has succeeded. Without a version: whether the node is known."""
+    """Looks whether a version runs and is healthy. Without a version: whether the node is known."""
     state = (await node_at(client, NODE)).actual_state
     last = next((update for each in state.components for update in each.updates), None)
     if last is None:
         return Seen(f"{NODE} has no version", not version or None)
-    is_done = (last.version, last.state) == (version, node_pb2.UPDATE_STATE_SUCCEEDED)
+    is_done = last.version == version and last.state in HEALTHY
     text = f"{last.version}: {node_pb2.UpdateState.Name(last.state)} {last.reason}"
     return Seen(text, is_done or None)
 

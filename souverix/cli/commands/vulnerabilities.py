@@ -117,6 +117,7 @@ def print_findings(session: Session, reply: vulnerability_pb2.FindVulnerableNode
     """Prints what an id names, in which packages that is, and the age of the feeds."""
     for each in reply.vulnerabilities:
         severity = enum_field_name(each, "severity") + (f" {each.score:.1f}" if each.score else "")
+        session.output.line()
         session.output.line(f"{each.id}, severity {severity}: {each.summary or 'no summary'}")
         if each.findings:
             show_table(session, FINDINGS, each.findings)
