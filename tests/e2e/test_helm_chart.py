@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import subprocess
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -35,15 +35,21 @@ def helm(outside: None) -> Path:
     return find_program("helm")
 
 
-@pytest.fixture
-def cluster(tmp_path: Path, etcd_binary: Path, start_process: ProcessStarter) -> tuple[str, ...]:
-    """The options of helm for an API server."""
-    address = start_api_server(start_process, etcd_binary, tmp_path)
-    return (
-        f"--kube-apiserver={address}",
-        f"--kube-token={TOKEN}",
-        "--kube-insecure-skip-tls-verify",
-    )
+@pytest.fixture(scope="module")
+def cluster(
+    tmp_path_factory: pytest.TempPathFactory, etcd_binary: Path
+) -> Iterator[tuple[str, ...]]:
+    """The options of helm for an API server. Tests share it, so each has releases of its own."""
+    directory = tmp_path_factory.mktemp("cluster")
+    starter = ProcessStarter(directory)
+    try:
+        yield (
+            f"--kube-apiserver={start_api_server(starter, etcd_binary, directory)}",
+            f"--kube-token={TOKEN}",
+            "--kube-insecure-skip-tls-verify",
+        )
+    finally:
+        starter.stop_all()
 
 
 def objects(helm: Path, example: str, *options: str) -> Mapping[tuple[str, str], Any]:

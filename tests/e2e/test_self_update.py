@@ -41,6 +41,9 @@ done
 """
 RESTART = "rm -f started; kill -USR1 $(cat supervisor); until [ -e started ]; do sleep 0.1; done"
 
+#: A check asks again for this long. Without it, a broken version would start a new Python each second.
+CHECK_WAIT_S = 7
+
 #: The updates of all components may take this long on a loaded machine.
 DEADLINE_S = 240.0
 
@@ -83,7 +86,7 @@ start_timeout_s = 40
 [components.{component}.environment]
 DIRECTORY = "{home}"
 RESTART = "{RESTART}"
-CHECK = "{sys.executable} -m {check}"
+CHECK = "{sys.executable} -m {check} --wait {CHECK_WAIT_S}"
 PYTHONPATH = "{home}/current"
 """
         directory.mkdir()
