@@ -61,14 +61,19 @@ def main() -> None:
     _build_environments(native, [*wanted, *((agent, each, sources[each.name]) for each in foreign)])
 
     _build_debs(SOURCE)
-    for each in foreign:
-        # Only programs that run on this machine can make their manual pages.
-        shutil.copy(SOURCE / "debian" / "souverix-node.1", sources[each.name] / "debian")
-        _build_debs(sources[each.name], f"--host-arch={each.name}", "--build-profiles=cross")
+
+    def finish(architecture: Architecture) -> None:
+        source = sources[architecture.name]
+        if architecture != native:
+            # Only programs that run on this machine can make their manual pages.
+            shutil.copy(SOURCE / "debian" / "souverix-node.1", source / "debian")
+            _build_debs(source, f"--host-arch={architecture.name}", "--build-profiles=cross")
+        build_rpm(source / "debian" / "souverix-node", agent, architecture, version, OUT / "rpm")
+
     if is_all:
-        for each in (native, *foreign):
-            debian_files = sources[each.name] / "debian" / "souverix-node"
-            build_rpm(debian_files, agent, each, version, OUT / "rpm")
+        OUT.joinpath("rpm").mkdir()
+        with ThreadPoolExecutor() as threads:
+            list(threads.map(finish, (native, *foreign)))
 
 
 def _check_tools(foreign: Iterable[Architecture]) -> None:
