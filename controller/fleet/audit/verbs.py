@@ -37,6 +37,7 @@ _VERBS: Final = {
     "SNOOZED": "snooze",
     "OPEN": "reopen",
     "node.quarantined": "quarantine",
+    "advisories.imported": "import",
     "node.maintenance_ended": "leave-maintenance",
     "conflict.recorded": "overrule",
     "constraints.overridden": "override",

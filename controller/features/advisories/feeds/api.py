@@ -13,13 +13,13 @@ import grpc
 from controller.auth.caller import Caller
 from controller.errors.exceptions import ServiceError
 from controller.features.advisories.feeds.archives import BadFile
+from controller.features.advisories.feeds.auditing import audit_fields
 from controller.features.advisories.feeds.live import LiveFeeds
 from controller.replica.replica import Replica
 from controller.rpc.audited_calls import audit_call
 from controller.rpc.services import Part
 from controller.scheduling.tasks import run_uninterrupted
 from souverix.v1.advisory_feed_pb2 import (
-    Feed,
     ImportAdvisoriesRequest,
     ImportAdvisoriesResponse,
     ListFeedsRequest,
@@ -99,27 +99,10 @@ class FeedMethods(Part):
         async def import_audited(path: Path) -> None:
             before = self._feeds.current
             reply.CopyFrom(await self._feeds.import_file(path, whole=options.whole))
-            await audit_call(
-                self._replica,
-                caller,
-                options,
-                resource=f"advisories/sha256:{hasher.hexdigest()}",
-                message=f"{reply.changed_count} advisories new or changed, {reply.unreadable_count} unreadable",
-                changes=[
-                    {"field": name, "old_value": _said(before.get(name)), "new_value": _said(feed)}
-                    for name, feed in self._feeds.current.items()
-                    if feed != before.get(name)
-                ],
-            )
+            fields = audit_fields(hasher.hexdigest(), reply, before, self._feeds.current)
+            await audit_call(self._replica, caller, options, **fields)
 
         async with self._feeds.received("upload", pieces()) as path:
             # A caller who hangs up must not escape the audit.
             await run_uninterrupted(import_audited(path))
         return reply
-
-
-def _said(feed: Feed | None) -> str:
-    if feed is None:
-        return ""
-    time = f" as of {feed.content_time.ToJsonString()}" if feed.HasField("content_time") else ""
-    return f"{feed.advisory_count} advisories{time}"

@@ -10,8 +10,6 @@ from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import TypeVar
 
-from zstandard import ZstdError
-
 from controller.features.advisories.feeds.archives import MAX_FILE_BYTES, BadFile
 from controller.features.advisories.feeds.importing import import_into
 from controller.features.advisories.feeds.packs import Merged, merge_pack
@@ -40,9 +38,8 @@ class LiveFeeds:
         self.current: Mapping[str, Feed] = {}
         #: Set once these are read from the disk.
         self.loaded = asyncio.Event()
-        #: Why the last update from a source has failed, by source.
-        self.problems: dict[str, str] = {}
-        #: Likewise, for links that are down or closed to payloads. These are no attention item.
+        self._problems: dict[str, str] = {}
+        #: Like `problems`, for links that are down or closed to payloads. These are no attention item.
         self.waits: dict[str, str] = {}
         self._directory = directory
         self._max_age_ms = max_age_days * 86_400_000
@@ -63,6 +60,12 @@ class LiveFeeds:
             async with self._changing:
                 pass  # A change ends at its next record.
 
+    @property
+    def problems(self) -> dict[str, str]:
+        """Why the last update from a source has failed, by source. A damaged store counts as one."""
+        damage = self.store.damage
+        return self._problems | ({self.store.path.name: damage} if damage else {})
+
     def listed(self) -> list[Feed]:
         """Returns the feeds in order, with `old`."""
         feeds = [feed_of(state) for state in self.states.values()]
@@ -81,9 +84,9 @@ class LiveFeeds:
 
     def note(self, source: str, problem: str, *, is_wait: bool = False) -> None:
         """Notes why an update from a source has failed, or waits. Empty: it has succeeded."""
-        before = self.problems.pop(source, ""), self.waits.pop(source, "")
+        before = self._problems.pop(source, ""), self.waits.pop(source, "")
         if problem:
-            (self.waits if is_wait else self.problems)[source] = problem
+            (self.waits if is_wait else self._problems)[source] = problem
             if problem not in before:
                 _log.warning("failed to update feeds", extra={"source": source, "error": problem})
 
@@ -129,7 +132,7 @@ class LiveFeeds:
                 try:
                     result, changed = await asyncio.to_thread(work)
                     self._publish(await asyncio.to_thread(self.store.states), changed)
-                except (sqlite3.Error, ZstdError) as error:
+                except sqlite3.Error as error:
                     raise OSError(f"{self.store.path.name}: {error}") from error
                 return result
 

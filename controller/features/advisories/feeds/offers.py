@@ -10,8 +10,6 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final
 
-from zstandard import ZstdError
-
 from controller.auth.caller import Caller
 from controller.errors.exceptions import AccessDenied
 from controller.features.advisories.feeds.live import LiveFeeds
@@ -102,7 +100,7 @@ class FeedOffers(Part):
             with tempfile.TemporaryFile(dir=store.path.parent) as file:
                 try:
                     await on_disk(write_pack, store, own.ecosystem, base, file)
-                except (sqlite3.Error, ZstdError) as error:
+                except sqlite3.Error as error:
                     raise PayloadUnavailable(f"{store.path.name}: {error}") from error
                 digest = await self._payloads.cache_file(file)
         self._digests[key] = digest

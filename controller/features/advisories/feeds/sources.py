@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import logging
 import os
 import ssl
+from collections.abc import AsyncIterator
 from contextlib import aclosing
 from typing import Final
 
@@ -13,11 +15,17 @@ import httpx
 
 from controller.config.advisories import AdvisorySourceSection
 from controller.config.sections import ConfigError
+from controller.errors.exceptions import JournalError
+from controller.eventlog.errors import LogError
 from controller.features.advisories.feeds.archives import BadFile
+from controller.features.advisories.feeds.auditing import audit_fields
 from controller.features.advisories.feeds.live import LiveFeeds
+from controller.fleet.audit.entries import write_audit
 from controller.replica.journal import Journal
+from federation.writes.proposal import Proposal
 from souverix.dial.proxies import httpx_options
 from souverix.settings.addresses import is_safe_url
+from souverix.v1 import audit_pb2
 
 _log = logging.getLogger(__name__)
 
@@ -60,26 +68,28 @@ class ScheduledSource:
         interval_s, retry_s = self._settings.interval_hours * 3600, 0.0
         try:
             while True:
-                problem = await self.attempt()
+                problem = await self.attempt(journal)
                 self._feeds.note(self._name, problem)
                 retry_s = min(2 * retry_s or FIRST_RETRY_S, interval_s) if problem else 0.0
                 await asyncio.sleep(retry_s or interval_s)
         finally:
             self._feeds.note(self._name, "")  # It is the next master's matter.
 
-    async def attempt(self) -> str:
+    async def attempt(self, journal: Journal) -> str:
         """Imports the file if it has changed. Returns why that failed, or an empty text."""
         try:
-            await asyncio.wait_for(self._import(), DOWNLOAD_S)
+            await asyncio.wait_for(self._import(journal), DOWNLOAD_S)
         except (TimeoutError, httpx.TimeoutException):
             return "the server has not sent the file in time"
         except (httpx.HTTPError, httpx.InvalidURL, ValueError) as error:
             return f"the download failed: {str(error) or type(error).__name__:.200}"
         except (_Refused, BadFile, OSError) as error:
             return str(error)
+        except (JournalError, LogError) as error:
+            return f"the file is imported, but that is not audited yet: {error}"
         return ""
 
-    async def _import(self) -> None:
+    async def _import(self, journal: Journal) -> None:
         url, headers = self._settings.url, {b"Accept-Encoding": b"identity", **self._conditions}
         proxy = httpx_options(url, os.environ)
         async with httpx.AsyncClient(verify=self._tls, timeout=SILENCE_S, **proxy) as http:
@@ -87,20 +97,34 @@ class ScheduledSource:
             for _ in range(MAX_REDIRECTS + 1):
                 async with aclosing(await http.send(request, stream=True)) as response:
                     if response.next_request is None:
-                        return await self._take(response)
+                        return await self._take(response, journal)
                 scheme, request = request.url.scheme, response.next_request
                 if request.url.scheme not in (scheme, "https") or not is_safe_url(str(request.url)):
                     raise _Refused("the server redirects to an address without TLS")
         raise _Refused(f"the server redirects more than {MAX_REDIRECTS} times")
 
-    async def _take(self, response: httpx.Response) -> None:
+    async def _take(self, response: httpx.Response, journal: Journal) -> None:
         if response.status_code == httpx.codes.NOT_MODIFIED and self._conditions:
             return
         if response.status_code != httpx.codes.OK:
             raise _Refused(f"the server answers {response.status_code}")
-        source = self._settings.name
-        async with self._feeds.received(f"source-{source}", response.aiter_raw()) as path:
+        source, hasher = self._settings.name, hashlib.sha256()
+
+        async def pieces() -> AsyncIterator[bytes]:
+            async for piece in response.aiter_raw():
+                hasher.update(piece)
+                yield piece
+
+        async with self._feeds.received(f"source-{source}", pieces()) as path:
+            before = self._feeds.current
             reply = await self._feeds.import_file(path)
+        record = audit_pb2.AuditRecord(
+            action="advisories.imported",
+            outcome=audit_pb2.AUDIT_OUTCOME_OBSERVED,
+            **audit_fields(hasher.hexdigest(), reply, before, self._feeds.current),
+        )
+        record.message = f"{self._name}: {record.message}"
+        await journal.submit(lambda proposal: _audit(proposal, record))
         _log.info("imported advisories", extra={"source": source, "changed": reply.changed_count})
         for each in reply.unreadable[:MAX_LOGGED]:
             fields = {"source": source, "path": each.file, "error": each.reason}
@@ -112,3 +136,8 @@ class ScheduledSource:
             )
         headers = ((name.lower(), value) for name, value in response.headers.raw)
         self._conditions = {_CONDITIONS[n]: value for n, value in headers if n in _CONDITIONS}
+
+
+def _audit(proposal: Proposal, record: audit_pb2.AuditRecord) -> None:
+    record.principal = f"controller:{proposal.identity.controller}"
+    write_audit(proposal, record, domain=proposal.identity.domain)

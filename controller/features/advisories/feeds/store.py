@@ -88,7 +88,9 @@ class Transaction:
     def content(self, ecosystem: str, id_: str) -> bytes:
         """Returns a record that a feed has."""
         query = "SELECT content FROM advisory WHERE id = ? AND ecosystem = ?"
-        return zstandard.decompress(self._db.execute(query, (id_, ecosystem)).fetchone()[0])
+        return _unpacked(
+            zstandard.ZstdDecompressor(), self._db.execute(query, (id_, ecosystem)).fetchone()[0]
+        )
 
     def put(self, ecosystem: str, advisory: Advisory, packed: PackedAdvisory, is_new: bool) -> None:
         """Adds an advisory to a feed, or replaces it. Its former names stay in the indexes; readers filter them."""
@@ -118,7 +120,7 @@ class Transaction:
                 (ecosystem, origin, imports.get(origin, 0)),
             ):
                 self._check_open()
-                content = decompressor.decompress(stored)
+                content = _unpacked(decompressor, stored)
                 yield PackedAdvisory(origin=origin, number=number, content=content)
 
     def _check_open(self) -> None:
@@ -133,6 +135,8 @@ class FeedStore:
 
     def __init__(self, path: Path) -> None:
         self.path = path
+        #: Set once a read has met damage: what it is, and what to do. The rest of the file stays in use.
+        self.damage = ""
         self._reading = threading.Lock()
         self._writing = threading.Lock()
         self._closed = threading.Event()
@@ -174,13 +178,13 @@ class FeedStore:
     @contextmanager
     def snapshot(self) -> Iterator[Transaction]:
         """Yields a view that no change affects."""
-        with closing(self._begin("BEGIN")) as db:
+        with self._noting_damage(), closing(self._begin("BEGIN")) as db:
             yield Transaction(db, self._closed, self.path.parent)
 
     @contextmanager
     def changing(self) -> Iterator[Transaction]:
         """Yields a change. It is durable after the block, and an exception takes all of it back."""
-        with self._writing, closing(self._begin("BEGIN IMMEDIATE")) as db:
+        with self._writing, self._noting_damage(), closing(self._begin("BEGIN IMMEDIATE")) as db:
             change = Transaction(db, self._closed, self.path.parent)
             yield change
             rows = [(name, state.SerializeToString()) for name, state in change.states.items()]
@@ -191,8 +195,22 @@ class FeedStore:
         """Yields the newest advisories of the ids that a query of this module selects."""
         query = f"SELECT content, max(modified_ms) FROM advisory WHERE id IN ({ids}) GROUP BY id"  # noqa: S608
         decompressor = zstandard.ZstdDecompressor()
-        for content, _ in self._rows(query, *values):
-            yield read_advisory(decompressor.decompress(content))
+        with self._noting_damage():
+            for content, _ in self._rows(query, *values):
+                yield read_advisory(_unpacked(decompressor, content))
+
+    @contextmanager
+    def _noting_damage(self) -> Iterator[None]:
+        try:
+            yield
+        except sqlite3.DatabaseError as error:
+            # Its subclasses stand for other failures, such as a full disk.
+            if type(error) is sqlite3.DatabaseError:
+                self.damage = (
+                    f"it is damaged ({error}); stop this replica, delete {self.path.name}* in its data_dir, start it, "
+                    "and import your own files again"
+                )
+            raise
 
     def _rows(self, query: str, *values: str) -> list[Any]:
         with self._reading:
@@ -233,6 +251,13 @@ class FeedStore:
                 db.commit()
             db.execute("SELECT * FROM feed, origin").fetchall()
         return db
+
+
+def _unpacked(decompressor: zstandard.ZstdDecompressor, stored: bytes) -> bytes:
+    try:
+        return decompressor.decompress(stored)
+    except zstandard.ZstdError as error:
+        raise sqlite3.DatabaseError(str(error)) from error
 
 
 def _states(rows: Iterable[tuple[bytes]]) -> dict[str, FeedState]:

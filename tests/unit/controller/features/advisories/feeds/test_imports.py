@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import sqlite3
 from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -15,10 +16,14 @@ from controller.config.advisories import AdvisoriesSection, AdvisorySourceSectio
 from controller.features.advisories.feeds.live import LiveFeeds
 from controller.scheduling.steady_clock import utc_now
 from controller.telemetry.catalogue import FEED_AGE
-from souverix.v1 import attention_pb2
+from souverix.trust.documents import sha256_digest
+from souverix.v1 import attention_pb2, audit_pb2
 from tests.advisories import affected, record
+from tests.feeds import archive_of, import_at
 from tests.unit.cli.scripted import ctl
 from tests.unit.controller.features.advisories.feeds.invented import archive
+from tests.unit.controller.features.supply.sboms.running import complete
+from tests.unit.controller.features.supply.supplied import report
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.linked_federation import tree_in
 from tools.lab.waiting import until
@@ -80,6 +85,10 @@ async def test_a_url_is_imported_on_a_schedule_and_the_age_is_that_of_its_conten
         mirror.body = archive(1, 1)
         await until(lambda: mirror.unchanged_count, "a download that is spared")
         await items_say(top, "PyPI ends on 2024-01-01")
+        request = audit_pb2.ListAuditEntriesRequest(action="advisories.imported")
+        (entry,) = (await top.stub.ListAuditEntries(request)).entries
+        assert entry.record.resource == f"advisories/{sha256_digest(mirror.body)}"
+        assert entry.record.message == "source pypi: 1 advisories new or changed, 0 unreadable"
         gauges = [each for read in top.host.gauge_readers for each in read() if each[0] is FEED_AGE]
         assert [(each[1] > 365 * 86_400, each[2:]) for each in gauges] == [(True, ("PyPI",))]
         new = record("NEW", affected("PyPI", "fir", "introduced=0"), modified=utc_now().isoformat())
@@ -105,3 +114,12 @@ async def test_the_command_line_imports_and_lists(root: Controller, tmp_path: Pa
     assert "--whole" in (await create(archive(2, 1))).err
     assert "--whole" not in (await create(archive(2, 1), "--whole")).err
     assert re.search(r"PyPI +3 .* old", (await run("get", "feeds")).out)
+
+
+async def test_a_damaged_record_in_the_store_is_an_item(root: Controller) -> None:
+    new = record("NEW", affected("PyPI", "fir", "introduced=0"), modified=utc_now().isoformat())
+    await import_at(root.stub, archive_of([new]))
+    with closing(sqlite3.connect(root.host.get(LiveFeeds).store.path)) as db, db:
+        db.execute("UPDATE advisory SET content = zeroblob(length(content))")
+    await report(root, "host", complete("pkg:pypi/fir@1"))
+    await items_say(root, "delete advisories.sqlite*")

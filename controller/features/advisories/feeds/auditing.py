@@ -1,0 +1,33 @@
+"""What the audit trail says about an import, from a file or from a URL."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from souverix.v1.advisory_feed_pb2 import Feed, ImportAdvisoriesResponse
+
+
+def audit_fields(
+    sha256: str,
+    reply: ImportAdvisoriesResponse,
+    before: Mapping[str, Feed],
+    after: Mapping[str, Feed],
+) -> dict[str, Any]:
+    """Returns fields of the `AuditRecord` for a file with a hash in hex. The feeds are by ecosystem."""
+    return {
+        "resource": f"advisories/sha256:{sha256}",
+        "message": f"{reply.changed_count} advisories new or changed, {reply.unreadable_count} unreadable",
+        "changes": [
+            {"field": name, "old_value": _said(before.get(name)), "new_value": _said(feed)}
+            for name, feed in after.items()
+            if feed != before.get(name)
+        ],
+    }
+
+
+def _said(feed: Feed | None) -> str:
+    if feed is None:
+        return ""
+    time = f" as of {feed.content_time.ToJsonString()}" if feed.HasField("content_time") else ""
+    return f"{feed.advisory_count} advisories{time}"
