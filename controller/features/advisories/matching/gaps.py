@@ -14,6 +14,7 @@ from controller.features.advisories.osv.evaluation import Doubt
 from controller.features.supply.sboms.distributions import is_release
 from controller.features.supply.sboms.purls import DISTRIBUTION_TYPES
 from controller.features.supply.sboms.sbom import EVERY_KIND
+from souverix.formatting import counted
 from souverix.v1 import advisory_feed_pb2, artifact_pb2
 from souverix.v1.artifact_pb2 import EXPOSURE_UNKNOWN_NO_FEED, EXPOSURE_UNKNOWN_NOT_COVERED
 
@@ -36,9 +37,13 @@ def general_gaps(
     matches: Matches, feeds: Sequence[advisory_feed_pb2.Feed]
 ) -> Iterator[tuple[Gap, _Documents]]:
     """Yields why documents may have vulnerabilities that were not found. A gap can come several times."""
+    unreadable = {each.ecosystem: each.unreadable_count for each in feeds}
     for origin, documents in matches.origins.items():
         if gap := _feed_gap(origin, feeds) or _release_gap(origin, feeds) or _doubt_gap(origin):
             yield gap, documents
+        if count := unreadable.get(name := origin.ecosystem):
+            reason = f"{counted(count, 'unreadable record')} in the archive of {name}"
+            yield Gap(EXPOSURE_UNKNOWN_NO_FEED, reason, name), documents
     yield _INCOMPLETE, _not_covering(matches, matches.covering)
 
 
@@ -47,7 +52,8 @@ def gaps_for(
 ) -> Iterator[tuple[Gap, _Documents]]:
     """Yields why documents may have one vulnerability, whose advisories name packages of these ecosystems.
 
-    A missing feed may have a further advisory of it. So any such feed is a gap.
+    A missing feed may have a further advisory of it. So any such feed is a gap. An unreadable record is none, or it
+    would take the answers of all other records away.
     """
     for origin, documents in matches.origins.items():
         if origin.ecosystem not in ecosystems:

@@ -296,3 +296,12 @@ async def test_a_domain_without_nodes_has_no_vulnerabilities(root: Controller) -
     await learn(root, LOG4SHELL)
     assert not (await listing(root)).vulnerabilities
     assert not await exposures(root, include_unknown=True)
+
+
+async def test_an_unreadable_record_is_a_gap_and_costs_no_other(root: Controller) -> None:
+    await report(root, "fixed", FIXED)
+    await learn(root, LOG4SHELL, b"{")
+    assert gaps_in(await listing(root)) == {"1 unreadable record in the archive of Maven": 1}
+    assert not await exposures(root, include_unknown=True)
+    await learn(root, LOG4SHELL)
+    assert not gaps_in(await listing(root))
