@@ -46,6 +46,8 @@ _OF_OFFERS: Final = (
     aspects.ROLLOUT, aspects.ROLLOUT_RUN, aspects.AUTHORITY,
 )  # fmt: skip
 
+_WITHOUT_FEED: Final = VulnerabilitySignal((), lambda _domain, _subject: True)
+
 #: The only key of the queue.
 _ITEMS: Final = "items"
 
@@ -64,12 +66,12 @@ class VulnerabilityItems:
         self._selected: Hashable = None
         self._offered: Hashable = None
         self._commits = 0
-        self._signal = VulnerabilitySignal(None, lambda _domain, _subject: True)
+        self._signal = _WITHOUT_FEED._replace(items=None)
 
     def signals(self) -> Iterator[VulnerabilitySignal]:
-        """Yields the result of the last pass; nothing without a feed."""
-        if self._feeds.current or not self._feeds.loaded.is_set():
-            yield self._signal
+        """Yields the result of the last pass. Without a feed, as after a restore, no item is known to have ended."""
+        has_no_feed = self._feeds.loaded.is_set() and not self._feeds.current
+        yield _WITHOUT_FEED if has_no_feed else self._signal
 
     async def run(self) -> None:
         """Runs until cancelled."""
@@ -103,7 +105,7 @@ class VulnerabilityItems:
             self._selected = revision
         if (inputs := (revision, self._commits)) == self._offered:
             return
-        offers = Offers(state, self._find, wall_clock_ms())
+        offers = Offers(state, self._find, self._replica.nodes.columns.ids.id_of, wall_clock_ms())
         items = [_item_of_others(*each) for each in self._selection.others.items()]
         for each in self._selection.affected:
             has_offer = each.component and each.is_known
@@ -115,13 +117,19 @@ class VulnerabilityItems:
 
 def _item_of(affected: Affected, offer: Offer) -> VulnerabilityItem:
     (level, score), nodes = affected.severity, len(affected.rows)
-    packages = (f"{name} {has} (fixed in {fixed})" for name, has, fixed in affected.packages)
+    packages = sorted(
+        f"{has.package.name} {has.version} (fixed in {fixed})" for has, fixed in affected.packages
+    )
     parts = (
         f"severity {level.name.lower()}{f' ({score:g})' if score else ''}",
         f"{listed(packages, MAX_IN_ITEM)} on {counted(nodes, 'node')}",
-        offer.text if affected.is_known else "it is not known yet what is installed there now",
+        offer.text
+        if affected.is_known
+        else "it is not known whether what is installed there now has it",
     )
-    search = ("get", "affected-nodes", affected.vulnerability, "--domain", affected.domain)
+    search = ["get", "affected-nodes", affected.vulnerability, "--domain", affected.domain]
+    if not affected.is_known:
+        search.append("--unknown")
     place = f"in {affected.component}" if affected.component else "on hosts"
     return VulnerabilityItem(
         affected.domain,

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import itertools
 import json
 import re
+from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from controller.features.advisories.fixes.releases import (
@@ -21,15 +23,19 @@ from controller.fleet.rollout.edits import is_aborted
 from controller.fleet.rollout.release_review import ReviewedRelease, versions_named
 from controller.fleet.rollout.undoing import is_downgrade
 from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.platforms import content_for, name_of, platform_of
 from federation.events.aspects import ROLLOUT_RUN
 from federation.state.state import State
-from souverix.v1 import artifact_pb2, rollout_pb2
+from souverix.v1 import artifact_pb2, release_pb2, rollout_pb2
 
 #: Longest id of an offered rollout before its number. An id has at most 63 characters.
 MAX_STEM: Final = 56
 
 #: Most packages, reasons or other vulnerabilities that an item names.
 MAX_IN_ITEM: Final = 3
+
+#: Nodes whose platforms are read before other tasks may run.
+NODES_PER_SLICE: Final = 200
 
 _FREE: Final = (artifact_pb2.EXPOSURE_NOT_AFFECTED, artifact_pb2.EXPOSURE_SUPPRESSED)
 
@@ -43,10 +49,11 @@ class Offer(NamedTuple):
 
 
 class Offers:
-    """The offers of one pass. It caches artifacts and their findings."""
+    """The offers of one pass. It caches artifacts and their findings. `id_of` gives the node in a row."""
 
-    def __init__(self, state: State, find: Find, now_ms: int) -> None:
-        self._state, self._find = state, find
+    def __init__(self, state: State, find: Find, id_of: Callable[[int], str], now_ms: int) -> None:
+        self._state, self._find, self._id_of = state, find, id_of
+        self._platform = functools.cache(self._platform_of)
         self._supply_policy = AdmissionPolicy(state, now_ms)
         self._found: dict[ReviewedRelease, ReleaseFindings] = {}
         self._later = functools.cache(self._later_releases)
@@ -56,7 +63,8 @@ class Offers:
     async def of(self, affected: Affected) -> Offer:
         """Offers the lowest verified release that would get no item; else the lowest without this vulnerability.
 
-        It is later than each affected version, and within the severity limits. Raises `OSError`.
+        It is later than each affected version, has the nodes' platforms, and is within the severity limits.
+        Raises `OSError`.
         """
         domain, component = affected.domain, affected.component
         fallback, obstacle = None, ""
@@ -70,6 +78,10 @@ class Offers:
                 obstacle = f"it is not known whether {name} has it: {gaps}"
             elif not is_verified:
                 obstacle = f"{name} would fix it, but is not verified"
+            elif lacking := await self._lacking_platforms(release.spec, affected):
+                obstacle = (
+                    f"{name} would fix it, but has nothing for {listed(lacking, MAX_IN_ITEM)}"
+                )
             elif reason := await why_above_limit(self._state, release, self._findings):
                 obstacle = reason
             else:
@@ -105,6 +117,22 @@ class Offers:
                 release = ReviewedRelease.of(domain, coverage.artifact, spec)
                 releases.append((version, release, coverage.is_verified))
         return releases
+
+    async def _lacking_platforms(
+        self, spec: artifact_pb2.ArtifactSpec, affected: Affected
+    ) -> list[str]:
+        """Returns the known platforms of the nodes for which a release has no content."""
+        distinct = set[tuple[str, str]]()
+        for start in range(0, len(affected.rows), NODES_PER_SLICE) if spec.platforms else ():
+            rows = affected.rows[start : start + NODES_PER_SLICE].tolist()
+            distinct.update(self._platform(affected.domain, row) for row in rows)
+            await asyncio.sleep(0)
+        known = (release_pb2.Platform(architecture=a, hardware_model=m) for a, m in distinct if a)
+        return sorted(name_of(each) for each in known if content_for(spec, each) is None)
+
+    def _platform_of(self, domain: str, row: int) -> tuple[str, str]:
+        platform = platform_of(self._state, domain, f"nodes/{self._id_of(row)}")
+        return platform.architecture, platform.hardware_model
 
     async def _findings(self, release: ReviewedRelease) -> ReleaseFindings:
         anywhere = release._replace(domain="")

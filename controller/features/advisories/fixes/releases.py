@@ -11,10 +11,13 @@ import grpc
 
 from controller.errors.exceptions import ServiceError
 from controller.features.advisories.matching.live import LiveMatches
+from controller.features.advisories.matching.matcher import OTHER_ORIGINS
 from controller.features.advisories.matching.matches import Matched
 from controller.features.advisories.matching.messages import SEVERITIES
 from controller.features.advisories.matching.survey import Survey
+from controller.features.advisories.osv.ecosystems import ECOSYSTEMS
 from controller.features.advisories.osv.evaluation import Status
+from controller.features.supply.sboms.purls import DISTRIBUTION_TYPES
 from controller.fleet.rollout.release_review import ReleaseChange, ReviewedRelease
 from federation.events.aspects import SUPPLY_POLICY
 from federation.state.state import State
@@ -51,13 +54,24 @@ class ReleaseFindings:
         return self._exposures[id_]
 
     def _exposure(self, id_: str) -> int:
-        """An image has packages of several ecosystems. A missing feed of another one is a gap, but hides no fix."""
+        """An image has packages of several ecosystems. A missing feed of another one is a gap, but hides no fix.
+
+        Distributions count as one here: an image on another base may have the same package with the same flaw.
+        """
         named, matches = self.survey.look_up(id_), self.survey.matches
-        ecosystems = {key.ecosystem for key in named.packages}
+        families = {_family_of(key.ecosystem) for key in named.packages}
         origins = {
-            key: each for key, each in matches.origins.items() if key.ecosystem in ecosystems
+            key: each
+            for key, each in matches.origins.items()
+            if _family_of(key.ecosystem) in families or key == OTHER_ORIGINS
         }
         return replace(self.survey, matches=replace(matches, origins=origins)).exposure(id_)
+
+
+def _family_of(ecosystem: str) -> str:
+    """Returns the ecosystem of a language, or one name for all distributions, including those that OSV lacks."""
+    known = ECOSYSTEMS.get(ecosystem)
+    return ecosystem if known and known.type not in DISTRIBUTION_TYPES else "distributions"
 
 
 Find = Callable[[ReviewedRelease], Awaitable[ReleaseFindings]]

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 from urllib.parse import quote
 
@@ -15,7 +16,7 @@ from controller.features.advisories.matching.postings import Numbers
 from controller.features.advisories.matching.survey import Finding, Survey
 from controller.features.advisories.osv.evaluation import Status
 from controller.features.advisories.osv.severity import Level, Severity
-from controller.features.supply.sboms.exposure import NOT_MEASURED, NOT_READ
+from controller.features.supply.sboms.sbom import Component
 
 #: Most items of single vulnerabilities in a domain. One old host has hundreds, and would hide all other kinds.
 MAX_ITEMS: Final = 20
@@ -39,8 +40,8 @@ class Affected(NamedTuple):
     rows: Numbers
     #: The versions of the component that have it.
     versions: frozenset[str]
-    #: Name, installed version and fixed version of each package.
-    packages: tuple[tuple[str, str, str], ...]
+    #: Each installed package, and its fixed version.
+    packages: frozenset[tuple[Component, str]]
     #: False: they had it, and it is not known what they have now.
     is_known: bool = True
 
@@ -82,9 +83,11 @@ class Selection:
         self._ranks: dict[str, npt.NDArray[np.int16]] = {}
         self.others: dict[str, Others] = {}
         self.affected = list(self._worst())
-        self.affected += self._unknown_now(earlier.affected if earlier else ())
-        #: Domains and components that have had an unread SBOM ever since the start, and their items in that time.
-        self._never_read: set[tuple[str, str]] = survey.unread()
+        #: By domain and subject of an item, the nodes that had it, and of which that is unknown now.
+        self._unknown_rows: dict[tuple[str, str], Numbers] = {}
+        self.affected += self._unknown_now(earlier) if earlier else []
+        #: Domains and components that have waited for an SBOM or a feed since the start, and their items in that time.
+        self._never_read: set[tuple[str, str]] = survey.unread() | survey.without_feed()
         self._shown = {(each.domain, each.subject) for each in self.affected}
         self._shown |= {(domain, OTHERS) for domain in self.others}
         self._once_shown: set[tuple[str, str]] = set(self._shown)
@@ -94,11 +97,13 @@ class Selection:
 
     def may_exist(self, domain: str, subject: str) -> bool:
         """Tells whether the cause of an item may exist, also if it has made room, or was found before the start."""
-        ranks, code = self._ranks.get(subject), self._codes.get(domain)
-        is_present = ranks is not None and code is not None and ranks[code] < _ABSENT
-        if is_present or (domain, subject) in self._shown:
+        if self._is_present(domain, subject) or (domain, subject) in self._shown:
             return True
         return (domain, subject) not in self._once_shown and self._is_unread(domain, subject)
+
+    def _is_present(self, domain: str, subject: str) -> bool:
+        ranks, code = self._ranks.get(subject), self._codes.get(domain)
+        return ranks is not None and code is not None and bool(ranks[code] < _ABSENT)
 
     def _is_unread(self, domain: str, subject: str) -> bool:
         if subject == OTHERS:
@@ -151,7 +156,6 @@ class Selection:
                 rows[code][finding] = part
         for domain in domains:
             found = rows[self._codes[domain]]
-            packages = {(e.package.package.name, e.package.version, e.fixed_version) for e in found}
             yield Affected(
                 domain,
                 matched.id,
@@ -159,23 +163,55 @@ class Selection:
                 min(found, key=_rank_of).severity,
                 np.unique(np.concatenate(list(found.values()))),
                 frozenset(each.version for each in found),
-                tuple(sorted(packages)),
+                frozenset((each.package, each.fixed_version) for each in found),
             )
 
-    def _unknown_now(self, earlier: Sequence[Affected]) -> list[Affected]:
-        """Returns the earlier items whose nodes have an SBOM that is not read yet, or have measured nothing."""
-        uses, rows = self._survey.uses, defaultdict(list)
-        is_unknown = np.isin(uses.documents, (NOT_READ, NOT_MEASURED))
-        is_unknown |= uses.documents >= self._survey.matches.documents
-        for row, code in np.stack([uses.rows, uses.place_codes], 1)[is_unknown].tolist():
-            rows[uses.places[code].domain, uses.places[code].component].append(row)
+    def _unknown_now(self, earlier: Selection) -> list[Affected]:
+        """Notes the nodes of earlier items that are not known to be fixed. Returns the items that have only those."""
+        uses, matches = self._survey.uses, self._survey.matches
+        lacks_sbom = (uses.documents < 0) | (uses.documents >= matches.documents)
+        without_sbom = self._by_place([np.flatnonzero(lacks_sbom)])
+        undecided = functools.cache(self._undecided)
         kept: dict[str, list[Affected]] = defaultdict(list)
-        for each in earlier:
-            if unknown := rows.get((each.domain, each.component)):
-                ranks, left = self._ranks.get(each.subject), np.intersect1d(each.rows, unknown)
-                if len(left) and (ranks is None or ranks[self._codes[each.domain]] == _ABSENT):
+        for each in earlier.affected:
+            if (matched := matches.vulnerabilities.get(each.vulnerability)) is None:
+                continue  # Its advisories are withdrawn or corrected.
+            place, key = (each.domain, each.component), (each.domain, each.subject)
+            unknown = [*without_sbom.get(place, ()), *undecided(matched.id).get(place, ())]
+            rows = [uses.rows[e] for e in unknown if not self._is_suppressed(each, matched, e[0])]
+            if not rows:
+                continue
+            had = np.append(each.rows, earlier._unknown_rows.get(key, each.rows))
+            if len(left := np.intersect1d(had, np.concatenate(rows))):
+                self._unknown_rows[key] = left
+                if not self._is_present(*key):
                     kept[each.domain].append(each._replace(rows=left, is_known=False))
         return [each for items in kept.values() for each in items[:MAX_ITEMS]]
+
+    def _undecided(self, vulnerability: str) -> dict[tuple[str, str], list[Numbers]]:
+        matched = self._survey.matches.vulnerabilities[vulnerability]
+        verdicts = {id_: e for id_, e in matched.verdicts.items() if e.status is Status.UNKNOWN}
+        findings = self._survey.findings(matched._replace(verdicts=verdicts))
+        return self._by_place(each.uses for each in findings if each.suppression is None)
+
+    def _by_place(self, selections: Iterable[Numbers]) -> dict[tuple[str, str], list[Numbers]]:
+        """Groups uses by domain and component. Those in one array have the same place."""
+        uses, found = self._survey.uses, defaultdict(list)
+        for selected in selections:
+            ordered = selected[uses.place_codes[selected].argsort()]
+            codes, starts = np.unique(uses.place_codes[ordered], return_index=True)
+            for code, part in zip(codes.tolist(), np.split(ordered, starts)[1:], strict=True):
+                found[uses.places[code].domain, uses.places[code].component].append(part)
+        return found
+
+    def _is_suppressed(self, affected: Affected, matched: Matched, use: int) -> bool:
+        """Tells whether the packages of an item would be suppressed in a use."""
+        uses, suppressions = self._survey.uses, self._survey.suppressions
+        product = uses.places[uses.place_codes[use]].product
+        return all(
+            suppressions.of(affected.domain, matched.ids, package, product) is not None
+            for package, _ in affected.packages
+        )
 
 
 def _rank_of(finding: Finding) -> int:

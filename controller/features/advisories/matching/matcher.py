@@ -31,7 +31,7 @@ READ_AT_ONCE: Final = 100
 MAX_ORIGINS: Final = 256
 
 #: Stands for all origins beyond the limit. No feed has this name, so their documents are unknown.
-_OTHER_ORIGINS: Final = Origin("further distributions and releases", "", None)
+OTHER_ORIGINS: Final = Origin("further distributions and releases", "", None)
 
 #: Types by which an SBOM names the image that it describes. That is no package.
 _IMAGE_TYPES: Final = frozenset({"docker", "oci"})
@@ -140,7 +140,7 @@ class Matcher:
                 key = package_key(component)
                 origin = _origin_of(component, key)
                 has_room = origin in self._by_origin or len(self._by_origin) < MAX_ORIGINS
-                self._by_origin[origin if has_room else _OTHER_ORIGINS].append(id_)
+                self._by_origin[origin if has_room else OTHER_ORIGINS].append(id_)
                 if key is not None:
                     added[key][id_] = component
                 if not origin.ecosystem or origin.doubt is Doubt.NO_NAMESPACE:

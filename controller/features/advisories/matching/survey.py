@@ -21,6 +21,7 @@ from controller.features.advisories.matching.lookup import Named, look_up
 from controller.features.advisories.matching.matches import Matched, Matches, rated
 from controller.features.advisories.matching.postings import Numbers, components_in, documents_with
 from controller.features.advisories.matching.uses import Uses, spans
+from controller.features.advisories.osv.ecosystems import ECOSYSTEMS
 from controller.features.advisories.osv.evaluation import Status, Verdict
 from controller.features.advisories.osv.severity import Severity
 from controller.features.advisories.vex.suppressions import Suppressions
@@ -181,10 +182,15 @@ class Survey:
 
     def unread(self) -> set[tuple[str, str]]:
         """Returns domain and component wherever an SBOM is not read or not matched yet."""
-        documents, places = self.uses.documents, self.uses.places
-        is_unread = (documents == NOT_READ) | (documents >= self.matches.documents)
-        codes = np.unique(self.uses.place_codes[is_unread]).tolist()
-        return {(places[code].domain, places[code].component) for code in codes}
+        documents = self.uses.documents
+        return self._places_of((documents == NOT_READ) | (documents >= self.matches.documents))
+
+    def without_feed(self) -> set[tuple[str, str]]:
+        """Returns domain and component wherever an SBOM has packages whose whole feed may still arrive."""
+        whole = {each.ecosystem for each in self.feeds if each.HasField("content_time")}
+        missing = ECOSYSTEMS.keys() - whole
+        lacking = (uses for gap, uses in self._gaps.items() if gap.ecosystem in missing)
+        return {place for uses in lacking for place in self._places_of(uses)}
 
     def look_up(self, id_: str) -> Named:
         """Returns what the id of a vulnerability or of an advisory names."""
@@ -253,6 +259,10 @@ class Survey:
         clipped = documents.clip(-1, count)  # Both bounds index the appended value.
         for gap, concerned in gaps:
             yield gap, np.append(concerned, False)[clipped]
+
+    def _places_of(self, uses: Bits) -> set[tuple[str, str]]:
+        places, codes = self.uses.places, np.unique(self.uses.place_codes[uses]).tolist()
+        return {(places[code].domain, places[code].component) for code in codes}
 
     def _present(self, components: set[int]) -> set[int]:
         documents = self.uses.documents[self._matched_uses]

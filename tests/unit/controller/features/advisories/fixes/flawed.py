@@ -10,6 +10,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from controller.fleet.facts import timestamp
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import ACTUAL_STATE
+from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, node_pb2, vex_pb2
 from tests.advisories import affected, record
 from tests.feeds import archive_of, import_at
@@ -38,10 +39,14 @@ def sbom_of(version: str) -> bytes:
     return complete(f"pkg:pypi/lib@{version}")
 
 
+def signed(content: bytes) -> dict[str, Any]:
+    signature = _KEY.sign(content, ec.ECDSA(hashes.SHA256()))
+    return {"digest": sha256_digest(content), "payload_signature": {"signature": signature}}
+
+
 async def release(root: Controller, *versions: str, **spec: Any) -> None:
     for version in versions:
-        signature = {"signature": _KEY.sign(version.encode(), ec.ECDSA(hashes.SHA256()))}
-        usual = {"payload_signature": signature}
+        usual = signed(version.encode())
         if "sbom" not in spec:
             usual["sbom"] = await upload(root, sbom_of(version))
         await declare(root, "global", version, **usual | spec)

@@ -12,10 +12,13 @@ from controller.features.advisories.fixes.selection import MAX_ITEMS
 from controller.features.alerts.announcements import Announcements
 from controller.features.attention.feed import AttentionFeed
 from controller.features.supply.sboms.index import LiveSboms
+from federation.events.aspects import INVENTORY
 from souverix.console.pages.attention import step_of
 from souverix.internal.v1 import receivers_pb2
+from souverix.payloads.platforms import platform_list
 from souverix.trust.documents import sha256_digest
-from souverix.v1 import attention_pb2, node_pb2, rollout_pb2
+from souverix.v1 import attention_pb2, node_pb2, observation_pb2, rollout_pb2
+from tests.advisories import affected, record
 from tests.unit.controller.features.advisories.fixes.flawed import (
     FACTORY,
     exempt,
@@ -25,6 +28,7 @@ from tests.unit.controller.features.advisories.fixes.flawed import (
     release,
     runs,
     sbom_of,
+    signed,
     to,
 )
 from tests.unit.controller.features.rollouts.rollout_steps import (
@@ -181,7 +185,7 @@ async def test_an_item_stays_while_it_is_unknown_what_its_own_nodes_have(root: C
     await publish(root, flaw(1001, "introduced=0 fixed=2"))
     await items(root, 1, "not known whether web 2 has it")
     await runs(root, "n1", "2")
-    await items(root, 1, "not known yet what is installed")
+    await items(root, 1, "what is installed there now")
     await upload(root, sbom_of("2"))
     await items(root, 0)
 
@@ -205,3 +209,65 @@ async def test_a_restart_ends_no_item(root: Controller, monkeypatch: pytest.Monk
     await report(root, "host", sbom_of("2"), 2)
     await items(root, 0)
     assert ended(root, announced) == 1
+
+
+@pytest.mark.parametrize("sbom", [None, sbom_of("nightly")], ids=["no SBOM", "no order"])
+async def test_a_release_that_says_nothing_ends_no_item_but_an_exemption_does(
+    root: Controller, sbom: bytes | None
+) -> None:
+    await release(root, "1", "3")
+    await release(root, "2", sbom=await upload(root, sbom) if sbom else None)
+    await runs(root, "n1", "1")
+    await runs(root, "n2", "1")
+    await publish(root, flaw(1001, "introduced=0 fixed=2"), flaw(1002, "introduced=0 fixed=3"))
+    announced = await items(root, 2, "on 2 nodes")
+    await runs(root, "n1", "2")
+    await items(root, 2, "on 1 node")
+    await runs(root, "n2", "3")
+    await items(root, 2, "on 1 node; it is not known whether what is installed")
+    assert ended(root, announced) == 0
+    await exempt(root, 1001)
+    await items(root, 1, "CVE-2026-1002")
+    await runs(root, "n1", "3")
+    await items(root, 0)
+    assert ended(root, announced) == 2
+
+
+async def test_the_loss_of_the_feeds_ends_no_item(root: Controller) -> None:
+    await report(root, "host", complete("pkg:pypi/lib@1", "pkg:npm/left@1.0.0"))
+    await publish(root, flaw(1001, "introduced=0 fixed=2"))
+    announced = await items(root, 1)
+    await root.stop()
+    for each in root.config.controller.data_dir.glob("advisories.sqlite*"):
+        each.unlink()
+    await root.start()
+    await items(root, 0)
+    assert ended(root, announced) == 0
+    await publish(root, record("NPM-1", affected("npm", "left", "introduced=0 fixed=2.0.0")))
+    await items(root, 1, "NPM-1")
+    assert ended(root, announced) == 0
+
+
+async def test_only_a_release_with_the_platforms_of_the_nodes_is_offered(root: Controller) -> None:
+    async def release_for(version: str, architecture: str) -> None:
+        digest = sha256_digest(version.encode())
+        content = {"platform": {"architecture": architecture}, "digest": digest}
+        await release(
+            root,
+            version,
+            platforms=[content],
+            **signed(platform_list([(architecture, digest)]).encode()),
+        )
+
+    await verify_controller(root, FACTORY)
+    await release(root, "1")
+    await runs(root, "n1", "1")
+    inventory = observation_pb2.Inventory(architecture="aarch64")
+    await root.submit(
+        lambda p: p.write("global", "nodes/n1", INVENTORY, inventory, principal="node:n1")
+    )
+    await publish(root, flaw(1001, "introduced=0 fixed=2"))
+    await release_for("2", "amd64")
+    await items(root, 1, "web 2 would fix it, but has nothing for arm64 souverixctl get")
+    await release_for("3", "arm64")
+    await items(root, 1, "create rollout global/fix-web-3 ")

@@ -8,6 +8,7 @@ from typing import Any
 from controller.fleet.supply.trust import trust_of
 from souverix.client.rollouts import describe_update, vulnerability_lines
 from souverix.v1 import command_pb2, node_pb2, policy_pb2, rollout_pb2
+from tests.advisories import affected, record
 from tests.unit.controller.features.advisories.fixes.flawed import (
     exempt,
     flaw,
@@ -26,6 +27,7 @@ from tests.unit.controller.features.rollouts.rollout_steps import (
     start,
     until_shown,
 )
+from tests.unit.controller.features.supply.sboms.running import complete, upload
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import refusal
 from tools.lab.waiting import until
@@ -169,3 +171,17 @@ async def test_a_zone_can_neither_lift_a_limit_nor_stop_a_rollout_above(root: Co
     assert (await refusal(root.stub.CreateRollout(own)))[2] == REFUSED
     await exempt(root, 1001)
     await root.stub.CreateRollout(own)
+
+
+async def test_a_move_to_a_distribution_without_a_feed_is_no_fix(root: Controller) -> None:
+    for version, (name, number) in {"1": ("debian", "12"), "2": ("ubuntu", "22.04")}.items():
+        sbom = complete(f"pkg:deb/{name}/bash@5?upstream=bash&distro={name}-{number}")
+        await release(root, version, sbom=await upload(root, sbom))
+    await runs(root, "n1", "1")
+    await publish(root, record("CVE-2026-1001", affected("Debian:12", "bash", "introduced=0")))
+    assert await changes(root, target=to("2")) == {
+        "1: web from 1 to 2": [
+            "unknown: whether version 2 has CVE-2026-1001",
+            "unknown: version 2: no feed for Ubuntu",
+        ]
+    }
