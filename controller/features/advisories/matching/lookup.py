@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sqlite3
 from collections.abc import Sequence, Set
 from typing import NamedTuple
 
@@ -21,12 +22,26 @@ class Named(NamedTuple):
     matched: Sequence[Matched] = ()
     #: The packages of the advisories that are not withdrawn.
     packages: Set[PackageKey] = frozenset()
-    #: False: an advisory is newer than the matches, so they rule nothing out.
+    #: False: an advisory is unreadable, or newer than the matches, so they rule nothing out.
     is_matched: bool = True
 
 
 def look_up(feeds: FeedStore, matches: Matches, id_: str) -> Named:
-    """Returns what an id names, whatever its case. Blocks."""
+    """Returns what an id names, whatever its case. Blocks.
+
+    If the store is damaged, it has what was matched before, and rules nothing out.
+    """
+    try:
+        return _in_store(feeds, matches, id_)
+    except sqlite3.DatabaseError:
+        if not feeds.damage:
+            raise
+    everywhere = matches.vulnerabilities.values()
+    matched = sorted(each for each in everywhere if id_.lower() in map(str.lower, each.ids))
+    return Named([each.id for each in matched], matched=matched, is_matched=False)
+
+
+def _in_store(feeds: FeedStore, matches: Matches, id_: str) -> Named:
     direct, asked = list(feeds.named([id_])), id_.lower()
     spellings = {each for advisory in direct for each in advisory.ids if each.lower() == asked}
     names = spellings

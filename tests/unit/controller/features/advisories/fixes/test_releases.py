@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import sqlite3
+from contextlib import closing
 from functools import partial
 from typing import Any
 
+from controller.features.advisories.feeds.live import LiveFeeds
 from controller.fleet.supply.trust import trust_of
 from souverix.client.rollouts import describe_update, vulnerability_lines
-from souverix.v1 import command_pb2, node_pb2, policy_pb2, rollout_pb2
+from souverix.v1 import command_pb2, node_pb2, policy_pb2, rollout_pb2, vulnerability_pb2
 from tests.advisories import affected, record
 from tests.unit.controller.features.advisories.fixes.flawed import (
     exempt,
@@ -185,3 +188,27 @@ async def test_a_move_to_a_distribution_without_a_feed_is_no_fix(root: Controlle
             "unknown: version 2: no feed for Ubuntu",
         ]
     }
+
+
+async def test_a_damaged_store_still_finds_nodes_and_promises_no_fix(root: Controller) -> None:
+    await root.declare("zone")
+    await release(root, "1", "2")
+    await runs(root, "n1", "1")
+    await publish(root, flaw(1001, "introduced=0 fixed=2"))
+
+    async def found(domain: str = "global") -> list[str]:
+        request = vulnerability_pb2.FindVulnerableNodesRequest(
+            vulnerability="cve-2026-1001", domain=domain
+        )
+        return [each.node for each in (await root.stub.FindVulnerableNodes(request)).nodes]
+
+    await until(found, "the affected node")
+    assert await changes(root, target=to("2")) == {
+        "1: web from 1 to 2": ["fixes CVE-2026-1001 (high)"]
+    }
+    with closing(sqlite3.connect(root.host.get(LiveFeeds).store.path)) as db, db:
+        db.execute("UPDATE advisory SET content = zeroblob(length(content))")
+    assert await changes(root, target=to("2")) == {
+        "1: web from 1 to 2": ["unknown: whether version 2 has CVE-2026-1001"]
+    }
+    assert (await found(), await found("zone")) == (["n1"], [])
