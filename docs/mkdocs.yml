@@ -98,6 +98,7 @@ nav:
           - how-to/share-a-secret.md
           - how-to/verify-artifacts.md
           - how-to/pin-signers.md
+          - how-to/suppress-a-vulnerability.md
           - how-to/change-pins.md
           - how-to/fix-a-vulnerability.md
           - how-to/find-affected-nodes.md

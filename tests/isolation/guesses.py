@@ -34,7 +34,7 @@ TEXTS = {
     r"domain_id": ("new", "site", *FOREIGN_DOMAINS),
     r"nodes?|(from|to)_node|compare_with": NODES,
     r"node_id": ("new", *NODES_OF_B),
-    r"(artifact|binding|policy|relationship|rollout)_id|policy|undoes": IDS,
+    r"(artifact|binding|document|exemption|policy|relationship|rollout)_id|policy|undoes": IDS,
     r"root|vertex|from|to|resource": VERTICES,
     r"(payload_)?digest": DIGESTS,
     r"(to_)?controller|audience": CONTROLLERS,
@@ -58,6 +58,8 @@ NEEDED = re.compile(
 NAMES = {
     "RoleBinding": "domains/{domain}/bindings/{id}",
     "Artifact|Envelope": "domains/{domain}/artifacts/{id}",
+    "VexDocument": "domains/{domain}/vex-documents/{id}",
+    "Exemption": "domains/{domain}/exemptions/{id}",
     "SupplyPolicy": "domains/{domain}/supply-policy",
     "AttestationPolicy": "domains/{domain}/attestation-policy",
     "Policy": "domains/{domain}/policies/{id}",

@@ -48,6 +48,7 @@ class LiveSuppressions:
         self._declared: tuple[list[_Declared], list[_Declared]] = ([], [])
         self._verified: dict[str, _Verified] = {}
         self._current = Suppressions()
+        self._made_ms = 0
 
     @staticmethod
     def is_changed_by(applied: Applied) -> bool:
@@ -59,6 +60,9 @@ class LiveSuppressions:
     async def current(self) -> Suppressions:
         """Returns what counts now. It is the same object until facts or the time change it."""
         async with self._lock:
+            if wall_clock_ms() < self._made_ms:  # The clock was set back.
+                self._declared, self._verified, self._current = ([], []), {}, Suppressions()
+                self._made_ms = 0
             documents, exemptions = declared = self._read(DOCUMENT), self._read(EXEMPTION)
             if declared != self._declared or _has_passed(self._current.expire_ms):
                 verdicts = []
@@ -71,7 +75,7 @@ class LiveSuppressions:
                 self._current = await asyncio.to_thread(
                     Suppressions, verdicts, specs, wall_clock_ms()
                 )
-                self._declared = declared
+                self._declared, self._made_ms = declared, wall_clock_ms()
             return self._current
 
     async def fill_status(self, document: vex_pb2.VexDocument) -> None:

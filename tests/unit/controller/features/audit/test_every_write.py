@@ -38,6 +38,7 @@ from tests.advisories import case
 from tests.etcd_process import EtcdProcess
 from tests.processes import ProcessStarter
 from tests.unit.controller.enrolling import enrolling, laid_out
+from tests.unit.controller.features.advisories.vex.signing import exemption, signed
 from tests.unit.controller.features.moves.moving_zone import MOVE, in_sync, moved
 from tests.unit.controller.features.supply.signers import enveloped, provenance
 from tests.unit.controller.harness import Controller
@@ -232,6 +233,32 @@ async def write_resources(check: Auditor, builder: CryptoSigner) -> None:
                 action=f"ROLLOUT_ACTION_{action}",
             )
         await check(f"Delete{kind}", delete, f"{value} ->", name=name)
+    document = signed(case("cyclonedx-vex"))
+    await check(
+        "CreateVexDocument",
+        "create",
+        "content:  -> (",
+        domain="global",
+        document_id="x",
+        spec=document,
+    )
+    await check("DeleteVexDocument", "delete", "content: (", name="domains/global/vex-documents/x")
+    await check(
+        "CreateExemption",
+        "create",
+        "-> lookups are off",
+        domain="global",
+        exemption_id="x",
+        spec=exemption(),
+    )
+    name = "domains/global/exemptions/x"
+    await check(
+        "UpdateExemption",
+        "update",
+        "-> later",
+        exemption={"name": name, "spec": {"reason": "later"}},
+    )
+    await check("DeleteExemption", "delete", "later ->", name=name)
     policy = {"name": "domains/global/supply-policy", "spec": {"min_slsa_build_level": 2}}
     await check("UpdateSupplyPolicy", "update", "level:  -> 2", policy=policy)
     policy = {

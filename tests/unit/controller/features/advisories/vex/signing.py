@@ -1,0 +1,50 @@
+"""Signed VEX documents and exemptions for tests."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec
+
+from controller.scheduling.steady_clock import wall_clock_ms
+from souverix.v1 import artifact_pb2, vex_pb2
+from tests.unit.controller.features.supply.signers import pem_of
+
+CVE = "CVE-2099-0011"
+DIGEST, OTHER_DIGEST = "sha256:" + "1a" * 32, "sha256:" + "2b" * 32
+LOGGER = "pkg:maven/org.example.logging/logger-core"
+VENDOR, STRANGER = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
+
+
+def signed(content: bytes, key: ec.EllipticCurvePrivateKey = VENDOR) -> vex_pb2.VexDocumentSpec:
+    return vex_pb2.VexDocumentSpec(
+        content=content, signature=key.sign(content, ec.ECDSA(hashes.SHA256()))
+    )
+
+
+def vendor(**fields: Any) -> artifact_pb2.TrustedSigner:
+    if "root_certificate_pem" not in fields:
+        fields["public_key_pem"] = pem_of(VENDOR.public_key())
+    fields.setdefault("uses", ["SIGNER_USE_VEX"])
+    return artifact_pb2.TrustedSigner(name="vendor", **fields)
+
+
+def openvex(*products: Any, **fields: Any) -> bytes:
+    """Returns a document with one statement."""
+    statement = {"vulnerability": CVE, "products": products, "status": "not_affected", **fields}
+    head = {"@context": "https://openvex.dev/ns/v0.2.0", "timestamp": "2020-01-01T00:00:00Z"}
+    return json.dumps({**head, "statements": [statement]}).encode()
+
+
+def gateway(**fields: Any) -> artifact_pb2.ArtifactSpec:
+    fields = {"component": "gateway", "version": "1", "digest": DIGEST, **fields}
+    return artifact_pb2.ArtifactSpec(kind="ARTIFACT_KIND_CONTAINER_IMAGE", **fields)
+
+
+def exemption(duration_s: int = 86_400, **fields: Any) -> vex_pb2.ExemptionSpec:
+    fields = {"vulnerability": CVE, "reason": "lookups are off", **fields}
+    return vex_pb2.ExemptionSpec(
+        expire_time={"seconds": wall_clock_ms() // 1000 + duration_s}, **fields
+    )

@@ -1,0 +1,245 @@
+"""Which statement counts for which finding, and from whom."""
+
+from __future__ import annotations
+
+import gzip
+import json
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from controller.features.advisories.vex.documents import MAX_CONTENT_BYTES, Verdict, verify_document
+from controller.features.advisories.vex.products import HOST, Product, product_of
+from controller.features.advisories.vex.suppressions import Source, Suppressions
+from controller.features.supply.sboms.purls import Package
+from controller.features.supply.sboms.sbom import Component
+from controller.fleet.supply.trust import Trust, read_signer
+from souverix.trust.evidence.envelopes import PAYLOAD_TYPE
+from souverix.trust.evidence.release_statements import sign_envelope
+from souverix.v1.vex_pb2 import VexDocumentSpec
+from tests.advisories import case
+from tests.unit.controller.features.advisories.vex.signing import (
+    CVE,
+    DIGEST,
+    LOGGER,
+    OTHER_DIGEST,
+    STRANGER,
+    VENDOR,
+    exemption,
+    gateway,
+    openvex,
+    signed,
+    vendor,
+)
+from tests.unit.controller.features.supply.signers import DAY_MS, Authority, der, statement
+
+NOW_MS = 1_800_000_000_000
+SOURCE = Source("document", frozenset({"zone"}), "user:alice")
+IMAGE = product_of(gateway(payload_uri=f"registry.example/team/gateway@{DIGEST}"))
+NEXT_IMAGE = product_of(gateway(version="2", digest=OTHER_DIGEST))
+JAR = Component(Package("maven", "org.example.logging", "logger-core"), "2.14.1")
+DEB = Component(Package("deb", "ubuntu", "libcedar2"), "1:3.1-1", "cedar", "3.1-1", "22.04")
+RPM = Component(Package("rpm", "redhat", "elm-libs"), "1:3.0.7-27.el9", "elm", "", "9.4")
+
+
+def verdict_on(spec: bytes | VexDocumentSpec, now_ms: int = NOW_MS, **signer: Any) -> Verdict:
+    trust = Trust("zone", (read_signer(vendor(**signer)),), frozenset(), 0, "")
+    return verify_document(signed(spec) if isinstance(spec, bytes) else spec, trust, now_ms)
+
+
+def suppresses(
+    *documents: bytes | VexDocumentSpec,
+    package: Component = JAR,
+    product: Product = IMAGE,
+    **signer: Any,
+) -> bool:
+    verdicts = [(SOURCE, verdict_on(each, **signer)) for each in documents]
+    assert all(each.status.signers for _, each in verdicts)
+    ids = [CVE, "CVE-2099-0007", "GHSA-abcd"]
+    return Suppressions(verdicts, (), NOW_MS).of("zone", ids, package, product) is not None
+
+
+@pytest.mark.parametrize(
+    ("package", "right", "wrong"),
+    [
+        (JAR, f"mirror.example/other@{DIGEST}", f"pkg:oci/gateway@{OTHER_DIGEST}"),
+        (JAR, "pkg:oci/gateway?tag=1", "pkg:oci/gateway?tag=2"),
+        (JAR, "pkg:oci/gateway?repository_url=registry.example/team", "pkg:oci/gateway?repository_url=a.example"),
+        (JAR, "pkg:generic/gateway@1", "https://example.org/gateway"),
+        (JAR, {"hashes": {"sha-256": "1A" * 32}}, {"@id": LOGGER, "hashes": {"sha-256": "2b" * 32}}),
+        (JAR, {"identifiers": {"purl": LOGGER}}, {"@id": f"{LOGGER}@2.0", "identifiers": {"purl": LOGGER}}),
+        (JAR, {"@id": DIGEST, "subcomponents": [LOGGER]}, {"@id": DIGEST, "subcomponents": ["logger"]}),
+        (JAR, f"{LOGGER}@2.14.1", f"{LOGGER}@2.14.2"),
+        (DEB, "pkg:deb/ubuntu/cedar@3.1-1?arch=source", "pkg:deb/ubuntu/cedar"),
+        (DEB, "pkg:deb/ubuntu/libcedar2?distro=esm-apps/jammy", "pkg:deb/ubuntu/libcedar2?distro=noble"),
+        (DEB, "pkg:deb/ubuntu/libcedar2", "pkg:deb/ubuntu/libcedar2?distro=unheard"),
+        (RPM, "pkg:rpm/redhat/elm-libs@3.0.7-27.el9?epoch=1", "pkg:rpm/redhat/elm-libs?rpmmod=elm:4"),
+    ],
+)  # fmt: skip
+def test_a_statement_counts_only_for_what_it_names(
+    package: Component, right: Any, wrong: Any
+) -> None:
+    assert suppresses(openvex(right), package=package)
+    assert not suppresses(openvex(wrong), package=package)
+
+
+def test_a_statement_about_one_platform_leaves_the_other() -> None:
+    platforms = [{"digest": OTHER_DIGEST, "image_id": "arm"}, {"digest": "x", "image_id": "amd"}]
+    spec, document = gateway(platforms=platforms), openvex(OTHER_DIGEST)
+    assert [
+        each for each in ("arm", "amd", "") if suppresses(document, product=product_of(spec, each))
+    ] == ["arm"]
+
+
+def test_aliases_count_unless_the_statement_is_about_another_cve() -> None:
+    aliases = ["https://example.org/ghsa-ABCD"]
+    assert suppresses(openvex(DIGEST, vulnerability={"name": "X-1", "aliases": aliases}))
+    assert not suppresses(openvex(DIGEST, vulnerability={"name": "CVE-1-2", "aliases": aliases}))
+
+
+@pytest.mark.parametrize("status", ["affected", "under_investigation"])
+@pytest.mark.parametrize(
+    ("zone", "is_suppressed"), [("+01:00", True), ("Z", False), ("-01:00", False)]
+)
+def test_the_latest_of_all_documents_counts(status: str, zone: str, is_suppressed: bool) -> None:
+    both = openvex(DIGEST), openvex(LOGGER, status=status, timestamp=f"2020-01-01T00:00:00{zone}")
+    assert suppresses(*both) == suppresses(*both[::-1]) == is_suppressed
+
+
+def test_a_correction_counts_in_doubt() -> None:
+    correction = openvex("pkg:deb/ubuntu/libcedar2?distro=unheard", status="affected")
+    assert not suppresses(openvex(DIGEST), correction, package=DEB)
+
+
+def test_a_postdated_statement_waits() -> None:
+    document = openvex(DIGEST, timestamp="2090-01-01T00:00:00.123456789Z")
+    verdict = verdict_on(document)
+    assert not suppresses(document)
+    assert verdict.status.postdated_count == 1
+    assert verdict_on(document, verdict.expire_ms or 0).statements
+
+
+def cyclonedx(**affects: Any) -> bytes:
+    document = json.loads(case("cyclonedx-vex"))
+    document["components"] = [{"bom-ref": "jar", "purl": LOGGER}]
+    document["vulnerabilities"][0]["affects"] = [{"ref": "jar", **affects}]
+    return json.dumps(document).encode()
+
+
+def test_cyclonedx_speaks_of_versions_of_a_component_in_its_product() -> None:
+    assert suppresses(cyclonedx())
+    assert suppresses(cyclonedx(versions=[{"range": "vers:maven/>=2.14|<3"}]))
+    assert not suppresses(cyclonedx(), product=NEXT_IMAGE)
+    assert not suppresses(cyclonedx(), package=DEB)
+    for versions in (
+        {"range": "vers:maven/<2"},
+        {"range": "vers:"},
+        {"version": "2.14.1", "status": "affected"},
+    ):
+        assert not suppresses(cyclonedx(versions=[versions]))
+    assert verdict_on(cyclonedx(ref="urn:cdx:1/1#jar")).status.unidentified_count == 1
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("linux:9", "linux:8"),
+        ("enterprise_linux", "openshift"),
+        ("known_not_affected", "known_affected"),
+        ('"product_version", "name": "elm-libs"', '"product_version", "name": "4.0"'),
+        ('"product_version", "name": "elm-libs"', '"product_version_range", "name": "after 4"'),
+    ],
+)
+def test_csaf_about_something_else_suppresses_nothing(old: str, new: str) -> None:
+    text = json.dumps(json.loads(case("csaf-vex")))
+    assert suppresses(text.encode(), package=RPM, product=HOST)
+    assert not suppresses(text.replace(old, new).encode(), package=RPM, product=HOST)
+
+
+@pytest.mark.parametrize("document", [openvex(), openvex(LOGGER)], ids=["no product", "a package"])
+def test_an_attestation_counts_for_its_subject(document: bytes) -> None:
+    payload = statement("https://openvex.dev/ns", json.loads(document), "1a" * 32)
+    ours, theirs = (
+        VexDocumentSpec(content=sign_envelope(PAYLOAD_TYPE, payload, key))
+        for key in (VENDOR, STRANGER)
+    )
+    assert suppresses(ours)
+    assert not suppresses(ours, product=NEXT_IMAGE)
+    assert not verdict_on(theirs).statements
+
+
+def test_a_signer_speaks_only_for_its_components() -> None:
+    assert suppresses(openvex(LOGGER), components=["gate*"])
+    assert not suppresses(openvex(LOGGER), components=["modem"])
+    assert not suppresses(openvex(LOGGER), components=["gate*"], product=HOST)
+
+
+def test_a_certified_signer_counts_until_its_certificate_ends() -> None:
+    authority, end_ms = Authority(now_ms=NOW_MS), NOW_MS + DAY_MS
+    ours, theirs = signed(openvex(DIGEST)), signed(openvex(DIGEST), STRANGER)
+    for each in (ours, theirs):
+        each.certificates.extend(der(authority.issue("v", VENDOR.public_key(), until_ms=end_ms)))
+    root: Any = {"root_certificate_pem": authority.pem}
+    assert suppresses(ours, **root)
+    assert verdict_on(ours, **root).expire_ms == end_ms
+    assert not verdict_on(ours, end_ms, **root).statements
+    assert not verdict_on(theirs, **root).statements
+
+
+UNUSABLE: dict[str, bytes | VexDocumentSpec] = {
+    "has signed this content": VexDocumentSpec(
+        content=openvex(LOGGER), signature=signed(openvex(DIGEST)).signature
+    ),
+    "not signed": VexDocumentSpec(content=openvex(DIGEST)),
+    "is none of": openvex(DIGEST, status="fine"),
+    "is no time": openvex(DIGEST, timestamp="yesterday"),
+    "no statement": case("sbom-image"),
+    "not OpenVEX": case("osv-withdrawn"),
+    "draft": case("csaf-vex").replace(b"final", b"draft"),
+    "damaged": gzip.compress(openvex(DIGEST))[:-5],
+    "bytes; split": gzip.compress(b" " * (MAX_CONTENT_BYTES + 1)),
+    "statements; split": openvex(*["a"] * 101, subcomponents=["b"] * 100),
+}
+
+
+@pytest.mark.parametrize("problem", UNUSABLE)
+def test_an_unusable_document_says_why(problem: str) -> None:
+    verdict = verdict_on(UNUSABLE[problem])
+    assert problem in verdict.status.problem
+    assert not verdict.statements
+
+
+def mutations(value: Any) -> Iterator[Any]:
+    yield from (None, 1, "", [[]], {})
+    if isinstance(value, dict):
+        yield from ({**value, key: each} for key in value for each in mutations(value[key]))
+    elif isinstance(value, list):
+        for at, item in enumerate(value):
+            yield from ([*value[:at], each, *value[at + 1 :]] for each in mutations(item))
+
+
+@pytest.mark.parametrize("name", ["openvex-subcomponent", "cyclonedx-vex", "csaf-vex"])
+def test_no_wrong_value_widens_a_statement_to_other_software(name: str) -> None:
+    for mutated in mutations(json.loads(case(name))):
+        found = Suppressions([(SOURCE, verdict_on(json.dumps(mutated).encode()))])
+        for package in (JAR, RPM._replace(distro_release="8")):
+            assert found.of("zone", [CVE, "CVE-2099-0007"], package, HOST) is None, mutated
+
+
+@pytest.mark.parametrize(
+    ("fields", "covered"),
+    [
+        ({"vulnerability": CVE.lower()}, [JAR, DEB]),
+        ({"vulnerability": "CVE-1-2"}, []),
+        ({"component": "gateway"}, [JAR]),
+        ({"hosts_only": True}, [DEB]),
+        ({"purl": LOGGER}, [JAR]),
+        ({"purl": f"{LOGGER}@2.0"}, []),
+    ],
+)
+def test_an_exemption_covers_what_it_names_whatever_vex_says(fields: Any, covered: Any) -> None:
+    affected = verdict_on(openvex(DIGEST, status="affected"))
+    found = Suppressions([(SOURCE, affected)], [(SOURCE, exemption(**fields))])
+    findings = ((JAR, IMAGE), (DEB, HOST))
+    assert [each[0] for each in findings if found.of("zone", [CVE], *each)] == covered

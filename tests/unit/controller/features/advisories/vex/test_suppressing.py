@@ -1,0 +1,274 @@
+"""VEX documents and exemptions, as the answers of real controllers show them."""
+
+from __future__ import annotations
+
+import json
+import shlex
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+
+from controller.features.advisories.feeds.live import LiveFeeds
+from federation.events.aspects import INVENTORY
+from federation.events.identifiers import Key
+from souverix.console.resources.actions import action_named
+from souverix.trust.documents import sha256_digest
+from souverix.v1 import (
+    artifact_pb2,
+    domain_pb2,
+    node_pb2,
+    observation_pb2,
+    vex_pb2,
+    vulnerability_pb2,
+)
+from tests.advisories import CASES, case
+from tests.unit.cli.scripted import ctl
+from tests.unit.controller.features.advisories.vex.signing import (
+    CVE,
+    DIGEST,
+    LOGGER,
+    OTHER_DIGEST,
+    STRANGER,
+    exemption,
+    gateway,
+    openvex,
+    signed,
+    vendor,
+)
+from tests.unit.controller.features.supply.sboms.running import add_node, measure, upload
+from tests.unit.controller.features.supply.sboms.test_levels import carry, start_apart
+from tests.unit.controller.features.supply.supplied import create, verify_controller
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.linked_federation import tree_in
+from tests.unit.controller.rpc.neighbours import ADMIN, ALICE, OURS, THEIRS, neighbours, record
+from tests.unit.controller.single_controllers import refusal
+from tools.lab.waiting import until
+
+
+async def add_host(place: Controller, node: str, sbom: str = "image", domain: str = "") -> None:
+    document, domain = case(f"sbom-{sbom}"), domain or place.domain
+    await place.stub.CreateNode(node_pb2.CreateNodeRequest(domain=domain, node_id=node))
+    await place.host.blobs.put(digest := sha256_digest(document), document, domain)
+    blob = observation_pb2.BlobRef(name="sbom", digest=digest, size_bytes=len(document))
+    await record(
+        place, Key(domain, f"nodes/{node}", INVENTORY), observation_pb2.Inventory(blobs=[blob])
+    )
+
+
+async def learn(place: Controller, advisory: str = "maven-three-entries") -> None:
+    await place.host.get(LiveFeeds).import_file(CASES / f"osv-{advisory}.json")
+
+
+async def declare(place: Controller, id_: str, spec: Any, domain: str = "global") -> Any:
+    request = vex_pb2.CreateVexDocumentRequest(domain=domain, document_id=id_, spec=spec)
+    return (await place.stub.CreateVexDocument(request)).document
+
+
+async def exempt(place: Controller, spec: Any, domain: str = "global", **call: Any) -> None:
+    request = vex_pb2.CreateExemptionRequest(domain=domain, exemption_id="e", spec=spec)
+    await place.stub.CreateExemption(request, **call)
+
+
+async def suppressed(place: Controller, of: int = 1, cve: str = CVE) -> set[str]:
+    """Waits until `of` nodes have the vulnerability, and returns those in which it is suppressed."""
+    request = vulnerability_pb2.FindVulnerableNodesRequest(
+        vulnerability=cve, include_suppressed=True
+    )
+
+    async def found() -> Any:
+        nodes = (await place.stub.FindVulnerableNodes(request)).nodes
+        return len(nodes) == of and nodes
+
+    nodes = await until(found, f"{of} nodes with {cve}")
+    return {each.node for each in nodes if each.exposure == artifact_pb2.EXPOSURE_SUPPRESSED}
+
+
+async def check_case(root: Controller, name: str, expected: set[str], of: int, cve: str) -> None:
+    await verify_controller(root, vendor())
+    assert "no signer" in (await declare(root, "other", signed(case(name), STRANGER))).problem
+    assert not await suppressed(root, of, cve)
+
+    document = await declare(root, "trusted", signed(case(name)))
+    assert await suppressed(root, of, cve) == expected
+    request = vulnerability_pb2.ListNodeVulnerabilitiesRequest(node=min(expected))
+    assert not (await root.stub.ListNodeVulnerabilities(request)).vulnerabilities
+    request.include_suppressed = True
+    (listed,) = (await root.stub.ListNodeVulnerabilities(request)).vulnerabilities
+    why = listed.findings[0].suppression
+    assert (why.source, why.author) == (document.name, "vendor")
+    assert why.reason.startswith("not affected: ")
+
+    await root.stub.DeleteVexDocument(vex_pb2.DeleteVexDocumentRequest(name=document.name))
+    assert not await suppressed(root, of, cve)
+
+
+@pytest.mark.parametrize(
+    ("name", "expected"),
+    [
+        ("openvex-subcomponent", {"named"}),
+        ("openvex-every-version", {"named", "newer"}),
+        ("openvex-latest-counts", {"named"}),
+        ("cyclonedx-vex", {"named"}),
+    ],
+)
+async def test_the_cases_of_an_image(root: Controller, name: str, expected: set[str]) -> None:
+    """Three releases and a host have the very same SBOM."""
+    sbom = await upload(root, case("sbom-image"))
+    for node, spec in {
+        "named": gateway(sbom=sbom),
+        "newer": gateway(sbom=sbom, version="2", digest=OTHER_DIGEST),
+        "other": gateway(sbom=sbom, component="proxy", digest=sha256_digest(b"proxy")),
+    }.items():
+        await create(root, spec, node)
+        await add_node(root, node)
+        await measure(
+            root,
+            node,
+            node_pb2.ComponentState(name=spec.component, version=spec.version, digest=spec.digest),
+        )
+    await add_host(root, "host")
+    await learn(root)
+    await check_case(root, name, expected, 4, CVE)
+
+
+@pytest.mark.parametrize(
+    ("name", "advisory", "sbom", "cve"),
+    [
+        ("openvex-ubuntu-products", "ubuntu-purl-names-the-fix", "ubuntu-22.04", "CVE-2099-0006"),
+        ("csaf-vex", "redhat-streams", "rhel-9", "CVE-2099-0007"),
+    ],
+)
+async def test_the_cases_of_hosts(
+    root: Controller, name: str, advisory: str, sbom: str, cve: str
+) -> None:
+    await add_host(root, "host", sbom)
+    await learn(root, advisory)
+    await check_case(root, name, {"host"}, 1, cve)
+
+
+async def test_an_exemption_leaves_the_other_cve_of_its_advisory(root: Controller) -> None:
+    first, second = json.loads(case("osv-alma-related"))["related"]
+    await add_host(root, "host", "almalinux-9")
+    await learn(root, "alma-related")
+    await exempt(root, exemption(vulnerability=first))
+    assert await suppressed(root, cve=first)
+    assert not await suppressed(root, cve=second)
+
+
+async def test_a_document_counts_while_its_signer_is_trusted_for_vex(root: Controller) -> None:
+    await add_host(root, "host")
+    await learn(root)
+    await verify_controller(root, vendor(uses=["SIGNER_USE_PAYLOAD", "SIGNER_USE_SBOM"]))
+    assert "lacks SIGNER_USE_VEX" in (await declare(root, "d", signed(openvex(LOGGER)))).problem
+    assert not await suppressed(root)
+    await verify_controller(root, vendor())
+    assert await suppressed(root)
+    await verify_controller(root)
+    assert not await suppressed(root)
+    await verify_controller(root, vendor(expire_time=exemption(3600).expire_time))
+    assert await suppressed(root)
+    root.clock.set_wall_clock(ahead_s=3600)
+    assert not await suppressed(root)
+    (listed,) = (await root.stub.ListVexDocuments(vex_pb2.ListVexDocumentsRequest())).documents
+    assert "has ended" in listed.problem
+    root.clock.set_wall_clock(ahead_s=0)
+    assert await suppressed(root)
+
+
+async def test_nothing_is_suppressed_above_or_beside_its_domain(root: Controller) -> None:
+    for domain, parent in {"a": "global", "b": "global", "c": "global", "below": "a"}.items():
+        await root.stub.CreateDomain(
+            domain_pb2.CreateDomainRequest(domain_id=domain, spec={"parent": parent})
+        )
+        await add_host(root, domain, domain=domain)
+    await add_host(root, "top")
+    await learn(root)
+    policy = artifact_pb2.SupplyPolicy(name="domains/a/supply-policy", spec={"signers": [vendor()]})
+    await root.stub.UpdateSupplyPolicy(artifact_pb2.UpdateSupplyPolicyRequest(policy=policy))
+    for domain in ("a", "c"):
+        await declare(root, "d", signed(openvex(LOGGER)), domain)
+    await exempt(root, exemption(), "b")
+    assert await suppressed(root, 5) == {"a", "below", "b"}
+    await verify_controller(root, closed=True)
+    assert await suppressed(root, 5) == {"b"}
+
+
+async def test_a_zone_gets_both_by_file_and_ends_an_exemption_by_itself(tmp_path: Path) -> None:
+    async with tree_in(tmp_path) as tree:
+        top, zone = await start_apart(tree)
+        await add_host(zone, "host")
+        await learn(zone)
+        await verify_controller(top, vendor())
+        await declare(top, "first", signed(openvex(LOGGER)))
+        await carry(top, zone)
+        assert await suppressed(zone)
+        correction = openvex(LOGGER, status="affected", timestamp="2021-01-01T00:00:00Z")
+        await declare(top, "correction", signed(correction))
+        await carry(top, zone)
+        assert not await suppressed(zone)
+        await exempt(top, exemption(3600))
+        await carry(top, zone)
+        await top.stop()
+        await zone.stop()
+        await zone.start()
+        assert await suppressed(zone)
+        zone.clock.set_wall_clock(ahead_s=3600)
+        assert not await suppressed(zone)
+
+
+async def test_a_person_of_one_zone_exempts_and_sees_only_there(tmp_path: Path) -> None:
+    async with neighbours(tmp_path) as top:
+        for domain in ("global", THEIRS):
+            code, *_ = await refusal(exempt(top, exemption(), domain, **ALICE))
+            assert code == grpc.StatusCode.PERMISSION_DENIED
+        await exempt(top, exemption(), THEIRS, **ADMIN)
+        await exempt(top, exemption(), OURS, **ALICE)
+        reply = await top.stub.ListExemptions(vex_pb2.ListExemptionsRequest(), **ALICE)
+        assert [each.domain for each in reply.exemptions] == [OURS]
+
+
+async def test_bad_declarations_are_refused(root: Controller) -> None:
+    for field, spec in (
+        ("reason", exemption(reason=" ")),
+        ("expire_time", exemption(0)),
+        ("expire_time", exemption(367 * 86_400)),
+        ("vulnerability", exemption(vulnerability="CVE-*")),
+        ("purl", exemption(purl="pkg:maven/logger-core")),
+        ("hosts_only", exemption(hosts_only=True, component="gateway")),
+    ):
+        assert f"spec.{field}" in (await refusal(exempt(root, spec)))[2]
+    for problem, content in (("not OpenVEX", b"{}"), ("split", openvex(DIGEST) + b" " * 70_000)):
+        assert problem in (await refusal(declare(root, "d", signed(content))))[2]
+
+
+@pytest.mark.usefixtures("outside")
+async def test_the_commands(root: Controller, tmp_path: Path) -> None:
+    async def run(line: str) -> str:
+        ran = await ctl(*shlex.split(line), "--server", root.address)
+        assert not ran.exit_code, ran.err
+        print(line, ran.out, ran.err, sep="\n")
+        return ran.out + ran.err
+
+    spec = signed(openvex(DIGEST, "a name") + b" " * 70_000)
+    (tmp_path / "vex").write_bytes(spec.content)
+    (tmp_path / "sig").write_bytes(spec.signature)
+    assert "changes nothing" in await run(
+        f"create vex-document global/d {tmp_path}/vex --signature {tmp_path}/sig"
+    )
+    await verify_controller(root, vendor())
+    assert "not counted: 1 statement" in await run("get vex-documents")
+    assert "vendor" in await run("describe vex-document global/d")
+    await run(
+        f"create exemption global/e --vulnerability {CVE} --reason off --duration 1d --hosts-only"
+    )
+    await run("set exemption global/e --duration 30d")
+    assert "hosts" in await run("get exemptions")
+    await run("delete exemption global/e")
+    assert CVE in await run("get audit --resource exemption/global/e")
+
+
+def test_the_console_has_no_form_that_needs_a_file() -> None:
+    assert action_named("create-vex-document") is None
+    assert action_named("create-exemption") is not None
