@@ -21,6 +21,9 @@ from federation.errors import InvalidField
 from souverix.trust.evidence.documents import BadDocument
 from souverix.v1 import vex_pb2
 
+#: Most VEX documents of a domain: 16 MiB of the log. Concurrent writes may exceed it by a few.
+MAX_DOCUMENTS: Final = 256
+
 _DAY_MS: Final = 86_400_000
 _VULNERABILITY_ID: Final = re.compile(r"\w{1,32}-[\w.:-]{1,95}", re.ASCII)
 
@@ -43,13 +46,20 @@ class VexDocumentMethods(ResourceMethods[vex_pb2.VexDocument]):
         self._suppressions = suppressions
 
     async def create(self, request: Any, caller: Caller) -> Any:
-        """Declares a document. Raises `InvalidField` if it is too large, unsigned or unreadable."""
+        """Declares a document. Raises `InvalidField` if it is too large, unsigned, unreadable, or one too many."""
         if (size_bytes := request.spec.ByteSize()) > MAX_VALUE_BYTES:
             raise InvalidField(
                 "spec",
                 f"is {size_bytes} bytes; at most {MAX_VALUE_BYTES} are allowed after compression with gzip: "
                 "split the document, and sign each part",
             )
+        others = set(self._state.subjects_of(request.domain, DOCUMENT.collection))
+        others.discard(DOCUMENT.subject(request.document_id))
+        if (
+            sum(DOCUMENT.exists(self._state, request.domain, each) for each in others)
+            >= MAX_DOCUMENTS
+        ):
+            raise InvalidField("domain", f"has {MAX_DOCUMENTS} VEX documents; delete outdated ones")
         try:
             await asyncio.to_thread(read_document, request.spec)
         except BadDocument as error:

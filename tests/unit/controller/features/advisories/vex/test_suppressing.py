@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import json
 import shlex
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
 import grpc
 import pytest
 
+from controller.features import advisories, audit
 from controller.features.advisories.feeds.live import LiveFeeds
+from controller.features.advisories.vex import api
 from federation.events.aspects import INVENTORY
 from federation.events.identifiers import Key
 from souverix.console.resources.actions import action_named
@@ -43,8 +46,16 @@ from tests.unit.controller.features.supply.supplied import create, verify_contro
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.linked_federation import tree_in
 from tests.unit.controller.rpc.neighbours import ADMIN, ALICE, OURS, THEIRS, neighbours, record
-from tests.unit.controller.single_controllers import refusal
+from tests.unit.controller.single_controllers import FEATURES, refusal, root_served
 from tools.lab.waiting import until
+
+
+@pytest.fixture
+async def root(tmp_path: Path) -> AsyncIterator[Controller]:
+    async with root_served(
+        tmp_path / "root", (*FEATURES, advisories.install, audit.install)
+    ) as controller:
+        yield controller
 
 
 async def add_host(place: Controller, node: str, sbom: str = "image", domain: str = "") -> None:
@@ -73,16 +84,25 @@ async def exempt(place: Controller, spec: Any, domain: str = "global", **call: A
 
 async def suppressed(place: Controller, of: int = 1, cve: str = CVE) -> set[str]:
     """Waits until `of` nodes have the vulnerability, and returns those in which it is suppressed."""
-    request = vulnerability_pb2.FindVulnerableNodesRequest(
-        vulnerability=cve, include_suppressed=True
+    nodes = (await place.stub.ListNodes(node_pb2.ListNodesRequest())).nodes
+
+    async def exposures() -> Any:
+        found = {}
+        for node in nodes:
+            request = vulnerability_pb2.ListNodeVulnerabilitiesRequest(
+                node=node.id, include_suppressed=True
+            )
+            reply = await place.stub.ListNodeVulnerabilities(request)
+            found |= {node.id: each.exposure for each in reply.vulnerabilities if each.id == cve}
+        return len(found) == of and found
+
+    found = await until(exposures, f"{of} nodes with {cve}")
+    hidden = {node for node in found if found[node] == artifact_pb2.EXPOSURE_SUPPRESSED}
+    affected = await place.stub.FindVulnerableNodes(
+        vulnerability_pb2.FindVulnerableNodesRequest(vulnerability=cve)
     )
-
-    async def found() -> Any:
-        nodes = (await place.stub.FindVulnerableNodes(request)).nodes
-        return len(nodes) == of and nodes
-
-    nodes = await until(found, f"{of} nodes with {cve}")
-    return {each.node for each in nodes if each.exposure == artifact_pb2.EXPOSURE_SUPPRESSED}
+    assert {each.node for each in affected.nodes} == found.keys() - hidden
+    return hidden
 
 
 async def check_case(root: Controller, name: str, expected: set[str], of: int, cve: str) -> None:
@@ -243,12 +263,22 @@ async def test_bad_declarations_are_refused(root: Controller) -> None:
         assert problem in (await refusal(declare(root, "d", signed(content))))[2]
 
 
+async def test_a_domain_has_a_limit_of_documents(
+    root: Controller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(api, "MAX_DOCUMENTS", 1)
+    spec = signed(openvex(DIGEST))
+    first = await declare(root, "first", spec)
+    assert "delete" in (await refusal(declare(root, "second", spec)))[2]
+    await root.stub.DeleteVexDocument(vex_pb2.DeleteVexDocumentRequest(name=first.name))
+    await declare(root, "second", spec)
+
+
 @pytest.mark.usefixtures("outside")
 async def test_the_commands(root: Controller, tmp_path: Path) -> None:
     async def run(line: str) -> str:
         ran = await ctl(*shlex.split(line), "--server", root.address)
         assert not ran.exit_code, ran.err
-        print(line, ran.out, ran.err, sep="\n")
         return ran.out + ran.err
 
     spec = signed(openvex(DIGEST, "a name") + b" " * 70_000)
