@@ -131,7 +131,8 @@ def read_file(path: str) -> bytes:
 def signature_in(data: bytes) -> bytes:
     """Returns the raw signature. Accepts it raw, in base64, or in the bundle of `cosign sign-blob`."""
     with contextlib.suppress(ValueError, TypeError, KeyError, AttributeError):
-        data = json.loads(data)["messageSignature"]["signature"].encode()
+        bundle = json.loads(data)  # The first member is that of cosign 2.
+        data = (bundle.get("base64Signature") or bundle["messageSignature"]["signature"]).encode()
     try:
         return base64.b64decode(b"".join(data.split()), validate=True)
     except ValueError:

@@ -101,6 +101,8 @@ class Auditor:
             .entries[0]
             .record
         )
+        if spec_reason := getattr(fields.get("spec"), "reason", ""):
+            why += f"; {spec_reason}"
         assert (record.principal, record.justification) == ("user:operator", why)
         assert record.way == audit_pb2.AUDIT_WAY_DECLARED_CONSOLE
         assert record.outcome == audit_pb2.AUDIT_OUTCOME_ALLOWED
@@ -256,7 +258,7 @@ async def write_resources(check: Auditor, builder: CryptoSigner) -> None:
         "UpdateExemption",
         "update",
         "-> later",
-        exemption={"name": name, "spec": {"reason": "later"}},
+        exemption={"name": name, "spec": {"component": "later"}},
     )
     await check("DeleteExemption", "delete", "later ->", name=name)
     policy = {"name": "domains/global/supply-policy", "spec": {"min_slsa_build_level": 2}}

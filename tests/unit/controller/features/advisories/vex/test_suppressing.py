@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import json
 import shlex
 from collections.abc import AsyncIterator
@@ -40,8 +41,13 @@ from tests.unit.controller.features.advisories.vex.signing import (
     signed,
     vendor,
 )
-from tests.unit.controller.features.supply.sboms.running import add_node, measure, upload
-from tests.unit.controller.features.supply.sboms.test_levels import carry, start_apart
+from tests.unit.controller.features.supply.sboms.running import (
+    add_node,
+    carry,
+    measure,
+    start_apart,
+    upload,
+)
 from tests.unit.controller.features.supply.supplied import create, verify_controller
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.linked_federation import tree_in
@@ -87,13 +93,13 @@ async def suppressed(place: Controller, of: int = 1, cve: str = CVE) -> set[str]
     nodes = (await place.stub.ListNodes(node_pb2.ListNodesRequest())).nodes
 
     async def exposures() -> Any:
-        found = {}
+        found: dict[str, int] = {}
         for node in nodes:
             request = vulnerability_pb2.ListNodeVulnerabilitiesRequest(
                 node=node.id, include_suppressed=True
             )
             reply = await place.stub.ListNodeVulnerabilities(request)
-            found |= {node.id: each.exposure for each in reply.vulnerabilities if each.id == cve}
+            found.update((node.id, e.exposure) for e in reply.vulnerabilities if e.id == cve)
         return len(found) == of and found
 
     found = await until(exposures, f"{of} nodes with {cve}")
@@ -283,7 +289,7 @@ async def test_the_commands(root: Controller, tmp_path: Path) -> None:
 
     spec = signed(openvex(DIGEST, "a name") + b" " * 70_000)
     (tmp_path / "vex").write_bytes(spec.content)
-    (tmp_path / "sig").write_bytes(spec.signature)
+    (tmp_path / "sig").write_bytes(b'{"base64Signature":"%b"}' % base64.b64encode(spec.signature))
     assert "changes nothing" in await run(
         f"create vex-document global/d {tmp_path}/vex --signature {tmp_path}/sig"
     )

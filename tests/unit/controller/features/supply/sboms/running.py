@@ -5,11 +5,15 @@ from __future__ import annotations
 import json
 from typing import Any
 
+from controller.config.upstream import SyncSection
 from federation.events.aspects import ACTUAL_STATE, INVENTORY
 from souverix.trust.documents import sha256_digest
-from souverix.v1 import artifact_pb2, node_pb2, observation_pb2
+from souverix.v1 import artifact_pb2, controller_pb2, node_pb2, observation_pb2
+from tests.unit.controller.features.peers.bundle_results import result_of
 from tests.unit.controller.harness import Controller
 from tools.lab.waiting import until
+
+MANUAL = SyncSection(mode="manual")
 
 LOG4J = "pkg:maven/org.apache.logging.log4j/log4j-core"
 
@@ -92,3 +96,18 @@ async def answer(place: Controller, **exposures: str) -> artifact_pb2.FindAffect
         matching, f"{exposures} at {place.domain}"
     )
     return found
+
+
+async def carry(source: Controller, to: Controller) -> bytes:
+    request = controller_pb2.ExportBundleRequest(audience=to.name)
+    bundle = b"".join([reply.data async for reply in source.stub.ExportBundle(request)])
+    await result_of(to.stub.ImportBundle(iter([controller_pb2.ImportBundleRequest(data=bundle)])))
+    return bundle
+
+
+async def start_apart(tree: Any) -> tuple[Controller, Controller]:
+    """Starts a root, and a zone that connects only when it is told to."""
+    top, zone = tree.add("global"), tree.add("zone", "global", sync=MANUAL)
+    await tree.start()
+    await until(lambda: zone.links.parent is None, "the end of the first session")
+    return top, zone

@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from controller.config.upstream import SyncSection
 from souverix.internal.v1 import sync_pb2
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import controller_pb2, domain_pb2, payload_pb2
@@ -17,9 +16,11 @@ from tests.unit.controller.features.supply.sboms.running import (
     VULNERABLE,
     add_node,
     answer,
+    carry,
     content_of,
     declare,
     measure,
+    start_apart,
     upload,
     web,
 )
@@ -28,32 +29,15 @@ from tests.unit.controller.linked_federation import PlayedChild, tree_in
 from tests.unit.controller.sync.blob_steps import describe
 from tools.lab.waiting import until
 
-MANUAL = SyncSection(mode="manual")
-
 
 async def run_on(zone: Controller, node: str, version: str) -> None:
     await add_node(zone, node)
     await measure(zone, node, web(version))
 
 
-async def carry(source: Controller, to: Controller) -> bytes:
-    request = controller_pb2.ExportBundleRequest(audience=to.name)
-    bundle = b"".join([reply.data async for reply in source.stub.ExportBundle(request)])
-    await result_of(to.stub.ImportBundle(iter([controller_pb2.ImportBundleRequest(data=bundle)])))
-    return bundle
-
-
 async def sync_now(zone: Controller) -> None:
     async for _ in zone.links.sync_now(10):
         pass
-
-
-async def start_apart(tree: Any) -> tuple[Controller, Controller]:
-    """Starts a root, and a zone that connects only when it is told to."""
-    top, zone = tree.add("global"), tree.add("zone", "global", sync=MANUAL)
-    await tree.start()
-    await until(lambda: zone.links.parent is None, "the end of the first session")
-    return top, zone
 
 
 async def test_all_levels_answer_wherever_the_release_is_declared(tmp_path: Path) -> None:
