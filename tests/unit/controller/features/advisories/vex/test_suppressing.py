@@ -12,7 +12,7 @@ from typing import Any
 import grpc
 import pytest
 
-from controller.features import advisories, audit
+from controller.features import audit
 from controller.features.advisories.feeds.live import LiveFeeds
 from controller.features.advisories.vex import api
 from federation.events.aspects import INVENTORY
@@ -58,9 +58,7 @@ from tools.lab.waiting import until
 
 @pytest.fixture
 async def root(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with root_served(
-        tmp_path / "root", (*FEATURES, advisories.install, audit.install)
-    ) as controller:
+    async with root_served(tmp_path / "root", (*FEATURES, audit.install)) as controller:
         yield controller
 
 
