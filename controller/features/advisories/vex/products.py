@@ -5,6 +5,7 @@ Answers are True, False, or None if that cannot be told.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
@@ -23,9 +24,9 @@ from controller.features.supply.sboms.sbom import Component
 from controller.features.supply.sboms.version_ranges import BadRange, InRange
 from controller.features.supply.sboms.version_schemes import SCHEMES
 from controller.fleet.supply.platforms import installed_digest
-from souverix.payloads.files import is_digest
 from souverix.v1 import artifact_pb2, supply_chain_pb2
 
+_DIGEST: Final = re.compile(r"sha256:[0-9a-f]{64}")
 _ORDER: Final = (False, None, True)
 
 
@@ -69,7 +70,7 @@ class Identity(NamedTuple):
             return self
         if version.startswith("vers:"):
             return self._replace(versions=version)
-        digest = version if is_digest(version) else self.digest
+        digest = version if _DIGEST.fullmatch(version) else self.digest
         return self._replace(digest=digest, purl=self.purl._replace(version=version))
 
     def is_product(self, product: Product) -> bool | None:
@@ -121,7 +122,7 @@ def identity_of(text: str, sha256: str = "") -> Identity:
     """Reads a package URL, a digest, or an image's NAME@DIGEST. `sha256` is a hash beside it, in hexadecimal."""
     purl = read_purl(text)
     version = purl.version if purl else text.rpartition("@")[2]
-    digest = version if is_digest(version) else sha256 and f"sha256:{sha256.lower()}"
+    digest = version if _DIGEST.fullmatch(version) else sha256 and f"sha256:{sha256.lower()}"
     if purl is None:
         return Identity(digest)
     qualifiers = PackageURL.from_string(text).qualifiers
