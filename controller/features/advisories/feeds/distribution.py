@@ -18,6 +18,7 @@ from controller.features.advisories.feeds.offers import FeedOffers
 from controller.features.advisories.feeds.presence import Presence
 from controller.features.advisories.feeds.states import stamp_of
 from controller.features.advisories.osv.ecosystems import ECOSYSTEMS
+from controller.features.supply.sboms.index import LiveSboms
 from controller.replica import additions
 from controller.rpc.host import Host
 from controller.sync.bundle.ledger import BUNDLES_DIRECTORY, Ledger
@@ -91,6 +92,14 @@ class Distribution:
             ):
                 return sorted(behind)
             await asyncio.sleep(INTERVAL_S)
+
+    async def fetch_for(self, sboms: Collection[DeclaredSbom]) -> None:
+        """Fetches the SBOMs of a release, and the feeds that are missing for them, if links allow. Raises `OSError`."""
+        if self._exchange.in_use.is_set():
+            await self._host.get(LiveSboms).fetch_releases(sboms)
+            whole = {name for name, each in self._feeds.states.items() if each.HasField("archive")}
+            if await self._presence.anywhere() - whole:
+                await self._update_from_parent()
 
     async def wanted(self) -> WantedFeeds:
         """Returns what a bundle for the parent asks for."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import Final
@@ -10,6 +11,7 @@ from typing import Final
 import grpc
 
 from controller.errors.exceptions import ServiceError
+from controller.features.advisories.feeds.distribution import Distribution
 from controller.features.advisories.matching.live import LiveMatches
 from controller.features.advisories.matching.matcher import OTHER_ORIGINS
 from controller.features.advisories.matching.matches import Matched
@@ -19,6 +21,7 @@ from controller.features.advisories.osv.ecosystems import ECOSYSTEMS
 from controller.features.advisories.osv.evaluation import Status
 from controller.features.supply.sboms.purls import DISTRIBUTION_TYPES
 from controller.fleet.rollout.release_review import ReleaseChange, ReviewedRelease
+from controller.sync.stored_sboms import DeclaredSbom
 from federation.events.aspects import SUPPLY_POLICY
 from federation.state.state import State
 from souverix.v1 import artifact_pb2, rollout_pb2
@@ -26,6 +29,12 @@ from souverix.v1 import artifact_pb2, rollout_pb2
 #: Most vulnerabilities that a list or a refusal names, and most reasons in a plan. People do not read more.
 MAX_NAMED: Final = 10
 MAX_REASONS: Final = 8
+
+#: Seconds for which a write waits for an SBOM and its feeds. A slow link must not stop a zone.
+FETCH_S = 5.0
+
+#: Seconds without such waits after one in vain. One call can review many releases.
+SLOW_S: Final = 60.0
 
 _LEVELS: Final = {severity: level for level, severity in SEVERITIES.items()}
 
@@ -100,8 +109,10 @@ async def why_above_limit(state: State, release: ReviewedRelease, find: Find) ->
 class Reviewer:
     """The `ReleaseReview` of one replica."""
 
-    def __init__(self, state: State, matches: LiveMatches) -> None:
-        self._state, self._matches = state, matches
+    def __init__(self, state: State, matches: LiveMatches, distribution: Distribution) -> None:
+        self._state, self._matches, self._distribution = state, matches, distribution
+        #: Until when no review waits for a link, in monotonic seconds.
+        self._slow_until_s = 0.0
 
     async def findings(self, release: ReviewedRelease) -> ReleaseFindings:
         """Returns the vulnerabilities of a release. Raises `OSError`."""
@@ -112,7 +123,19 @@ class Reviewer:
         """See `ReleaseReview.why_refused`. Raises `ServiceError` while the release is not matched yet."""
         return await why_above_limit(self._state, release, self._current_findings)
 
+    async def _fetch_for(self, release: ReviewedRelease) -> None:
+        """A zone has neither SBOM nor feed for a release that it has never run. That must not lift the limit."""
+        spec, owner = release.spec, release.artifact.split("/")[1]
+        named = (spec.sbom, *(each.sbom for each in spec.platforms))
+        sboms = {DeclaredSbom.of(owner, each) for each in named if each.digest}
+        try:
+            await asyncio.wait_for(self._distribution.fetch_for(sboms), FETCH_S)
+        except TimeoutError:
+            self._slow_until_s = time.monotonic() + SLOW_S
+
     async def _current_findings(self, release: ReviewedRelease) -> ReleaseFindings:
+        if time.monotonic() >= self._slow_until_s:
+            await self._fetch_for(release)
         findings = await self.findings(release)
         if not findings.survey.is_current:
             raise ServiceError(

@@ -13,7 +13,7 @@ import asyncio
 import logging
 import threading
 from collections import OrderedDict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import islice
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -191,6 +191,12 @@ class LiveSboms:
         if document is None and (content := await self._exchange.read(sbom)) is not None:
             document = await self._index_release(sbom, content)
         return _number_of(document)
+
+    async def fetch_releases(self, sboms: Iterable[DeclaredSbom]) -> None:
+        """Indexes the SBOMs of releases, and waits a little for those that peers must send. Raises `OSError`."""
+        missing = [each for each in sboms if each not in self._release_documents]
+        for sbom in await self._exchange.stored_soon(missing):
+            await self.release_number(sbom)
 
     def running_on(self, row: int) -> list[Running]:
         """Returns the components of the node in a row."""

@@ -5,10 +5,15 @@ from __future__ import annotations
 import sqlite3
 from contextlib import closing
 from functools import partial
+from pathlib import Path
 from typing import Any
 
+import pytest
+
 from controller.features.advisories.feeds.live import LiveFeeds
-from controller.fleet.supply.trust import trust_of
+from controller.features.advisories.fixes import releases
+from controller.fleet.supply.trust import effective_policy, trust_of
+from controller.sync import sboms
 from souverix.client.rollouts import describe_update, vulnerability_lines
 from souverix.v1 import command_pb2, node_pb2, policy_pb2, rollout_pb2, vulnerability_pb2
 from tests.advisories import affected, record
@@ -32,6 +37,7 @@ from tests.unit.controller.features.rollouts.rollout_steps import (
 )
 from tests.unit.controller.features.supply.sboms.running import complete, upload
 from tests.unit.controller.harness import Controller
+from tests.unit.controller.linked_federation import tree_in
 from tests.unit.controller.single_controllers import refusal
 from tools.lab.waiting import until
 
@@ -212,3 +218,23 @@ async def test_a_damaged_store_still_finds_nodes_and_promises_no_fix(root: Contr
         "1: web from 1 to 2": ["unknown: whether version 2 has CVE-2026-1001"]
     }
     assert (await found(), await found("zone")) == (["n1"], [])
+
+
+async def test_the_limit_holds_in_a_zone_that_has_never_run_the_release(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(releases, "FETCH_S", 60.0)
+    monkeypatch.setattr(sboms, "WAIT_S", 60.0)
+    async with tree_in(tmp_path) as tree:
+        top, zone = tree.add("global"), tree.add("zone", "global")
+        await tree.start()
+        await release(top, "1")
+        await publish(top, flaw(1001, "introduced=0"))
+        await limit(top, "MEDIUM")
+        await until(lambda: effective_policy(zone.state, "zone").severity_limit, "the limit")
+        await until(zone.host.links.feeds.in_use.is_set, "the news of a feed")
+        await until(zone.session_up, "the session")
+        request = rollout_pb2.CreateRolloutRequest(
+            domain="zone", rollout_id="own", spec={"target": to("1")}
+        )
+        assert REFUSED in (await refusal(zone.stub.CreateRollout(request)))[2]
