@@ -35,7 +35,7 @@ MAX_EVENTS: Final = 2000
 
 _ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.:+-]{0,127}")
 _EVENTS: Final = frozenset({"introduced", "fixed", "last_affected", "limit"})
-_SHAPES: Final = {dict: "an object", list: "a list", str: "a text"}
+_SHAPES: Final[dict[type, str]] = {dict: "an object", list: "a list", str: "a text"}
 
 _T = TypeVar("_T")
 
