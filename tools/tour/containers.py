@@ -58,8 +58,10 @@ async def own_podman(stage: Stage, directory: Path) -> Path:
     podman, trial = directory / "podman", directory / "trial.tar"
     podman.write_text(WRAPPER.format(podman=shlex.quote(installed), store=shlex.quote(store)))
     podman.chmod(0o755)
-    remove = [podman, "rm", "--all", "--force"]
-    stage.cleanups.callback(subprocess.run, remove, capture_output=True, timeout=WAIT_S)
+    remove = [str(podman), "rm", "--all", "--force"]
+    stage.cleanups.callback(
+        lambda: subprocess.run(remove, capture_output=True, timeout=WAIT_S, check=False)
+    )
     trial.write_bytes(image_of({}))
     line = f"{shown(podman)} run --quiet --rm {OPTIONS} docker-archive:{shown(trial)} {SLEEP} 0"
     code, output = await run(line)
