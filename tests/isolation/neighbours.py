@@ -282,6 +282,8 @@ class Neighbours:
             written_ms = wall_clock_ms()
             await until(lambda ms=written_ms: wall_clock_ms() > ms, "a later timestamp")  # type: ignore[misc]
         await self.heal()
+        top = self.tree["global"].replica
+        await until(lambda: top.state.conflicts.recorded, "the record of the conflict")
 
 
 @contextlib.asynccontextmanager
@@ -294,7 +296,9 @@ async def neighbours_in(directory: Path) -> AsyncIterator[Neighbours]:
         tree.add("zone-b", "region")
         for place in tree.places.values():
             access = AccessSection(mode="enforce", admins=("user:root",))
-            place.config = dataclasses.replace(place.config, access=access)
+            # A lease that a loaded machine loses would end the sessions of others.
+            log = dataclasses.replace(place.config.log, lease_ttl_s=DEADLINE_S)
+            place.config = dataclasses.replace(place.config, access=access, log=log)
         await tree.start()
         neighbours = Neighbours(tree, link)
         await neighbours.fill_zone_b()
