@@ -21,15 +21,15 @@ FEW, MANY = 25, 1000
 #: few.
 SEEDS_A_BUG = 1000
 
-#: Where the search for a rare bug begins: at the seed that found it last. This only saves time. After a change of the
+#: Where the search for a bug begins: at the seed that found it last. This only saves time. After a change of the
 #: simulation the search goes on from there, and prints the new seed.
 FIRST_SEEDS = {
-    "deletions-hide-changes": 75,
+    "deletions-hide-changes": 82,
     "terms-unranked": 77,
     "master-always-wins": 15,
     "strategy-turns-winners": 67,
     "only-master-lifted": 106,
-    "passed-on-forgotten": 138,
+    "passed-on-forgotten": 218,
     "no-way-is-doubt": 51,
     "versions-refused": 72,
     "parents-uncompared": 31,
@@ -43,6 +43,28 @@ FIRST_SEEDS = {
     "failed-canary-passes": 4,
     "waves-not-awaited": 2,
     "retired-keep-slots": 3,
+    "last-come-wins": 1,
+    "merge-ignores-contexts": 3,
+    "answer-before-append": 15,
+    "full-log-answers": 3,
+    "log-without-fsync": 15,
+    "current-values-removed": 3,
+    "grants-unchecked": 1,
+    "terms-unchecked": 9,
+    "fence-off": 2,
+    "later-wins": 2,
+    "admissions-ignored": 11,
+    "clock-never-set-back": 11,
+    "own-future-stands": 59,
+    "requests-forgotten": 1,
+    "seals-unverified": 14,
+    "old-keys-good": 14,
+    "sealed-goes-on": 6,
+    "void-stands": 6,
+    "detours-open": 17,
+    "refused-takes-place": 14,
+    "not-reappended": 2,
+    "old-versions-return": 13,
     "attempts-stay-behind": 39,
 }
 
