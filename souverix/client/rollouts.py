@@ -131,3 +131,14 @@ def plan_of(creation: rollout_pb2.CreateRolloutRequest) -> rollout_pb2.PlanRollo
     return rollout_pb2.PlanRolloutRequest(
         domain=creation.domain, rollout_id=creation.rollout_id, spec=creation.spec
     )
+
+
+def versions_of(rollout: rollout_pb2.Rollout) -> str:
+    """Returns the versions that a rollout brings, such as "2.0, modem=3.1", or "" if it names none."""
+    target = rollout.spec.target
+    named = sorted(
+        f"{name}={each.target_version}"
+        for name, each in target.components.items()
+        if each.target_version
+    )
+    return ", ".join(filter(None, (target.target_version, *named)))

@@ -11,7 +11,7 @@ from typing import TypeVar
 from google.protobuf.json_format import MessageToDict
 
 from souverix.client import AsyncClient
-from souverix.client.rollouts import describe_content, nodes_in, not_updated_in
+from souverix.client.rollouts import describe_content, nodes_in, not_updated_in, versions_of
 from souverix.console.display import label, sentence
 from souverix.console.forms.action import Offer, denial_reason
 from souverix.console.lists import Columns, paged
@@ -39,7 +39,7 @@ _COLUMNS: Columns = {
     "Counted in": lambda each: each.share_domain or each.domain,
     "State": lambda each: label(each, "state"),
     "Since": lambda each: each.state_time,
-    "Version": lambda each: each.spec.target.target_version,
+    "Version": versions_of,
     "Nodes": lambda each: nodes_in(*each.waves),
     "Updated": lambda each: sum(wave.succeeded for wave in each.waves),
     "Others": lambda each: not_updated_in(each.waves),

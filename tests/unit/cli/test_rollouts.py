@@ -167,3 +167,11 @@ async def test_a_severity_limit_is_set_and_removed_alone(
         supply_chain_pb2.VULNERABILITY_SEVERITY_HIGH,
         0,
     ]
+
+
+async def test_a_list_shows_the_versions_of_named_components(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    components = {"web": {"target_version": "2"}, "modem": {}}
+    script(controller, spec={"target": {"target_version": "1.4", "components": components}})
+    assert "1.4, web=2" in (await ctl("get", "rollouts", "--server", await serve(controller))).out

@@ -37,6 +37,7 @@ from souverix.client.rollouts import (
     not_updated_in,
     plan_of,
     undo_of,
+    versions_of,
 )
 from souverix.settings.options import option
 from souverix.v1 import command_pb2, node_pb2, rollout_pb2
@@ -125,7 +126,7 @@ ROLLOUTS = Resource(
         "STATE": "state",
         "UPDATED": updated_share,
         "OTHERS": lambda rollout: not_updated_in(rollout.waves),
-        "VERSION": "spec.target.target_version",
+        "VERSION": versions_of,
         Minor("WRITTEN BY"): "update_principal",
         Minor("AGE"): "update_time",
         "REASON": "reason",
