@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Sequence
 from itertools import takewhile
 from typing import Any
@@ -10,13 +11,16 @@ import click
 
 from souverix.cli.kinds import KINDS
 
-#: Commands of other programs, with what does the same here. NAME stands for the name that was typed.
+#: Commands of other programs, with what does the same here. NAME stands for the name that was typed, and WORDS for
+#: all that follows the command.
 _EQUIVALENTS = {
     "cordon": "set lifecycle NAME enter-maintenance --duration 4h --reason TEXT",
     "drain": "set lifecycle NAME enter-maintenance --duration 4h --reason TEXT",
     "uncordon": "set lifecycle NAME leave-maintenance",
     "exec": "command run-script NAME --script SCRIPT",
-    "who-runs": "get affected-nodes NAME",
+    "who-runs": "get affected-nodes WORDS",
+    "get advisories": "get feeds",
+    "describe vulnerability": "get affected-nodes WORDS",
     "top": "get overview",
     "status": "federation status",
     "cluster-info": "federation status",
@@ -51,6 +55,10 @@ def hint_for(error: click.ClickException) -> str:
     match context.command_path.split()[1:]:
         case ["get", "node" | "nodes"]:
             return "Give one name, or use: souverixctl get nodes --filter 'id = A OR id = B'"
+        case ["get", "vulnerability" | "vulnerabilities"]:
+            return "Give --node or --artifact. For one vulnerability, use: souverixctl get affected-nodes ID"
+        case ["create", "advisory" | "advisories"]:
+            return "Import one file at a time."
         case ["get", _] if context.params.get("name"):
             return "Give one name, or none to list all."
     return ""
@@ -67,7 +75,8 @@ def suggest(context: click.Context, rest: Sequence[str]) -> str:
         length = len(guess.split())
         if words[:length] == guess.split():
             name = words[-1] if len(words) > length else "NODE"
-            return f"Use: souverixctl {spelling.replace('NAME', name)}"
+            typed = shlex.join(arguments[length:]) or "--help"
+            return f"Use: souverixctl {spelling.replace('NAME', name).replace('WORDS', typed)}"
     first, second = [*words, ""][:2]
     kind, _, name = second.partition("/")
     if name and first in _verbs_for(context, kind):

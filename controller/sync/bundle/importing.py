@@ -279,6 +279,7 @@ class Importer:
                 last_sequence=gap.last_sequence,
             )
         result.payloads.extend(await self._payloads_of(manifest))
+        result.feed_packs.extend(manifest.feed_packs)
         parts = [*zip(manifest.payloads, result.payloads, strict=True)]
         if result.missing or any(payload.held_bytes < part.offset for part, payload in parts):
             result.outcome = controller_pb2.IMPORT_OUTCOME_GAP

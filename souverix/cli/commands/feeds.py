@@ -71,6 +71,11 @@ def import_advisories(session: Session, path: str, whole: bool) -> None:
     souverixctl create advisories all.zip
     souverixctl create advisories GHSA-jfh8-c2jp-5v3q.json
     """
+    if path.startswith(("http://", "https://")):
+        raise BadInput(
+            "FILE cannot be a URL",
+            "download it, or add it to [[advisories.sources]] in the controller's settings",
+        )
     with Path(path).open("rb") as file, session.output.progress() as progress:
         if not file.seekable():
             raise BadInput(f"{path} is a pipe", "save it to a file, and import that")

@@ -104,6 +104,10 @@ def get_vulnerabilities(
         counts = [f"{count} {COUNTS[field.name]}" for field, count in reply.counts.ListFields()]
         if counts:
             session.output.line(f"vulnerabilities: {', '.join(counts)}")
+        if artifact is None and not reply.coverage.nodes:
+            is_one_domain = given.get("domain") and not given.get("include_subtree")
+            hint = "; --subtree includes the domains below" if is_one_domain else ""
+            session.output.line(f"no node was checked{hint}")
         for gap in reply.coverage.gaps:
             nodes = f" for {gap.nodes} of {counted(reply.coverage.nodes, 'node')}"
             session.output.line(f"unknown{nodes if gap.nodes else ''}: {gap.reason}")

@@ -37,6 +37,14 @@ async def test_an_empty_list_says_what_was_not_checked(
     assert "feeds: PyPI (single records only), npm (30d old: too old)" in ran.out
 
 
+async def test_a_domain_without_nodes_does_not_look_clean(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    controller.on(api.ListVulnerabilitiesRequest, api.ListVulnerabilitiesResponse())
+    ran = await ctl("get", "vulnerabilities", "--domain", "d", "--server", await serve(controller))
+    assert "no node was checked; --subtree" in ran.out
+
+
 async def test_an_id_that_no_feed_has_is_unknown(
     serve: Serve, controller: ScriptedController
 ) -> None:
@@ -69,6 +77,12 @@ async def test_what_each_page_repeats_is_told_once(
         ("get vulnerabilities --artifact d/a -l site=quay", "cannot be combined"),
         (f"get affected-nodes {CVE} <2", "remove RANGE"),
         ("get affected-nodes openssl --suppressed", "remove --suppressed"),
+        ("who-runs openssl <3 --unknown", "souverixctl get affected-nodes openssl '<3' --unknown"),
+        (f"describe vulnerability {CVE}", f"souverixctl get affected-nodes {CVE}"),
+        (f"get vulnerabilities {CVE}", "souverixctl get affected-nodes ID"),
+        ("get advisories", "souverixctl get feeds"),
+        ("create advisories a.zip b.zip", "one file at a time"),
+        ("create advisories https://osv.example.org/all.zip", "[[advisories.sources]]"),
         (f"who-runs {CVE}", f"souverixctl get affected-nodes {CVE}"),
     ],
 )

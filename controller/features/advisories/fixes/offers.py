@@ -76,6 +76,10 @@ class Offers:
             if exposure not in _FREE:
                 gaps = listed(findings.gaps, MAX_IN_ITEM) or "its SBOM does not tell"
                 obstacle = f"it is not known whether {name} has it: {gaps}"
+                if findings.is_unread:
+                    obstacle += (
+                        " (without a link, `bundle export --with-payload` at the parent brings it)"
+                    )
             elif not is_verified:
                 obstacle = f"{name} would fix it, but is not verified"
             elif lacking := await self._lacking_platforms(release.spec, affected):

@@ -113,7 +113,7 @@ def export(session: Session, directory: Path, **given: Any) -> None:
 
     For a child, the bundle contains the payloads of all versions that are desired for its nodes, as far as the
     controller can get them and the child does not have them. Of an image, these are the layers that are missing there,
-    for the platforms of these nodes.
+    for the platforms of these nodes. It also contains the advisories that the child needs.
 
     \b
     souverixctl bundle export --to edge-zone-b1-control --out stick/
@@ -316,7 +316,8 @@ def _show_import(session: Session, path: Path, result: controller_pb2.ImportResu
     session.output.line(*parts)
     for payload in result.payloads:
         amount = f"{decimal(payload.held_bytes)} of {decimal(payload.size_bytes)} here"
-        session.output.note(f"payload {payload.digest}: {amount}")
+        kind = "advisories" if payload.digest in result.feed_packs else "payload"
+        session.output.note(f"{kind} {payload.digest}: {amount}")
 
 
 def _missing(result: controller_pb2.ImportResult) -> list[str]:

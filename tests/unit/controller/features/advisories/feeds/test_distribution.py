@@ -155,7 +155,8 @@ async def test_bundles_carry_feeds_and_heal(tmp_path: Path) -> None:
         await take(zone, first)
         await take(zone, second, check_only=True)
         assert not feeds_at(zone)
-        await take(zone, second)
+        imported = await take(zone, second)
+        assert imported.payloads[0].digest in imported.feed_packs
         assert feeds_at(zone) == {"PyPI": (3, 1)}
         assert (await take(zone, second)).outcome == controller_pb2.IMPORT_OUTCOME_ALREADY_APPLIED
         assert not zone.host.payloads.store.kept()

@@ -183,7 +183,7 @@ async def test_an_item_stays_while_it_is_unknown_what_its_own_nodes_have(root: C
     await runs(root, "other", "1", digest="")
     await runs(root, "n1", "1")
     await publish(root, flaw(1001, "introduced=0 fixed=2"))
-    await items(root, 1, "not known whether web 2 has it")
+    await items(root, 1, "whether web 2 has it: the SBOM is not read here yet (without a link")
     await runs(root, "n1", "2")
     await items(root, 1, "what is installed there now")
     await upload(root, sbom_of("2"))
