@@ -29,5 +29,7 @@ def audit_fields(
 def _said(feed: Feed | None) -> str:
     if feed is None:
         return ""
-    time = f" as of {feed.content_time.ToJsonString()}" if feed.HasField("content_time") else ""
-    return f"{feed.advisory_count} advisories{time}"
+    count = f"{feed.advisory_count} advisories"
+    if not feed.HasField("content_time"):
+        return count
+    return f"{count} as of {feed.content_time.ToDatetime():%Y-%m-%d %H:%M:%S} UTC"
