@@ -11,5 +11,6 @@ from controller.rpc.host import Host
 
 def install(host: Host) -> None:
     """Serves feeds and suppressions, and matches the advisories against the SBOMs. Needs the feature `supply`."""
-    install_matching(host, install_feeds(host), install_vex(host))
+    feeds = install_feeds(host)
+    install_matching(host, feeds, install_vex(host, feeds))
     install_fixes(host)

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from controller.fleet.supply.platforms import contents_of, name_of
+from controller.fleet.supply.platforms import contents_of, name_of, sbom_for
 from controller.fleet.supply.trust import Signer, Trust
 from controller.fleet.supply.verification import SummaryKey
 from souverix.trust.evidence.envelopes import (
@@ -93,7 +93,7 @@ class Evaluation:
 
     def sbom_of(self, content: release_pb2.PlatformContent) -> observation_pb2.BlobRef:
         """Returns the SBOM that holds for a content. It is empty if there is none."""
-        return content.sbom if content.HasField("sbom") else self.spec.sbom
+        return sbom_for(self.spec, content)
 
     def subjects_of(self, statement: Statement) -> list[Subject]:
         """Returns the whole release if a statement names it, and otherwise the contents that it names."""

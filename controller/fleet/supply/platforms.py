@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from controller.fleet.facts import Facts
 from federation.events.aspects import INVENTORY, NODE_SPEC
 from souverix.payloads.platforms import oci_architecture, platform_list, platform_name
-from souverix.v1 import artifact_pb2, release_pb2
+from souverix.v1 import artifact_pb2, observation_pb2, release_pb2
 
 
 def platform_of(facts: Facts, domain: str, subject: str) -> release_pb2.Platform:
@@ -40,6 +40,13 @@ def content_for(
         and content.platform.hardware_model in ("", platform.hardware_model)
     )
     return max(fitting, key=lambda content: content.platform.hardware_model, default=None)
+
+
+def sbom_for(
+    spec: artifact_pb2.ArtifactSpec, content: release_pb2.PlatformContent
+) -> observation_pb2.BlobRef:
+    """Returns the SBOM of a content: its own, else that of its release. Its digest is empty if there is none."""
+    return content.sbom if content.HasField("sbom") else spec.sbom
 
 
 def payloads_of(content: release_pb2.PlatformContent) -> list[str]:

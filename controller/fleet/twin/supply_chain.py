@@ -17,6 +17,7 @@ from controller.fleet.supply.installed import (
     installed_on,
     verdict_on,
 )
+from controller.fleet.supply.platforms import sbom_for
 from souverix.v1 import artifact_pb2, node_pb2, supply_chain_pb2
 
 #: Digits of a signature that are shown: enough to distinguish it, but too few to copy it.
@@ -67,7 +68,7 @@ def _fill_component(
     content = compare_content(supply_policy, node.domain, installed).content
     if content is None:  # What the artifact says need not be true of this node.
         return
-    sbom = content.sbom if content.HasField("sbom") else spec.sbom
+    sbom = sbom_for(spec, content)
     component.sbom_hash = sbom.digest
     if coverage.is_verified:
         component.signer = next((f.signer for f in verdict.findings if f.holds and f.signer), "")

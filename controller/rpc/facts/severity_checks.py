@@ -12,6 +12,7 @@ from controller.fleet.facts import resource_name
 from controller.fleet.rollout.release_review import ReviewedRelease, releases_of, versions_named
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.admitted_content import names_software
+from controller.fleet.supply.platforms import contents_of, sbom_for
 from controller.fleet.supply.trust import effective_policy
 from controller.fleet.twin.effective import component_type_of
 from controller.rpc.facts.change import FactChange
@@ -30,10 +31,19 @@ class ReviewNeeded(Exception):
 
 
 def check_artifact(change: FactChange[artifact_pb2.ArtifactSpec]) -> None:
-    """Refuses a new artifact. One that exists can get an SBOM: to refuse that would only hide what nodes run."""
-    if change.old is None and _has_limit(change):
-        domain, subject, _ = change.key
-        _check(change, [ReviewedRelease.of(domain, resource_name(domain, subject), change.written)])
+    """Refuses a new artifact, and keeps the SBOMs of one that is above the limit.
+
+    An artifact without an SBOM can get one: to refuse that would only hide what nodes run.
+    """
+    if change.new is None or not _has_limit(change):
+        return
+    domain, subject, _ = change.key
+    name = resource_name(domain, subject)
+    if change.old is None:
+        _check(change, [ReviewedRelease.of(domain, name, change.new)])
+    elif _sboms_of(change.old) - _sboms_of(change.new):
+        suffix = "; so its SBOM cannot be removed or replaced"
+        _check(change, [ReviewedRelease.of(domain, name, change.old)], suffix)
 
 
 def check_versions(change: FactChange[Any]) -> None:
@@ -59,16 +69,24 @@ def check_command(change: FactChange[facts_pb2.CommandFact]) -> None:
             _check(change, releases_of(supply_policy, domain, versions))
 
 
-def _check(change: FactChange, releases: Iterable[ReviewedRelease]) -> None:
-    """Raises `AboveSeverityLimit`, `ReviewNeeded`."""
+def _check(change: FactChange, releases: Iterable[ReviewedRelease], suffix: str = "") -> None:
+    """Raises `ReviewNeeded`, or `AboveSeverityLimit` with a message that ends in `suffix`."""
     unreviewed = []
     for release in releases:
         if release not in change.reviews:
             unreviewed.append(release)
         elif reason := change.reviews[release]:
-            raise AboveSeverityLimit(reason, domain=release.domain, artifact=release.artifact)
+            raise AboveSeverityLimit(
+                reason + suffix, domain=release.domain, artifact=release.artifact
+            )
     if unreviewed:
         raise ReviewNeeded(unreviewed)
+
+
+def _sboms_of(spec: artifact_pb2.ArtifactSpec) -> set[bytes]:
+    """Returns whole references: one with other chunks or another size may be unreadable."""
+    sboms = (sbom_for(spec, content) for content in contents_of(spec))
+    return {each.SerializeToString(deterministic=True) for each in sboms if each.digest}
 
 
 def _has_limit(change: FactChange) -> bool:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
-from controller.fleet.supply.platforms import contents_of
+from controller.fleet.supply.platforms import contents_of, sbom_for
 from controller.sync.sboms import SbomExchange, may_send
 from controller.sync.stored_sboms import DeclaredSbom, artifacts_of, declared_sbom
 from federation.events.identifiers import Lane, StreamId
@@ -48,6 +48,6 @@ def _unasked(
             is_new = write.sequence > held.get(StreamId(domain, write.origin, Lane.STATE), 0)
             spec = write.body()
             for content in contents_of(spec):
-                reference = content.sbom if content.HasField("sbom") else spec.sbom
+                reference = sbom_for(spec, content)
                 if reference.digest and (content.digest in payloads or (is_for_parent and is_new)):
                     yield DeclaredSbom.of(domain, reference)

@@ -8,7 +8,7 @@ import time
 import pytest
 
 from souverix.client.vulnerabilities import is_vulnerability_id
-from souverix.v1 import artifact_pb2
+from souverix.v1 import artifact_pb2, vex_pb2
 from souverix.v1 import vulnerability_pb2 as api
 from tests.unit.cli.conftest import Serve
 from tests.unit.cli.scripted import ScriptedController, ctl
@@ -53,6 +53,18 @@ async def test_an_id_that_no_feed_has_is_unknown(
     ran = await ctl("get", "affected-nodes", CVE, "--server", await serve(controller))
     assert "0 of 2 nodes affected, 0 not; unknown: 2 for lack of a feed" in ran.out
     assert "create advisories" in ran.err
+
+
+async def test_an_exemption_for_an_id_that_no_feed_has_gets_a_warning(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    exemption = vex_pb2.Exemption(spec={"vulnerability": CVE}, not_in_feeds=True)
+    controller.on(
+        vex_pb2.CreateExemptionRequest, vex_pb2.CreateExemptionResponse(exemption=exemption)
+    )
+    line = f"create exemption d/e --vulnerability {CVE} --reason unused --duration 1d"
+    ran = await ctl(*line.split(), "--server", await serve(controller))
+    assert f"no feed of this controller has {CVE}" in ran.err
 
 
 async def test_what_each_page_repeats_is_told_once(

@@ -138,10 +138,16 @@ class Reviewer:
             await self._fetch_for(release)
         findings = await self.findings(release)
         if not findings.survey.is_current:
+            stores, cause = (
+                findings.survey.stores,
+                "advisories are still being matched; retry later",
+            )
+            if stores is not None and stores.feeds.damage:
+                cause = f"the store of advisories cannot be read: {stores.feeds.damage}"
             raise ServiceError(
                 grpc.StatusCode.RESOURCE_EXHAUSTED,
                 "OVERLOADED",
-                f"domain {release.domain} has a severity limit, and advisories are still being matched; retry later",
+                f"domain {release.domain} has a severity limit, and {cause}",
             )
         return findings
 

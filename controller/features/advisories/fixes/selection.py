@@ -172,12 +172,15 @@ class Selection:
         lacks_sbom = (uses.documents < 0) | (uses.documents >= matches.documents)
         without_sbom = self._by_place([np.flatnonzero(lacks_sbom)])
         undecided = functools.cache(self._undecided)
+        silent = functools.cache(lambda each: self._by_place([self._survey.silent_about(each)]))
         kept: dict[str, list[Affected]] = defaultdict(list)
         for each in earlier.affected:
             if (matched := matches.vulnerabilities.get(each.vulnerability)) is None:
                 continue  # Its advisories are withdrawn or corrected.
             place, key = (each.domain, each.component), (each.domain, each.subject)
             unknown = [*without_sbom.get(place, ()), *undecided(matched.id).get(place, ())]
+            for package in {had.package for had, _ in each.packages}:
+                unknown += silent(package).get(place, ())
             rows = [uses.rows[e] for e in unknown if not self._is_suppressed(each, matched, e[0])]
             if not rows:
                 continue

@@ -63,13 +63,16 @@ def gaps_for(
         if gap := gap or _release_gap(origin, feeds):
             yield gap, documents
     for ecosystem in ecosystems & ECOSYSTEMS.keys():
-        type_ = ECOSYSTEMS[ecosystem].type
-        # A system has the packages of one distribution. A list of those rules out the others.
-        types = DISTRIBUTION_TYPES if type_ in DISTRIBUTION_TYPES else {type_}
-        yield _INCOMPLETE, _not_covering(matches, types)
+        yield _INCOMPLETE, incomplete_for(matches, ECOSYSTEMS[ecosystem].type)
     if ecosystems and ecosystems.isdisjoint(ECOSYSTEMS):
         gap = Gap(EXPOSURE_UNKNOWN_NOT_COVERED, Doubt.NO_ECOSYSTEM.value)
         yield gap, np.ones(matches.documents, np.bool_)
+
+
+def incomplete_for(matches: Matches, type_: str) -> _Documents:
+    """Tells for each document whether it may omit packages of a type."""
+    # A system has the packages of one distribution. A list of those rules out the others.
+    return _not_covering(matches, DISTRIBUTION_TYPES if type_ in DISTRIBUTION_TYPES else {type_})
 
 
 def _feed_gap(origin: Origin, feeds: Sequence[advisory_feed_pb2.Feed]) -> Gap | None:

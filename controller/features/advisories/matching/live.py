@@ -26,7 +26,7 @@ from controller.features.advisories.vex.products import Product, product_of
 from controller.features.supply.sboms.exposure import NO_SBOM, NOT_READ
 from controller.features.supply.sboms.index import LiveSboms
 from controller.fleet.supply.installed import Installed
-from controller.fleet.supply.platforms import contents_of, installed_digest
+from controller.fleet.supply.platforms import contents_of, installed_digest, sbom_for
 from controller.replica.replica import Replica
 from controller.scheduling.work_queue import WorkQueue
 from controller.sync.stored_sboms import DeclaredSbom
@@ -119,7 +119,7 @@ class LiveMatches:
         await self._feeds.loaded.wait()
         owner, contents = declared_in or artifact.split("/")[1], []
         for content in contents_of(spec):
-            sbom = content.sbom if content.HasField("sbom") else spec.sbom
+            sbom = sbom_for(spec, content)
             document = NOT_READ if sbom.digest else NO_SBOM
             if sbom.digest and self._feeds.current:
                 document = await self._sboms.release_number(DeclaredSbom.of(owner, sbom))

@@ -7,6 +7,7 @@ Advisories about packages that no SBOM has are not kept.
 from __future__ import annotations
 
 import dataclasses
+import functools
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple, TypeVar
@@ -17,7 +18,14 @@ from controller.features.advisories.feeds.store import FeedStore
 from controller.features.advisories.matching.matches import Matched, Matches, Origin, joined, rated
 from controller.features.advisories.matching.postings import documents_with
 from controller.features.advisories.osv.ecosystems import ECOSYSTEMS, PackageKey, package_key
-from controller.features.advisories.osv.evaluation import Doubt, Verdict, doubt_about, evaluate
+from controller.features.advisories.osv.evaluation import (
+    Doubt,
+    Status,
+    Verdict,
+    doubt_about,
+    evaluate,
+    names_update_stream,
+)
 from controller.features.advisories.osv.records import Advisory
 from controller.features.advisories.osv.vulnerabilities import vulnerability_names
 from controller.features.supply.sboms.purls import DISTRIBUTION_TYPES
@@ -27,8 +35,12 @@ from controller.features.supply.sboms.store import COVERED, Bits, SbomStore
 #: Advisories, or packages, that are read from the feeds at once. Other calls can use the store between two reads.
 READ_AT_ONCE: Final = 100
 
-#: Origins that are told apart. Nodes can invent releases, and each origin takes a byte for each document.
+#: From this many origins on, only those that feeds know are told apart. Nodes can invent releases, and each origin
+#: takes a byte for each document.
 MAX_ORIGINS: Final = 256
+
+#: A feed that names release "9" also knows "9.0" to "9.10", the last minor release of Red Hat and AlmaLinux.
+_MINORS: Final = tuple(f".{number}" for number in range(11))
 
 #: Stands for all origins beyond the limit. No feed has this name, so their documents are unknown.
 OTHER_ORIGINS: Final = Origin("further distributions and releases", "", None)
@@ -48,6 +60,8 @@ class _Evaluated(NamedTuple):
     advisory: Advisory
     #: By component. Those that are not affected are left out.
     verdicts: Mapping[int, Verdict]
+    #: The components whose update stream it names, affected or not.
+    of_update_stream: tuple[int, ...]
 
 
 @dataclasses.dataclass(slots=True)
@@ -116,21 +130,27 @@ class Matcher:
         package, id_ = self._packages[key], advisory.id
         known = package.evaluated.get(id_)
         verdicts, distinct = {}, dict[Verdict, Verdict]()
-        for number, component in (components if known else package.components).items():
+        new = components if known else package.components
+        for number, component in new.items():
             if (verdict := evaluate(advisory, component)).status:
                 verdicts[number] = distinct.setdefault(verdict, verdict)
+        of_stream: tuple[int, ...] = ()
+        if any(each.stream.marker for each in advisory.entries[key]):
+            of_stream = tuple(n for n, each in new.items() if names_update_stream(advisory, each))
         if known is None:
-            package.evaluated[id_] = _Evaluated(advisory._replace(entries={}), verdicts)
+            package.evaluated[id_] = _Evaluated(advisory._replace(entries={}), verdicts, of_stream)
             self._packages_of[id_] = (*self._packages_of.get(id_, ()), key)
             self._modified_ms.setdefault(id_, advisory.modified_ms)
             self._touched[key].add(id_)
-        elif verdicts:
-            package.evaluated[id_] = known._replace(verdicts={**known.verdicts, **verdicts})
+        elif verdicts or of_stream:
+            package.evaluated[id_] = _Evaluated(
+                known.advisory, {**known.verdicts, **verdicts}, known.of_update_stream + of_stream
+            )
             self._touched[key].add(id_)
 
     def _add_components(self, components: Mapping[int, Component]) -> None:
         added = defaultdict[PackageKey, dict[int, Component]](dict)
-        unidentified = defaultdict(list)
+        unidentified, known_releases = defaultdict(list), functools.cache(self._known_releases)
         for id_, component in components.items():
             package = component.package
             if not package.name:
@@ -140,7 +160,8 @@ class Matcher:
                 key = package_key(component)
                 origin = _origin_of(component, key)
                 has_room = origin in self._by_origin or len(self._by_origin) < MAX_ORIGINS
-                self._by_origin[origin if has_room else OTHER_ORIGINS].append(id_)
+                is_apart = has_room or (origin.ecosystem, origin.release) in known_releases()
+                self._by_origin[origin if is_apart else OTHER_ORIGINS].append(id_)
                 if key is not None:
                     added[key][id_] = component
                 if not origin.ecosystem or origin.doubt is Doubt.NO_NAMESPACE:
@@ -155,6 +176,15 @@ class Matcher:
             packages=frozenset(self._packages),
             unidentified={**earlier, **more},
         )
+
+    def _known_releases(self) -> set[tuple[str, str]]:
+        """Returns the pairs of ecosystem and release that no node has invented."""
+        return {(name, "") for name in ("", *ECOSYSTEMS)} | {
+            (name, release + minor)
+            for name, feed in self._feeds.feeds().items()
+            for release in feed.releases
+            for minor in ("", *_MINORS)
+        }
 
     def _evaluate_added(self, added: Mapping[PackageKey, Mapping[int, Component]]) -> None:
         by_ecosystem = defaultdict(list)
@@ -200,9 +230,20 @@ class Matcher:
     def _vulnerability(self, name: str) -> Matched | None:
         verdicts: Mapping[int, Verdict] = {}
         ids, summaries = set[str](), []
-        for id_, key in sorted(self._sources[name]):
+        sources = sorted(self._sources[name])
+        of_any_stream = {
+            c for id_, key in sources for c in self._packages[key].evaluated[id_].of_update_stream
+        }
+        for id_, key in sources:
             package = self._packages[key]
-            advisory, own = package.evaluated[id_]
+            advisory, own, of_stream = package.evaluated[id_]
+            # Red Hat has one advisory for each stream. That of the main stream does not know the others' lower fixes.
+            if doubted := {
+                c: Verdict(Status.UNKNOWN, "", own[c].severity, Doubt.OTHER_STREAM)
+                for c in of_any_stream.difference(of_stream)
+                if c in own
+            }:
+                own = {**own, **doubted}
             # The other CVEs of an advisory are other vulnerabilities, and its summary is about all of them.
             is_shared = len(package.names[id_]) > 1
             ids.update((id_,) if is_shared else advisory.ids)

@@ -16,7 +16,13 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from controller.features.advisories.feeds.store import FeedStore
-from controller.features.advisories.matching.gaps import NO_FEEDS, Gap, gaps_for, general_gaps
+from controller.features.advisories.matching.gaps import (
+    NO_FEEDS,
+    Gap,
+    gaps_for,
+    general_gaps,
+    incomplete_for,
+)
 from controller.features.advisories.matching.lookup import Named, look_up
 from controller.features.advisories.matching.matches import Matched, Matches, rated
 from controller.features.advisories.matching.postings import Numbers, components_in, documents_with
@@ -34,6 +40,7 @@ from controller.features.supply.sboms.exposure import (
     RANKED,
     Ranks,
 )
+from controller.features.supply.sboms.purls import Package
 from controller.features.supply.sboms.sbom import Component
 from controller.features.supply.sboms.store import Bits, SbomStore
 from souverix.v1 import advisory_feed_pb2, artifact_pb2, vex_pb2, vulnerability_pb2
@@ -192,6 +199,14 @@ class Survey:
         lacking = (uses for gap, uses in self._gaps.items() if gap.ecosystem in missing)
         return {place for uses in lacking for place in self._places_of(uses)}
 
+    def silent_about(self, package: Package) -> Numbers:
+        """Returns the uses whose SBOM neither lists a package, nor rules it out."""
+        uses = self._matched_uses
+        uses = uses[incomplete_for(self.matches, package.type)[self.uses.documents[uses]]]
+        if not len(uses):
+            return uses
+        return uses[~np.isin(uses, self._uses_with(self._by_package[package]))]
+
     def look_up(self, id_: str) -> Named:
         """Returns what the id of a vulnerability or of an advisory names."""
         return look_up(self.stores.feeds, self.matches, id_) if self.stores else Named()
@@ -223,6 +238,13 @@ class Survey:
         for finding in findings:
             raise_to(finding.exposure, finding.uses)
         return ranks
+
+    @cached_property
+    def _by_package(self) -> defaultdict[Package, list[int]]:
+        ids = defaultdict(list)
+        for id_, component in self.matches.components.items():
+            ids[component.package].append(id_)
+        return ids
 
     @cached_property
     def _row_count(self) -> int:

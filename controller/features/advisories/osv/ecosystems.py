@@ -70,6 +70,10 @@ class Stream(NamedTuple):
     #: Whether an SBOM cannot tell if a package is from it, as with a product on top of the distribution.
     is_uncertain: bool = False
 
+    def has_built(self, version: str) -> bool:
+        """Tells whether this is an update stream, and a version is one of its own builds."""
+        return bool(self.marker) and self.marker in version.lower()
+
 
 def ecosystem_of(package: Package) -> str:
     """Returns the ecosystem of a package, or an empty text if it has none that can be matched."""

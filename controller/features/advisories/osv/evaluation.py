@@ -88,6 +88,15 @@ def evaluate(advisory: Advisory, component: Component) -> Verdict:
     return Verdict(worst.status, fixed, worst.severity, worst.doubt)
 
 
+def names_update_stream(advisory: Advisory, component: Component) -> bool:
+    """Tells whether an advisory has an entry for the update stream that a component was built in, such as an EUS."""
+    key, version = _named(component)
+    return key is not None and any(
+        each.stream.has_built(version) and is_release(component.distro_release, each.stream.release)
+        for each in advisory.entries.get(key, ())
+    )
+
+
 def doubt_about(component: Component) -> Doubt | None:
     """Returns why a component may be vulnerable although no advisory of a whole feed names it, or None."""
     if not (ecosystem := ecosystem_of(component.package)):
@@ -112,7 +121,7 @@ def _verdicts(entries: Sequence[Entry], scheme: str, release: str, version: str)
     general, own = [], []
     for entry in entries:
         stream = entry.stream
-        if stream.marker and stream.marker in version.lower():
+        if stream.has_built(version):
             own.append(entry)
         elif not stream.is_separate:
             general.append(entry)

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import re
+import sqlite3
+from contextlib import suppress
 from typing import Any, Final
 
 from controller.auth.caller import Caller
+from controller.features.advisories.feeds.live import LiveFeeds
 from controller.features.advisories.vex.documents import read_document
 from controller.features.advisories.vex.live import DOCUMENT, EXEMPTION, LiveSuppressions
 from controller.features.supply.sboms.purls import missing_namespace, read_purl
@@ -28,11 +31,11 @@ _DAY_MS: Final = 86_400_000
 _VULNERABILITY_ID: Final = re.compile(r"\w{1,32}-[\w.:-]{1,95}", re.ASCII)
 
 
-def install(host: Host) -> LiveSuppressions:
+def install(host: Host, feeds: LiveFeeds) -> LiveSuppressions:
     """Serves VEX documents and exemptions, and returns what they suppress."""
     replica = host.replica
     suppressions = LiveSuppressions(replica.state)
-    host.serve(vex_pb2, VexDocumentMethods(replica, suppressions), ExemptionMethods(replica))
+    host.serve(vex_pb2, VexDocumentMethods(replica, suppressions), ExemptionMethods(replica, feeds))
     return suppressions
 
 
@@ -92,6 +95,18 @@ class ExemptionMethods(ResourceMethods[vex_pb2.Exemption]):
 
     kind = EXEMPTION
 
+    def __init__(self, replica: Replica, feeds: LiveFeeds) -> None:
+        super().__init__(replica)
+        self._feeds = feeds
+
+    async def create(self, request: Any, caller: Caller) -> Any:
+        """Declares an exemption, also for an id that no feed has: a zone below may have other feeds."""
+        return await self._looked_up(await super().create(request, caller))
+
+    async def update(self, request: Any, caller: Caller) -> Any:
+        """Changes an exemption, and says if no feed has its id."""
+        return await self._looked_up(await super().update(request, caller))
+
     def check(self, spec: vex_pb2.ExemptionSpec) -> None:
         """Raises `InvalidField`."""
         if not _VULNERABILITY_ID.fullmatch(spec.vulnerability):
@@ -116,3 +131,10 @@ class ExemptionMethods(ResourceMethods[vex_pb2.Exemption]):
     def complete(self, resource: vex_pb2.Exemption, facts: Facts, subject: str) -> None:
         """Says whether it has ended."""
         resource.expired = resource.spec.expire_time.ToMilliseconds() <= wall_clock_ms()
+
+    async def _looked_up(self, reply: Any) -> Any:
+        if self._feeds.current and (id_ := reply.exemption.spec.vulnerability):
+            with suppress(sqlite3.Error):  # The write is made. A damaged store has its own item.
+                advisories = await asyncio.to_thread(self._feeds.store.named, [id_])
+                reply.exemption.not_in_feeds = not advisories
+        return reply

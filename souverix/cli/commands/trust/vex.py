@@ -41,6 +41,15 @@ def _scope(exemption: vex_pb2.Exemption) -> str:
     return " in ".join(filter(None, (spec.purl, product))) or "all software"
 
 
+def _unknown_id(exemption: vex_pb2.Exemption) -> str:
+    if not exemption.not_in_feeds:
+        return ""
+    return (
+        f"no feed of this controller has {exemption.spec.vulnerability}, so nothing is suppressed here yet; "
+        "compare the id with `souverixctl get vulnerabilities`"
+    )
+
+
 DOCUMENTS = Resource(
     message=vex_pb2.VexDocument,
     noun="VEX document",
@@ -129,6 +138,7 @@ EXEMPTIONS = Resource(
         option("--hosts-only", "Only in the packages of hosts.", default=None),
         option("--purl PURL", "Only in this package, such as pkg:deb/debian/libssl3."),
     ),
+    warning=lambda exemption, given: _unknown_id(exemption),
 )
 EXEMPTIONS.add_get("Each suppresses a vulnerability in its domain and below, until it ends.")
 EXEMPTIONS.add_describe()

@@ -67,12 +67,12 @@ async def runs(
     )
 
 
-async def exempt(root: Controller, number: int, domain: str = "global") -> None:
+async def exempt(root: Controller, number: int, domain: str = "global") -> Any:
     end = timestamp(wall_clock_ms() + 86_400_000)
     spec = vex_pb2.ExemptionSpec(
         vulnerability=f"CVE-2026-{number}", reason="unused", expire_time=end
     )
-    await root.stub.CreateExemption(
+    return await root.stub.CreateExemption(
         vex_pb2.CreateExemptionRequest(domain=domain, exemption_id=f"e{number}", spec=spec)
     )
 

@@ -17,7 +17,7 @@ from souverix.console.pages.attention import step_of
 from souverix.internal.v1 import receivers_pb2
 from souverix.payloads.platforms import platform_list
 from souverix.trust.documents import sha256_digest
-from souverix.v1 import attention_pb2, node_pb2, observation_pb2, rollout_pb2
+from souverix.v1 import artifact_pb2, attention_pb2, node_pb2, observation_pb2, rollout_pb2
 from tests.advisories import affected, record
 from tests.unit.controller.features.advisories.fixes.flawed import (
     FACTORY,
@@ -38,7 +38,7 @@ from tests.unit.controller.features.rollouts.rollout_steps import (
     start,
     until_shown,
 )
-from tests.unit.controller.features.supply.sboms.running import complete, upload
+from tests.unit.controller.features.supply.sboms.running import complete, measure, upload, web
 from tests.unit.controller.features.supply.supplied import report, verify_controller
 from tests.unit.controller.harness import Controller
 from tools.lab.waiting import until
@@ -55,6 +55,10 @@ async def items(root: Controller, count: int, saying: str = "") -> list[Any]:
 
     reply = await until(matching, f"{count} items that say {saying!r}")
     return sorted(reply.items, key=lambda each: each.title)
+
+
+def incomplete(purl: str) -> bytes:
+    return complete(purl).replace(b'"complete"', b'"incomplete"')
 
 
 def ended(root: Controller, announced: list[Any]) -> int:
@@ -211,7 +215,11 @@ async def test_a_restart_ends_no_item(root: Controller, monkeypatch: pytest.Monk
     assert ended(root, announced) == 1
 
 
-@pytest.mark.parametrize("sbom", [None, sbom_of("nightly")], ids=["no SBOM", "no order"])
+@pytest.mark.parametrize(
+    "sbom",
+    [None, sbom_of("nightly"), incomplete("pkg:pypi/other@1")],
+    ids=["no SBOM", "no order", "omitted"],
+)
 async def test_a_release_that_says_nothing_ends_no_item_but_an_exemption_does(
     root: Controller, sbom: bytes | None
 ) -> None:
@@ -271,3 +279,52 @@ async def test_only_a_release_with_the_platforms_of_the_nodes_is_offered(root: C
     await items(root, 1, "web 2 would fix it, but has nothing for arm64 souverixctl get")
     await release_for("3", "arm64")
     await items(root, 1, "create rollout global/fix-web-3 ")
+
+
+async def test_an_item_ends_by_a_listed_fix_or_a_complete_sbom_without_the_package(
+    root: Controller,
+) -> None:
+    later = {"n1": incomplete("pkg:pypi/lib@2"), "n2": complete("pkg:pypi/other@1")}
+    for node in later:
+        await report(root, node, sbom_of("1"))
+    await publish(root, flaw(1001, "introduced=0 fixed=2"))
+    await items(root, 1, "on 2 nodes")
+    for node, sbom in later.items():
+        await report(root, node, sbom, 2)
+    await items(root, 0)
+
+
+async def test_one_flaw_in_two_components_is_two_items_that_end_apart(root: Controller) -> None:
+    await verify_controller(root, FACTORY)
+    await release(root, "1", "2")
+    spec = artifact_pb2.ArtifactSpec(
+        kind="ARTIFACT_KIND_FILES",
+        component="db",
+        version="1",
+        sbom=await upload(root, sbom_of("1")),
+        **signed(b"db"),
+    )
+    await root.stub.CreateArtifact(
+        artifact_pb2.CreateArtifactRequest(domain="global", artifact_id="db-1", spec=spec)
+    )
+    db = web("1", name="db", digest=spec.digest)
+    await runs(root, "n1", "1")
+    await measure(root, "n1", web("1"), db)
+    await publish(root, flaw(1001, "introduced=0 fixed=2"))
+    of_db, of_web = await items(root, 2, "--target-component web=2")
+    assert "no later release of db" in of_db.cause
+    await measure(root, "n1", web("2"), db)
+    await items(root, 1, "CVE-2026-1001 in db")
+    assert (ended(root, [of_db]), ended(root, [of_web])) == (0, 1)
+
+
+async def test_two_flaws_in_one_component_offer_one_rollout_and_end_apart(root: Controller) -> None:
+    await verify_controller(root, FACTORY)
+    await release(root, "1", "2", "3")
+    await runs(root, "n1", "1")
+    await publish(root, flaw(1001, "introduced=0 fixed=2"), flaw(1002, "introduced=0 fixed=3"))
+    first, second = await items(root, 2, "(fixed in 2) on 1 node; web 3 fixes it")
+    assert first.next_step == second.next_step
+    await runs(root, "n1", "2")
+    await items(root, 1, "CVE-2026-1002")
+    assert (ended(root, [first]), ended(root, [second])) == (1, 0)

@@ -12,10 +12,19 @@ import pytest
 
 from controller.features.advisories.feeds.live import LiveFeeds
 from controller.features.advisories.fixes import releases
+from controller.features.advisories.matching import live
 from controller.fleet.supply.trust import effective_policy, trust_of
 from controller.sync import sboms
 from souverix.client.rollouts import describe_update, vulnerability_lines
-from souverix.v1 import command_pb2, node_pb2, policy_pb2, rollout_pb2, vulnerability_pb2
+from souverix.v1 import (
+    artifact_pb2,
+    command_pb2,
+    node_pb2,
+    policy_pb2,
+    rollout_pb2,
+    vex_pb2,
+    vulnerability_pb2,
+)
 from tests.advisories import affected, record
 from tests.unit.controller.features.advisories.fixes.flawed import (
     exempt,
@@ -24,6 +33,7 @@ from tests.unit.controller.features.advisories.fixes.flawed import (
     publish,
     release,
     runs,
+    sbom_of,
     to,
 )
 from tests.unit.controller.features.rollouts.rollout_steps import (
@@ -38,6 +48,7 @@ from tests.unit.controller.features.rollouts.rollout_steps import (
 from tests.unit.controller.features.supply.sboms.running import complete, upload
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.linked_federation import tree_in
+from tests.unit.controller.rpc.neighbours import ALICE, OURS, bind_alice
 from tests.unit.controller.single_controllers import refusal
 from tools.lab.waiting import until
 
@@ -52,6 +63,11 @@ async def plan(root: Controller, rollout_id: str = "", **spec: Any) -> Any:
 async def changes(root: Controller, **spec: Any) -> dict[str, list[str]]:
     found = (await plan(root, **spec)).vulnerability_changes
     return {f"{each.nodes}: {describe_update(each)}": vulnerability_lines(each) for each in found}
+
+
+def damage_feeds(root: Controller) -> None:
+    with closing(sqlite3.connect(root.host.get(LiveFeeds).store.path)) as db, db:
+        db.execute("UPDATE advisory SET content = zeroblob(length(content))")
 
 
 async def test_a_plan_says_what_is_fixed_brought_kept_and_unknown(root: Controller) -> None:
@@ -212,8 +228,7 @@ async def test_a_damaged_store_still_finds_nodes_and_promises_no_fix(root: Contr
     assert await changes(root, target=to("2")) == {
         "1: web from 1 to 2": ["fixes CVE-2026-1001 (high)"]
     }
-    with closing(sqlite3.connect(root.host.get(LiveFeeds).store.path)) as db, db:
-        db.execute("UPDATE advisory SET content = zeroblob(length(content))")
+    damage_feeds(root)
     assert await changes(root, target=to("2")) == {
         "1: web from 1 to 2": ["unknown: whether version 2 has CVE-2026-1001"]
     }
@@ -238,3 +253,73 @@ async def test_the_limit_holds_in_a_zone_that_has_never_run_the_release(
             domain="zone", rollout_id="own", spec={"target": to("1")}
         )
         assert REFUSED in (await refusal(zone.stub.CreateRollout(request)))[2]
+
+
+async def test_no_edit_of_an_artifact_hides_what_is_above_the_limit(root: Controller) -> None:
+    def edit(number: int, **spec: Any) -> Any:
+        request = artifact_pb2.UpdateArtifactRequest(
+            artifact={"name": f"domains/global/artifacts/web-{number}", "spec": spec},
+            update_mask={"paths": [f"spec.{field}" for field in spec]},
+        )
+        return root.stub.UpdateArtifact(request)
+
+    await release(root, "1", "2")
+    flawed, clean = [await upload(root, sbom_of(each)) for each in "12"]
+    await publish(root, flaw(1001, "introduced=0 fixed=2"))
+    await limit(root, "MEDIUM")
+    for sbom in (None, clean):
+        _, _, message = await refusal(edit(1, sbom=sbom))
+        assert message == f"{REFUSED}; so its SBOM cannot be removed or replaced"
+    await edit(1, no_way_back="it converts the data")
+    await edit(2, sbom=None)
+    await edit(2, sbom=flawed)
+    await exempt(root, 1001)
+    await edit(1, sbom=clean)
+
+
+async def test_an_exemption_says_if_no_feed_has_its_id(root: Controller) -> None:
+    await publish(root, flaw(1001, "introduced=0"))
+    known, mistyped = [(await exempt(root, number)).exemption for number in (1001, 1010)]
+    assert (known.not_in_feeds, mistyped.not_in_feeds) == (False, True)
+    request = vex_pb2.UpdateExemptionRequest(exemption={"name": known.name, "spec": mistyped.spec})
+    assert (await root.stub.UpdateExemption(request)).exemption.not_in_feeds
+
+
+async def test_a_damaged_store_lifts_no_limit_and_the_refusal_names_it(
+    root: Controller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def names_damage() -> bool:
+        return "delete advisories.sqlite*" in (await refusal(release(root, "1")))[2]
+
+    monkeypatch.setattr(live, "RELEASE_WAIT_S", 0.0)
+    await publish(root, flaw(1001, "introduced=0"))
+    await limit(root, "MEDIUM")
+    damage_feeds(root)
+    await until(names_damage, "a refusal that names the damage")
+
+
+async def test_a_zone_learns_of_a_release_above_by_its_plans_and_nodes(root: Controller) -> None:
+    await root.declare(OURS)
+    await bind_alice(root)
+    await release(root, "1", "2")
+    await runs(root, "z1", "1", OURS)
+    await publish(root, flaw(1001, "introduced=0 fixed=2"), flaw(1002, "introduced=2"))
+    root.replica.authorizer.enforced = True
+
+    above = vulnerability_pb2.ListArtifactVulnerabilitiesRequest(
+        name="domains/global/artifacts/web-2"
+    )
+    _, _, message = await refusal(root.stub.ListArtifactVulnerabilities(above, **ALICE))
+    assert "needs the role viewer over domain global" in message
+    request = rollout_pb2.PlanRolloutRequest(domain=OURS, spec={"target": to("2")})
+
+    async def is_told() -> bool:
+        (change,) = (await root.stub.PlanRollout(request, **ALICE)).vulnerability_changes
+        own = vulnerability_pb2.ListNodeVulnerabilitiesRequest(node="z1")
+        has = (await root.stub.ListNodeVulnerabilities(own, **ALICE)).vulnerabilities
+        return [each.id for each in (*has, *change.brings.worst)] == [
+            "CVE-2026-1001",
+            "CVE-2026-1002",
+        ]
+
+    await until(is_told, "what the node has, and what the release brings")

@@ -16,7 +16,7 @@ import pytest
 from controller.features.advisories.feeds.importing import import_into
 from controller.features.advisories.feeds.store import FeedStore
 from controller.features.advisories.matching import matcher as matcher_module
-from controller.features.advisories.matching.matcher import Matcher
+from controller.features.advisories.matching.matcher import MAX_ORIGINS, OTHER_ORIGINS, Matcher
 from controller.features.advisories.matching.matches import Matches
 from controller.features.advisories.matching.postings import components_in, documents_with
 from controller.features.advisories.matching.survey import Stores, Survey
@@ -31,12 +31,17 @@ from controller.features.supply.sboms.sbom import Component, Sbom
 from controller.features.supply.sboms.store import SEGMENT, SbomStore
 from souverix.v1 import artifact_pb2
 from tests.advisories import affected, record
+from tests.feeds import archive_of
 
 NOW_MS = 1_800_000_000_000
 
 
 def pypi(name: str, version: str) -> Component:
     return Component(Package("pypi", "", name), version)
+
+
+def red_hat(version: str, release: str) -> Component:
+    return Component(Package("rpm", "redhat", "oak"), version, distro_release=release)
 
 
 CATALOGUE = [
@@ -186,3 +191,34 @@ def test_lists_and_bitmaps_are_read_across_segments(world: World) -> None:
     for numbers in ([], [0], [1], [8, 8201], [102], [8284, 3]):
         present = {id_ for id_, d in divisors.items() if any(n % d == 1 for n in numbers)}
         assert components_in(store, divisors, np.array(numbers, np.int64)) == present
+
+
+def test_invented_releases_make_no_other_document_unknown(world: World) -> None:
+    entries = (affected(e, "elm", "introduced=0") for e in ("PyPI", "Red Hat:enterprise_linux:9"))
+    path = world.stores.feeds.path.with_name("all.zip")
+    for number, entry in enumerate(entries):
+        path.write_bytes(archive_of([record(f"A-{number}", entry)]))
+        import_into(world.stores.feeds, path, NOW_MS)
+    world.add([red_hat("1-1", f"9.{100 + n}") for n in range(2 * MAX_ORIGINS)])
+    world.matcher.update()
+    world.add([red_hat("1-1", "9.4"), pypi("a", "1")])
+    matches = world.matcher.update()
+    assert matches.origins[OTHER_ORIGINS].tolist() == [True, False]
+    assert world.survey(matches, [(0, 1)]).gaps() == []
+
+
+def test_the_main_stream_does_not_overrule_the_advisory_of_an_update_stream(world: World) -> None:
+    fixes = {"enterprise_linux:9": "3-28.el9_4", "rhel_eus:9.2": "3-18.el9_2"}
+    for stream, fixed in fixes.items():
+        entry = affected(f"Red Hat:{stream}::baseos", "oak", f"introduced=0 fixed={fixed}")
+        world.learn(record(f"RHSA-{fixed}", entry, upstream=["CVE-1"]))
+    for build in ("17.el9_2", "18.el9_2", "16.el9"):
+        world.add([red_hat(f"3-{build}", "9.2")])
+        matches = world.matcher.update()
+    verdicts = matches.vulnerabilities["CVE-1"].verdicts
+    assert {matches.components[id_].version: each[:2] for id_, each in verdicts.items()} == {
+        "3-17.el9_2": (Status.AFFECTED, "3-18.el9_2"),
+        "3-18.el9_2": (Status.UNKNOWN, ""),
+        "3-16.el9": (Status.AFFECTED, "3-28.el9_4"),
+    }
+    assert matches.vulnerabilities == Matcher(*world.stores).update().vulnerabilities
