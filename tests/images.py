@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import gzip
-import io
 import json
-import tarfile
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -19,17 +17,6 @@ DOCKER_TYPES = (
 )
 
 Descriptor = dict[str, Any]
-
-
-def layer(files: Mapping[str, bytes]) -> bytes:
-    """A tar archive of executable files. Equal files give equal bytes."""
-    archive = io.BytesIO()
-    with tarfile.open(fileobj=archive, mode="w") as tar:
-        for name, data in files.items():
-            member = tarfile.TarInfo(name)
-            member.size, member.mode = len(data), 0o755
-            tar.addfile(member, io.BytesIO(data))
-    return archive.getvalue()
 
 
 class Blobs(dict[str, bytes]):

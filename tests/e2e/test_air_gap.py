@@ -13,13 +13,14 @@ import pytest
 
 from souverix.payloads.platforms import oci_architecture
 from tests.e2e.ctl import Ctl
-from tests.images import Blobs, layer
+from tests.images import Blobs
 from tests.machine import Machine
 from tests.operator_shell import DOCS, commands_on
 from tests.registry import Cosign, Registry
 from tests.small_disk import may_mount
 from tests.unit.node.updaters.containers import OPTIONS, podman_machine, shell_layer
 from tools.lab.federation import LocalFederation
+from tools.lab.layers import layer
 from tools.lab.layout import DomainPlan
 from tools.lab.link_proxy import LinkProxy
 from tools.lab.waiting import wait_until

@@ -21,7 +21,7 @@ from souverix.formats import oci
 from souverix.trust.certificates import to_pem
 from souverix.trust.evidence.envelopes import CYCLONEDX_TYPE
 from tests.e2e.ctl import Ctl
-from tests.images import DOCKER_TYPES, Blobs, layer
+from tests.images import DOCKER_TYPES, Blobs
 from tests.registry import Cosign, Registry, SignedImage
 from tests.unit.controller.features.supply.signers import (
     DAY_MS,
@@ -32,6 +32,7 @@ from tests.unit.controller.features.supply.signers import (
     statement,
 )
 from tools.lab.federation import LocalFederation
+from tools.lab.layers import layer
 from tools.lab.layout import DomainPlan
 
 pytestmark = pytest.mark.system

@@ -16,9 +16,10 @@ from souverix.trust.evidence.release_statements import ReleaseStatement, sign_re
 from souverix.trust.keys import TlsKey, new_tls_key
 from souverix.v1 import advisory_feed_pb2, artifact_pb2, attention_pb2, node_pb2, rollout_pb2
 from tools.lab.display import duration
+from tools.lab.layers import layer
 from tools.tour.airgap import Stick
 from tools.tour.attention import await_end
-from tools.tour.containers import CAT, OPTIONS, NoContainers, archive_of, image_of, own_podman
+from tools.tour.containers import CAT, OPTIONS, NoContainers, image_of, own_podman
 from tools.tour.questions import attention_of, node_at
 from tools.tour.shell import play_line, shown, souverixctl
 from tools.tour.stage import GLOBAL, ISLAND, REGION_B, Seen, Stage, expect
@@ -121,7 +122,7 @@ async def _declare(
     """Builds a release with the library in it, and declares it with its SBOM and its signature."""
     version, id_ = LIBRARY_VERSIONS[release.version], f"{COMPONENT}-{release.counter}"
     files = {METADATA: f"Name: {LIBRARY}\nVersion: {version}\n".encode()}
-    content = image_of(files) if is_image else archive_of(files)
+    content = image_of(files) if is_image else layer(files)
     purl = f"pkg:pypi/{LIBRARY}@{version}"
     library = {"type": "library", "name": LIBRARY, "version": version, "purl": purl}
     sbom = {"bomFormat": "CycloneDX", "specVersion": "1.6", "components": [library]}

@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-import io
 import json
 import os
 import re
 import shlex
 import shutil
 import subprocess
-import tarfile
 import tempfile
 from collections.abc import Mapping
 from pathlib import Path
 
 from souverix.formats.oci import digest_of
 from souverix.payloads.platforms import oci_architecture
+from tools.lab.layers import layer
 from tools.tour.shell import run, shown
 from tools.tour.stage import WAIT_S, Stage
 
@@ -74,29 +73,18 @@ def image_of(files: Mapping[str, bytes]) -> bytes:
     """Returns an image with these files, as `podman save` writes one. Its container only waits."""
     linked = subprocess.run(["ldd", SLEEP, CAT], capture_output=True, text=True, check=False).stdout
     paths = (SLEEP, CAT, *re.findall(r"(/\S+) \(0x", linked))
-    layer = archive_of({**{path[1:]: Path(path).read_bytes() for path in paths}, **files})
+    content = layer({**{path[1:]: Path(path).read_bytes() for path in paths}, **files})
     config = {
         "os": "linux",
         "architecture": oci_architecture(os.uname().machine),
-        "rootfs": {"type": "layers", "diff_ids": [digest_of(layer)]},
+        "rootfs": {"type": "layers", "diff_ids": [digest_of(content)]},
         "config": {"Cmd": [SLEEP, "infinity"]},
     }
     manifest = [{"Config": "config.json", "Layers": ["layer.tar"]}]
-    return archive_of(
+    return layer(
         {
             "manifest.json": json.dumps(manifest).encode(),
             "config.json": json.dumps(config).encode(),
-            "layer.tar": layer,
+            "layer.tar": content,
         }
     )
-
-
-def archive_of(files: Mapping[str, bytes]) -> bytes:
-    """Returns a tar archive of executable files."""
-    archive = io.BytesIO()
-    with tarfile.open(fileobj=archive, mode="w") as packed:
-        for name, content in files.items():
-            entry = tarfile.TarInfo(name)
-            entry.size, entry.mode = len(content), 0o755
-            packed.addfile(entry, io.BytesIO(content))
-    return archive.getvalue()

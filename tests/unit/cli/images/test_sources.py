@@ -22,7 +22,7 @@ from souverix.cli.images.source import Reader, tag_of
 from souverix.client.errors import BadInput, ClientError
 from souverix.formats import oci
 from souverix.trust.evidence.envelopes import COSIGN_TYPE, PAYLOAD_TYPE, SPDX_TYPES
-from tests.images import Blobs, Descriptor, layer
+from tests.images import Blobs, Descriptor
 from tests.unit.cli.images.scripted_registry import (
     Answer,
     Request,
@@ -30,6 +30,7 @@ from tests.unit.cli.images.scripted_registry import (
     scripted_registry,
 )
 from tests.unit.controller.features.supply.signers import bundled, enveloped, statement
+from tools.lab.layers import layer
 
 ENDLESS = itertools.repeat(b" " * 65536)
 BUNDLE = "application/vnd.dev.sigstore.bundle.v0.3+json"

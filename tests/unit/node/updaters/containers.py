@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.images import layer
 from tests.machine import Machine
+from tools.lab.layers import layer
 
 # The test's container has the machine's network and control group, and limits that every machine permits.
 OPTIONS = "--network=host --cgroups=disabled --ulimit=nofile=1000:1000 --ulimit=nproc=1000:1000 --stop-timeout=1"

@@ -15,11 +15,11 @@ import pytest
 
 from souverix.node.updates.states import State
 from tests.conftest import find_program
-from tests.images import layer
 from tests.processes import ProcessStarter
 from tests.unit.node.updaters.calling import DONE, REFUSED, UPDATERS, Target, Updater
 from tests.unit.node.updaters.containers import SETTINGS, podman_machine
 from tests.unit.node.updaters.updating_process import Application
+from tools.lab.layers import layer
 from tools.lab.waiting import wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]

@@ -15,7 +15,6 @@ import pytest
 from souverix.node.updates.states import State
 from tests.api_server import TOKEN, start_api_server
 from tests.conftest import find_program
-from tests.images import layer
 from tests.processes import ProcessStarter, free_port
 from tests.unit.node.updaters.calling import (
     DONE,
@@ -27,6 +26,7 @@ from tests.unit.node.updaters.calling import (
     write_config,
 )
 from tests.unit.node.updaters.updating_process import Application
+from tools.lab.layers import layer
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
 

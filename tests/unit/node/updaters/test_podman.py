@@ -13,11 +13,12 @@ from souverix.node.storage.agent_files import AgentFiles
 from souverix.node.updates.image_archive import pack
 from souverix.payloads.files import name_of
 from souverix.payloads.platforms import oci_architecture
-from tests.images import DOCKER_TYPES, OCI_TYPES, Blobs, layer
+from tests.images import DOCKER_TYPES, OCI_TYPES, Blobs
 from tests.machine import Machine
 from tests.processes import ProcessStarter
 from tests.unit.node.updaters.calling import DONE, NOT_NOW, REFUSED, Target, Updater, write_config
 from tests.unit.node.updaters.containers import OPTIONS, podman_machine, shell_layer
+from tools.lab.layers import layer
 from tools.lab.waiting import wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]

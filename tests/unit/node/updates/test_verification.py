@@ -33,8 +33,9 @@ from souverix.node.updates.verifier import answer
 from souverix.node.updates.work_directory import take_over_counters
 from souverix.payloads.platforms import oci_architecture
 from souverix.trust.documents import sha256_digest
-from tests.images import Blobs, layer
+from tests.images import Blobs
 from tests.signers import Signer, pins, succession
+from tools.lab.layers import layer
 
 pytestmark = pytest.mark.usefixtures("outside")
 

@@ -21,8 +21,9 @@ from souverix.trust.evidence.envelopes import (
     signed_by,
     simple_signing_document,
 )
-from tests.images import Blobs, layer
+from tests.images import Blobs
 from tests.registry import Cosign, Registry, SignedImage
+from tools.lab.layers import layer
 
 pytestmark = pytest.mark.system
 

@@ -13,8 +13,9 @@ from controller.features.supply.sboms.question import read_question
 from controller.features.supply.sboms.sbom import read_sbom
 from controller.features.supply.sboms.store import SbomStore
 from tests.conftest import find_program
-from tests.images import Blobs, layer
+from tests.images import Blobs
 from tests.registry import Registry, run
+from tools.lab.layers import layer
 
 pytestmark = pytest.mark.system
 

@@ -1,0 +1,18 @@
+"""Makes the layers of container images, for tests and the tour."""
+
+from __future__ import annotations
+
+import io
+import tarfile
+from collections.abc import Mapping
+
+
+def layer(files: Mapping[str, bytes]) -> bytes:
+    """Returns a tar archive of executable files. Equal files give equal bytes."""
+    archive = io.BytesIO()
+    with tarfile.open(fileobj=archive, mode="w") as tar:
+        for name, data in files.items():
+            member = tarfile.TarInfo(name)
+            member.size, member.mode = len(data), 0o755
+            tar.addfile(member, io.BytesIO(data))
+    return archive.getvalue()
