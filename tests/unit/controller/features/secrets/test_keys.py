@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import AsyncIterator
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -17,6 +17,7 @@ from controller.fleet.secret_keys import exclusions, present_key, published_key,
 from controller.pki.domain_keys import DomainKeys
 from controller.pki.secret_delivery import SecretDelivery
 from controller.pki.signing import Ed25519Signer
+from controller.replica.journal import RebuildRequired
 from federation.events.aspects import STREAM_SEALED
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
@@ -39,6 +40,7 @@ async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
         for domain, parent in (("global", ""), ("a", "global"), ("b", "global"), ("zone", "a")):
             tree.add(domain, parent)
         await tree.start()
+        await until(lambda: tree["global"].state.authority.path_of("zone"), "the zone at the root")
         yield tree
 
 
@@ -217,7 +219,8 @@ async def test_after_a_new_grant_the_stolen_seed_opens_no_new_key(tree: Tree) ->
     )
     await tree["a"].stub.RevokeController(revocation, metadata=PRINCIPAL)
     await until(lambda: exclusions(root.state, "global"), "the revocation")
-    await zone.start()
+    with suppress(RebuildRequired):  # The news can come before it serves.
+        await zone.start()
     await until(zone.host.failure.done, "the news of its revocation")
     await zone.stop()
     await zone.start()
