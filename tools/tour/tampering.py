@@ -169,7 +169,9 @@ async def _lead_out(stage: Stage, top: AsyncClient) -> float:
     await play_line(stage, f"{ctl} delete agent-key {SHED_NODE} --reason 'disk was tampered with'")
     release = f"set lifecycle {SHED_NODE} release-from-quarantine --reason 'new disk'"
     await play_line(stage, f"{ctl} {release}")
-    _start(stage)
+    # With the default intervals: it needs no backlog, and runs until the tour ends.
+    stage.federation.start_agent(ZONE_A2, SHED_NODE, server=stage.field_link.endpoint)
+    stage.remember_processes()
     _, took_s = await stage.until(
         f"{SHED_NODE} is live again", lambda: in_mode(top, LIVE, SHED_NODE)
     )
