@@ -9,6 +9,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from souverix.trust.identity import Kind
 from tests import forked_programs
 from tests.e2e.ctl import Ctl
@@ -73,6 +75,14 @@ class Fleet:
     def wait_for(self, node: str, **values: str) -> None:
         wait_until(lambda: values.items() <= self.config(node).items(), f"{values} on {node}")
 
+    def wait_for_gateway_update(self) -> None:
+        """Until an update has ended, temporary files can have its secrets."""
+        log = self.federation.directory / "agent-gw.log"
+        wait_until(
+            lambda: log.read_text().rpartition("gateway state=")[2].startswith("SUCCEEDED"),
+            "the end of the update",
+        )
+
     def wait_for_text(self, text: str, *command: str) -> None:
         wait_until(lambda: text in self.ctl().run(*command, "-o", "json").out, text)
 
@@ -88,6 +98,7 @@ def program(module: str, *arguments: object) -> None:
     assert done.returncode == 0, done
 
 
+@pytest.mark.timeout(600)
 def test_a_domains_secret_reaches_its_nodes_and_nobody_else(tmp_path: Path) -> None:
     plans = [
         DomainPlan(TOP, kind="global", level="global", log="sqlite"),
@@ -228,11 +239,7 @@ def a_retirement_replaces_the_key(fleet: Fleet) -> None:
 def a_restored_zone_serves_new_nodes_and_keys(fleet: Fleet) -> None:
     federation, backup = fleet.federation, fleet.outputs / "zone.tar.age"
     fleet.ctl(ZONE)("backup", "create", "--out", str(backup))
-    log = federation.directory / "agent-gw.log"
-    wait_until(
-        lambda: log.read_text().rpartition("gateway state=")[2].startswith("SUCCEEDED"),
-        "the end of the update",
-    )
+    fleet.wait_for_gateway_update()
     for process in (f"{ZONE}/r1", "agent/gw"):
         federation.processes[process].stop()
     federation.data_dir(ZONE).rename(fleet.outputs / "former-zone")
@@ -247,6 +254,7 @@ def a_restored_zone_serves_new_nodes_and_keys(fleet: Fleet) -> None:
     fleet.wait_for("late", token=SECOND, password=FIRST)
     fleet.ctl(ZONE)("set", "desired-state", "gw", "--config", "key=new")
     fleet.wait_for("gw", token=SECOND, password=FIRST, key="new")
+    fleet.wait_for_gateway_update()
 
 
 def nobody_else_has_them(fleet: Fleet) -> None:

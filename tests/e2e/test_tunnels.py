@@ -46,6 +46,9 @@ from tools.lab.waiting import DEADLINE_S, wait_until
 
 MIB = 1024 * 1024
 
+#: Three missed heartbeats end a node's link, and its tunnels. A loaded machine can pause an agent for seconds.
+HEARTBEAT_S = 5.0
+
 
 class Echo(socketserver.BaseRequestHandler):
     def handle(self) -> None:
@@ -135,7 +138,13 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     directory = tmp_path_factory.mktemp("tunnels")
     with (
         socketserver.ThreadingTCPServer(("127.0.0.1", 0), Echo) as echo,
-        LocalFederation(directory / "federation", TREE, secured=True, admins=ADMINS) as federation,
+        LocalFederation(
+            directory / "federation",
+            TREE,
+            secured=True,
+            admins=ADMINS,
+            heartbeat_interval_s=HEARTBEAT_S,
+        ) as federation,
     ):
         settings = {
             "tunnels.ports.echo": echo.server_address[1],
@@ -317,7 +326,9 @@ def test_a_tunnel_counts_against_the_volume_of_the_day(site: Site) -> None:
     site.log.write_text("a line of the log\n" * 100_000)
     printed = site.ctl("logs metered app --tail 100000", ExitCode.UNAVAILABLE)
     assert "metered keeps to the limits of its uplink" in printed.err
-    assert 0.1 * MIB <= read_usage(site.federation.directory / "agent-metered").carried_bytes < MIB
+    # The agent writes it down after the caller has got the error.
+    state_dir = site.federation.directory / "agent-metered"
+    assert 0.1 * MIB <= wait_until(lambda: read_usage(state_dir).carried_bytes, "the usage") < MIB
 
 
 def test_frames_without_data_count_against_the_volume(site: Site) -> None:

@@ -307,6 +307,7 @@ def be_cut_off(life: Life) -> None:
     life.shows(
         "LinkState.return_time AttestationSummary.failed_registers HardwareCheck.differences"
     )
+    life.shows("Connectivity.return_eta")  # Only after the visit.
 
 
 def leave(life: Life) -> None:
