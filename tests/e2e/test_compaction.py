@@ -61,7 +61,6 @@ def assert_whole(client: Clients) -> None:
     assert last.summary.events > 2 * POLICIES
 
 
-@pytest.mark.timeout(300)
 def test_compacted_and_killed_controller_gives_everything_back(
     federation: LocalFederation,
 ) -> None:

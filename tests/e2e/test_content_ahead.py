@@ -54,7 +54,6 @@ def offer(top: Ctl, directory: Path, version: str) -> str:
 
 
 @pytest.mark.system
-@pytest.mark.timeout(240)
 def test_content_comes_before_the_wave_and_before_the_window(tmp_path: Path) -> None:
     def holders(payload: str) -> set[str]:
         files = tmp_path.glob(f"**/components/gateway/payloads/{payload}")

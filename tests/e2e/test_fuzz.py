@@ -236,7 +236,6 @@ def refusals_audited(clients: Clients) -> int:
             return count
 
 
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("seed", [SEED])
 def test_every_method_bears_whatever_is_sent(federation: LocalFederation, seed: int) -> None:
     address = federation.address(DOMAIN)

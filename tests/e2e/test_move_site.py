@@ -6,8 +6,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
 from souverix.trust.files import TrustFiles
 from souverix.trust.identity import Kind
 from tests import forked_programs
@@ -29,7 +27,6 @@ MOVE = ("federation", "move", ZONE, "--below", "region-b", "--as", SUCCESSOR)
 FOLLOW_S = 120
 
 
-@pytest.mark.timeout(300)
 def test_a_zone_moves_and_its_replicas_relay_and_nodes_follow(tmp_path: Path) -> None:
     federation = LocalFederation(
         tmp_path,

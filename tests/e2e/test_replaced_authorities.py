@@ -88,7 +88,6 @@ class Writer:
             self.written.append(name)
 
 
-@pytest.mark.timeout(300)
 def test_root_and_authorities_are_replaced_under_load(
     federation: LocalFederation, tmp_path: Path
 ) -> None:

@@ -10,8 +10,6 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-import pytest
-
 from souverix.v1 import conflict_pb2, controller_pb2, node_pb2
 from tests.processes import free_port
 from tools.lab.clients import PRINCIPAL, Clients
@@ -183,7 +181,6 @@ def test_the_second_address_of_the_parent_is_tried_when_the_first_is_dead(tmp_pa
         assert pair.peer(pair.zone).address == pair.link.endpoint
 
 
-@pytest.mark.timeout(180)
 def test_a_child_killed_in_the_middle_of_catching_up_loses_and_repeats_nothing(
     tmp_path: Path,
 ) -> None:

@@ -292,7 +292,6 @@ async def test_what_ends_a_replicas_life_is_raised(laid_out: LocalFederation) ->
         await live(laid_out, failing)
 
 
-@pytest.mark.timeout(120)
 def test_a_stop_is_clean_with_sessions_watches_and_node_links_open(
     tmp_path: Path, start_process: ProcessStarter
 ) -> None:
@@ -324,7 +323,6 @@ def test_a_stop_is_clean_with_sessions_watches_and_node_links_open(
         assert "was destroyed" not in top.log()
 
 
-@pytest.mark.timeout(120)
 def test_what_was_acknowledged_before_a_stop_under_load_is_there_after_it(
     laid_out: LocalFederation, start_process: ProcessStarter
 ) -> None:
@@ -380,7 +378,6 @@ def test_what_was_acknowledged_before_a_stop_under_load_is_there_after_it(
 # Logs of other kinds.
 
 
-@pytest.mark.timeout(120)
 def test_an_embedded_etcd_starts_serves_and_stops_with_its_controller(
     laid_out: LocalFederation, start_process: ProcessStarter, etcd_binary: Path
 ) -> None:

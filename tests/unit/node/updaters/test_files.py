@@ -289,7 +289,6 @@ def test_killed_while_it_unpacks(
     assert sorted(os.listdir(place / "releases")) == ["1.0", "2.0"]
 
 
-@pytest.mark.timeout(300)
 def test_killed_at_every_step(
     updater: Updater, place: Path, old: Target, new: Target, tmp_path: Path
 ) -> None:
