@@ -11,7 +11,6 @@ from pathlib import Path
 
 import httpx
 import pytest
-from playwright.sync_api import Route
 
 from souverix.trust.files import IDENTITY_FILE, ROOTS_FILE
 from souverix.trust.identity import Kind
@@ -256,8 +255,8 @@ def test_a_real_browser_signs_in_and_leaves_every_page_when_it_signs_out(shared:
         page.get_by_role("button").click()
         page.wait_for_url(f"{shared.url}/nodes/n1")
         # Its first update comes after the session has ended.
-        late, held = context.new_page(), list[Route]()
-        late.route("**/live*", held.append)
+        late = context.new_page()
+        late.route("**/live*", lambda route: route.abort())
         with late.expect_request("**/live*"):
             late.goto(f"{shared.url}/nodes/n1")
         second = context.new_page()
@@ -265,5 +264,5 @@ def test_a_real_browser_signs_in_and_leaves_every_page_when_it_signs_out(shared:
         second.get_by_role("button", name="Sign out alice").click()
         second.get_by_role("heading", name="Sign in").wait_for()
         page.get_by_role("heading", name="Sign in").wait_for()
-        held[0].continue_()
+        late.unroute("**/live*")
         late.get_by_role("heading", name="Sign in").wait_for()
