@@ -11,6 +11,7 @@ from pathlib import Path
 
 import httpx
 import pytest
+from playwright.sync_api import Browser
 
 from souverix.trust.files import IDENTITY_FILE, ROOTS_FILE
 from souverix.trust.identity import Kind
@@ -18,7 +19,6 @@ from tests.console.consoles import fields_in, http_client, wait_for_update
 from tests.e2e.ctl import Ctl
 from tests.e2e.oidc_provider import CLIENT, SECRET, OidcProvider
 from tests.processes import accepts_connections
-from tools.lab.browser import chromium
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.processes import free_port
@@ -245,8 +245,10 @@ def test_nobody_comes_with_a_token_that_the_controller_refuses(shared: Shared) -
 
 
 @pytest.mark.system
-def test_a_real_browser_signs_in_and_leaves_every_page_when_it_signs_out(shared: Shared) -> None:
-    with chromium() as browser, browser.new_context(ignore_https_errors=True) as context:
+def test_a_real_browser_signs_in_and_leaves_every_page_when_it_signs_out(
+    shared: Shared, browser: Browser
+) -> None:
+    with browser.new_context(ignore_https_errors=True) as context:
         context.set_default_timeout(DEADLINE_S * 1000)
         page = context.new_page()
         page.goto(f"{shared.url}/nodes/n1")
