@@ -1,7 +1,6 @@
 """Indexes SBOM documents by component, in SQLite.
 
-Documents are immutable and named by their digest, so an entry of the index can never be wrong. The file is a cache and
-may be deleted at any time.
+Documents are named by their digest, so no entry can be wrong. The file is a cache, and may be deleted at any time.
 
 For each version of a component (and the source it was built from), the index stores the numbers of the documents that
 contain it. They are stored in segments of 8192 documents. A segment is a bitmap, or a list of 16-bit numbers if there
