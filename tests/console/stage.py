@@ -28,6 +28,7 @@ from souverix.v1 import (
     controller_pb2,
     domain_pb2,
     node_pb2,
+    outage_pb2,
     rollout_pb2,
     vulnerability_pb2,
 )
@@ -144,7 +145,7 @@ class Stage:
         return len(self.client(ADMIN, at).fetch_all(request).nodes)
 
     def cut(self, domain: str) -> None:
-        """Cuts the link to a domain's parent, and waits until both ends and the top know it."""
+        """Cuts the link to a zone's parent, and waits until both ends and the top know it."""
         self._links[domain].cut()
         wait_until(lambda: all(self._know_of_cut(domain)), f"the cut of {domain}")
 
@@ -164,6 +165,12 @@ class Stage:
         request = domain_pb2.GetDomainRequest(name=f"domains/{domain}")
         for above in (parent, TOP):
             yield self.client(ADMIN, above).call(request).domain.HasField("unreachable_since_time")
+        # All of the above holds at once in a young federation. A cut is an outage only when it is recorded, and the top
+        # lists no other.
+        listing = outage_pb2.ListOutagesRequest(name=f"domains/{domain}")
+        for at in (domain, TOP):
+            outages = self.client(ADMIN, at).call(listing).outages
+            yield any(not each.HasField("end_time") for each in outages)
 
     def request_enrollment(self, domain: str, *nodes: str) -> None:
         """Has machines ask to join a zone. They do not wait for the approval."""
