@@ -28,7 +28,7 @@ _CONTROL: Final = frozenset(each for each in aspects.DECLARED if each.lane is La
 _TRUST: Final = frozenset(
     {
         aspects.LIFECYCLE, aspects.AGENT_KEY, aspects.RETURN_INCIDENT, aspects.ATTESTATION_DEMAND,
-        aspects.ATTESTATION_BASELINE, aspects.ARTIFACT, aspects.ARTIFACT_VERDICT,
+        aspects.ATTESTATION_BASELINE, aspects.ARTIFACT, aspects.ARTIFACT_VERDICT, aspects.TPM_BINDING,
     }
 )  # fmt: skip
 

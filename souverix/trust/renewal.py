@@ -8,6 +8,7 @@ have. The recovery of an expired certificate has a nonce, which proves that the 
 
 from __future__ import annotations
 
+import hashlib
 from datetime import timedelta
 from typing import Final
 
@@ -24,6 +25,7 @@ MAX_RECOVERY: Final = timedelta(days=730)
 
 _LABEL = b"souverix certificate renewal 1\0"
 _PINNED_KEY_LABEL = b"souverix recovery by pinned key 1\0"
+_TPM_CLAIM_LABEL = b"souverix tpm enrollment 1\0"
 
 
 def sign(key: TlsKey, nonce: bytes, request: bytes) -> bytes:
@@ -41,6 +43,16 @@ def is_proven(
 def pinned_key_message(nonce: bytes, request: bytes) -> bytes:
     """What an agent signs with its pinned key, to recover a certificate whose authority is withdrawn."""
     return _PINNED_KEY_LABEL + bytes([len(nonce)]) + nonce + request
+
+
+def tpm_claim_message(nonce: bytes, claim: bytes) -> bytes:
+    """What a node signs with the keys on its disk when it enrolls by a TPM. `claim` is an encoded `TpmClaim`."""
+    return _TPM_CLAIM_LABEL + bytes([len(nonce)]) + nonce + claim
+
+
+def tpm_claim_digest(nonce: bytes, claim: bytes) -> bytes:
+    """The qualifying data with which a TPM certifies the keys of a claim."""
+    return hashlib.sha256(tpm_claim_message(nonce, claim)).digest()
 
 
 def _signed(nonce: bytes, request: bytes) -> bytes:
