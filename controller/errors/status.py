@@ -31,12 +31,16 @@ from controller.fleet.enrollment.errors import EnrollmentRefused, RequestRefused
 from federation import errors as core
 from souverix.formats.bundle.errors import BundleRefused
 from souverix.payloads.errors import PayloadError
+from souverix.trust.errors import KeyUnavailable
 
 #: `ErrorInfo.domain` of all errors of this project.
 ERROR_DOMAIN = "souverix.controller"
 
 #: Default delay before a retry, in milliseconds: long enough for a lease renewal or a burst of writes.
 DEFAULT_RETRY_MS = 500
+
+#: Delay before a PKCS#11 token is asked again, in milliseconds. It takes seconds to come back, at best.
+KEY_RETRY_MS = 2000
 
 #: Bounds of a status message and of one metadata value. Both may quote what the caller sent. Both travel in trailers,
 #: which gRPC limits to 8 KiB in total, and the message is in there twice.
@@ -88,6 +92,9 @@ def status_of(error: BaseException) -> status_pb2.Status:
     if isinstance(error, PayloadError):
         retry_ms = DEFAULT_RETRY_MS if error.code is Code.UNAVAILABLE else None
         return _status(error.code, error.reason, str(error), {}, retry_ms)
+    if isinstance(error, KeyUnavailable):
+        message = f"no certificate can be issued now ({error}); nothing was changed, retry later"
+        return _status(Code.UNAVAILABLE, "AUTHORITY_KEY_UNAVAILABLE", message, {}, KEY_RETRY_MS)
     if isinstance(error, SlowWatcher):
         return _status(Code.RESOURCE_EXHAUSTED, "SLOW_WATCHER", str(error), {})
     if isinstance(error, CommitTooLarge):

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from datetime import datetime, timedelta
 from pathlib import Path
+from typing import TypeVar
 
 from cryptography import x509
 
@@ -12,7 +13,9 @@ from controller.auth.client_identity import CertificateAuthenticator
 from controller.config.sections import AuthoritySection, ConfigError, ControllerConfig
 from controller.fleet.enrollment.errors import AuthorityNotHeld
 from controller.pki.key_store import AUTHORITY, KeyStore
+from controller.pki.signing_queue import SigningQueue
 from controller.scheduling.steady_clock import utc_now
+from federation.writes.proposal import Proposal
 from souverix.agent.v1 import join_pb2
 from souverix.trust.authority import Authority, ServerNames
 from souverix.trust.certificates import (
@@ -27,10 +30,17 @@ from souverix.trust.certificates import (
 from souverix.trust.errors import CertificateRefused, FilesUnusable, KeyUnreadable, NameInvalid
 from souverix.trust.files import ReloadedAuthority
 from souverix.trust.identity import Kind, dns_name_of, nodes_name_of
+from souverix.trust.keys import NamedKey
+
+T = TypeVar("T")
+R = TypeVar("R")
 
 
 class Issuer:
-    """Issues certificates for the own domain."""
+    """Issues certificates for the own domain.
+
+    The key may be in a PKCS#11 token. So whatever signs goes through `sign` or `submit`, and can raise `KeyUnavailable`.
+    """
 
     def __init__(
         self,
@@ -48,6 +58,7 @@ class Issuer:
         #: How long after its expiry a certificate can still be recovered.
         self.recovery = timedelta(days=section.recovery_days)
         self.now = now
+        self._queue = SigningQueue()
 
     def authority(self) -> Authority:
         """Returns the authority, as it is now in the key store, or else in the files. Raises `AuthorityNotHeld`."""
@@ -93,17 +104,55 @@ class Issuer:
             root = parse_der(bundle.successions[-1].previous)
         return fingerprint(root)
 
-    def issue(
+    @property
+    def uses_pkcs11(self) -> bool:
+        """Whether the authority's key is in a PKCS#11 token. Raises `AuthorityNotHeld`."""
+        return isinstance(self.authority().key, NamedKey)
+
+    async def sign(self, sign: Callable[..., T], *arguments: object) -> T:
+        """Calls a function that signs with the authority's key. It may run in a thread, so it must not read facts."""
+        return await self._queue.run(sign, *arguments) if self.uses_pkcs11 else sign(*arguments)
+
+    async def submit(
         self,
+        submit: Callable[[Callable[[Proposal], T]], Awaitable[R]],
+        decide: Callable[[Proposal], T],
+    ) -> R:
+        """Passes a decision that calls `issue` or `signed` to the journal's `submit`. It may run several times."""
+        return await self._queue.submit(submit, decide)
+
+    def signed(self, sign: Callable[..., T], *arguments: object) -> T:
+        """Like `sign`, in a decision of `submit`. Each run of the decision must pass equal arguments."""
+        return self._queue.result_of(sign, *arguments) if self.uses_pkcs11 else sign(*arguments)
+
+    def issue(self, public_key: object, kind: Kind, name: str) -> x509.Certificate:
+        """In a decision of `submit`: issues a certificate for a machine or a user. Raises `AuthorityNotHeld`."""
+        leaf = self.signed(self._leaf, self.authority(), public_key, kind, name)
+        self._check_known(leaf)
+        return leaf
+
+    async def renew(
+        self, public_key: object, current: x509.Certificate, user_life: timedelta | None
+    ) -> x509.Certificate:
+        """Issues the successor of a machine's or a user's certificate. Raises `AuthorityNotHeld`."""
+        owner = identity_of(current)
+        leaf = await self.sign(
+            self._leaf, self.authority(), public_key, owner.kind, owner.name, current, user_life
+        )
+        self._check_known(leaf)
+        return leaf
+
+    def _leaf(
+        self,
+        authority: Authority,
         public_key: object,
         kind: Kind,
         name: str,
         renewed_from: x509.Certificate | None = None,
         user_life: timedelta | None = None,
     ) -> x509.Certificate:
-        """Issues a certificate for a machine or a user of the own domain. Raises `AuthorityNotHeld`."""
         try:
-            leaf = self.authority().issue(
+            return authority.issue(
                 public_key,
                 kind,
                 name,
@@ -116,13 +165,11 @@ class Issuer:
                 f"the authority of {self.own_domain} cannot issue: {error}",
                 domain=self.own_domain,
             ) from error
-        self._check_known(leaf)
-        return leaf
 
     def issue_own(self, public_key: object) -> tuple[x509.Certificate, ...]:
         """Issues a new certificate for this controller, with the names in the present one.
 
-        Returns it with its intermediates.
+        Returns it with its intermediates. Call it through `sign`, or in a thread.
 
         Does not check whether others know the authority: see `check_published`. Raises `AuthorityNotHeld`,
         `CertificateRefused`, `NameInvalid`.

@@ -53,6 +53,10 @@ class KeyUnreadable(TrustError):
     """A private key cannot be read: it is not a key, has the wrong type, or needs another passphrase."""
 
 
+class KeyUnavailable(TrustError):
+    """A key in a PKCS#11 token cannot be used now. The text says why, and never has the PIN."""
+
+
 class CertificateRefused(TrustError):
     """A certificate, a certificate request or a chain is not trusted. `reason` is for programs."""
 

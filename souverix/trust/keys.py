@@ -34,6 +34,13 @@ SigningKey = Ed25519PrivateKey
 EncryptionKey = X25519PrivateKey
 
 
+class NamedKey:
+    """A private key that stays in a PKCS#11 token. Signing blocks, and raises `KeyUnavailable`."""
+
+    #: What is stored in place of the key: its URI and its public key. It is no secret.
+    reference: bytes
+
+
 def new_tls_key() -> TlsKey:
     """A new key for TLS or for an authority."""
     return generate_private_key(SECP256R1())

@@ -115,7 +115,9 @@ class JoinService(Part):
                 node, presented, public_key_hash(key), caller.source, request.is_relay
             )
             journal = self._replica.journal()
-            committed = await journal.submit(partial(self._admit, newcomer=newcomer, key=key))
+            committed = await self._issuer.submit(
+                journal.submit, partial(self._admit, newcomer=newcomer, key=key)
+            )
             outcome = committed.value
             if outcome.stage is Stage.PENDING:
                 return join_pb2.EnrollResponse(

@@ -95,10 +95,15 @@ class Renewals:
                 f"the signature is not by the key of the certificate of {identity.principal}",
             )
         key = key_in(request)
-        if identity.kind is not Kind.USER:
-            self._check_not_superseded(client)
-        self._check_rate(identity.principal)
-        leaf = self._issuer.issue(key, identity.kind, identity.name, current, user_life)
+
+        def check() -> None:
+            if identity.kind is not Kind.USER:
+                self._check_not_superseded(client)
+            self._check_rate(identity.principal)
+
+        check()
+        leaf = await self._issuer.renew(key, current, user_life)
+        check()  # Other calls went on while a PKCS#11 token signed.
         self._authenticator.of_presented(to_der(leaf))
         record = caller._replace(principal=identity.principal).audit_record(
             action,

@@ -77,7 +77,7 @@ class UserAdmission:
             self._authenticator.of_presented(record.certificate)
             return record.certificate
 
-        certificate = (await self._replica.journal().submit(decide)).value
+        certificate = (await self._issuer.submit(self._replica.journal().submit, decide)).value
         return self._issuer.answer(parse_der(certificate))
 
     async def run(self, journal: Journal) -> None:
