@@ -25,6 +25,7 @@ from federation.state.state import State
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.agent_proofs import PUBLIC_KEY_BYTES
+from souverix.trust.secret_values import P256_BYTES, X25519_BYTES
 from souverix.v1 import audit_pb2, node_pb2, reconnect_pb2
 
 #: Longest source id and agent version. Our agents send UUIDs and release numbers.
@@ -95,8 +96,8 @@ def check_encryption_key(key: reconnect_pb2.EncryptionKey) -> None:
     """Checks the form of a node's key for secret values. Raises `ConnectionRejected`."""
     if key.ByteSize() > MAX_ENCRYPTION_KEY_BYTES:
         _refuse(f"encryption_key has more than {MAX_ENCRYPTION_KEY_BYTES} bytes")
-    if key.public_key and len(key.public_key) != PUBLIC_KEY_BYTES:
-        _refuse(f"encryption_key must have {PUBLIC_KEY_BYTES} bytes (X25519)")
+    if key.public_key and len(key.public_key) not in (X25519_BYTES, P256_BYTES):
+        _refuse(f"encryption_key must have {X25519_BYTES} bytes (X25519) or {P256_BYTES} (P-256)")
 
 
 def check_names(node: str, source: str, version: str = "") -> None:

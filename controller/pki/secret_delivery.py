@@ -5,8 +5,6 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import Protocol
 
-from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PublicKey
-
 from controller.config.moved import read_moves
 from controller.config.sections import ControllerSection
 from controller.pki.domain_keys import DomainKeys
@@ -15,7 +13,15 @@ from federation.state.state import State
 from souverix.trust.documents import Json
 from souverix.trust.errors import SecretUnreadable
 from souverix.trust.secret_messages import MAX_SECRET_BYTES, MAX_SECRETS, declared_secrets
-from souverix.trust.secret_values import Names, decrypted, domain_of, encrypted, id_of, key_name_of
+from souverix.trust.secret_values import (
+    Names,
+    decrypted,
+    domain_of,
+    encrypted,
+    id_of,
+    key_name_of,
+    public_key_in,
+)
 from souverix.v1.command_pb2 import ApplyConfig
 
 #: The longest reason, in characters. It names a field, which can have any length.
@@ -65,7 +71,7 @@ class SecretDelivery:
             )
         value = self._value(text, names)
         try:
-            return encrypted(value, X25519PublicKey.from_public_bytes(link.encryption_key), names)
+            return encrypted(value, public_key_in(link.encryption_key), names)
         except ValueError as error:
             raise SecretUnreadable(
                 f"the secret {place} cannot be encrypted for this node: its agent has no usable key; see its log"

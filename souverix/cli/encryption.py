@@ -6,6 +6,7 @@ import time
 from collections.abc import Sequence
 from functools import cache
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PublicKey
@@ -19,8 +20,11 @@ from souverix.trust.errors import CertificateRefused, Reason
 from souverix.trust.files import read_roots
 from souverix.trust.identity import Identity, Kind
 from souverix.trust.secret_messages import check_domain_key, confirming_chain
-from souverix.trust.secret_values import domain_of, encrypted, key_id_of
+from souverix.trust.secret_values import domain_of, encrypted, key_id_of, public_key_in
 from souverix.v1 import domain_pb2, node_pb2, reconnect_pb2, secret_pb2
+
+if TYPE_CHECKING:
+    from souverix.trust.secret_values import PublicKey
 
 #: How long to wait for a domain's first key, which takes a round trip to its controller, and the pause between calls.
 KEY_WAIT_S = 15.0
@@ -93,13 +97,13 @@ def for_node(session: Session, name: str) -> Encrypt:
     """Returns a function that encrypts values for a node. It asks for the node's key when it gets the first value."""
 
     @cache
-    def key() -> X25519PublicKey:
+    def key() -> PublicKey:
         return _key_of(session, name)
 
     return lambda text, names: encrypted(text, key(), names)
 
 
-def _key_of(session: Session, name: str) -> X25519PublicKey:
+def _key_of(session: Session, name: str) -> PublicKey:
     """Returns the node's key. With TLS, a certificate of the node must confirm it. Raises BadInput and Refused."""
     node = name.removeprefix("nodes/")
     read_mask = FieldMask(paths=["agent_key", "domain"])
@@ -112,7 +116,13 @@ def _key_of(session: Session, name: str) -> X25519PublicKey:
             f"node {node} has no key for secrets yet",
             "its agent makes one at its start, and presents it when it connects; update agents of earlier releases",
         )
-    key = X25519PublicKey.from_public_bytes(published_key.public_key)
+    try:
+        key = public_key_in(published_key.public_key)
+    except ValueError as error:
+        raise BadInput(
+            f"the key for secrets of node {node} is neither X25519 nor P-256",
+            "upgrade souverixctl, or look at the node's agent",
+        ) from error
     confirmed_by = _NO_TLS
     if (roots := _roots(session)) is not None:
         try:

@@ -1,8 +1,9 @@
 """Secret values in configurations. They are encrypted where they are written, and only the node's agent decrypts them.
 
 In a JSON document, an encrypted value is a text: "souverix-secret:", the id of the node's key, ":" and the ciphertext
-in base64url. It is encrypted by HPKE (RFC 9180): X25519, HKDF-SHA256, AES-256-GCM. Nobody in between can move it to
-another field, where a program might show it, because it can only be decrypted under its own field names.
+in base64url. It is encrypted by HPKE (RFC 9180): X25519, or P-256 for a key in a TPM, HKDF-SHA256, AES-256-GCM. Nobody
+in between can move it to another field, where a program might show it, because it can only be decrypted under its own
+field names.
 
 A domain's secret has the name of the domain's key in the place of the id: "DOMAIN/SALT/ID". It reaches the node as it
 is. Beside it, the node's controller sends the same value, encrypted for the node.
@@ -22,9 +23,19 @@ import rfc8785
 from souverix.trust.errors import SecretNotDelivered, SecretUnreadable
 
 if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.asymmetric import ec
     from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 
     from souverix.trust.documents import Json
+
+    PublicKey = X25519PublicKey | ec.EllipticCurvePublicKey
+    PrivateKey = X25519PrivateKey | ec.EllipticCurvePrivateKey
+    #: One key, or the present one and then earlier ones.
+    Keys = PrivateKey | tuple[PrivateKey, ...]
+
+#: Lengths of public keys: X25519, and an uncompressed point of P-256.
+X25519_BYTES: Final = 32
+P256_BYTES: Final = 65
 
 PREFIX: Final = "souverix-secret:"
 
@@ -40,9 +51,27 @@ Names = tuple[str, ...]
 Fields = dict[str, "Fields"]
 
 
-def key_id_of(key: X25519PublicKey) -> str:
+def public_key_in(data: bytes) -> PublicKey:
+    """Reads a public key as nodes present it. Its length tells its kind. Raises ValueError."""
+    from cryptography.hazmat.primitives.asymmetric import ec, x25519
+
+    if len(data) == P256_BYTES:
+        return ec.EllipticCurvePublicKey.from_encoded_point(ec.SECP256R1(), data)
+    return x25519.X25519PublicKey.from_public_bytes(data)
+
+
+def bytes_of(key: PublicKey) -> bytes:
+    """A public key as nodes present it."""
+    if hasattr(key, "public_bytes_raw"):
+        return bytes(key.public_bytes_raw())
+    from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+
+    return key.public_bytes(Encoding.X962, PublicFormat.UncompressedPoint)
+
+
+def key_id_of(key: PublicKey) -> str:
     """The id of a key: the first 16 hexadecimal digits of its SHA-256."""
-    return hashlib.sha256(key.public_bytes_raw()).hexdigest()[:16]
+    return hashlib.sha256(bytes_of(key)).hexdigest()[:16]
 
 
 def id_of(text: str) -> str:
@@ -73,20 +102,20 @@ def secrets_in(document: Json, names: Names = ()) -> Iterator[tuple[Names, str]]
         yield names, document
 
 
-def encrypted(value: Json, key: X25519PublicKey, names: Names, key_name: str = "") -> str:
+def encrypted(value: Json, key: PublicKey, names: Names, key_name: str = "") -> str:
     """Encrypts the value of the field with these names. Each call returns another text. Raises ValueError.
 
     `key_name` is given for the key of a domain.
     """
     plain = rfc8785.dumps(value)
     plain += b" " * (-len(plain) % _BLOCK_BYTES)
-    ciphertext = suite().encrypt(plain, key, _info(names, key_name))
+    ciphertext = suite(key).encrypt(plain, key, _info(names, key_name))
     return f"{PREFIX}{key_name or key_id_of(key)}:{base64.urlsafe_b64encode(ciphertext).decode()}"
 
 
 def decrypted(
     document: Json,
-    key: X25519PrivateKey,
+    key: Keys,
     names: Names = (),
     delivered: Mapping[str, str] | None = None,
 ) -> Json:
@@ -122,7 +151,7 @@ def hidden(
     document: Json,
     secret: Fields,
     declared: Sequence[Json],
-    key: X25519PrivateKey,
+    key: Keys,
     names: Names = (),
     delivered: Mapping[str, str] | None = None,
 ) -> Json:
@@ -153,7 +182,7 @@ def hidden(
                 return each
         except SecretUnreadable:
             continue
-    return encrypted(document, key.public_key(), names)
+    return encrypted(document, _key_for("", key).public_key(), names)
 
 
 def has_secrets(document: Json) -> bool:
@@ -161,9 +190,18 @@ def has_secrets(document: Json) -> bool:
     return any(secrets_in(document))
 
 
-def _decrypted_value(text: str, key: X25519PrivateKey, names: Names) -> Json:
+def _key_for(text: str, keys: Keys) -> PrivateKey:
+    """The key that a text names, or else the present one."""
+    if not isinstance(keys, tuple):
+        return keys
+    named = (each for each in keys if text.startswith(PREFIX + key_id_of(each.public_key())))
+    return next(named, keys[0])
+
+
+def _decrypted_value(text: str, keys: Keys, names: Names) -> Json:
     from cryptography.exceptions import InvalidTag
 
+    key = _key_for(text, keys)
     place, own_id = ".".join(names), key_id_of(key.public_key())
     key_id, _, ciphertext = text.removeprefix(PREFIX).partition(":")
     key_name = key_name_of(text)
@@ -178,7 +216,7 @@ def _decrypted_value(text: str, key: X25519PrivateKey, names: Names) -> Json:
     try:
         data = base64.b64decode(ciphertext, altchars=b"-_", validate=True)
         value: Json = json.loads(
-            suite().decrypt(data, key, _info(names, key_name)), parse_int=float
+            suite(key.public_key()).decrypt(data, key, _info(names, key_name)), parse_int=float
         )
     except (InvalidTag, ValueError) as error:
         raise SecretUnreadable(
@@ -187,12 +225,13 @@ def _decrypted_value(text: str, key: X25519PrivateKey, names: Names) -> Json:
     return value
 
 
-def suite() -> Any:
-    """The cipher suite of HPKE."""
+def suite(key: PublicKey | None = None) -> Any:
+    """The cipher suite of HPKE for a key; without one, for X25519."""
     # Imported here, because it takes 10 MB of memory, and the process that updates components rarely needs it.
     from cryptography.hazmat.primitives import hpke
 
-    return hpke.Suite(hpke.KEM.X25519, hpke.KDF.HKDF_SHA256, hpke.AEAD.AES_256_GCM)
+    kem = hpke.KEM.P256 if hasattr(key, "curve") else hpke.KEM.X25519
+    return hpke.Suite(kem, hpke.KDF.HKDF_SHA256, hpke.AEAD.AES_256_GCM)
 
 
 def _info(names: Names, key_name: str) -> bytes:
