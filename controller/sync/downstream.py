@@ -29,6 +29,7 @@ _TRUST: Final = frozenset(
     {
         aspects.LIFECYCLE, aspects.AGENT_KEY, aspects.RETURN_INCIDENT, aspects.ATTESTATION_DEMAND,
         aspects.ATTESTATION_BASELINE, aspects.ARTIFACT, aspects.ARTIFACT_VERDICT, aspects.TPM_BINDING,
+        aspects.ENDORSEMENT_KEY, aspects.TPM_MAKER,
     }
 )  # fmt: skip
 

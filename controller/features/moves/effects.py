@@ -28,11 +28,13 @@ _INHERITED = {
     "artifacts": "artifacts",
     "vex-documents": "VEX documents",
     "exemptions": "exemptions",
+    "tpm-makers": "TPM makers",
 }
 
 #: The fields of a domain's description that apply to the domains below it.
 _RULES = (
     "drift_correction", "quarantine", "constraints", "freezes", "requires_approval", "kept_data", "child_limits",
+    "requires_hardware_keys",
 )  # fmt: skip
 
 

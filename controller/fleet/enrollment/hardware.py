@@ -1,0 +1,172 @@
+"""Reads what domains say about TPMs: lists of endorsement keys, trusted makers, and the demand for hardware keys.
+
+An entry of a list is a fact of the domain in which its node is placed. Makers and the demand also hold in all domains
+below theirs (docs/decisions/0172).
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Iterator, Mapping
+from datetime import UTC, datetime
+from typing import Final, NamedTuple
+
+from cryptography.hazmat.primitives.asymmetric.types import PublicKeyTypes
+
+from controller.fleet.facts import Facts, authority_in, domains_of, exists, state_of
+from controller.fleet.twin.domain import is_known
+from federation.events.aspects import DOMAIN_SPEC, ENDORSEMENT_KEY, TPM_MAKER
+from federation.events.identifiers import Key
+from souverix.internal.v1.event_pb2 import Event
+from souverix.tpm.endorsement import MakerAuthorities
+from souverix.v1 import tpm_pb2
+from souverix.v1.endorsement_pb2 import EndorsementKeySpec
+
+#: The collections of entries and of makers.
+ENTRIES: Final = "endorsement-keys"
+MAKERS: Final = "tpm-makers"
+
+#: Digits of a fingerprint that are the id of its entry. An id cannot have all 64, so readers compare the rest.
+ID_DIGITS: Final = 20
+
+#: Makers whose parsed certificates are kept. The world has about ten, which several domains may declare.
+CACHED_MAKERS: Final = 256
+
+
+class Listed(NamedTuple):
+    """The name and the place that a list gives to a TPM."""
+
+    domain: str
+    node: str
+    labels: Mapping[str, str]
+
+
+class Maker(NamedTuple):
+    """The maker that vouches for a TPM."""
+
+    id: str
+    #: SHA-256 of the certificate of its root, hexadecimal.
+    root: str
+
+
+def subject_of(fingerprint: str) -> str:
+    """Returns the subject of the entry of an endorsement key."""
+    return f"{ENTRIES}/{fingerprint[:ID_DIGITS]}"
+
+
+def entry_at(facts: Facts, domain: str, subject: str) -> EndorsementKeySpec | None:
+    """Returns an entry of a domain's list, or None if it does not exist."""
+    return ENDORSEMENT_KEY.read(facts, domain, subject) if exists(facts, domain, subject) else None
+
+
+def listings(facts: Facts, fingerprint: str) -> Iterator[Listed]:
+    """Yields the entries of an endorsement key in all domains that are known here."""
+    subject = subject_of(fingerprint)
+    for domain in domains_of(facts, subject):
+        entry = entry_at(facts, domain, subject)
+        if entry is not None and entry.fingerprint == fingerprint and is_known(facts, domain):
+            yield Listed(domain, entry.node, entry.labels)
+
+
+def listed(facts: Facts, own_domain: str, fingerprint: str) -> Listed | None:
+    """Returns the entry by which the controller of `own_domain` admits a TPM.
+
+    None: there is none, or there are several, as controllers can write them during a cut.
+    """
+    entries = listings(facts, fingerprint)
+    found = [each for each in entries if _enrolling_domain(facts, each.domain) == own_domain]
+    return found[0] if len(found) == 1 else None
+
+
+def maker_of(
+    facts: Facts, domain: str, certificate: bytes, key: PublicKeyTypes, now_ms: int
+) -> Maker | None:
+    """Returns the maker that has certified an endorsement key, if `domain` trusts it. `certificate` is in DER."""
+    now = datetime.fromtimestamp(now_ms / 1000, UTC)
+    for maker_id, authorities in _makers(facts, domain):
+        if root := authorities.root_of(certificate, key, now):
+            return Maker(maker_id, root)
+    return None
+
+
+def trusts_root(facts: Facts, domain: str, root: str) -> bool:
+    """Tells whether a domain trusts the root of a maker, given as in `Maker`."""
+    return bool(root) and any(root in each.roots for _, each in _makers(facts, domain))
+
+
+def admits_tpms(facts: Facts, own_domain: str) -> bool:
+    """Tells whether the controller of `own_domain` has a maker or an entry, so that TPMs may ask without a token."""
+    return any(_makers(facts, own_domain)) or any(
+        exists(facts, domain, subject)
+        for domain in authority_in(facts).subtree_of(own_domain)
+        if _enrolling_domain(facts, domain) == own_domain and is_known(facts, domain)
+        for subject in state_of(facts).subjects_of(domain, ENTRIES)
+    )
+
+
+def demanding_domain(facts: Facts, domain: str) -> str:
+    """Returns the highest domain that demands hardware keys of the nodes of `domain`. Empty: none does."""
+    for each in _path(facts, domain):
+        spec = DOMAIN_SPEC.read(facts, each, f"domains/{each}")
+        if spec is not None and spec.requires_hardware_keys:
+            return each
+    return ""
+
+
+def listing_domain(facts: Facts, domain: str, node: str, fingerprint: str) -> str:
+    """Returns the domain whose list vouches for the TPM of a node that lives in `domain`. Empty: none.
+
+    Only lists of the node's own site and of domains above count, because all controllers that know the node know these.
+    """
+    for each in listings(facts, fingerprint):
+        if each.node == node and (
+            each.domain in _path(facts, domain)
+            or _enrolling_domain(facts, each.domain) == _enrolling_domain(facts, domain)
+        ):
+            return each.domain
+    return ""
+
+
+def evidence_now(
+    facts: Facts, domain: str, node: str, binding: tpm_pb2.TpmBinding
+) -> tpm_pb2.TpmEvidence:
+    """Returns why the bound TPM of a node is believed to be real, by the lists and the makers as they are now."""
+    if listing_domain(facts, domain, node, binding.endorsement_key):
+        return tpm_pb2.TPM_EVIDENCE_LISTED
+    if trusts_root(facts, domain, binding.maker_root):
+        return tpm_pb2.TPM_EVIDENCE_MAKER
+    if binding.approve_principal:
+        return tpm_pb2.TPM_EVIDENCE_APPROVED
+    return tpm_pb2.TPM_EVIDENCE_UNSPECIFIED
+
+
+def authorities_at(facts: Facts, domain: str, subject: str) -> MakerAuthorities | None:
+    """Returns the certificates of a maker. None: it does not exist, or they cannot be used."""
+    write = facts.winner(Key(domain, subject, TPM_MAKER))
+    return _authorities_in(write.raw) if write and exists(facts, domain, subject) else None
+
+
+@functools.lru_cache(maxsize=CACHED_MAKERS)
+def _authorities_in(raw: bytes) -> MakerAuthorities | None:
+    try:
+        return MakerAuthorities(Event.FromString(raw).tpm_maker.certificates)
+    except ValueError:
+        return None  # Another controller has written it, with other checks.
+
+
+def _makers(facts: Facts, domain: str) -> Iterator[tuple[str, MakerAuthorities]]:
+    for each in _path(facts, domain):
+        for subject in sorted(state_of(facts).subjects_of(each, MAKERS)):
+            if authorities := authorities_at(facts, each, subject):
+                yield subject.partition("/")[2], authorities
+
+
+def _path(facts: Facts, domain: str) -> tuple[str, ...]:
+    return authority_in(facts).path_of(domain) or (domain,)
+
+
+def _enrolling_domain(facts: Facts, domain: str) -> str:
+    """Returns the nearest domain at or above `domain` that has a controller."""
+    records = authority_in(facts).records
+    upwards = reversed(_path(facts, domain))
+    return next((each for each in upwards if each in records and records[each].controller), domain)
