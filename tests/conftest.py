@@ -10,7 +10,8 @@ import shutil
 import signal
 import sqlite3
 import subprocess
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
+from contextlib import ExitStack
 from functools import lru_cache, partial
 from pathlib import Path
 
@@ -24,6 +25,7 @@ from tests.confinement import confined
 from tests.leftovers import OwnedConnection, delete_large_files
 from tests.processes import ProcessStarter
 from tests.registry import Cosign, Registry, SignedImage, sign_images
+from tools.lab import swtpm
 
 IN_CI = os.environ.get("CI") == "true"
 TOOLS_BIN = Path(__file__).resolve().parent.parent / ".tools" / "bin"
@@ -243,3 +245,12 @@ def _restored_umask() -> Iterator[None]:
     os.umask(umask)
     yield
     os.umask(umask)
+
+
+@pytest.fixture
+def new_tpm(outside: None) -> Iterator[Callable[..., swtpm.Swtpm]]:
+    """Starts simulated TPMs, with the arguments of `Swtpm`. They end with the test."""
+    if not swtpm.is_installed():
+        pytest.skip("swtpm is not installed")
+    with ExitStack() as stack:
+        yield lambda *arguments, **options: stack.enter_context(swtpm.Swtpm(*arguments, **options))
