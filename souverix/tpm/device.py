@@ -277,10 +277,10 @@ class Tpm:
         return self._cached(connection, template, lambda: connection.primary(template))
 
     def _endorsement_key(self, connection: Connection, profile: EndorsementProfile) -> int:
-        if connection.handles(profile.handle, 1) == [profile.handle]:
-            # The owner can keep any key at that handle. These bytes are type, hash, attributes and policy.
-            if connection.public(profile.handle)[:42] == profile.template[:42]:
-                return profile.handle
+        is_kept = connection.handles(profile.handle, 1) == [profile.handle]
+        # The owner can keep any key at that handle. These bytes are type, hash, attributes and policy.
+        if is_kept and connection.public(profile.handle)[:42] == profile.template[:42]:
+            return profile.handle
         return self._primary(connection, profile.template)
 
     def _key(self, connection: Connection, key: WrappedKey) -> int:

@@ -26,6 +26,9 @@ WHEEL_TAGS = ("manylinux2014", *(f"manylinux_2_{minor}" for minor in range(17, 2
 #: Lists of certificate authorities that libraries bring. The host's list replaces them.
 BUNDLED_CA = ("certifi/cacert.pem", "grpc/_cython/_credentials/roots.pem")
 
+#: Files that only type checkers and compilers read.
+FOR_DEVELOPERS = ("**/*.pyi", "google/**/*.proto")
+
 LAUNCHER = """\
 #!{prefix}/bin/python
 from {module} import {function}
@@ -64,6 +67,8 @@ class Environment:
         self._install_libraries(site, architecture, python)
         for wheel in wheels:
             self._unpack(wheel, site)
+        for unused in [file for pattern in FOR_DEVELOPERS for file in site.glob(pattern)]:
+            unused.unlink()
         for bundle in (site / name for name in BUNDLED_CA):
             if bundle.exists():
                 bundle.unlink()

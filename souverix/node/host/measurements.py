@@ -34,6 +34,7 @@ PROGRAM_PACKAGES = (
     "state_machine",
     "telemetry",
     "templates",
+    "tpm",
     "transport",
     "trust",
     "tunnels",
