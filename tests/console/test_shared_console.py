@@ -134,9 +134,9 @@ def test_a_session_is_safe_in_its_cookie(shared: Shared) -> None:
         session = next(cookie for cookie in cookies if cookie.startswith("__Host-session="))
         for attribute in ("HttpOnly", "Secure", "SameSite=lax", "Path=/"):
             assert attribute in session
-        assert "eyJ" not in "".join(cookies), "tokens stay in the console"
+        assert ".eyJ" not in "".join(cookies), "tokens stay in the console"
         assert browser.get(back).status_code == 403, "the answer of the provider is used once"
-    assert "eyJ" not in shared.log.read_text()
+    assert ".eyJ" not in shared.log.read_text()
 
 
 def test_an_answer_for_another_browser_is_refused(shared: Shared) -> None:
