@@ -135,13 +135,15 @@ class Issued:
 
 async def ask_controller(
     addresses: Sequence[str],
-    domain: str,
+    domain: str | None,
     pinned: Pinned,
     question: Callable[[VerifiedController, Any], Awaitable[T]],
     now: Callable[[], datetime] = lambda: datetime.now(UTC),
 ) -> T:
     """Asks the listeners at the addresses until one answers. `question` gets each that has proved to be the domain's
-    controller, and the stub of its JoinService. Raises JoinRefused, JoinUnavailable.
+    controller, and the stub of its JoinService. Without `domain`, that of any domain will do.
+
+    Raises JoinRefused, JoinUnavailable.
     """
     async with Dialer(OPTIONS) as dialer:
         failure: JoinRefused | JoinUnavailable | None = None
@@ -174,7 +176,7 @@ async def ask_issuer(
 
 
 async def _verify(
-    route: Route, certificate: bytes, domain: str, pinned: Pinned, now: datetime
+    route: Route, certificate: bytes, domain: str | None, pinned: Pinned, now: datetime
 ) -> VerifiedController:
     """Checks that a server is a domain's controller. Sends no secrets. Raises JoinRefused, JoinUnavailable."""
     try:
@@ -191,6 +193,8 @@ async def _verify(
     if pinned.since is not None and chain.path != path:
         path = path_after(path, reply.moves, (*pinned.roots, *roots), pinned.since)
         domain = path[-1]
+    if domain is None:
+        domain = peer.domain
     if chain.leaf != presented or (peer.kind, peer.domain) != (Kind.CONTROLLER, domain):
         raise JoinRefused(
             f"{route} is {peer.principal} of domain {peer.domain}, not the controller of {domain}; nothing was sent"
@@ -215,9 +219,12 @@ def check_issued(
     key: TlsKey,
     kinds: Sequence[Kind],
     path: tuple[str, ...],
-    name: str,
+    name: str | None,
 ) -> Issued:
-    """Returns the issued certificate if it matches the request, and the path of its domain. Raises JoinRefused."""
+    """Returns the issued certificate if it matches the request, and the path of its domain. Raises JoinRefused.
+
+    `name` is None if the controller chooses it.
+    """
     try:
         certificates = tuple(parse_der(c) for c in issued.certificates)
         chain = verify_chain(certificates, roots, datetime.now(UTC))
@@ -226,7 +233,8 @@ def check_issued(
     identity = chain.identity
     if (
         identity.kind not in kinds
-        or (chain.path, identity.name) != (path, name)
+        or chain.path != path
+        or name not in (None, identity.name)
         or chain.leaf.public_key() != key.public_key()
     ):
         raise JoinRefused(f"the issued certificate is for {identity}, not the requested identity")

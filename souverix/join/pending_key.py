@@ -11,6 +11,9 @@ from souverix.trust.keys import MAX_KEY_BYTES, TlsKey, new_tls_key, read_tls_key
 
 KEY_FILE = "enrolling-key.pem"
 
+#: The same for keys in a TPM. While it exists, the agent asks for their certificate.
+TPM_KEYS_FILE = "enrolling-tpm-keys.pem"
+
 
 def pending_key(directory: Path) -> TlsKey:
     """Returns the key of a join that was started here earlier, or a new one. Raises `TrustError`."""

@@ -59,7 +59,7 @@ from souverix.payloads.download import download
 from souverix.telemetry.port import OFF, Telemetry
 from souverix.trust.agent_proofs import SIGNED_KINDS, signed_frame_message
 from souverix.trust.files import Credentials
-from souverix.v1 import node_pb2, reconnect_pb2, replica_pb2
+from souverix.v1 import node_pb2, replica_pb2
 
 T = TypeVar("T")
 
@@ -83,7 +83,7 @@ class Agent:
         telemetry: Telemetry = OFF,
         credentials: Callable[[], Credentials] | None = None,
         fetch_payload: Fetch | None = None,
-        encryption_key: Callable[[], reconnect_pb2.EncryptionKey | None] = lambda: None,
+        encryption_key: Callable[[], bytes | None] = lambda: None,
         refused: Callable[[], None] = lambda: None,
         restart: Callable[[], None] | None = None,
         linked: Callable[[str], None] = lambda address: None,
@@ -113,7 +113,7 @@ class Agent:
         self._log = EventLog(node)
         self._spec = node_pb2.NodeSpec(hardware=host.hardware())
         self._spec.MergeFrom(settings.spec)
-        self._run = secrets.token_hex(RUN_BYTES)
+        self.run_id = secrets.token_hex(RUN_BYTES)
         # These three belong to one stream.
         self._authenticator: Authenticator | None = None
         self._welcome = nodelink_pb2.Welcome()
@@ -163,7 +163,7 @@ class Agent:
             configuration,
             self._components,
             clock,
-            self._run,
+            self.run_id,
             settings.measured_files,
             ready=self._on_attested,
         )
@@ -348,14 +348,15 @@ class Agent:
                 nonce = frame.attestation_challenge.nonce
                 self._attestations.challenged(frame.fence.controller, nonce)
 
-    def _build_frame(self, send: effects.Send) -> nodelink_pb2.ConnectRequest | None:
+    async def _build_frame(self, send: effects.Send) -> nodelink_pb2.ConnectRequest | None:
         match send:
             case effects.SendHello():
                 return _frame(hello=self._build_hello())
             case effects.SendProof():
                 credentials = self._credentials() if self._credentials else None
-                node, key = self._settings.node, self._encryption_key()
-                return _frame(proof=prove(send, node, self._run, self._identity, key, credentials))
+                node, key = self._settings.node, self._encryption_key
+                proof = await prove(send, node, self.run_id, self._identity, key, credentials)
+                return _frame(proof=proof)
             case effects.SendReplayChunk():
                 return _frame(replay_chunk=self._replay and self._replay.next_chunk(send.max_bytes))
             case effects.SendHeartbeat():
@@ -423,7 +424,7 @@ class Agent:
             oldest_report=self._backlog.oldest,
             clock=timestamp(self._clock.wall_us()),
             public_key=self._identity.public_key,
-            run=self._run,
+            run=self.run_id,
             keeps_commands=True,
             held_commands=self._ledger.held(),
             has_desired_state=self._applier.has_desired_state,

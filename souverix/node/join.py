@@ -13,12 +13,14 @@ from typing import Any, TextIO
 
 import click
 
+from souverix.agent.v1.join_pb2 import JoinTokenDetails
 from souverix.join.errors import JoinRefused, JoinUnavailable
 from souverix.join.listener import Pinned
 from souverix.join.service import SETTINGS_DIRECTORY, is_service, start_service
 from souverix.join.token import Token, given_token, token_options
+from souverix.node.enroll import tpm_options, use_tpm
 from souverix.node.errors import SettingsInvalid
-from souverix.node.link.joining import enroll_into, own_controller
+from souverix.node.link.joining import enroll_into, own_controller, pinned_roots
 from souverix.node.settings import load_settings, split_addresses
 from souverix.node.status import link_status
 from souverix.node.updates.pin_files import pins_file_of
@@ -39,9 +41,13 @@ LINK_TIMEOUT_S = 60.0
 PAUSE_S = 0.5
 
 
-@click.command("join", short_help="Make this host a node, with a token.")
+@click.command("join", short_help="Make this host a node, with a token or its TPM.")
 @token_options
-@option("--node ID", "Id of this node. [the token's, or else the host's name]")
+@tpm_options
+@option("--root-fingerprint HEX", "With --tpm and no token: SHA-256 of the root.", default="")
+@option(
+    "--node ID", "Id of this node. [the token's, or else the host's name; with --tpm, the list's]"
+)
 @option(
     "--controller HOST:PORT[,…]",
     "Where the agent dials, such as a relay. [the addresses in the token]",
@@ -94,6 +100,9 @@ def join(
     config: Path,
     state_dir: Path,
     pins: Path | None,
+    tpm: bool,
+    tpm_device: Path | None,
+    root_fingerprint: str,
     replace: bool,
     no_start: bool,
     wait_s: float,
@@ -109,11 +118,20 @@ def join(
       souverixctl create token zone-1 --node edge-7 --out edge-7.token
     On the new host:
       souverix-node join --token-file edge-7.token
+    Without a token, if the domain lists this host's TPM (`souverixctl get join-command` prints the line):
+      souverix-node join --tpm --controller 192.0.2.7:7443 --enrollment 192.0.2.7:7444 --root-fingerprint HEX
+    Move the keys of a node into its TPM:
+      souverix-node join --tpm
     """
-    given = given_token(token, token_file)
-    given.require(enrollment_pb2.ENROLLMENT_KIND_NODE)
+    uses_tpm, given = tpm or tpm_device is not None, None
+    if token or token_file or not uses_tpm:
+        given = given_token(token, token_file)
+        given.require(enrollment_pb2.ENROLLMENT_KIND_NODE)
+        if root_fingerprint:
+            raise click.UsageError("the token names the root: leave out --root-fingerprint")
     missing = _missing_settings(config, given, state_dir, options)
-    settings = load_settings(config if config.exists() else None, missing)
+    required = () if given else ("controllers", "enrollment")
+    settings = load_settings(config if config.exists() else None, missing, *required)
     files = settings.tls
     if files is None or files != TrustFiles.in_directory(files.certificate.parent):
         raise SettingsInvalid(f"{config}: tls must name a directory")
@@ -121,8 +139,16 @@ def join(
     try:
         state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
         config.parent.mkdir(parents=True, exist_ok=True)
-        if replace or not _has_joined(files, given, settings.node, settings.enrollment):
-            directory, pinned = files.certificate.parent, Pinned.by(given)
+        directory = files.certificate.parent
+        if given is None:
+            root = pinned_roots(directory, root_fingerprint, None) if root_fingerprint else None
+            use_tpm(tpm_device, settings, directory, root, "", replace, wait_s)
+        elif uses_tpm:
+            use_tpm(
+                tpm_device, settings, directory, Pinned.by(given), given.secret, replace, wait_s
+            )
+        elif replace or not _has_joined(files, given, settings.node, settings.enrollment):
+            pinned = Pinned.by(given)
             asyncio.run(
                 enroll_into(
                     directory, settings.enrollment, given.secret, settings.node, pinned, wait_s
@@ -159,15 +185,16 @@ def _read_pins(file: Path) -> bytes:
 
 
 def _missing_settings(
-    config: Path, token: Token, state_dir: Path, options: dict[str, Any]
+    config: Path, token: Token | None, state_dir: Path, options: dict[str, Any]
 ) -> dict[str, Any]:
     """Returns the settings that the file lacks. Raises SettingsInvalid if it contradicts an option, or the token."""
     try:
         present = read_toml(config) if config.exists() else {}
     except ValueError as error:
         raise SettingsInvalid(f"{config} {error}") from error
+    details = token.details if token else JoinTokenDetails()
     stated = {
-        "node": options["node"] or token.details.name,
+        "node": options["node"] or details.name,
         "controllers": list(options["controllers"]),
         "enrollment": list(options["enrollment"]),
     }
@@ -178,11 +205,13 @@ def _missing_settings(
             )
     defaults: dict[str, Any] = {
         "node": socket.gethostname().partition(".")[0].lower(),
-        "controllers": list(token.details.addresses),
-        "enrollment": list(token.details.enrollment_addresses),
+        "controllers": list(details.addresses),
+        "enrollment": list(details.enrollment_addresses),
         "state_dir": str(state_dir),
         "tls": str(state_dir / "tls"),
     }
+    if token is None and not stated["node"]:
+        del defaults["node"]  # The certificate will name it.
     if updaters := list(options["updaters"]):
         defaults["applications"] = {"updaters": updaters}
         match present.get("applications", defaults["applications"]):

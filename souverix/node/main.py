@@ -7,17 +7,16 @@ import json
 import os
 import sys
 import time
+import traceback
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import click
 
-from souverix.join.token import MAX_FILE_CHARACTERS, find_token
-from souverix.node.errors import SettingsInvalid, StateDirUnusable, StateUnavailable, with_exit_code
+from souverix.node.enroll import enroll, recover
+from souverix.node.errors import StateDirUnusable, StateUnavailable, with_exit_code
 from souverix.node.join import join
-from souverix.node.link.addresses import AddressBook
-from souverix.node.link.joining import enroll_into, pinned_roots, recover_in
 from souverix.node.link.link_status import LinkStatus
 from souverix.node.logs import set_up_logs
 from souverix.node.process import run_node
@@ -28,7 +27,6 @@ from souverix.node.settings import (
     DEFAULT_REPORT_INTERVAL_S,
     KINDS,
     RELAY_REQUIRES,
-    Settings,
     load_settings,
     split_addresses,
 )
@@ -37,7 +35,7 @@ from souverix.node.version import AGENT_VERSION
 from souverix.node.work.event_socket import DEFAULT_SOCKET, SEVERITIES, send_event
 from souverix.settings.commands import DeferredCommand, DeferringGroup
 from souverix.settings.options import combined, option
-from souverix.trust.files import IDENTITY_FILE, TrustFiles
+from souverix.trust.channels import signing_channels
 
 if "GRPC_VERBOSITY" not in os.environ:
     os.environ["GRPC_VERBOSITY"] = "ERROR"  # grpc reads this once, on import
@@ -135,42 +133,30 @@ _event_socket_option = option(
 )
 
 
-DEFAULT_WAIT_S = 3600.0
-"""How long `enroll` waits for approval by default: enough to call an operator."""
-
-DEFAULT_TIMEOUT_S = 60.0
-"""How long `recover` tries by default."""
-
 STATE_DIR = "/var/lib/souverix-node"
 """The state directory of the agent's service."""
 
 CHECK_PAUSE_S = 0.5
 """Pause between two checks of `status --check --wait`."""
 
-#: Where a machine gets its certificate, and where it keeps it.
-_certificate_options = combined(
-    option(
-        "--config FILE",
-        "Settings file of the agent. Its `node`, `enrollment` and `tls` are used where options are missing.",
-        type=click.Path(path_type=Path),
-    ),
-    option(
-        "--controller HOST:PORT[,…]",
-        "Enrollment listeners of the domain's controller or of its relays, tried in turn.",
-        "enrollment",
-        multiple=True,
-        callback=split_addresses,
-    ),
-    option(
-        "--tls DIR",
-        "Directory for identity.pem and roots.pem, as `run --tls` takes it.",
-        type=click.Path(file_okay=False),
-    ),
-)
-
 
 class Program(DeferringGroup):
     """The program. If a command fails, it prints the cause in one line."""
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        """Runs as the process. After channels with a key in a TPM, it does not wait for gRPC's threads at its end."""
+        try:
+            return super().__call__(*args, **kwargs)
+        except BaseException as end:
+            if not signing_channels():
+                raise
+            code = end.code or 0 if isinstance(end, SystemExit) else None
+            try:
+                if not isinstance(code, int):
+                    traceback.print_exc()
+                sys.stdout.flush()
+            finally:
+                os._exit(code if isinstance(code, int) else 1)
 
     def invoke(self, ctx: click.Context) -> None:
         """Runs a command."""
@@ -204,11 +190,12 @@ def main() -> None:
     """
 
 
-main.add_command(join)
+for command in (join, enroll, recover):
+    main.add_command(command)
 
 
 @main.command()
-@option("--node ID", "Id of this node. Known from the state directory after the first run.")
+@option("--node ID", "Id of this node. [that of the state directory, or of the certificate]")
 @option("--display-name TEXT", "Name of the node, as text for people.")
 @_otlp_option
 @_event_socket_option
@@ -321,141 +308,6 @@ def observe(socket: str, event_type: str, **fields: Any) -> None:
       souverix-node observe backup_failed "no space left on /srv" --program backup --severity error --value size_gb=3
     """
     send_event(socket, type=event_type, **fields)
-
-
-@main.command()
-@option("--node ID", "Id of this node, or of the relay's node.")
-@_certificate_options
-@option("--token TEXT", "The token. Others on this machine may see it in the list of processes.")
-@option(
-    "--token-file FILE",
-    "File with the token and the root's fingerprint, as `souverixctl create token --out` writes it. - reads one line "
-    "from standard input.",
-    type=click.Path(path_type=Path, allow_dash=True),
-)
-@option("--root-fingerprint HEX", "SHA-256 of the root, as given with the token.")
-@option(
-    "--roots FILE",
-    "In its place, PEM file of the trusted roots. Default: roots.pem in the directory, if it is there.",
-    type=click.Path(path_type=Path),
-)
-@option("--replace", "Put it in place of a certificate that is there.")
-@option(
-    "--wait SECONDS",
-    "How long to wait for an answer and, if the token needs it, for approval.",
-    "wait_s",
-    type=click.FloatRange(min=0),
-    default=DEFAULT_WAIT_S,
-)
-def enroll(
-    config: Path | None,
-    token: str | None,
-    token_file: Path | None,
-    root_fingerprint: str | None,
-    roots: Path | None,
-    replace: bool,
-    wait_s: float,
-    **options: Any,
-) -> None:
-    """Get a certificate with a token, and do nothing else: for images, relays and tools. People use `join`.
-
-    The private key is made here and never leaves this machine. The controller must prove that it is that of the token's
-    domain, under the root that is named, before it is shown the token. If somebody must approve first, this waits;
-    ended and run again with the same options it goes on.
-
-    \b
-    An operator creates the token and gives you both lines:
-      souverixctl create token --node edge-7
-    On the machine:
-      souverix-node enroll --node edge-7 --controller 192.0.2.7:7444 --token-file token --root-fingerprint HEX --tls tls
-      souverix-node run --node edge-7 --controller 192.0.2.7:7443 --tls tls --state-dir /var/lib/souverix-node
-    With the Debian package, after /etc/souverix/node.toml was written:
-      souverix-node enroll --config /etc/souverix/node.toml --token-file token
-      systemctl enable --now souverix-node
-    """
-    settings, directory = _certificate_settings(config, options)
-    if not settings.node:
-        raise SettingsInvalid("which node is this? Add --node ID, or node in the file")
-    if (directory / IDENTITY_FILE).exists() and not replace:
-        raise SettingsInvalid(
-            f"{directory / IDENTITY_FILE} is there: this machine has a certificate. Add --replace to enroll anew, "
-            "or renew an expired one by souverix-node recover"
-        )
-    secret, token_fingerprint = _token(token, token_file)
-    pinned = pinned_roots(
-        directory, root_fingerprint or ("" if roots else token_fingerprint), roots
-    )
-    is_relay = bool(settings.listen)
-    asyncio.run(
-        enroll_into(directory, settings.enrollment, secret, settings.node, pinned, wait_s, is_relay)
-    )
-
-
-@main.command()
-@_certificate_options
-@option(
-    "--timeout SECONDS",
-    "How long to try.",
-    "timeout_s",
-    type=click.FloatRange(min=0),
-    default=DEFAULT_TIMEOUT_S,
-)
-@option(
-    "--state-dir DIR", "The agent's state directory, with the key that its controller has pinned."
-)
-@option(
-    "--root-fingerprint HEX",
-    "After a theft of the root: SHA-256 of the new one, which is then trusted in place of the old.",
-    default="",
-)
-def recover(config: Path | None, timeout_s: float, root_fingerprint: str, **options: Any) -> None:
-    """Replace a certificate that expired, or whose authority or root was replaced, while this machine was offline.
-
-    The old key proves the identity; if the authority is withdrawn, the agent's key must do so, too. This works for 90
-    days after the expiry, unless the controller is set otherwise.
-    `run --enrollment` does this by itself.
-
-    \b
-      souverix-node recover --controller 192.0.2.7:7444 --tls tls
-    """
-    settings, directory = _certificate_settings(config, options)
-    if root_fingerprint:
-        root_fingerprint = pinned_roots(directory, root_fingerprint, None).fingerprint
-    addresses = AddressBook(settings).enrollment
-    asyncio.run(recover_in(directory, addresses, timeout_s, settings.state_dir, root_fingerprint))
-
-
-def _certificate_settings(config: Path | None, options: dict[str, Any]) -> tuple[Settings, Path]:
-    """Returns the settings that a certificate needs, and the directory for it. Raises SettingsInvalid."""
-    settings = load_settings(config, options)
-    if not settings.enrollment:
-        raise SettingsInvalid(
-            "no controller is named: add --controller HOST:PORT, or enrollment in the file"
-        )
-    directory = settings.tls.certificate.parent if settings.tls else None
-    if directory is None or settings.tls != TrustFiles.in_directory(directory):
-        raise SettingsInvalid(
-            "where is the certificate kept? Add --tls DIR, or a directory as tls in the file"
-        )
-    return settings, directory
-
-
-def _token(text: str | None, file: Path | None) -> tuple[str, str]:
-    """Returns the token, and the root's fingerprint if the file has it. Raises SettingsInvalid."""
-    if (text is None) == (file is None):
-        raise SettingsInvalid("the token is given by --token-file, or by --token")
-    try:
-        if text is None and str(file) == "-":
-            text = sys.stdin.readline(MAX_FILE_CHARACTERS)
-        elif text is None:
-            with open(str(file), encoding="ascii") as opened:
-                text = opened.read(MAX_FILE_CHARACTERS)
-    except (OSError, UnicodeDecodeError) as error:
-        raise SettingsInvalid(f"{file} cannot be read: {error}") from error
-    if full := find_token(text):
-        return full.secret, full.details.root_sha256.hex()
-    secret, root_fingerprint = [*text.split(), "", ""][:2]
-    return secret, root_fingerprint
 
 
 for deferred in (

@@ -22,6 +22,7 @@ from souverix.node.link.connection import new_dialler
 from souverix.node.link.dialling import DialPlan
 from souverix.node.link.renewing import Renewer
 from souverix.node.link.status_socket import telling_status
+from souverix.node.link.tpm_watch import TpmWatch
 from souverix.node.link.uplink import Uplink
 from souverix.node.link.visits import Renew, keep_pause
 from souverix.node.logs import EventLog
@@ -34,10 +35,11 @@ from souverix.node.tunnels.serving import NodeTunnels
 from souverix.node.work.payloads import DeltaFetcher
 from souverix.node.work.supervision import supervise_updater
 from souverix.node.work.wiping import is_ordered, watch_for_order, wipe
+from souverix.tasks import first_done
 from souverix.telemetry.port import Telemetry
 from souverix.trust.errors import TrustError
 from souverix.trust.identity import Kind
-from souverix.v1 import node_pb2, reconnect_pb2, replica_pb2
+from souverix.v1 import node_pb2, replica_pb2
 
 CHANCE = SystemRandom().random
 
@@ -90,6 +92,7 @@ async def run_node(settings: Settings, settings_file: Path | None = None) -> Non
                     tasks.create_task(supervise_updater(settings_file, state.path, stop))
                 if certificate is not None:
                     to_server, addresses = certificate.agent_tls, book.controllers
+                    sign = Identity(state.database, node).sign
                     renewer = Renewer(
                         certificate,
                         to_server,
@@ -97,8 +100,19 @@ async def run_node(settings: Settings, settings_file: Path | None = None) -> Non
                         book.enrollment,
                         CHANCE,
                         refused.set,
-                        Identity(state.database, node).sign,
+                        sign,
                     )
+                    watch = TpmWatch(
+                        settings,
+                        certificate,
+                        book.enrollment,
+                        sign,
+                        agent.run_id,
+                        agent.link_status,
+                        refused.set,
+                        stop.restart,
+                    )
+                    tasks.create_task(first_done(watch.run(), stop.wait()))
                     renew = renewer.prepare_pause
                     tasks.create_task(renewer.run(stop))
                     tasks.create_task(
@@ -116,7 +130,9 @@ async def run_node(settings: Settings, settings_file: Path | None = None) -> Non
 
 
 def node_of(settings: Settings, known: Sequence[str]) -> str:
-    """The node that the settings name, or else the one that the state directory knows. Raises SettingsInvalid."""
+    """The node that the settings name, or else the state directory, or else the certificate. Raises SettingsInvalid."""
+    if not settings.node and not known and settings.tls is not None:
+        return AgentCertificate(settings.tls, EventLog()).identity.name
     if not settings.node and len(known) != 1:
         raise SettingsInvalid("which node is this? Add --node ID, or node in the file")
     return settings.node or known[0]
@@ -175,7 +191,7 @@ def host_agent(
         telemetry,
         certificate.current if certificate else None,
         DeltaFetcher(uplink.fetch, uplink.find_delta).fetch,
-        partial(_encryption_key, NodeSecrets(state.path), certificate),
+        partial(_encryption_key, NodeSecrets(state.path)),
         refused,
         restart,
         uplink.prefer,
@@ -186,18 +202,13 @@ def host_agent(
     )
 
 
-def _encryption_key(
-    secrets: NodeSecrets, certificate: AgentCertificate | None
-) -> reconnect_pb2.EncryptionKey | None:
+def _encryption_key(secrets: NodeSecrets) -> bytes | None:
     """The node's public key for secret values; None if the disk has none and accepts none now."""
     try:
-        public_key = secrets.read_or_make_key().public_key().public_bytes_raw()
+        return secrets.read_or_make_key().public_key().public_bytes_raw()
     except TrustError as error:
         EventLog().error("secrets_key_unavailable", cause=error)
         return None
-    if certificate is None:
-        return reconnect_pb2.EncryptionKey(public_key=public_key)
-    return certificate.confirmed(public_key)
 
 
 def stop_on_signals() -> Stop:

@@ -134,7 +134,7 @@ class TunnelSettings:
 class Settings:
     """The settings of one node's agent, or of a relay and its node."""
 
-    #: Id of the node. Required for the first run; afterwards, the state directory contains it.
+    #: Id of the node. Empty: the one that the state directory names, or else the certificate.
     node: _Id = ""
     #: Replicas of one controller, tried in turn. The agent learns the others over its link. Required.
     controllers: Annotated[tuple[Address, ...], _FEW] = ()

@@ -7,12 +7,23 @@ this name. The dialled address proves nothing and may change.
 
 from __future__ import annotations
 
+import warnings
+from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
 
 import grpc
 import grpc.aio
+import grpc.experimental
 
+from souverix.tpm.errors import TpmError
 from souverix.trust.files import Credentials, ReloadedCredentials
+from souverix.trust.keys import sign_with_tls_key
+
+if TYPE_CHECKING:
+    from souverix.tpm.keys import NodeKeys
+
+_signing_channels = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,19 +37,70 @@ class ClientTls:
     server_name: str | None
     key_pem: bytes | None = field(default=None, repr=False)
     chain_pem: bytes | None = None
+    #: In place of `key_pem`.
+    tpm_keys: NodeKeys | None = field(default=None, repr=False, compare=False)
 
     @classmethod
     def of(cls, credentials: Credentials, server_name: str | None) -> ClientTls:
         """TLS settings with the credentials of a client."""
-        return cls(credentials.roots_pem, server_name, credentials.key_pem, credentials.chain_pem)
+        key_pem = None if credentials.tpm_keys else credentials.key_pem
+        return cls(
+            credentials.roots_pem, server_name, key_pem, credentials.chain_pem, credentials.tpm_keys
+        )
 
     def channel_credentials(self) -> grpc.ChannelCredentials:
         """Credentials for a new channel."""
+        if self.tpm_keys is not None:
+            return _signed_by_tpm(self, self.tpm_keys)
         return grpc.ssl_channel_credentials(
             root_certificates=self.roots_pem,
             private_key=self.key_pem,
             certificate_chain=self.chain_pem,
         )
+
+
+def signing_channels() -> int:
+    """Returns how many channels with a key in a TPM this process has made.
+
+    For each, gRPC 1.85 loses some memory. It also starts a thread, which keeps Python from ending for as long as the
+    channel is open or anything refers to one of its calls, such as a traceback.
+    """
+    return _signing_channels
+
+
+def _signed_by_tpm(tls: ClientTls, keys: NodeKeys) -> grpc.ChannelCredentials:
+    """The only use of gRPC's custom signer, whose interface is announced to change."""
+    global _signing_channels
+    _signing_channels += 1
+
+    def begin(
+        message: bytes, _algorithm: object, done: Callable[[bytes | Exception], None]
+    ) -> Callable[[], object]:
+        """Runs on one of gRPC's few network threads, so it must not wait. Returns how to cancel."""
+
+        def sign() -> None:
+            try:
+                signature = sign_with_tls_key(keys.tls, message)
+            except TpmError as error:
+                done(error)
+            else:
+                done(signature)
+
+        signing = keys.tpm.submit(sign)
+        if signing.done():
+            signing.result()  # Raises if too many calls wait. gRPC then ends the handshake.
+        return signing.cancel
+
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", grpc.experimental.ExperimentalApiWarning)
+        credentials: grpc.ChannelCredentials = (
+            grpc.experimental.ssl_channel_credentials_with_custom_signer(
+                private_key_sign_fn=begin,
+                root_certificates=tls.roots_pem,
+                certificate_chain=tls.chain_pem,
+            )
+        )
+    return credentials
 
 
 class ListenerTls:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from pathlib import Path
-from typing import Generic, TypeVar
+from typing import TYPE_CHECKING, Generic, TypeVar
 
 from cryptography import x509
 
@@ -36,6 +36,9 @@ from souverix.trust.identity import Identity, dns_name_of
 from souverix.trust.keys import MAX_KEY_BYTES, TlsKey, is_encrypted, read_tls_key
 from souverix.trust.keys import to_pem as key_to_pem
 from souverix.trust.lineage import lineage_of
+
+if TYPE_CHECKING:
+    from souverix.tpm.keys import NodeKeys
 
 #: Private key and certificates: the owner's first, without the root.
 IDENTITY_FILE = "identity.pem"
@@ -62,6 +65,8 @@ class Credentials:
     key: TlsKey = field(repr=False, compare=False)
     certificates: tuple[x509.Certificate, ...]
     roots: tuple[x509.Certificate, ...]
+    #: The keys of a node in its TPM, of which `key` is one. None: `key` is in a file.
+    tpm_keys: NodeKeys | None = field(default=None, repr=False, compare=False)
 
     @property
     def leaf(self) -> x509.Certificate:
@@ -100,8 +105,8 @@ class Credentials:
 
     @property
     def key_pem(self) -> bytes:
-        """The private key as PEM, not encrypted."""
-        return key_to_pem(self.key)
+        """The private key as PEM, not encrypted; or the keys in a TPM, in the form that only it can use."""
+        return self.tpm_keys.to_pem() if self.tpm_keys else key_to_pem(self.key)
 
     @property
     def chain_pem(self) -> bytes:
@@ -140,20 +145,33 @@ class TrustFiles:
         key_pem = pem if one else read_bounded(self.key, MAX_PEM_BYTES + MAX_KEY_BYTES)
         _check_private(self.key)
         block = _KEY_BLOCK.search(key_pem)
+        tpm_keys = tpm_keys_in(self.key, key_pem)
         try:
-            key = read_tls_key(block.group() if block else key_pem)
+            key = tpm_keys.tls if tpm_keys else read_tls_key(block.group() if block else key_pem)
         except KeyUnreadable as error:
             raise FilesUnusable(f"{self.key}: {error}") from error
         if key.public_key() != certificates[0].public_key():
             raise FilesUnusable(
                 f"{self.key} is not the key of the first certificate in {self.certificate}; replace both together"
             )
-        credentials = Credentials(key, certificates, read_roots(self.roots))
+        credentials = Credentials(key, certificates, read_roots(self.roots), tpm_keys)
         try:
             _ = credentials.path, lineage_of(credentials.leaf)
         except CertificateRefused as error:
             raise FilesUnusable(f"{self.certificate}: {error}") from error
         return credentials
+
+
+def tpm_keys_in(path: Path, pem: bytes) -> NodeKeys | None:
+    """Returns the keys in a TPM that the content of a file names, if any. Needs no TPM. Raises `FilesUnusable`."""
+    if b"-----BEGIN SOUVERIX TPM" not in pem:
+        return None
+    from souverix.tpm.keys import NodeKeys  # Programs without a TPM would keep it in their memory.
+
+    try:
+        return NodeKeys.from_pem(pem)
+    except ValueError as error:
+        raise FilesUnusable(f"{path}: {error}") from error
 
 
 class Reloaded(Generic[T]):

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from typing import Final
 
 from cryptography import x509
@@ -103,11 +104,11 @@ def rechained(
         certificates = (leaf, *authorities[authorities.index(issuer) :])
         try:
             if path_to_root(certificates, roots) == credentials.path:
-                return Credentials(credentials.key, certificates, tuple(roots))
+                return replace(credentials, certificates=certificates, roots=tuple(roots))
         except CertificateRefused:
             pass  # They lead to a root that the holder cannot follow.
     kept = dict.fromkeys((*roots, credentials.authorities[-1]))
-    return Credentials(credentials.key, credentials.certificates, tuple(kept))
+    return replace(credentials, roots=tuple(kept))
 
 
 def must_renew(credentials: Credentials, bundle: trust_pb2.TrustBundle) -> bool:

@@ -20,14 +20,12 @@ from souverix.dial.dialer import Dialer
 from souverix.dial.routes import Route
 from souverix.node.errors import SettingsInvalid
 from souverix.node.logs import EventLog
-from souverix.trust.agent_proofs import encryption_key_message
 from souverix.trust.certificates import parse_der, parse_pem, to_der, verify_chain
 from souverix.trust.channels import ClientTls, ListenerTls
 from souverix.trust.errors import CertificateRefused, FilesUnusable, TrustError
 from souverix.trust.files import Credentials, ReloadedCredentials, TrustFiles, write_file
 from souverix.trust.identity import Identity, Kind, nodes_name_of
 from souverix.trust.keys import sign_with_tls_key
-from souverix.trust.secret_messages import confirmed
 from souverix.trust.succession import (
     MAX_WITHDRAWN_KEYS,
     adopted,
@@ -36,7 +34,6 @@ from souverix.trust.succession import (
     must_renew,
     write_credentials,
 )
-from souverix.v1 import reconnect_pb2
 from souverix.v1.trust_pb2 import HeldTrust, TrustBundle
 
 POLL_S = 5.0
@@ -118,11 +115,6 @@ class AgentCertificate:
             if await _is_accepted(fresh, route):
                 return
             self._log.warning("certificate_rejected", controller=route.address)
-
-    def confirmed(self, public_key: bytes) -> reconnect_pb2.EncryptionKey:
-        """A key for secret values, confirmed by the current certificate for everybody who trusts its root."""
-        message = encryption_key_message(self.identity.name, public_key)
-        return confirmed(public_key, message, self.current())
 
     def replace(self, credentials: Credentials) -> None:
         """Replaces the roots, and key and chain both or neither. Raises FilesUnusable, CertificateRefused."""

@@ -7,16 +7,17 @@ before the next is dialled.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 import grpc
 import grpc.aio
 
 from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc
-from souverix.dial.dialer import Dialer
+from souverix.dial.dialer import Connection as Connected
+from souverix.dial.dialer import Dialer, Unreachable
 from souverix.node.clock import Clock, first_set
 from souverix.node.errors import NotAuthentic, ReplayRefused, SequenceReset, StateUnavailable
 from souverix.node.link.certificates import AgentCertificate
@@ -25,7 +26,12 @@ from souverix.node.link.dialling import DialPlan
 from souverix.node.link.effects import Dial, Effect, Send, SendGoodbye, SendHeartbeat, SendResult
 from souverix.node.link.link import MAX_MESSAGE_BYTES, Link
 from souverix.node.link.link_states import ESTABLISHED, LinkState, Trigger
+from souverix.tpm.errors import TpmError
 from souverix.transport.flow import SLACK_BYTES
+from souverix.trust.channels import ClientTls
+
+if TYPE_CHECKING:
+    from souverix.tpm.keys import NodeKeys
 
 
 def channel_options(max_message_bytes: int) -> tuple[tuple[str, int], ...]:
@@ -69,11 +75,21 @@ def new_dialler(certificate: AgentCertificate | None) -> Dialler:
     A stream is cancelled once a renewed certificate has been accepted on another connection.
     """
     dialer = Dialer(CHANNEL_OPTIONS)
+    has_failed = False
+
+    async def connect(addresses: Sequence[str], tls: ClientTls | None) -> Connected:
+        nonlocal has_failed
+        if has_failed and tls and tls.tpm_keys:
+            await _check_both_ends(tls.tpm_keys, addresses)
+        has_failed = True
+        connection = await dialer.open(addresses, tls)
+        has_failed = False
+        return connection
 
     @asynccontextmanager
     async def dial(plan: DialPlan) -> AsyncIterator[Call]:
         tls = certificate.agent_tls() if certificate else None
-        call = DialledCall(plan, dialer, dialer.open(plan.next().addresses, tls), open_stream)
+        call = DialledCall(plan, dialer, connect(plan.next().addresses, tls), open_stream)
 
         async def cancel_on_renewal() -> None:
             if certificate and tls:
@@ -90,6 +106,19 @@ def new_dialler(certificate: AgentCertificate | None) -> Dialler:
                 await call.connection.close()
 
     return dial
+
+
+async def _check_both_ends(keys: NodeKeys, addresses: Sequence[str]) -> None:
+    """Raises `Unreachable` unless a listener answers and the TPM has the keys.
+
+    It needs no channel. An outage would make thousands, and gRPC loses memory with each that has a key in a TPM.
+    """
+    async with Dialer() as dialer:
+        await dialer.certificate(addresses)
+    try:
+        await keys.tpm.run(keys.check)
+    except TpmError as error:
+        raise Unreachable({"this node's key": str(error)}, timed_out=False) from error
 
 
 def open_stream(channel: grpc.aio.Channel) -> Call:
@@ -110,7 +139,7 @@ class Connection:
 
     link: Link
     apply: Callable[[Effect], None]
-    fetch: Callable[[Send], nodelink_pb2.ConnectRequest | None]
+    fetch: Callable[[Send], Awaitable[nodelink_pb2.ConnectRequest | None]]
     signed: Callable[[nodelink_pb2.ConnectRequest], nodelink_pb2.ConnectRequest]
     opened: Callable[[nodelink_pb2.ConnectResponse], nodelink_pb2.ConnectResponse]
     clock: Clock
@@ -195,7 +224,7 @@ class Connection:
         try:
             while self.link.state not in (LinkState.DISCONNECTED, LinkState.STOPPED):
                 self._to_send.clear()
-                frame = self._next_frame()
+                frame = await self._next_frame()
                 if frame is None:
                     await self._until(self._to_send, self.link.heartbeat_due_s())
                     continue
@@ -213,14 +242,15 @@ class Connection:
             self._apply_all(self.link.tick(self._now_s()))
             await self._wait_for_change()
 
-    def _next_frame(self) -> nodelink_pb2.ConnectRequest | None:
+    async def _next_frame(self) -> nodelink_pb2.ConnectRequest | None:
         """The most urgent frame, or None. It is noted as sent before it leaves, because the answer may come at once."""
         now_s, flow = self._now_s(), self.link.flow
         if self.link.state in ESTABLISHED and (frame := flow.next_frame(now_s)) is not None:
             return frame
         try:
             for send in self.link.sendable(now_s):
-                frame = self.fetch(send)
+                frame = await self.fetch(send)  # Only a proof waits, for a TPM.
+                now_s = self._now_s()
                 if frame is None:
                     self.link.drop(send)
                     continue

@@ -28,10 +28,12 @@ from souverix.join.listener import (
     check_issued,
     first_answer,
 )
-from souverix.join.pending_key import KEY_FILE, pending_key
+from souverix.join.pending_key import KEY_FILE, TPM_KEYS_FILE, pending_key
 from souverix.node.errors import SettingsInvalid
+from souverix.node.link.signing import next_key, with_key
 from souverix.node.storage.identity import Identity
 from souverix.node.storage.statedir import open_to_read
+from souverix.tpm.errors import TpmError
 from souverix.trust import files
 from souverix.trust.authority import new_request
 from souverix.trust.certificates import (
@@ -40,7 +42,7 @@ from souverix.trust.certificates import (
     to_der,
 )
 from souverix.trust.identity import Kind
-from souverix.trust.keys import TlsKey, new_tls_key, public_key_hash
+from souverix.trust.keys import TlsKey, public_key_hash
 from souverix.trust.keys import to_pem as key_to_pem
 from souverix.trust.renewal import pinned_key_message, sign
 from souverix.trust.succession import must_renew, write_credentials
@@ -56,9 +58,16 @@ class PendingApproval:
     """Somebody must first approve this machine."""
 
     retry_after_s: float
+    #: Why, and how it is approved. Empty: the controller does not say.
+    message: str = ""
+
+    @classmethod
+    def of(cls, pending: join_pb2.EnrollmentPending) -> PendingApproval:
+        """What a controller's answer says."""
+        return cls(max(1.0, pending.retry_after.ToTimedelta().total_seconds()), pending.message)
 
 
-async def _ask_own_controller(
+async def ask_own_controller(
     addresses: Sequence[str],
     own: files.Credentials,
     question: Callable[[VerifiedController, Any], Awaitable[T]],
@@ -86,8 +95,7 @@ async def enroll(
         )
         answer = await answer_of(verified.route, stub.Enroll, request)
         if answer.HasField("pending"):
-            retry_after_s = answer.pending.retry_after.ToTimedelta().total_seconds()
-            return PendingApproval(max(1.0, retry_after_s))
+            return PendingApproval.of(answer.pending)
         return check_issued(
             answer.issued, verified.roots, key, (Kind.NODE, Kind.RELAY), verified.path, node
         )
@@ -101,7 +109,20 @@ async def own_controller(addresses: Sequence[str], own: files.Credentials) -> Ve
     async def take(verified: VerifiedController, stub: Any) -> VerifiedController:
         return verified
 
-    return await _ask_own_controller(addresses, own, take)
+    return await ask_own_controller(addresses, own, take)
+
+
+async def signed_request(old: files.Credentials, key: TlsKey, nonce: bytes) -> tuple[bytes, bytes]:
+    """Returns the request for a certificate for `key`, and the old key's proof. Raises JoinUnavailable."""
+
+    def build() -> tuple[bytes, bytes]:
+        request = new_request(key)
+        return request, sign(old.key, nonce, request)
+
+    try:
+        return await with_key(old, build)
+    except TpmError as error:
+        raise JoinUnavailable(str(error)) from error
 
 
 async def recover(
@@ -111,7 +132,7 @@ async def recover(
     sign_as_agent: Sign | None = None,
     root_fingerprint: str = "",
 ) -> Issued:
-    """Has a certificate issued again, for a new key. It may have expired, or its domain may have moved.
+    """Has a certificate issued again, for `key`. It may have expired, or its domain may have moved.
 
     If its authority is withdrawn, this needs `sign_as_agent`. `root_fingerprint` names a root to trust in place of the
     old ones. Raises JoinRefused, JoinUnavailable.
@@ -120,12 +141,12 @@ async def recover(
     async def ask(verified: VerifiedController, stub: Any) -> Issued:
         route, identity = verified.route, old.identity
         challenge = await answer_of(route, stub.BeginRecovery, join_pb2.BeginRecoveryRequest())
-        request = new_request(key)
+        request, signature = await signed_request(old, key, challenge.nonce)
         call_request = join_pb2.RecoverCertificateRequest(
             certificate=to_der(old.leaf),
             request=request,
             nonce=challenge.nonce,
-            signature=sign(old.key, challenge.nonce, request),
+            signature=signature,
         )
         if sign_as_agent is not None and _has_other_authority(old, verified):
             call_request.agent_signature = sign_as_agent(
@@ -136,7 +157,7 @@ async def recover(
             answer.issued, verified.roots, key, (identity.kind,), verified.path, identity.name
         )
 
-    return await _ask_own_controller(addresses, old, ask, root_fingerprint)
+    return await ask_own_controller(addresses, old, ask, root_fingerprint)
 
 
 def _has_other_authority(old: files.Credentials, verified: VerifiedController) -> bool:
@@ -158,7 +179,7 @@ async def wipe_order(addresses: Sequence[str], old: files.Credentials) -> tuple[
             -1
         ]
 
-    return await _ask_own_controller(addresses, old, ask)
+    return await ask_own_controller(addresses, old, ask)
 
 
 async def confirm_wipe(
@@ -193,7 +214,7 @@ def pinned_roots(directory: Path, fingerprint: str, roots: Path | None) -> Pinne
     path = roots or directory / files.ROOTS_FILE
     if roots is None and not path.exists():
         raise SettingsInvalid(
-            "no trusted root: give the --root-fingerprint that came with the token, or "
+            "no trusted root: give the --root-fingerprint that came with the token or the join command, or "
             f"--roots FILE, or put {files.ROOTS_FILE} into {directory}"
         )
     return Pinned(roots=files.read_roots(path))
@@ -238,7 +259,8 @@ async def enroll_into(
             )
         await asyncio.sleep(outcome.retry_after_s)
     _write(directory, key, outcome)
-    (directory / KEY_FILE).unlink(missing_ok=True)
+    for pending in (KEY_FILE, TPM_KEYS_FILE):
+        (directory / pending).unlink(missing_ok=True)
     until = outcome.certificates[0].not_valid_after_utc
     click.echo(
         f"{node} is enrolled in {domain}: {directory / files.IDENTITY_FILE}, good until {until:%Y-%m-%d %H:%M} UTC"
@@ -267,11 +289,13 @@ async def recover_in(
 
     paths = files.TrustFiles.in_directory(directory)
     old = paths.read()
-    key, deadline_s = new_tls_key(), time.monotonic() + timeout_s
+    key, deadline_s = next_key(old), time.monotonic() + timeout_s
     issued = await first_answer(
         deadline_s, lambda: recover(addresses, old, key, sign_as_agent, root_fingerprint)
     )
-    write_credentials(paths, old, files.Credentials(key, issued.certificates, issued.roots))
+    write_credentials(
+        paths, old, files.Credentials(key, issued.certificates, issued.roots, old.tpm_keys)
+    )
     until = issued.certificates[0].not_valid_after_utc
     click.echo(
         f"the certificate of {old.identity.principal} is good until {until:%Y-%m-%d %H:%M} UTC"

@@ -2,30 +2,71 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+
 from souverix.agent.v1 import nodelink_pb2
+from souverix.node.errors import StateUnavailable
 from souverix.node.link.certificates import sign_key_binding
 from souverix.node.link.effects import SendProof
+from souverix.node.link.signing import with_key
 from souverix.node.storage.identity import Identity
-from souverix.trust.agent_proofs import key_binding_message, proof_attachments, proof_message
+from souverix.tpm.errors import TpmError
+from souverix.trust.agent_proofs import (
+    encryption_key_message,
+    key_binding_message,
+    proof_attachments,
+    proof_message,
+)
 from souverix.trust.files import Credentials
+from souverix.trust.secret_messages import confirmed
 from souverix.v1.reconnect_pb2 import EncryptionKey
 
 
-def prove(
+async def prove(
     send: SendProof,
     node: str,
     run: str,
     identity: Identity,
-    encryption_key: EncryptionKey | None,
+    secrets_key: Callable[[], bytes | None],
     credentials: Credentials | None,
 ) -> nodelink_pb2.AgentProof:
-    """Returns the proof of the agent's key. With `credentials`, it binds the key to the node's certificate."""
+    """Returns the proof of the agent's key. With `credentials`, it binds the key to the node's certificate.
+
+    `secrets_key` returns the public key for secret values of a node without a TPM, if it has one. Raises
+    StateUnavailable if the TPM does not sign.
+    """
     fields = (send.controller, node, identity.source, run)
     key_binding = key_binding_message(*fields, identity.public_key, send.nonce)
     message = proof_message(*fields, send.nonce)
-    proof = nodelink_pb2.AgentProof(encryption_key=encryption_key)
-    if credentials is not None:
-        proof.voucher.CopyFrom(sign_key_binding(credentials, key_binding))
+    if credentials is not None and credentials.tpm_keys is not None:
+        in_tpm = credentials.tpm_keys.secrets.public_key()
+        key: bytes | None = in_tpm.public_bytes(Encoding.X962, PublicFormat.UncompressedPoint)
+    else:
+        key = secrets_key()
+    if credentials is None:
+        proof = nodelink_pb2.AgentProof(
+            encryption_key=EncryptionKey(public_key=key) if key else None
+        )
+    else:
+        try:
+            proof = await with_key(
+                credentials, lambda: _vouched(credentials, node, key_binding, key)
+            )
+        except TpmError as error:
+            raise StateUnavailable(str(error)) from error
         message += proof_attachments(proof)
     proof.signature = identity.sign(message)
+    return proof
+
+
+def _vouched(
+    credentials: Credentials, node: str, key_binding: bytes, secrets_key: bytes | None
+) -> nodelink_pb2.AgentProof:
+    """Returns the parts of a proof that the key of the certificate signs."""
+    proof = nodelink_pb2.AgentProof(voucher=sign_key_binding(credentials, key_binding))
+    if secrets_key:
+        message = encryption_key_message(node, secrets_key)
+        proof.encryption_key.CopyFrom(confirmed(secrets_key, message, credentials))
     return proof

@@ -26,15 +26,15 @@ from souverix.join.errors import JoinRefused, JoinUnavailable
 from souverix.join.listener import CALL_TIMEOUT_S, OPTIONS, Issued, check_issued, refusal_text
 from souverix.node.clock import first_set
 from souverix.node.link.certificates import AgentCertificate
-from souverix.node.link.joining import Sign, own_controller, recover
+from souverix.node.link.joining import Sign, own_controller, recover, signed_request
+from souverix.node.link.signing import next_key
 from souverix.node.logs import EventLog
-from souverix.trust.authority import RENEWABLE_AT, new_request, renewal_time
+from souverix.trust.authority import RENEWABLE_AT, renewal_time
 from souverix.trust.certificates import to_der
 from souverix.trust.channels import ClientTls
 from souverix.trust.errors import TrustError
 from souverix.trust.files import Credentials
-from souverix.trust.keys import TlsKey, new_tls_key
-from souverix.trust.renewal import sign
+from souverix.trust.keys import TlsKey
 
 POLL_S = 30.0
 """How often, in seconds, the renewer checks whether the certificate is due."""
@@ -145,7 +145,8 @@ class Renewer:
 
     async def renew(self) -> bool:
         """Renews now, at the first address that answers. Returns whether it succeeded."""
-        old, key = self.certificate.current(), new_tls_key()
+        old = self.certificate.current()
+        key = next_key(old)
         addresses, call = self.addresses, self._request_renewal
         is_refused = self.certificate.is_outdated.is_set() and self.certificate.is_in_doubt.is_set()
         if _is_unusable(old.leaf) or (is_refused and self.enrollment):
@@ -163,8 +164,12 @@ class Renewer:
             if isinstance(error, JoinRefused):
                 self.refused()
             return False
+        if self.certificate.current().leaf != old.leaf:
+            return True  # It was replaced meanwhile, perhaps for keys in a TPM, which must not be lost.
         try:
-            self.certificate.replace(Credentials(key, issued.certificates, issued.roots))
+            self.certificate.replace(
+                Credentials(key, issued.certificates, issued.roots, old.tpm_keys)
+            )
         except TrustError as error:
             self._log.error("renewal_failed", cause=error)
             return False
@@ -176,9 +181,9 @@ class Renewer:
     async def _request_renewal(
         self, addresses: Sequence[str], old: Credentials, key: TlsKey
     ) -> Issued:
-        request = new_request(key)
+        request, signature = await signed_request(old, key, b"")
         call_request = renewal_pb2.RenewCertificateRequest(
-            certificate=to_der(old.leaf), request=request, signature=sign(old.key, b"", request)
+            certificate=to_der(old.leaf), request=request, signature=signature
         )
 
         async def ask(connection: Connection) -> Any:

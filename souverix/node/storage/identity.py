@@ -6,11 +6,13 @@ The private key never leaves the state directory. Fences are compared in `fence`
 from __future__ import annotations
 
 import secrets
+from contextlib import closing
+from pathlib import Path
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from souverix.agent.v1.nodelink_pb2 import Fence
-from souverix.node.storage.statedir import Database
+from souverix.node.storage.statedir import Database, open_to_read
 from souverix.v1.node_pb2 import KnownGoodState
 
 SOURCE_BYTES = 6
@@ -18,6 +20,15 @@ SOURCE_BYTES = 6
 
 They are few, because the event of each report carries them to every level, and they cannot be compressed.
 """
+
+
+def stored_agent_key(state_dir: Path) -> Ed25519PrivateKey | None:
+    """Returns the agent's key, also while the agent runs; None if it has made none. Raises StateDirUnusable."""
+    if not (state_dir / "agent.db").exists():
+        return None
+    with closing(open_to_read(state_dir)) as database:
+        rows = database.rows("SELECT private_key FROM node WHERE private_key IS NOT NULL")
+    return Ed25519PrivateKey.from_private_bytes(rows[0]["private_key"]) if rows else None
 
 
 class Identity:

@@ -24,6 +24,7 @@ from souverix.node.errors import AgentError, StateDirUnusable
 from souverix.node.host.erasing import erase
 from souverix.node.link.certificates import AgentCertificate
 from souverix.node.link.joining import confirm_wipe, wipe_order
+from souverix.node.link.signing import with_key
 from souverix.node.logs import EventLog
 from souverix.node.settings import Settings
 from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, WIPE_FILE, Declared
@@ -32,6 +33,7 @@ from souverix.node.updates.records import RUNNING_FILE
 from souverix.node.updates.updater import kill_orphans
 from souverix.node.work.decommissioning import DecommissionHooks
 from souverix.settings.declaration import from_table
+from souverix.tpm.errors import TpmError
 from souverix.trust.agent_proofs import wiped_message
 from souverix.trust.certificates import parse_pem, to_der, to_pem
 from souverix.trust.durable_files import write_durably
@@ -64,7 +66,7 @@ class Order:
     key: str
     #: The signed `ConfirmWipeRequest`, in hexadecimal.
     confirmation: str
-    #: Whether the controller has the confirmation.
+    #: Whether the controller has the confirmation, or will never get one: the TPM has not signed it.
     is_confirmed: bool = False
 
 
@@ -88,7 +90,7 @@ async def watch_for_order(
             order, domain = await wipe_order(enrollment, certificate.current())
             _write(
                 Path(settings.state_dir),
-                _build_order(order, domain, settings, enrollment, certificate),
+                await _build_order(order, domain, settings, enrollment, certificate),
             )
         except (JoinRefused, JoinUnavailable):
             pass
@@ -100,7 +102,7 @@ async def watch_for_order(
         await first_set(stop, timeout_s=ORDER_POLL_S)
 
 
-def _build_order(
+async def _build_order(
     order: str,
     domain: str,
     settings: Settings,
@@ -113,8 +115,14 @@ def _build_order(
         certificate=to_der(credentials.leaf),
         order=order,
         data_wiped=data_wiped,
-        signature=sign_with_tls_key(credentials.key, wiped_message(order, data_wiped=data_wiped)),
     )
+    message = wiped_message(order, data_wiped=data_wiped)
+    try:
+        confirmation.signature = await with_key(
+            credentials, lambda: sign_with_tls_key(credentials.key, message)
+        )
+    except TpmError as error:  # The wipe matters more than its confirmation.
+        EventLog(settings.node).error("wipe_not_confirmable", cause=error)
     return Order(
         domain=domain,
         enrollment=tuple(enrollment),
@@ -179,7 +187,8 @@ async def _wipe(settings: Settings, state_dir: Path, order: Order) -> None:
 
     async def confirm() -> None:
         roots = parse_pem(order.roots.encode())
-        await confirm_wipe(order.enrollment, order.domain, roots, confirmation)
+        if confirmation.signature:
+            await confirm_wipe(order.enrollment, order.domain, roots, confirmation)
 
     # The program of the owner leaves files in the state directory, too.
     for part in (delete_files, delete_data, purge_applications, delete_files, confirm):

@@ -78,7 +78,7 @@ class Node:
             link, self.effects.append, self._fetch, lambda f: f, lambda f: f, Clock(), self._dial
         )
 
-    def _fetch(self, send: Send) -> nodelink_pb2.ConnectRequest:
+    async def _fetch(self, send: Send) -> nodelink_pb2.ConnectRequest:
         kind = "hello" if isinstance(send, SendHello) else "heartbeat"
         return nodelink_pb2.ConnectRequest(**{kind: {}})  # type: ignore[arg-type]
 
