@@ -35,7 +35,7 @@ DEFAULT_TIMEOUT_S = 60.0
 tpm_options = combined(
     option(
         "--tpm",
-        "Make the keys in this machine's TPM. A listed or approved TPM needs no token. An enrolled node moves its keys.",
+        "Make the keys in the TPM. A listed or approved TPM needs no token. An enrolled node moves its keys.",
     ),
     option(
         "--tpm-device PATH",

@@ -1,0 +1,50 @@
+"""Real agents with their keys in a simulated TPM. The federation must be `secured`, and `enrolling` in the domain."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+from souverix.v1 import endorsement_pb2
+from tools.lab.clients import Clients
+from tools.lab.federation import LocalFederation
+from tools.lab.processes import RunningProcess
+from tools.lab.swtpm import Swtpm
+from tools.lab.waiting import DEADLINE_S
+
+
+def list_tpm(federation: LocalFederation, domain: str, node: str, tpm: Swtpm) -> None:
+    """Puts a TPM on the list of a domain, also for a node that exists."""
+    entry = endorsement_pb2.EndorsementKeySpec(fingerprint=tpm.fingerprints[0], node=node)
+    request = endorsement_pb2.ImportEndorsementKeysRequest(
+        domain=domain, entries=[entry], replace=True
+    )
+    with Clients(federation.address(domain), federation.client_tls(domain)) as clients:
+        clients.stub.ImportEndorsementKeys(request, timeout=DEADLINE_S)
+
+
+def enroll_by_tpm(federation: LocalFederation, domain: str, node: str, tpm: Swtpm) -> Path:
+    """Lists a TPM, and enrolls by it. Returns the directory of the certificate. Raises `RuntimeError`."""
+    list_tpm(federation, domain, node, tpm)
+    tls = federation.directory / f"agent-{node}" / "tls"
+    command = [
+        *(sys.executable, "-P", "-m", "souverix.node.main", "enroll"),
+        *("--tpm-device", str(tpm.path), "--tls", str(tls), "--wait", str(DEADLINE_S)),
+        *("--controller", federation.enrollment_address(domain)),
+        *("--root-fingerprint", federation.certificates.root_fingerprint),
+    ]
+    running = federation.start_program(f"{node}-enroll", command)
+    if running.process.wait(2 * DEADLINE_S):
+        raise RuntimeError(running.log_path.read_text())
+    return tls
+
+
+def start_tpm_agent(
+    federation: LocalFederation, domain: str, node: str, tpm: Swtpm, *options: str, server: str = ""
+) -> RunningProcess:
+    """Does the same as `LocalFederation.start_agent`. Before its first start, the node enrolls by the TPM."""
+    tls = federation.directory / f"agent-{node}" / "tls"
+    if not tls.exists():
+        enroll_by_tpm(federation, domain, node, tpm)
+    options += ("--enrollment", federation.enrollment_address(domain))
+    return federation.start_agent(domain, node, *options, server=server, tls=tls)
