@@ -66,6 +66,7 @@ nav:
           - how-to/manage-the-fleet-as-files.md
       - Nodes:
           - how-to/enroll-machines.md
+          - how-to/replace-a-tpm.md
           - how-to/declare-desired-state.md
           - how-to/tune-drift.md
           - how-to/send-commands.md
@@ -214,6 +215,7 @@ nav:
           - develop/protocol/sync.md
           - develop/protocol/sync-packets.md
           - develop/protocol/node-link.md
+          - develop/protocol/tpm-enrollment.md
           - develop/protocol/relay-link.md
           - develop/protocol/tunnels.md
           - develop/protocol/slow-node-links.md

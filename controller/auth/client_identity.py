@@ -30,7 +30,7 @@ from controller.config.moved import PastMove
 from controller.fleet.revocation.targets import issued_along
 from controller.fleet.trust import Withdrawn, chain_above, trust_of
 from controller.scheduling.steady_clock import utc_now
-from federation.events.aspects import CERTIFICATE_AUTHORITY, RETIREMENT, REVOCATION
+from federation.events.aspects import CERTIFICATE_AUTHORITY, RETIREMENT, REVOCATION, TPM_BINDING
 from federation.state.retirement import why_retired
 from federation.state.state import Applied, State
 from souverix.trust.certificates import (
@@ -375,13 +375,17 @@ class CertificateAuthenticator:
 
     def note(self, applied: Applied) -> None:
         """Rechecks active calls after a change of authorities, and without their signatures after a revocation or a
-        retirement.
+        retirement. After a binding, it rechecks those of its node.
         """
         if applied.of(CERTIFICATE_AUTHORITY):
             self.recheck()
         elif applied.of(REVOCATION, RETIREMENT):
             self._calls.recheck(self._check)
             self._notify_rechecked()
+        elif nodes := {key.subject.partition("/")[2] for key in applied.of(TPM_BINDING)}:
+            self._calls.recheck(
+                lambda each: self._check(each) if each.identity.name in nodes else None
+            )
 
     def _notify_rechecked(self) -> None:
         for listener in self.on_recheck:

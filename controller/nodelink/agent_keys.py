@@ -13,15 +13,18 @@ from cryptography import x509
 
 from controller.auth.identities import ClientIdentity
 from controller.fleet.audit.entries import write_audit
+from controller.fleet.enrollment.bindings import released
 from controller.fleet.facts import Facts, state_of, timestamp
 from controller.fleet.revocation.entries import Revocations
-from federation.events.aspects import AGENT_KEY, TRUST_CHAIN
+from controller.nodelink.incidents import draft_resolution
+from controller.replica.writes import WriteContext
+from federation.events.aspects import AGENT_KEY, ATTESTATION_BASELINE, TPM_BINDING, TRUST_CHAIN
 from federation.events.chain import key_id_of
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.trust.errors import NameInvalid
 from souverix.trust.identity import Identity
-from souverix.v1 import audit_pb2, reconnect_pb2, supply_chain_pb2
+from souverix.v1 import attestation_pb2, audit_pb2, reconnect_pb2, supply_chain_pb2
 from souverix.v1.trust_pb2 import HeldTrust
 
 
@@ -181,3 +184,40 @@ def _message(certificate: x509.Certificate) -> supply_chain_pb2.Certificate:
     )
     message.valid_until_time.FromDatetime(certificate.not_valid_after_utc)
     return message
+
+
+def draft_key_release(context: WriteContext, domain: str, subject: str, reason: str) -> bool:
+    """Gives up the key of a node's agent, and resolves the incident about it. Returns False if none is bound."""
+    proposal, node = context.proposal, subject.partition("/")[2]
+    if not pinned_key(proposal, domain, node):
+        return False
+    released_key = reconnect_pb2.AgentKey(reason=reason, time=timestamp(proposal.wall_ms))
+    context.write(domain, subject, AGENT_KEY, released_key)
+    draft_resolution(
+        proposal,
+        domain,
+        node,
+        principal=context.principal,
+        request_id=context.request_id,
+        request_digest=context.request_digest,
+    )
+    _draft_attester_release(context, domain, subject)
+    return True
+
+
+def draft_tpm_release(context: WriteContext, domain: str, subject: str, at_ms: int) -> None:
+    """Gives up the TPM of a node that has had one, and with it the certificates from before a time."""
+    binding = TPM_BINDING.read(context.proposal, domain, subject)
+    if binding is not None:
+        context.write(domain, subject, TPM_BINDING, released(binding, at_ms))
+        _draft_attester_release(context, domain, subject)
+
+
+def _draft_attester_release(context: WriteContext, domain: str, subject: str) -> None:
+    """Removes the attester's key, which is replaced together with the agent's. The accepted measurements stay."""
+    attestation_baseline = ATTESTATION_BASELINE.read(context.proposal, domain, subject)
+    if attestation_baseline is not None and attestation_baseline.public_key:
+        baseline = attestation_pb2.AttestationBaseline()
+        baseline.CopyFrom(attestation_baseline)
+        baseline.ClearField("public_key")
+        context.write(domain, subject, ATTESTATION_BASELINE, baseline)

@@ -125,6 +125,8 @@ class Link:
         #: Until then the link is not dead, because the agent may still keep to an earlier, slower timing.
         self.excused_until_s = now_s
         self.heard_s = now_s
+        #: When its last frame came. `heard_s` is also advanced when this process has stalled.
+        self.last_frame_s = now_s
         self.flow: Flow[nodelink_pb2.ConnectResponse, nodelink_pb2.ConnectRequest] = Flow(
             nodelink_pb2.ConnectResponse, PathEstimate(), new_reassembler(MAX_FRAME_BYTES)
         )
@@ -188,7 +190,7 @@ class Link:
 
     def heard(self, now_s: float) -> None:
         """Notes that a frame has come from the agent."""
-        self.heard_s = now_s
+        self.heard_s = self.last_frame_s = now_s
         if not self.has_answered and self.is_open:
             self.has_answered = True
             rtt_s = min(self.handshake_rtt_s, idle_clock_s() - self._welcomed_s)

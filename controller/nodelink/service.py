@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable
 from typing import Any
 
 from controller.auth.client_identity import CertificateAuthenticator
@@ -19,7 +19,7 @@ from controller.nodelink.session_states import SessionState, Step
 from controller.replica.blobs import BlobStore
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
-from federation.events.aspects import EXISTENCE, LIFECYCLE, PLACEMENT
+from federation.events.aspects import EXISTENCE, LIFECYCLE, PLACEMENT, TPM_BINDING
 from federation.state.state import Applied
 from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc
 
@@ -99,15 +99,22 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
                 lambda b: "it has ended" if authenticator.has_expired(b) else ""
             )
 
-    def _end_if_certificate_invalid(self, why: Callable[[ClientIdentity], str]) -> None:
-        for link in self.links:
+    def _end_if_certificate_invalid(
+        self, why: Callable[[ClientIdentity], str], only: Iterable[Link] | None = None
+    ) -> None:
+        for link in self.links if only is None else only:
             cause = why(link.relayed_certificate) if link.relayed_certificate is not None else ""
             if cause:
                 message = f"the certificate that vouched for {link.node}'s key is no longer valid: {cause}"
                 link.end(nodelink_pb2.LINK_END_IDENTITY, "certificate_ended", message)
 
     def _on_commit(self, applied: Applied) -> None:
-        """Ends the links of nodes that a commit moved, deleted or gave to another controller."""
+        """Ends the links of nodes that a commit moved, deleted, bound to other keys or gave to another controller."""
+        if (authenticator := self.link_manager.authenticator) is not None:
+            bound = (
+                self.links.get(key.subject.partition("/")[2]) for key in applied.of(TPM_BINDING)
+            )
+            self._end_if_certificate_invalid(authenticator.refusal_reason, filter(None, bound))
         table = self._replica.state.authority
         if applied.authority_changed:
             self.links.end_all(

@@ -9,10 +9,12 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from functools import partial
 from pathlib import Path
 from types import ModuleType
 from typing import Any, Protocol, TypeVar
 
+from controller.auth.bound_keys import check_tpm_client
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.auth.oidc import OidcAuthenticator
 from controller.auth.revocation_check import RevocationCheck
@@ -223,6 +225,7 @@ def _authenticator_of(replica: Replica) -> CertificateAuthenticator | None:
     moves = read_moves(replica.config.controller.data_dir)
     authenticator = CertificateAuthenticator(replica.credentials, replica.state, moves=moves)
     authenticator.checks.append(RevocationCheck(replica.revocations).check)
+    authenticator.checks.append(partial(check_tpm_client, replica.state, replica.revocations))
     return authenticator
 
 

@@ -10,6 +10,7 @@ from controller.features.enrollment.join import JoinService
 from controller.features.enrollment.listener import EnrollmentListener
 from controller.features.enrollment.renewal import Renewals, RenewalService
 from controller.features.enrollment.replicas import ReplicaAdmission
+from controller.features.enrollment.tpms import TpmEnrollments
 from controller.features.enrollment.user_renewal import UserRenewal
 from controller.features.enrollment.users import UserAdmission
 from controller.features.enrollment.waiting import WaitingCounter
@@ -33,8 +34,19 @@ def install(host: Host) -> None:
             host.run_on_master(users)
             sources = BackupSources(replica, host.blobs, host.payloads.store, host.config_file)
             replicas = ReplicaAdmission(sources, issuer, authenticator)
+            tpms = TpmEnrollments(
+                replica, issuer, authenticator, waiting.get, host.node_links.links
+            )
             join = JoinService(
-                replica, issuer, authenticator, renewals, waiting.get, children, users, replicas
+                replica,
+                issuer,
+                authenticator,
+                renewals,
+                waiting.get,
+                children,
+                users,
+                replicas,
+                tpms,
             )
             listener = EnrollmentListener(replica, authenticator.credentials, join)
             host.run_always(listener)

@@ -279,7 +279,7 @@ class EnrollmentMethods(_IssuerMethods[enrollment_pb2.Enrollment]):
     def complete(self, resource: enrollment_pb2.Enrollment, facts: Facts, subject: str) -> None:
         """Adds the present stage, and names the keys."""
         record: enrollments.Record = ENROLLMENT.require(facts, resource.domain, subject)
-        resource.node = subject.partition("/")[2]
+        resource.node = record.tpm.node or subject.partition("/")[2]
         resource.stage = stage_at(record, wall_clock_ms())  # type: ignore[assignment]
         resource.key_fingerprint = record.key_hash.hex()
         if record.certificate:

@@ -52,7 +52,8 @@ _TIME_BYTES = 8
 class Nonces:
     """The nonces of one process. `key` is generated when the process starts."""
 
-    def __init__(self, key: bytes) -> None:
+    def __init__(self, key: bytes, life_ms: int = LIFE_MS) -> None:
+        self._life_ms = life_ms
         self._key = key
         self._used: OrderedDict[bytes, int] = OrderedDict()
 
@@ -69,7 +70,7 @@ class Nonces:
         if (
             len(nonce) != NONCE_BYTES
             or not is_ours
-            or not 0 <= age_ms < LIFE_MS
+            or not 0 <= age_ms < self._life_ms
             or nonce in self._used
         ):
             raise EnrollmentRefused(
@@ -83,7 +84,7 @@ class Nonces:
             len(self._used) >= MAX_USED or next(iter(self._used.values())) <= now_ms
         ):
             self._used.popitem(last=False)
-        self._used[nonce] = now_ms + LIFE_MS
+        self._used[nonce] = now_ms + self._life_ms
 
     def _mac(self, prefix: bytes) -> bytes:
         mac = hmac.digest(self._key, prefix, hashlib.sha256)

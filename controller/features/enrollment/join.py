@@ -18,6 +18,7 @@ from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePublicKey
 from google.protobuf.duration_pb2 import Duration
 
 from controller.auth.active_calls import ClientRefused
+from controller.auth.bound_keys import KeyNotBound
 from controller.auth.caller import Caller
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.errors.exceptions import ServiceError
@@ -27,6 +28,7 @@ from controller.features.enrollment.makers import check_maker
 from controller.features.enrollment.pinned_key import check_pinned_key
 from controller.features.enrollment.renewal import Renewals, key_in
 from controller.features.enrollment.replicas import ReplicaAdmission
+from controller.features.enrollment.tpms import TpmEnrollments
 from controller.features.enrollment.users import UserAdmission
 from controller.features.enrollment.wiping import Wipes
 from controller.fleet.audit.entries import write_audit
@@ -34,17 +36,20 @@ from controller.fleet.enrollment import enrollments, tokens
 from controller.fleet.enrollment.enrollments import Newcomer, OpenCounts, Outcome, admit
 from controller.fleet.enrollment.errors import EnrollmentRefused
 from controller.fleet.enrollment.stages import Stage
-from controller.fleet.facts import resource_name
+from controller.fleet.facts import home_of, resource_name
 from controller.fleet.twin.fields import check_id
+from controller.nodelink.agent_keys import draft_tpm_release
 from controller.pki.issuing import Issuer
 from controller.replica.replica import Replica
+from controller.replica.writes import WriteContext
 from controller.rpc.services import Part
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import InvalidWrite
-from federation.events.aspects import ENROLLMENT, JOIN_TOKEN
+from federation.events.aspects import ENROLLMENT, JOIN_TOKEN, TPM_BINDING
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import join_pb2
+from souverix.trust.authority import BACKDATED
 from souverix.trust.certificates import check_time, parse_der, to_der
 from souverix.trust.errors import CertificateRefused, Reason
 from souverix.trust.identity import Kind
@@ -74,9 +79,11 @@ class JoinService(Part):
         children: ChildAdmission,
         users: UserAdmission,
         replicas: ReplicaAdmission,
+        tpms: TpmEnrollments,
     ) -> None:
         super().__init__(replica)
         self._children = children
+        self._tpms = tpms
         self._users = users
         self._replicas = replicas
         self._renewals = renewals
@@ -129,6 +136,20 @@ class JoinService(Part):
             leaf = parse_der(outcome.record.certificate)
             self._check_not_expired(leaf, newcomer)
             return join_pb2.EnrollResponse(issued=self._issuer.answer(leaf))
+
+    async def begin_tpm_enrollment(
+        self, request: join_pb2.BeginTpmEnrollmentRequest, caller: Caller
+    ) -> join_pb2.BeginTpmEnrollmentResponse:
+        """Returns a challenge for a TPM."""
+        with self._attempt(caller):
+            return self._tpms.begin(request.claim)
+
+    async def enroll_by_tpm(
+        self, request: join_pb2.EnrollByTpmRequest, caller: Caller
+    ) -> join_pb2.EnrollByTpmResponse:
+        """Binds a node to the keys in its TPM, or puts the TPM into the queue for approval."""
+        with self._attempt(caller):
+            return await self._tpms.enroll(request, caller.source)
 
     async def join_controller(
         self, request: join_pb2.JoinControllerRequest, caller: Caller
@@ -231,14 +252,18 @@ class JoinService(Part):
 
         def certificate(kind: Kind) -> bytes:
             leaf = self._issuer.issue(key, kind, newcomer.node)
-            self._authenticator.of_presented(
-                to_der(leaf)
-            )  # Check the new certificate now, so that no machine gets one that is refused later.
+            # Check the new certificate now, so that no machine gets one that is refused later. The same commit releases
+            # the node's TPM.
+            with contextlib.suppress(KeyNotBound):
+                self._authenticator.of_presented(to_der(leaf))
             return to_der(leaf)
 
         domain, now_ms = self._own_domain, proposal.wall_ms
         pending = self._open_counts().pending(domain, now_ms)
         outcome = admit(proposal, newcomer, domain, now_ms, pending, certificate)
+        is_for_any = outcome.token is not None and not outcome.token.spec.node
+        if is_for_any and self._open_counts().is_listed(domain, newcomer.node):
+            raise enrollments.name_taken(newcomer.node)
         if outcome.stage is Stage.ISSUED and self._is_not_yet_valid(outcome.record.certificate):
             issued = enrollments.Record()
             issued.CopyFrom(outcome.record)
@@ -255,6 +280,8 @@ class JoinService(Part):
                 domain, newcomer.subject, ENROLLMENT, outcome.record, principal=principal
             )
             write_audit(proposal, _audit_of(newcomer, outcome), domain=domain)
+            if outcome.record.certificate:
+                _release_tpm(proposal, newcomer, parse_der(outcome.record.certificate))
         return outcome
 
     def _is_not_yet_valid(self, certificate: bytes) -> bool:
@@ -288,6 +315,28 @@ class JoinService(Part):
         except (EnrollmentRefused, InvalidWrite, ClientRefused):
             self._failures.note(host, now_s)
             raise
+
+
+def _release_tpm(proposal: Proposal, newcomer: Newcomer, leaf: x509.Certificate) -> None:
+    """Ends the binding of a node that a token has admitted with a key in a file."""
+    subject, principal = f"nodes/{newcomer.node}", f"token:{newcomer.token.id}"
+    home = home_of(proposal, subject, newcomer.token.domain)
+    binding = None if home is None else TPM_BINDING.read(proposal, home.domain, subject)
+    if home is None or binding is None:
+        return
+    context = WriteContext(proposal, principal, False)
+    issued_ms = int((leaf.not_valid_before_utc + BACKDATED).timestamp() * 1000)
+    draft_tpm_release(context, home.domain, subject, issued_ms)
+    if binding.endorsement_key:
+        record = audit_pb2.AuditRecord(
+            principal=principal,
+            action="node.tpm_released",
+            resource=resource_name(home.domain, subject),
+            source=newcomer.source,
+            outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
+            details={"endorsement_key": binding.endorsement_key},
+        )
+        write_audit(proposal, record, domain=home.domain)
 
 
 def _audit_of(newcomer: Newcomer, outcome: Outcome) -> audit_pb2.AuditRecord:

@@ -15,8 +15,10 @@ from controller.auth.identities import ClientIdentity
 from controller.errors.exceptions import ServiceError
 from controller.features.enrollment.attempts import Attempts
 from controller.fleet.audit.entries import write_audit
+from controller.fleet.enrollment.bindings import in_force, point_of, recorded_binding
 from controller.fleet.enrollment.enrollments import certificate_of
 from controller.fleet.enrollment.errors import EnrollmentRefused, RequestRefused
+from controller.fleet.facts import Facts
 from controller.pki.issuing import Issuer
 from controller.replica.replica import Replica
 from controller.rpc.services import Part
@@ -98,7 +100,8 @@ class Renewals:
 
         def check() -> None:
             if identity.kind is not Kind.USER:
-                self._check_not_superseded(client)
+                check_not_superseded(self._replica.state, client)
+                self._check_keeps_bound_key(client, key)
             self._check_rate(identity.principal)
 
         check()
@@ -120,16 +123,14 @@ class Renewals:
         await journal.submit(lambda proposal: write_audit(proposal, record, domain=identity.domain))
         return self._issuer.answer(leaf)
 
-    def _check_not_superseded(self, client: ClientIdentity) -> None:
-        """Raises `EnrollmentRefused` if the machine was replaced by a new enrollment but still has its key."""
-        identity = client.identity
-        last = certificate_of(self._replica.state, identity.domain, identity.name)
-        if last and client.not_before < parse_der(last).not_valid_before_utc:
+    def _check_keeps_bound_key(self, client: ClientIdentity, key: EllipticCurvePublicKey) -> None:
+        node = client.identity.name
+        binding = in_force(recorded_binding(self._replica.state, node, client.domain))
+        if binding is not None and point_of(key) != binding.tls_key:
             raise EnrollmentRefused(
-                "RENEWAL_SUPERSEDED",
-                f"{identity.name} was enrolled anew after this certificate was made; if this is the right machine, "
-                "have a token made for it",
-                subject=f"nodes/{identity.name}",
+                "RENEWAL_KEY_NOT_BOUND",
+                f"the keys of {node} are in its TPM, so its certificate is renewed only for the same key",
+                subject=f"nodes/{node}",
             )
 
     def _check_rate(self, principal: str) -> None:
@@ -177,6 +178,19 @@ class RenewalService(Part):
             caller,
         )
         return renewal_pb2.RenewCertificateResponse(issued=issued)
+
+
+def check_not_superseded(facts: Facts, client: ClientIdentity) -> None:
+    """Raises `EnrollmentRefused` if the machine was replaced by a new enrollment but still has its key."""
+    identity = client.identity
+    last = certificate_of(facts, identity.domain, identity.name)
+    if last and client.not_before < parse_der(last).not_valid_before_utc:
+        raise EnrollmentRefused(
+            "RENEWAL_SUPERSEDED",
+            f"{identity.name} was enrolled anew after this certificate was made; if this is the right machine, "
+            "have a token made for it",
+            subject=f"nodes/{identity.name}",
+        )
 
 
 def no_authority(domain: str) -> ServiceError:

@@ -9,7 +9,9 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from controller.auth.active_calls import ClientRefused
+from controller.auth.bound_keys import check_bound_key
 from controller.auth.client_identity import CertificateAuthenticator
+from controller.auth.identities import ClientIdentity
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.enrollment.errors import EnrollmentRefused
 from controller.fleet.facts import Facts, resource_name
@@ -38,6 +40,7 @@ class _DepartingNode(NamedTuple):
     principal: str
     lifecycle: Key[lifecycle_pb2.LifecycleState]
     order: str
+    client: ClientIdentity
 
 
 class Wipes(Part):
@@ -71,6 +74,8 @@ class Wipes(Part):
                     "WIPE_PROOF_WRONG",
                     f"{departing.principal} did not sign that it has carried out this order",
                 )
+            # A copy of an earlier disk may wipe itself, but does not speak for the node.
+            check_bound_key(self._state, departing.client)
             if _is_open(proposal, departing):
                 self._record(proposal, departing, source, data_wiped=request.data_wiped)
 
@@ -133,6 +138,7 @@ class Wipes(Part):
             client.principal,
             Key(node.home.domain, node.subject, LIFECYCLE),
             f"{node.home.domain}/{node.subject}/{began}",
+            client,
         )
 
 

@@ -62,6 +62,7 @@ def _has_enrolled(facts: Facts, move: DomainMove, node: str) -> bool:
         write is not None
         and write.event().HasField("moved_from")
         and write.body().kind != enrollment_pb2.ENROLLMENT_KIND_RELAY
+        and not write.body().HasField("tpm")  # Its node was created at once.
         and bool(write.body().certificate)
     )
 

@@ -7,7 +7,7 @@ from controller.auth.methods import method_of
 from controller.auth.roles import Role
 from controller.features.nodes.writes import change_of, write_node
 from controller.fleet.attestation.record import verified_ms
-from controller.fleet.facts import Facts, timestamp
+from controller.fleet.facts import Facts
 from controller.fleet.lifecycle.decommissioning import began_ms
 from controller.fleet.lifecycle.stages import Trigger
 from controller.fleet.lifecycle.transitions import TransitionRequest, transit
@@ -15,20 +15,17 @@ from controller.fleet.revocation.nodes import certificate_owner, revocation_of
 from controller.fleet.revocation.targets import subject_of_identity
 from controller.fleet.twin.fields import check_node_spec, check_text
 from controller.fleet.twin.node import NodeAt
-from controller.nodelink.agent_keys import pinned_key
-from controller.nodelink.incidents import draft_resolution
+from controller.nodelink.agent_keys import draft_key_release, draft_tpm_release
 from controller.replica.writes import WriteContext
 from controller.rpc.services import Part
 from federation.errors import InvalidField, InvalidWrite, WrongState
 from federation.events.aspects import (
     ACTUAL_STATE,
-    AGENT_KEY,
     ATTESTATION,
-    ATTESTATION_BASELINE,
     LIFECYCLE,
     NODE_SPEC,
 )
-from souverix.v1 import attestation_pb2, lifecycle_pb2, node_pb2, reconnect_pb2
+from souverix.v1 import lifecycle_pb2, node_pb2
 
 
 class NodeLifecycle(Part):
@@ -78,6 +75,7 @@ class NodeLifecycle(Part):
                 check_node_spec(spec, "hardware")
                 context.write(domain, subject, NODE_SPEC, spec)
                 draft_key_release(context, domain, subject, "the node stands on other hardware")
+                draft_tpm_release(context, domain, subject, proposal.wall_ms)
 
         change = change_of(self._replica, request, caller, decide)
         # Replacing the hardware releases the agent's key, like ResetAgentKey. Accepting measurements needs the same
@@ -138,32 +136,3 @@ class NodeLifecycle(Part):
             f'pki revoke {principal} --domain {domain} --reason "decommissioned"',
             subject=subject,
         )
-
-
-def draft_key_release(context: WriteContext, domain: str, subject: str, reason: str) -> bool:
-    """Gives up the key of a node's agent, and resolves the incident about it. Returns False if none is bound."""
-    proposal, node = context.proposal, subject.partition("/")[2]
-    if not pinned_key(proposal, domain, node):
-        return False
-    released_key = reconnect_pb2.AgentKey(reason=reason, time=timestamp(proposal.wall_ms))
-    context.write(domain, subject, AGENT_KEY, released_key)
-    draft_resolution(
-        proposal,
-        domain,
-        node,
-        principal=context.principal,
-        request_id=context.request_id,
-        request_digest=context.request_digest,
-    )
-    _draft_attester_release(context, domain, subject)
-    return True
-
-
-def _draft_attester_release(context: WriteContext, domain: str, subject: str) -> None:
-    """Removes the attester's key, which is replaced together with the agent's. The accepted measurements stay."""
-    attestation_baseline = ATTESTATION_BASELINE.read(context.proposal, domain, subject)
-    if attestation_baseline is not None and attestation_baseline.public_key:
-        baseline = attestation_pb2.AttestationBaseline()
-        baseline.CopyFrom(attestation_baseline)
-        baseline.ClearField("public_key")
-        context.write(domain, subject, ATTESTATION_BASELINE, baseline)

@@ -5,21 +5,23 @@ Facts are written through a proposal. The certificate is passed in as an argumen
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from copy import deepcopy
 from typing import NamedTuple
 
-from controller.fleet.enrollment import tokens
+from controller.fleet.enrollment import hardware, tokens
+from controller.fleet.enrollment.bindings import binding_of
 from controller.fleet.enrollment.errors import EnrollmentRefused, QueueFull
 from controller.fleet.enrollment.stages import Stage, Step, after, stage_at
-from controller.fleet.facts import Facts, domains_of, resource_name, timestamp
+from controller.fleet.facts import Facts, domains_of, home_of, resource_name, timestamp
 from federation.errors import WrongState
-from federation.events.aspects import ENROLLMENT, JOIN_TOKEN
+from federation.events.aspects import ENDORSEMENT_KEY, ENROLLMENT, JOIN_TOKEN
 from federation.events.identifiers import Key
 from federation.state.state import Applied, State
 from souverix.internal.v1 import facts_pb2
 from souverix.trust.identity import Kind
-from souverix.v1 import enrollment_pb2
+from souverix.v1 import enrollment_pb2, tpm_pb2
 
 #: The kind of subject, and its part of the resource name.
 COLLECTION = "enrollments"
@@ -30,12 +32,62 @@ ENROLLMENT_TTL_MS = 14 * 86_400_000
 #: Most enrollments of one domain that wait at once. Each has used a token, so an operator has asked for all of them.
 MAX_PENDING = 1_000
 
+#: Most TPMs that wait without a token and without a trusted maker. Anybody can make such requests up, and the log keeps
+#: each. Nobody compares more endorsement keys by hand; they belong on a list.
+MAX_PENDING_UNPROVED = 50
+
+#: Most TPMs that wait to become one known node: its own, and those of some copies of its disk.
+MAX_PENDING_OF_NODE = 4
+
+#: Digits of an endorsement key in the id of its enrollment: too many to make a key that fits a given id.
+_TPM_ID_DIGITS = 20
+_TPM_ID = re.compile(f"tpm-[0-9a-f]{{{_TPM_ID_DIGITS}}}")
+
 KINDS = {
     enrollment_pb2.ENROLLMENT_KIND_NODE: Kind.NODE,
     enrollment_pb2.ENROLLMENT_KIND_RELAY: Kind.RELAY,
 }
 
 Record = facts_pb2.EnrollmentRecord
+
+
+class Queue(NamedTuple):
+    """Enrollments that wait under one limit, so that they cannot crowd out others."""
+
+    #: Who waits in it, for messages.
+    members: str
+    limit: int
+
+
+_WITH_TOKENS = Queue("machines with tokens", MAX_PENDING)
+
+
+def queue_of(record: Record) -> Queue:
+    """Returns the queue in which an enrollment waits."""
+    if (
+        record.HasField("tpm")
+        and record.tpm.case != tpm_pb2.TPM_CASE_NEW
+        and not record.tpm.needs_approval
+    ):
+        return Queue(f"TPMs for node {record.tpm.node}", MAX_PENDING_OF_NODE)
+    if record.token or not record.HasField("tpm"):
+        return _WITH_TOKENS
+    if record.tpm.maker:
+        return Queue("TPMs of trusted makers", MAX_PENDING)
+    return Queue("TPMs of unknown makers", MAX_PENDING_UNPROVED)
+
+
+def subject_of_tpm(endorsement_key: str) -> str:
+    """Returns the subject of a TPM's enrollment."""
+    return f"{COLLECTION}/tpm-{endorsement_key[:_TPM_ID_DIGITS]}"
+
+
+def check_not_reserved(node: str) -> None:
+    """Raises `EnrollmentRefused` for a name whose enrollment would be that of a TPM."""
+    if _TPM_ID.fullmatch(node):
+        raise EnrollmentRefused(
+            "ENROLLMENT_NAME_TAKEN", f"names such as {node} are those of TPMs; choose another"
+        )
 
 
 class Newcomer(NamedTuple):
@@ -95,15 +147,19 @@ def admit(
             f"--relay --node {newcomer.node}`",
             subject=f"nodes/{newcomer.node}",
         )
+    check_not_reserved(newcomer.node)
     earlier: Record | None = ENROLLMENT.read(facts, own_domain, newcomer.subject)
     if earlier is not None and (earlier.token, earlier.key_hash) == (
         presented.id,
         newcomer.key_hash,
     ):
+        if not earlier.certificate:
+            _check_files_allowed(facts, token, newcomer)
         return _admit_repeated(earlier, newcomer, now_ms, issue_certificate)
     if tokens.is_used_up(token):
         raise tokens.used_up(token, presented)
     tokens.check_open(token, presented, now_ms)
+    _check_files_allowed(facts, token, newcomer)
     if not token.spec.node:
         _check_name_is_free(facts, newcomer, earlier, now_ms)
     needs_approval = token.spec.needs_approval
@@ -124,6 +180,26 @@ def admit(
     if not needs_approval:
         record.certificate = issue_certificate(KINDS[token.spec.kind])
     return Outcome(Stage(record.stage), record, tokens.used(token, newcomer.node, now_ms))
+
+
+def _check_files_allowed(facts: Facts, token: tokens.Record, newcomer: Newcomer) -> None:
+    """Raises `EnrollmentRefused` if the node must have hardware keys. A relay cannot have them."""
+    own_domain, subject = newcomer.token.domain, f"nodes/{newcomer.node}"
+    home = home_of(facts, subject, own_domain)
+    domain = home.domain if home is not None else own_domain
+    # The certificate of a relay must not be a way to take a bound node out of its TPM.
+    if (
+        token.spec.kind == enrollment_pb2.ENROLLMENT_KIND_RELAY
+        and binding_of(facts, domain, newcomer.node) is None
+    ):
+        return
+    if demanding := hardware.demanding_domain(facts, domain):
+        raise EnrollmentRefused(
+            "HARDWARE_KEYS_DEMANDED",
+            f"domain {demanding} demands hardware keys, and the key of {newcomer.node} is in a file; enroll it by its "
+            "TPM (souverix-node join --tpm)",
+            subject=subject,
+        )
 
 
 def _admit_repeated(
@@ -167,12 +243,17 @@ def _check_name_is_free(
         Stage.LAPSED,
     )
     if is_in_progress or domains_of(facts, node):
-        raise EnrollmentRefused(
-            "ENROLLMENT_NAME_TAKEN",
-            f"the name {newcomer.node} is taken; to enroll a machine as this node, have a token made for it "
-            f"(souverixctl create token --node {newcomer.node})",
-            subject=node,
-        )
+        raise name_taken(newcomer.node)
+
+
+def name_taken(node: str) -> EnrollmentRefused:
+    """Returns the refusal of a machine that asks for the name of another."""
+    return EnrollmentRefused(
+        "ENROLLMENT_NAME_TAKEN",
+        f"the name {node} is taken; to enroll a machine as this node, have a token made for it "
+        f"(souverixctl create token --node {node})",
+        subject=f"nodes/{node}",
+    )
 
 
 def decided(
@@ -185,6 +266,12 @@ def decided(
         raise WrongState(
             f"{name} is {stage.name.lower()}, and cannot be {'approved' if step is Step.APPROVE else 'rejected'} any "
             "more; the machine can come again with a new token",
+            subject=name,
+        )
+    if step is Step.APPROVE and record.tpm.case == tpm_pb2.TPM_CASE_CLONE:
+        raise WrongState(
+            f"{name} has a copy of the disk of {record.tpm.node}, which an approval would lock out; if the copy is "
+            f"to take its place, give it a token (souverixctl create token --node {record.tpm.node})",
             subject=name,
         )
     changed = deepcopy(record)
@@ -200,13 +287,17 @@ def certificate_of(facts: Facts, domain: str, node: str) -> bytes:
 
 
 class OpenCounts:
-    """The counts for one state. `note` must be called after every commit."""
+    """The counts for one state, and the names on its lists. `note` must be called after every commit."""
 
     def __init__(self, state: State) -> None:
         self._state = state
         #: domain -> subject -> expiry, in milliseconds since the epoch.
         self._tokens: dict[str, dict[str, int]] = {}
-        self._pending: dict[str, dict[str, int]] = {}
+        self._pending: dict[tuple[str, Queue], dict[str, int]] = {}
+        #: The queue of each enrollment that was last written as waiting.
+        self._queues: dict[Key, Queue] = {}
+        #: By node, the entries of lists that name it or have named it. None until somebody asks.
+        self._entries: dict[str, set[Key]] | None = None
         for domain, subject in state.subjects_everywhere(tokens.COLLECTION):
             self._update_counts(Key(domain, subject, JOIN_TOKEN))
         for domain, subject in state.subjects_everywhere(COLLECTION):
@@ -216,14 +307,35 @@ class OpenCounts:
         """Updates the counts after a commit."""
         for key in applied.of(JOIN_TOKEN, ENROLLMENT):
             self._update_counts(key)
+        for key in applied.of(ENDORSEMENT_KEY):
+            self._note_entry(key)
+
+    def is_listed(self, own_domain: str, node: str) -> bool:
+        """Tells whether a list in a subtree keeps a name for a TPM."""
+        state = self._state
+        if self._entries is None:
+            self._entries = {}
+            for domain, subject in state.subjects_everywhere(hardware.ENTRIES):
+                self._note_entry(Key(domain, subject, ENDORSEMENT_KEY))
+        keys = (
+            k
+            for k in self._entries.get(node, ())
+            if state.authority.is_within(k.domain, own_domain)
+        )
+        entries = (hardware.entry_at(state, key.domain, key.subject) for key in keys)
+        return any(each is not None and each.node == node for each in entries)
+
+    def _note_entry(self, key: Key) -> None:
+        if self._entries is not None and (entry := key.read(self._state)) is not None:
+            self._entries.setdefault(entry.node, set()).add(key)
 
     def open_tokens(self, domain: str, now_ms: int) -> int:
         """Returns the number of usable tokens of a domain."""
         return _count_open(self._tokens.get(domain, {}), now_ms)
 
-    def pending(self, domain: str, now_ms: int) -> int:
-        """Returns the number of machines that wait for approval in a domain."""
-        return _count_open(self._pending.get(domain, {}), now_ms)
+    def pending(self, domain: str, now_ms: int, queue: Queue = _WITH_TOKENS) -> int:
+        """Returns the number of machines that wait for approval in one queue of a domain."""
+        return _count_open(self._pending.get((domain, queue), {}), now_ms)
 
     def _update_counts(self, key: Key) -> None:
         winner = self._state.winner(key)
@@ -237,7 +349,12 @@ class OpenCounts:
         else:
             record = winner.body_as(ENROLLMENT)
             is_open, expire_time = record.stage == int(Stage.PENDING), record.expire_time
-            expiries = self._pending.setdefault(key.domain, {})
+            if former := self._queues.pop(key, None):
+                self._pending[key.domain, former].pop(key.subject, None)
+            if not is_open:
+                return
+            queue = self._queues[key] = queue_of(record)
+            expiries = self._pending.setdefault((key.domain, queue), {})
         if is_open:
             expiries[key.subject] = expire_time.ToMilliseconds()
         else:

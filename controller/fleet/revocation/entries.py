@@ -105,6 +105,8 @@ class Revocations:
         self._fingerprints: defaultdict[str, set[bytes]] = defaultdict(set)
         #: Subjects of the revocations of an owner's individual certificates, by domain and principal.
         self._subjects_by_owner: defaultdict[tuple[str, str], set[str]] = defaultdict(set)
+        #: When one of them was last made, also if it has ended, in milliseconds since the epoch.
+        self._last_single_ms: dict[tuple[str, str], int] = {}
         #: When entries expire, in milliseconds since the epoch, by domain and subject.
         self._expiries: DeadlineQueue[tuple[str, str]] = DeadlineQueue()
         #: The latest expiry among the removed entries.
@@ -166,6 +168,16 @@ class Revocations:
         subjects = self._subjects_by_owner.get((domain, principal), ())
         return max((self._entries[domain, each].revoke_ms for each in subjects), default=0)
 
+    def has_revoked_since(self, domain: str, principal: str, since_ms: int) -> bool:
+        """Tells whether a single certificate of an identity was revoked after a time, or all that it had then. Ended
+        revocations count, too.
+        """
+        self._refresh()
+        return (
+            self._last_single_ms.get((domain, principal), 0) > since_ms
+            or self.find((), domain, principal, since_ms // 1000, ever=True) is not None
+        )
+
     def in_force(self, domain: str, subject: str) -> Entry | None:
         """Returns the revocation in force for a subject, or None."""
         self._refresh()
@@ -210,7 +222,9 @@ class Revocations:
         if fingerprint is not None:
             self._fingerprints[domain].add(fingerprint)
         if entry.principal:
-            self._subjects_by_owner[domain, entry.principal].add(subject)
+            owner = (domain, entry.principal)
+            self._subjects_by_owner[owner].add(subject)
+            self._last_single_ms[owner] = max(self._last_single_ms.get(owner, 0), entry.revoke_ms)
         if entry.expire_ms is not None:
             self._expiries.put((domain, subject), entry.expire_ms)
 

@@ -14,6 +14,9 @@ from controller.auth.active_calls import ClientRefused
 from controller.auth.client_identity import CertificateAuthenticator, current_client
 from controller.auth.identities import ClientIdentity
 from controller.fleet.command.targets import delivering_controller
+from controller.fleet.enrollment.bindings import binding_of
+from controller.fleet.enrollment.enrollments import certificate_of
+from controller.fleet.enrollment.hardware import demanding_domain
 from controller.fleet.facts import Home, home_of
 from controller.nodelink.agent_keys import pinned_key
 from controller.nodelink.handshake import (
@@ -28,6 +31,7 @@ from controller.nodelink.link_manager import LinkManager
 from controller.nodelink.report_events import highest_report
 from controller.replica.journal import Journal
 from controller.replica.node_rules import freshness_of
+from federation.events.aspects import AGENT_KEY
 from federation.events.chain import key_id_of
 from souverix.agent.v1 import nodelink_pb2
 from souverix.formatting import enum_name
@@ -158,7 +162,35 @@ class Identification:
             )
         self._is_own = True
         await self._check_pinned(home, certificate_owner)
+        await self._check_hardware(home, certificate_owner)
         self.certificate_owner = certificate_owner
+
+    async def _check_hardware(self, home: Home, certificate_owner: ClientIdentity) -> None:
+        """Refuses a key for secrets that is not the bound one, and a newcomer without the TPM that is demanded."""
+        facts, node = self._link_manager.replica.state, self.hello.node
+        binding = binding_of(facts, home.domain, node)
+        if binding is not None and self.encryption_key.public_key not in (b"", binding.secrets_key):
+            await self._refuse(
+                home,
+                reconnect_pb2.INCIDENT_KIND_VOUCHER_REFUSED,
+                "its key for secrets is not the one in its TPM",
+                key_id_of(self.hello.public_key),
+                reason="KEY_NOT_BOUND",
+                certificate_owner=certificate_owner,
+            )
+        # A certificate that was issued by hand has passed no enrollment.
+        if (
+            binding is None
+            and certificate_owner.identity.kind is Kind.NODE
+            and AGENT_KEY.read(facts, home.domain, f"nodes/{node}") is None
+            and not certificate_of(facts, certificate_owner.domain, node)
+            and (demanding := demanding_domain(facts, home.domain))
+        ):
+            raise ConnectionRejected(
+                nodelink_pb2.LINK_END_IDENTITY,
+                f"HARDWARE_KEYS_DEMANDED: domain {demanding} demands hardware keys; enroll {node} by its TPM",
+                REJECTED_RETRY_S,
+            )
 
     def _charge_budget(self, home: Home) -> None:
         """Takes the handshake from the node's budget, because it can record new keys. Raises `ConnectionRejected`."""

@@ -25,7 +25,7 @@ COLUMNS: Columns = {
     "Domain": lambda each: each.domain,
     "Kind": lambda each: label(each, "kind"),
     "Stage": lambda each: label(each, "stage"),
-    "Key": lambda each: each.key_fingerprint,
+    "Key": lambda each: each.tpm.endorsement_key or each.key_fingerprint,
     "From": lambda each: each.source,
     "Asked": lambda each: each.request_time,
     "Decided by": lambda each: each.decide_principal,

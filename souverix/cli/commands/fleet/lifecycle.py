@@ -97,7 +97,7 @@ def set_lifecycle(session: Session, arguments: Sequence[str], **given: Any) -> N
     release-from-quarantine, begin-decommission, begin-emergency-decommission,
     confirm-decommission-step, retire, replace-hardware
 
-    replace-hardware (which removes the pinned key of the agent) and --override-attestation require the role
+    replace-hardware (which removes the agent's pinned key and the TPM) and --override-attestation require the role
     domain-admin.
 
     \b

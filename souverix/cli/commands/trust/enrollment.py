@@ -54,6 +54,20 @@ TOKENS = Resource(
     },
     filters=(option("--open", "Only tokens that can still be used.", "states", flag_value="OPEN"),),
 )
+
+
+def _reason(enrollment: enrollment_pb2.Enrollment) -> str:
+    """Returns the reason of the decision. For a TPM, also its node and maker, and why it waits."""
+    tpm = enrollment.tpm
+    if not tpm.endorsement_key:
+        return enrollment.reason
+    is_pending = enrollment.stage == enrollment_pb2.ENROLLMENT_STAGE_PENDING
+    reason = tpm.wait_reason if is_pending else enrollment.reason
+    return f"TPM for {tpm.node}, maker {tpm.maker or 'not proved'}" + (
+        f": {reason}" if reason else ""
+    )
+
+
 ENROLLMENTS = Resource(
     message=enrollment_pb2.Enrollment,
     noun="enrollment",
@@ -61,14 +75,18 @@ ENROLLMENTS = Resource(
     names="domains/*/enrollments/*",
     example="edge-zone-a1/edge-7",
     columns={
-        "ENROLLMENT": lambda enrollment: f"{enrollment.domain}/{enrollment.node}",
+        "ENROLLMENT": lambda enrollment: (
+            f"{enrollment.domain}/{enrollment.name.rpartition('/')[2]}"
+        ),
         "KIND": "kind",
         "STAGE": "stage",
         "FROM": "source",
         "AGE": "request_time",
-        "KEY": lambda enrollment: enrollment.key_fingerprint[:KEY_DIGITS],
+        "KEY": lambda enrollment: (enrollment.tpm.endorsement_key or enrollment.key_fingerprint)[
+            :KEY_DIGITS
+        ],
         Minor("DECIDED BY"): "decide_principal",
-        "REASON": "reason",
+        "REASON": _reason,
     },
     filters=(
         option(
@@ -175,7 +193,8 @@ TOKENS.add_delete(
     method="Revoke",
 )
 ENROLLMENTS.add_get(
-    "KEY shows the first digits of the key's fingerprint. A waiting machine shows the same digits."
+    "KEY shows the first digits of the key's fingerprint; for a TPM, of its endorsement key. "
+    "A waiting machine shows the same digits."
 )
 ENROLLMENTS.add_describe()
 add_wait(ENROLLMENTS, "stage=PENDING")

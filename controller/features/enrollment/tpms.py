@@ -1,0 +1,349 @@
+"""Enrolls nodes by their TPMs. `controller/fleet/enrollment/tpm_admission.py` decides; this module writes."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+
+import grpc
+from google.protobuf.duration_pb2 import Duration
+
+from controller.auth.active_calls import ClientRefused
+from controller.auth.bound_keys import KeyNotBound
+from controller.auth.client_identity import CertificateAuthenticator
+from controller.errors.exceptions import ServiceError
+from controller.features.enrollment.attempts import RANDOM_BYTES, Attempts, Nonces
+from controller.features.enrollment.makers import check_maker
+from controller.features.enrollment.renewal import ISSUES_PER_S, check_not_superseded
+from controller.fleet.audit.entries import write_audit
+from controller.fleet.enrollment import tokens
+from controller.fleet.enrollment.bindings import in_force, recorded_binding
+from controller.fleet.enrollment.enrollments import OpenCounts, Record, queue_of, subject_of_tpm
+from controller.fleet.enrollment.errors import EnrollmentRefused, QueueFull
+from controller.fleet.enrollment.hardware import listed, maker_of
+from controller.fleet.enrollment.stages import Stage, stage_at
+from controller.fleet.enrollment.tpm_admission import Applicant, Site, TpmAdmission, Verdict
+from controller.fleet.enrollment.tpm_proofs import Claim
+from controller.fleet.facts import Facts, exists, home_of, resource_name
+from controller.fleet.twin.fields import check_node_spec
+from controller.nodelink.agent_keys import draft_key_release, pinned_key
+from controller.nodelink.links import Links
+from controller.pki.issuing import Issuer
+from controller.replica.node_rules import OPERATE, draft_node
+from controller.replica.replica import Replica
+from controller.replica.writes import WriteContext
+from controller.rpc.services import Part
+from controller.scheduling.steady_clock import wall_clock_ms
+from controller.sync.autonomy import is_bound
+from federation.events.aspects import ENROLLMENT, JOIN_TOKEN, LINK_STATE, TPM_BINDING
+from federation.writes.proposal import Proposal
+from souverix.agent.v1 import join_pb2
+from souverix.formatting import enum_field_name
+from souverix.trust.certificates import identity_of, parse_der, to_der
+from souverix.trust.identity import Kind
+from souverix.trust.keys import Ed25519Verifier, is_signed_by_tls_key, public_key_hash
+from souverix.trust.renewal import NONCE_BYTES, tpm_claim_message
+from souverix.v1 import audit_pb2, node_pb2, tpm_pb2
+
+#: How long a challenge is valid. A slow TPM takes minutes to derive an RSA endorsement key.
+CHALLENGE_LIFE_MS = 600_000
+
+#: When a waiting TPM should ask again, in seconds: at first, and at last. Each request is a whole proof, so the
+#: pause is a tenth of the time that it has waited.
+FIRST_RETRY_S, LAST_RETRY_S = 2, 60
+
+#: How often one TPM's enrollment may change in a row: enough for some power cuts during a repair. The log keeps each.
+CHANGES_BURST = 10
+
+
+class TpmEnrollments(Part):
+    """The enrollments by TPM of one replica."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        issuer: Issuer,
+        authenticator: CertificateAuthenticator,
+        waiting: Callable[[], OpenCounts],
+        links: Links,
+    ) -> None:
+        super().__init__(replica)
+        self._issuer = issuer
+        self._authenticator = authenticator
+        self._open_counts = waiting
+        self._links = links
+        self._nonces = Nonces(os.urandom(NONCE_BYTES), CHALLENGE_LIFE_MS)
+        self._challenge_key = os.urandom(NONCE_BYTES)
+        self._changes = Attempts(ISSUES_PER_S, CHANGES_BURST)
+
+    def begin(self, claim: bytes) -> join_pb2.BeginTpmEnrollmentResponse:
+        """Returns a challenge. Raises `EnrollmentRefused`, `InvalidWrite`, and `JournalClosed` on a standby."""
+        self._replica.journal()
+        nonce = self._nonces.issue(os.urandom(RANDOM_BYTES), wall_clock_ms())
+        credentials = Claim(claim).credentials(self._challenge_key, nonce)
+        return join_pb2.BeginTpmEnrollmentResponse(nonce=nonce, credentials=credentials)
+
+    async def enroll(
+        self, request: join_pb2.EnrollByTpmRequest, source: str
+    ) -> join_pb2.EnrollByTpmResponse:
+        """Verifies a proof, and binds its keys or lets it wait.
+
+        Raises `EnrollmentRefused`, `ClientRefused`, `ServiceError`, and the errors of issuer and journal.
+        """
+        journal, claim = self._replica.journal(), Claim(request.claim)
+        applicant = self._proved(claim, request, source)
+        record = self._decide(self._state, applicant, wall_clock_ms()).record
+        if self._needs_certificate(record) or record != self._recorded(self._state, record):
+            decide = partial(self._draft, applicant=applicant, claim=claim)
+            record = (await self._issuer.submit(journal.submit, decide)).value
+        if record.certificate:
+            return join_pb2.EnrollByTpmResponse(
+                issued=self._issuer.answer(parse_der(record.certificate))
+            )
+        return join_pb2.EnrollByTpmResponse(pending=self._pending(record))
+
+    def _proved(self, claim: Claim, request: join_pb2.EnrollByTpmRequest, source: str) -> Applicant:
+        try:
+            self._nonces.check(request.nonce, wall_clock_ms())
+        except EnrollmentRefused as error:
+            raise ServiceError(
+                grpc.StatusCode.UNAVAILABLE,
+                "TPM_CHALLENGE_UNKNOWN",
+                "the challenge was not given out here, was used, or is too old; begin the enrollment anew",
+            ) from error
+        claim.verify(self._challenge_key, request)
+        self._nonces.use(request.nonce, wall_clock_ms())
+        said = claim.message
+        if said.token:
+            check_maker(self._replica, said.token)
+        makers = {}
+        for key, offered in zip(claim.endorsement_keys, said.endorsement_keys, strict=True):
+            entry = listed(self._state, self._own_domain, key.fingerprint)
+            domain = entry.domain if entry is not None else self._own_domain
+            makers[key.fingerprint] = maker_of(
+                self._state, domain, offered.certificate, key.key, wall_clock_ms()
+            )
+        return Applicant(
+            makers,
+            said.attestation_key,
+            claim.tls_key.point,
+            claim.secrets_key.point,
+            said.node,
+            self._has_agent_key(said, request) or self._has_certificate(said, request),
+            tokens.read(said.token) if said.token else None,
+            source,
+            said.run,
+        )
+
+    def _has_agent_key(self, said: join_pb2.TpmClaim, request: join_pb2.EnrollByTpmRequest) -> bool:
+        home = home_of(self._state, f"nodes/{said.node}", self._own_domain)
+        pinned = pinned_key(self._state, home.domain, said.node) if home is not None else b""
+        message = tpm_claim_message(request.nonce, request.claim)
+        return bool(pinned) and Ed25519Verifier().verify(pinned, message, request.agent_signature)
+
+    def _has_certificate(
+        self, said: join_pb2.TpmClaim, request: join_pb2.EnrollByTpmRequest
+    ) -> bool:
+        """Tells whether the machine has the key of a certificate that the node has, or had until it was bound."""
+        if not said.certificate:
+            return False
+        client = None
+        try:
+            client = self._authenticator.of_presented(said.certificate, self._issuer.recovery)
+            check_not_superseded(self._state, client)
+        except KeyNotBound as refusal:
+            if in_force(recorded_binding(self._state, said.node, self._own_domain)):
+                client = refusal.client
+        except (ClientRefused, EnrollmentRefused):
+            return False  # A list or a token may admit the machine without it.
+        return (
+            client is not None
+            and (client.principal, client.domain) == (f"node:{said.node}", self._own_domain)
+            and is_signed_by_tls_key(
+                parse_der(said.certificate).public_key(),
+                tpm_claim_message(request.nonce, request.claim),
+                request.certificate_signature,
+            )
+        )
+
+    def _decide(self, facts: Facts, applicant: Applicant, now_ms: int) -> Verdict:
+        """Returns the verdict, if there is room and authority for it."""
+        if not self._state.authority.term_of(self._own_domain):
+            raise _not_now("this controller waits for its first contact with the parent")
+        lists_node = partial(self._open_counts().is_listed, self._own_domain)
+        site = Site(self._own_domain, self._replica.revocations, lists_node, self._is_heard)
+        verdict = TpmAdmission(facts, site, applicant, now_ms).verdict()
+        record = verdict.record
+        if record.stage == int(Stage.PENDING):
+            earlier, queue = self._recorded(facts, record), queue_of(record)
+            has_place = (
+                earlier
+                and stage_at(earlier, now_ms) is Stage.PENDING
+                and queue_of(earlier) == queue
+            )
+            if (
+                not has_place
+                and self._open_counts().pending(self._own_domain, now_ms, queue) >= queue.limit
+            ):
+                raise QueueFull(
+                    f"{queue.limit} {queue.members} wait for approval in domain {self._own_domain} already; decide "
+                    f"about them, or list the endorsement key {record.tpm.endorsement_key}",
+                    domain=self._own_domain,
+                )
+        elif not exists(facts, verdict.domain, f"nodes/{record.tpm.node}") and is_bound(
+            self._replica, OPERATE
+        ):
+            raise _not_now(
+                "this controller cannot reach its parent, and has no autonomy (can_operate_isolated) to create nodes"
+            )
+        return verdict
+
+    def _is_heard(self, node: str, after_ms: int, runs: Sequence[str]) -> bool:
+        link = self._links.get(node)
+        if link is not None:
+            heard_ms = wall_clock_ms() - (time.monotonic() - link.last_frame_s) * 1000
+            return link.run not in runs and heard_ms > after_ms
+        home = home_of(self._state, f"nodes/{node}", self._own_domain)
+        last = None if home is None else LINK_STATE.read(self._state, home.domain, f"nodes/{node}")
+        return (
+            last is not None
+            and last.run not in runs
+            and last.last_seen_time.ToMilliseconds() > after_ms
+        )
+
+    def _recorded(self, facts: Facts, record: Record) -> Record | None:
+        return ENROLLMENT.read(facts, self._own_domain, subject_of_tpm(record.tpm.endorsement_key))
+
+    def _needs_certificate(self, record: Record) -> bool:
+        """A machine whose reply was lost gets the same certificate again, while that serves."""
+        if not record.certificate:
+            return record.stage == int(Stage.ISSUED)
+        leaf = parse_der(record.certificate)
+        is_valid = leaf.not_valid_before_utc <= self._issuer.now() < leaf.not_valid_after_utc
+        return (
+            not is_valid
+            or identity_of(leaf).domain != self._own_domain
+            or self._issuer.has_replaced(leaf)
+        )
+
+    def _check_rate(self, record: Record) -> None:
+        if wait_s := self._changes.wait_s(record.tpm.endorsement_key, time.monotonic()):
+            raise ServiceError(
+                grpc.StatusCode.RESOURCE_EXHAUSTED,
+                "ENROLLMENT_ATTEMPTS_EXCEEDED",
+                f"this TPM has enrolled {CHANGES_BURST} times in a row; the next time in {wait_s:.0f} s",
+                retry_after_ms=int(wait_s * 1000) + 1,
+            )
+
+    def _draft(self, proposal: Proposal, applicant: Applicant, claim: Claim) -> Record:
+        """Decides again, since other commits may have come between, and writes all in one commit."""
+        verdict = self._decide(proposal, applicant, proposal.wall_ms)
+        record, domain, key = verdict.record, self._own_domain, claim.tls_key.p256_key
+        self._check_rate(record)
+        if self._needs_certificate(record):
+            record.certificate = to_der(self._issuer.issue(key, Kind.NODE, record.tpm.node))
+            record.key_hash = public_key_hash(key)
+        self._changes.note(record.tpm.endorsement_key, time.monotonic())
+        principal = f"tpm:{record.tpm.endorsement_key[:16]}"
+        if verdict.token is not None and applicant.token is not None:
+            proposal.write(
+                domain, applicant.token.subject, JOIN_TOKEN, verdict.token, principal=principal
+            )
+        if verdict.binding is not None:
+            context = WriteContext(proposal, principal, False)
+            _draft_binding(context, verdict, verdict.binding, applicant, claim.message.spec)
+        if record != self._recorded(proposal, record):
+            subject = subject_of_tpm(record.tpm.endorsement_key)
+            proposal.write(domain, subject, ENROLLMENT, record, principal=principal)
+            action = "certificate.enrolled" if record.certificate else "enrollment.requested"
+            if record.tpm.case == tpm_pb2.TPM_CASE_CLONE and not record.certificate:
+                action = "enrollment.clone_found"
+            entry = _audit_of(
+                record, action, resource_name(domain, subject), principal, applicant.source
+            )
+            write_audit(proposal, entry, domain=domain)
+        return record
+
+    def _pending(self, record: Record) -> join_pb2.EnrollmentPending:
+        """Raises `EnrollmentRefused` for a clone."""
+        tpm = record.tpm
+        if tpm.case == tpm_pb2.TPM_CASE_CLONE:
+            raise EnrollmentRefused(
+                "TPM_CLONE",
+                f"this machine has a copy of the disk of {tpm.node}, which runs elsewhere with its own TPM; delete "
+                "the state directory here, and enroll this machine under a name of its own",
+                subject=f"nodes/{tpm.node}",
+            )
+        waited_s = wall_clock_ms() // 1000 - record.request_time.seconds
+        name = f"{self._own_domain}/{subject_of_tpm(tpm.endorsement_key).partition('/')[2]}"
+        return join_pb2.EnrollmentPending(
+            retry_after=Duration(seconds=min(max(waited_s // 10, FIRST_RETRY_S), LAST_RETRY_S)),
+            expire_time=record.expire_time,
+            message=f"TPM {tpm.endorsement_key[:16]} waits for approval as {tpm.node}, because {tpm.wait_reason}. "
+            f"An administrator approves it with: souverixctl pki approve {name}",
+        )
+
+
+def _draft_binding(
+    context: WriteContext,
+    verdict: Verdict,
+    binding: tpm_pb2.TpmBinding,
+    applicant: Applicant,
+    described: node_pb2.NodeSpec,
+) -> None:
+    """Binds the keys. Creates the node, or gives up the agent's key if the machine does not have it."""
+    proposal, domain, subject = context.proposal, verdict.domain, f"nodes/{verdict.record.tpm.node}"
+    if not exists(proposal, domain, subject):
+        spec = node_pb2.NodeSpec()
+        spec.CopyFrom(described)
+        spec.labels.update(verdict.labels)
+        check_node_spec(spec)
+        authority = proposal.state.authority.records.get(domain)
+        is_master = (
+            authority is not None and authority.master_of_record == proposal.identity.controller
+        )
+        draft_node(context._replace(unconfirmed=not is_master), domain, subject, spec, None)
+    elif not applicant.has_disk:
+        draft_key_release(
+            context, domain, subject, "the node has enrolled by a TPM, with another disk"
+        )
+    context.write(domain, subject, TPM_BINDING, binding)
+    entry = _audit_of(
+        verdict.record,
+        "node.tpm_bound",
+        resource_name(domain, subject),
+        context.principal,
+        applicant.source,
+    )
+    write_audit(proposal, entry, domain=domain)
+
+
+def _audit_of(
+    record: Record, action: str, resource: str, principal: str, source: str
+) -> audit_pb2.AuditRecord:
+    details = {
+        "bearer": f"node:{record.tpm.node}",
+        "endorsement_key": record.tpm.endorsement_key,
+        "case": enum_field_name(record.tpm, "case").lower(),
+    }
+    if record.certificate:
+        details["fingerprint"] = hashlib.sha256(record.certificate).hexdigest()
+    return audit_pb2.AuditRecord(
+        principal=principal,
+        action=action,
+        resource=resource,
+        source=source,
+        outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
+        details=details,
+    )
+
+
+def _not_now(why: str) -> ServiceError:
+    return ServiceError(
+        grpc.StatusCode.UNAVAILABLE,
+        "ENROLLMENT_POSTPONED",
+        f"{why}; nodes enroll when the link is up",
+    )

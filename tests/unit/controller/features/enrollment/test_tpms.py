@@ -1,0 +1,316 @@
+"""Enrollment by TPM and the binding that it leaves, with swtpm and a running controller."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+
+from controller.features.attention.checks import enrollments as kinds
+from controller.features.enrollment import join
+from controller.fleet.enrollment import enrollments
+from controller.scheduling.steady_clock import wall_clock_ms
+from federation.events.aspects import NODE_SPEC
+from souverix.tpm import device
+from souverix.tpm.structures import Attribute, KeyKind
+from souverix.trust.certificates import to_der
+from souverix.trust.identity import Kind
+from souverix.trust.keys import new_tls_key
+from souverix.v1 import domain_pb2, enrollment_pb2, node_pb2, revocation_pb2, tpm_pb2
+from tests.unit.controller.enrolling import DOMAIN, RELAY, laid_out
+from tests.unit.controller.features.enrollment.tpm_machines import Site, refused, site_of
+from tools.lab.stubs import Stub
+from tools.lab.waiting import until
+
+NOT_BOUND = "this certificate is for another key"
+
+
+@pytest.fixture
+async def site(
+    tmp_path: Path, new_tpm: Any, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[Site]:
+    monkeypatch.setattr(join, "FAILURES_BURST", 100)  # All machines have one address.
+    async with site_of(laid_out(tmp_path), new_tpm) as running:
+        yield running
+
+
+async def next_second() -> None:
+    """Certificates and revocations have whole seconds."""
+    second = wall_clock_ms() // 1000
+    await until(lambda: wall_clock_ms() // 1000 > second)
+
+
+async def test_a_list_gives_name_and_place_by_any_endorsement_key(site: Site) -> None:
+    await site.stub.CreateDomain(
+        domain_pb2.CreateDomainRequest(
+            domain_id="hall", parent=DOMAIN, spec={"kind": "DOMAIN_KIND_EDGE_ZONE"}
+        )
+    )
+    machine = await site.machine("localhost", endorsement_keys=("rsa2048", "p384"))
+    await site.list(machine, "n1", 1, "hall", rack="7")
+    assert not await machine.enroll()
+    assert NODE_SPEC.require(site.state, "hall", "nodes/n1").labels == {"rack": "7"}
+    assert site.binding().endorsement_key == machine.swtpm.fingerprints[1]
+    assert site.binding().evidence == tpm_pb2.TPM_EVIDENCE_LISTED
+    assert "key for secrets" in await machine.link(bytes(32))
+    assert not await machine.link(machine.keys.secrets.public.point)
+
+    first = machine.own
+    assert not await machine.enroll()
+    assert machine.own == first
+    assert len(site.zone.audited("node.tpm_bound")) == 1
+    await refused(machine.recover(new_tls_key()), "only for the same key")
+    await site.list(machine, "n2", 0)
+    await refused(machine.enroll(), "a TPM belongs to one node")
+
+    # The list of a domain has no say about a node outside it.
+    await site.bound("above")
+    other = await site.machine()
+    await site.list(other, "above", 0, "hall")
+    await refused(other.enroll(), "is taken")
+
+
+async def test_forged_proofs_are_refused(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    machine, victim, send = await site.machine(), await site.machine(), site.zone.join.EnrollByTpm
+    await site.list(machine, "n1")
+    await site.list(victim, "n2")
+    foreign = await victim.claim()
+
+    claim = await machine.claim()
+    claim.endorsement_keys.extend(foreign.endorsement_keys)
+    proof = await machine.proof(claim)
+    proof.activated.append(proof.activated[0])
+    await refused(send(proof), "has not activated")
+    for field in ("tls_key", "secrets_key"):
+        claim = await machine.claim()
+        setattr(claim, field, getattr(foreign, field))
+        await refused(machine.enroll(claim=claim), "has not certified")
+    earlier, proof = [await machine.proof(await machine.claim()) for _ in range(2)]
+    proof.tls_certification.CopyFrom(earlier.tls_certification)
+    await refused(send(proof), "has not certified")
+    proof.tls_certification.CopyFrom((await victim.proof(foreign)).tls_certification)
+    await refused(send(proof), "not that of the attestation key")
+
+    machine.keys = replace(machine.keys, attestation=machine.keys.tls)
+    await refused(machine.enroll(), "the attestation key has the attributes")
+
+    fixed = vars(device)["key_template"]
+
+    def exportable(kind: KeyKind) -> bytes:
+        template = bytearray(fixed(kind))
+        if kind is KeyKind.SIGNING:
+            template[7] ^= Attribute.FIXED_TPM | Attribute.FIXED_PARENT
+        return bytes(template)
+
+    monkeypatch.setattr(device, "key_template", exportable)
+    await machine.make_keys()
+    await refused(machine.enroll(), "can exist outside its TPM")
+    claim = await machine.claim()
+    claim.tls_key = claim.tls_key[:4] + foreign.tls_key[4:8] + claim.tls_key[8:]
+    await refused(machine.enroll(claim=claim), "has not certified")
+    assert not site.zone.audited("node.tpm_bound")
+
+    assert (await send(earlier)).HasField("issued")
+    await refused(send(earlier), "was used")
+
+
+async def test_another_process_has_the_binding_and_not_the_challenge(
+    tmp_path: Path, new_tpm: Any
+) -> None:
+    federation = laid_out(tmp_path)
+    async with site_of(federation, new_tpm) as site:
+        machine = await site.bound()
+        first, proof = machine.own, await machine.proof(await machine.claim())
+    async with site_of(federation, new_tpm) as machine.site:
+        call = machine.site.zone.join.EnrollByTpm(proof)
+        assert await refused(call, "anew") == grpc.StatusCode.UNAVAILABLE
+        assert not await machine.enroll()
+        assert machine.own == first
+
+
+async def test_strangers_wait_within_bounds_and_take_no_name(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(enrollments, "MAX_PENDING_UNPROVED", 1)
+    forger, genuine, expected = [await site.machine(node) for node in ("n1", "n2", "")]
+    await refused(forger.enroll(), "has no list")
+    await site.trust(genuine)
+    await site.list(expected, "n1")
+    await refused(forger.enroll(), "is taken")
+    for node in ("n1", expected.subject.partition("/")[2]):
+        await refused(site.zone.enroll(await site.zone.token(), node, new_tls_key()), node)
+
+    for forger.node in ("n2", "n3"):
+        await forger.make_keys()
+        claim = await forger.claim()
+        claim.endorsement_keys[0].certificate = (
+            (await genuine.claim()).endorsement_keys[0].certificate
+        )
+        assert "as n2, because it is on no list" in await forger.enroll(claim=claim)
+    assert len(site.zone.audited("enrollment.requested")) == 1
+    bare = await genuine.claim()
+    bare.endorsement_keys[0].ClearField("certificate")
+    await refused(genuine.enroll(claim=bare), "TPMs of unknown makers wait")
+    assert await genuine.enroll()
+    assert genuine.items() == [kinds.ENROLLMENT_PENDING]
+    shown = (await site.stub.ListEnrollments(enrollment_pb2.ListEnrollmentsRequest())).enrollments
+    assert {each.name: (each.node, each.tpm.maker) for each in shown} == {
+        forger.enrollment: ("n2", ""),
+        genuine.enrollment: ("n2", "acme"),
+    }
+    assert not await expected.enroll()
+
+    await genuine.approve()
+    await forger.approve()
+    assert not await genuine.enroll()
+    assert site.binding("n2").evidence == tpm_pb2.TPM_EVIDENCE_MAKER
+    await refused(forger.enroll(), "is taken")
+
+
+async def test_a_token_proves_no_hardware_and_a_demand_spares_enrolled_nodes(site: Site) -> None:
+    old, first, second = (
+        await site.in_files("old"),
+        await site.machine("n1"),
+        await site.machine("n2"),
+    )
+    token = await site.zone.token()
+    assert not await first.enroll(token)
+    assert not await first.enroll(token)
+    assert not site.binding().evidence
+    await refused(second.enroll(token), "the token was used")
+
+    await site.demand_hardware()
+    token = await site.zone.token()
+    await refused(site.zone.enroll(token, "n2", new_tls_key()), "demands hardware keys")
+    await refused(
+        site.zone.enroll(await site.zone.token(RELAY, node="n1"), "n1", new_tls_key()), "demands"
+    )
+    second.own = site.by_hand(Kind.NODE, "n2")
+    assert "demands hardware keys" in await second.link()
+    assert "demands hardware keys" in await second.enroll(token)
+    await second.approve()
+    assert not await second.enroll(token)
+    assert site.binding("n2").evidence == tpm_pb2.TPM_EVIDENCE_APPROVED
+    old.own = await old.recover(new_tls_key())
+    assert not await old.link()
+
+
+async def test_a_thief_cannot_move_first_and_his_copy_ends_with_the_move(site: Site) -> None:
+    node = await site.in_files()
+    assert not await node.link()
+    thief = await node.copy_disk()
+    assert "a copy of the node's disk" in await thief.enroll()
+    assert await node.enroll()
+    await node.recover()
+    await node.approve()
+    assert not await node.enroll()
+    assert NOT_BOUND in (await node.hear("goodbye")).goodbye.message
+    assert NOT_BOUND in await thief.link()
+    await refused(thief.recover(), NOT_BOUND)
+    await refused(
+        Stub(site.channel_as(thief.own)).GetNode(node_pb2.GetNodeRequest(name="nodes/n1")),
+        NOT_BOUND,
+    )
+    await thief.approve()  # It was asked for as a move, which it is no more.
+    assert "another TPM" in await thief.enroll()
+    assert not await node.link()
+
+    await site.stub.ResetAgentKey(node_pb2.ResetAgentKeyRequest(name="nodes/n1", reason="lost"))
+    assert NOT_BOUND in await thief.link()
+    await next_second()
+    await site.transit("QUARANTINE", exit_condition="new hardware")
+    await site.transit("REPLACE_HARDWARE", hardware={"serial_number": "2"})
+    for machine in (node, thief):
+        await refused(machine.recover(), "was given up")
+    await site.list(node, "n1")
+    assert "has given this TPM up" in await node.enroll()
+    spare = await site.machine("n1")
+    assert "former hardware" in await spare.enroll()
+    await site.list(spare, "n1")
+    assert not await spare.enroll()
+
+
+async def test_the_same_tpm_enrolls_again_by_itself_while_it_is_listed(site: Site) -> None:
+    node = await site.bound()
+    assert not node.items()
+    await node.clear()
+    assert not await node.enroll()
+    assert node.items() == [kinds.TPM_CLEARED]
+    assert not node.items(kinds.CLEARED_SHOWN_MS)
+    assert not await node.link()
+
+    node.node, node.agent_key = "localhost", node.agent_key.generate()
+    await node.make_keys()
+    assert not await node.enroll()
+    assert not await node.link()
+    cases = [each.details["case"] for each in site.zone.audited("node.tpm_bound")]
+    assert cases == ["new", "cleared", "reinstalled"]
+    await site.list(node, "")
+    await node.clear()
+    assert "on no list any more" in await node.enroll()
+
+
+async def test_another_tpm_is_a_clone_once_the_node_is_heard(site: Site) -> None:
+    node = await site.bound()
+    copy, repaired = await node.copy_disk(), await node.copy_disk()
+    repaired.run = node.run
+    for machine in (copy, repaired, copy):
+        assert "replaced, or the disk was copied" in await machine.enroll()
+    assert copy.items() == [kinds.TPM_REPLACED]
+    assert not await node.link()
+    await refused(copy.enroll(), "runs elsewhere")
+    assert copy.items() == [kinds.NODE_CLONED]
+    assert site.zone.audited("enrollment.clone_found")
+    await refused(copy.approve(), "would lock out")
+    await site.stub.RejectEnrollment(
+        enrollment_pb2.RejectEnrollmentRequest(name=copy.enrollment, reason="stolen")
+    )
+    await refused(copy.enroll(), "stolen")
+    assert not copy.items()
+
+    await site.list(repaired, "n1")
+    assert await repaired.enroll()  # The list names two TPMs.
+    await repaired.approve()
+    assert not await repaired.enroll()
+    assert not await repaired.link()
+    await site.list(repaired, "")
+    assert "has given this TPM up" in await node.enroll()
+
+
+async def test_a_revoked_node_comes_back_only_with_a_new_token(site: Site) -> None:
+    node, token = await site.bound(), await site.zone.token(node="n1")
+    assert not await node.enroll(token)
+    renewed = await node.recover()
+    await site.stub.RevokeCertificate(
+        revocation_pb2.RevokeCertificateRequest(
+            domain=DOMAIN, certificate=to_der(renewed.leaf), reason="stolen"
+        )
+    )
+    await refused(node.recover(), "was revoked")  # The earlier certificate has the same key.
+    await refused(node.enroll(), "was revoked")
+    await node.clear()
+    for each in ("", token, await site.zone.token()):
+        await refused(node.enroll(each), "was revoked")
+    assert not await node.enroll(await site.zone.token(node="n1"))
+    assert not await node.link()
+
+    await site.transit("BEGIN_EMERGENCY_DECOMMISSION")
+    await refused(node.enroll(), "out of service")
+    await site.transit("RETIRE")
+    await refused(node.enroll(), "out of service")
+    node.node = ""
+    await site.list(node, "n2")
+    assert not await node.enroll()
+
+
+async def test_a_token_for_the_node_releases_its_tpm(site: Site) -> None:
+    node, plain = await site.bound(), await site.in_files()
+    assert not site.binding().endorsement_key
+    assert site.zone.audited("node.tpm_released")
+    await plain.recover(new_tls_key())
+    await refused(node.recover(), "was given up")
+    assert await node.enroll()

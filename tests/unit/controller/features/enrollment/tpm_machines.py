@@ -1,0 +1,277 @@
+"""Machines with simulated TPMs whose calls a test makes one by one, at a running controller."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import uuid
+from collections.abc import AsyncIterator, Callable
+from typing import Any
+
+import grpc
+import pytest
+
+from controller.features.attention.checks.enrollments import check_enrollment
+from controller.features.attention.fact_check import CheckContext
+from controller.fleet.attention.rules import Limits
+from controller.fleet.enrollment import hardware
+from controller.fleet.enrollment.bindings import recorded_binding
+from controller.fleet.enrollment.enrollments import subject_of_tpm
+from controller.pki.signing import Ed25519Signer
+from controller.scheduling.steady_clock import wall_clock_ms
+from federation.events.aspects import DOMAIN_SPEC, ENDORSEMENT_KEY, EXISTENCE, TPM_MAKER
+from federation.writes.proposal import Proposal
+from souverix.agent.v1 import join_pb2, nodelink_pb2
+from souverix.internal.v1.facts_pb2 import Existence
+from souverix.tpm.keys import NodeKeys
+from souverix.trust.authority import new_request
+from souverix.trust.certificates import parse_der, parse_pem, to_der
+from souverix.trust.channels import ClientTls
+from souverix.trust.files import Credentials, TrustFiles
+from souverix.trust.identity import Kind
+from souverix.trust.keys import TlsKey, new_tls_key, sign_with_tls_key
+from souverix.trust.renewal import sign, tpm_claim_digest, tpm_claim_message
+from souverix.v1 import domain_pb2, endorsement_pb2, enrollment_pb2, node_pb2
+from tests.unit.controller.enrolling import DOMAIN, Enrolling, enrolling
+from tests.unit.controller.nodelink.scripted_links import ScriptedRelay, proof_of
+from tools.lab.channels import open_channel
+from tools.lab.federation import LocalFederation
+from tools.lab.swtpm import Swtpm
+
+
+async def refused(call: Any, words: str) -> grpc.StatusCode:
+    with pytest.raises(grpc.aio.AioRpcError) as error:
+        await call
+    assert words in str(error.value.details())
+    return error.value.code()
+
+
+class Site:
+    """The controller, and a relay through which machines link."""
+
+    def __init__(
+        self, zone: Enrolling, stack: contextlib.AsyncExitStack, new_tpm: Callable[..., Swtpm]
+    ) -> None:
+        self.zone, self.stub, self.state = zone, zone.stub, zone.replica.state
+        self._stack, self._new_tpm = stack, new_tpm
+        self._tls = zone.federation.certificates.client_tls(DOMAIN)
+        self.relay = ScriptedRelay(self, shown=self.by_hand(Kind.RELAY, "relay-1"))  # type: ignore[arg-type]
+        self.streams = itertools.count()
+
+    def by_hand(self, kind: Kind, name: str) -> Credentials:
+        return TrustFiles.in_directory(
+            self.zone.federation.certificates.leaf(DOMAIN, kind, name)
+        ).read()
+
+    def channel_as(self, shown: Credentials) -> grpc.aio.Channel:
+        tls = ClientTls.of(shown, self._tls.server_name)
+        channel = open_channel(self.zone.federation.address(DOMAIN), (), tls)
+        self._stack.push_async_callback(channel.close)
+        return channel
+
+    def credentials(self, key: TlsKey, issued: join_pb2.IssuedCertificate) -> Credentials:
+        return Credentials(
+            key, tuple(map(parse_der, issued.certificates)), tuple(parse_pem(self._tls.roots_pem))
+        )
+
+    async def machine(self, node: str = "", **options: Any) -> Machine:
+        machine = Machine(self, await asyncio.to_thread(self._new_tpm, **options), node)
+        await machine.make_keys()
+        return machine
+
+    async def bound(self, node: str = "n1") -> Machine:
+        """Returns a machine that has enrolled from a list, and is linked."""
+        machine = await self.machine()
+        await self.list(machine, node)
+        assert not await machine.enroll()
+        assert not await machine.link()
+        return machine
+
+    async def in_files(self, node: str = "n1") -> Machine:
+        """Returns a machine that has enrolled without its TPM."""
+        machine, key = await self.machine(node), new_tls_key()
+        reply = await self.zone.enroll(await self.zone.token(node=node), node, key)
+        machine.own = machine.in_files = self.credentials(key, reply.issued)
+        return machine
+
+    async def list(
+        self, machine: Machine, node: str, number: int = 0, domain: str = DOMAIN, **labels: str
+    ) -> None:
+        """Writes an entry without the checks of the API, as two controllers can. No node: deletes it."""
+        key = machine.swtpm.fingerprints[number]
+        entry = endorsement_pb2.EndorsementKeySpec(fingerprint=key, node=node, labels=labels)
+        await self._write(
+            domain, hardware.subject_of(key), ENDORSEMENT_KEY, entry, exists=bool(node)
+        )
+
+    async def trust(self, machine: Machine) -> None:
+        spec = endorsement_pb2.TpmMakerSpec(certificates=machine.swtpm.maker.root_pem)
+        await self._write(DOMAIN, "tpm-makers/acme", TPM_MAKER, spec)
+
+    async def demand_hardware(self) -> None:
+        await self._write(
+            DOMAIN,
+            f"domains/{DOMAIN}",
+            DOMAIN_SPEC,
+            domain_pb2.DomainSpec(requires_hardware_keys=True),
+        )
+
+    async def _write(
+        self, domain: str, subject: str, aspect: Any, body: Any, *, exists: bool = True
+    ) -> None:
+        def decide(proposal: Proposal) -> None:
+            proposal.write(domain, subject, aspect, body, principal="user:operator")
+            proposal.write(
+                domain, subject, EXISTENCE, Existence(exists=exists), principal="user:operator"
+            )
+
+        await self.zone.replica.journal().submit(decide)
+
+    def binding(self, node: str = "n1") -> Any:
+        return recorded_binding(self.state, node, DOMAIN)
+
+    async def transit(self, transition: str, **fields: Any) -> None:
+        name = f"LIFECYCLE_TRANSITION_{transition}"
+        await self.stub.TransitionNode(
+            node_pb2.TransitionNodeRequest(
+                name="nodes/n1", transition=name, reason="test", **fields
+            )
+        )
+
+
+@contextlib.asynccontextmanager
+async def site_of(
+    federation: LocalFederation, new_tpm: Callable[..., Swtpm]
+) -> AsyncIterator[Site]:
+    async with enrolling(federation) as zone, contextlib.AsyncExitStack() as stack:
+        site = Site(zone, stack, new_tpm)
+        assert (await site.relay.greet()).HasField("welcome")
+        yield site
+
+
+class Machine:
+    """A TPM and a disk."""
+
+    keys: NodeKeys
+    own: Credentials
+
+    def __init__(self, site: Site, swtpm: Swtpm, node: str) -> None:
+        self.site, self.swtpm, self.node = site, swtpm, node
+        self.agent_key, self.run = Ed25519Signer.generate(), uuid.uuid4().hex
+        self.in_files: Credentials | None = None
+        self.subject = subject_of_tpm(swtpm.fingerprints[0])
+        self.enrollment = f"domains/{DOMAIN}/{self.subject}"
+        self.stream = 0
+
+    async def make_keys(self) -> None:
+        self.keys = await asyncio.to_thread(NodeKeys.create, self.swtpm.tpm)
+
+    async def clear(self) -> None:
+        await asyncio.to_thread(self.swtpm.clear)
+        await self.make_keys()
+
+    async def copy_disk(self) -> Machine:
+        copy = await self.site.machine(self.node)
+        copy.agent_key, copy.in_files, copy.own = self.agent_key, self.in_files, self.own
+        return copy
+
+    async def claim(self, token: str = "") -> join_pb2.TpmClaim:
+        claim = join_pb2.TpmClaim(
+            attestation_key=self.keys.attestation.public.data,
+            tls_key=self.keys.tls.public.data,
+            secrets_key=self.keys.secrets.public.data,
+            node=self.node,
+            token=token,
+            certificate=to_der(self.in_files.leaf) if self.in_files else b"",
+            run=self.run,
+        )
+        for each in await asyncio.to_thread(self.swtpm.tpm.endorsement_keys):
+            claim.endorsement_keys.add(public=each.public.data, certificate=each.certificate)
+        return claim
+
+    async def proof(self, claim: join_pb2.TpmClaim) -> join_pb2.EnrollByTpmRequest:
+        encoded = claim.SerializeToString()
+        begun = await self.site.zone.join.BeginTpmEnrollment(
+            join_pb2.BeginTpmEnrollmentRequest(claim=encoded)
+        )
+        return await asyncio.to_thread(self._answer, encoded, begun)
+
+    def _answer(self, claim: bytes, begun: Any) -> join_pb2.EnrollByTpmRequest:
+        tpm, signer = self.swtpm.tpm, self.keys.attestation.wrapped
+        message, digest = (
+            tpm_claim_message(begun.nonce, claim),
+            tpm_claim_digest(begun.nonce, claim),
+        )
+        pairs = zip(tpm.endorsement_keys(), begun.credentials, strict=False)
+        return join_pb2.EnrollByTpmRequest(
+            claim=claim,
+            nonce=begun.nonce,
+            activated=[tpm.activate(key, signer, c.blob, c.encrypted_seed) for key, c in pairs],
+            tls_certification=tpm.certify(self.keys.tls.wrapped, signer, digest)._asdict(),
+            secrets_certification=tpm.certify(self.keys.secrets.wrapped, signer, digest)._asdict(),
+            certificate_signature=sign_with_tls_key(self.in_files.key, message)
+            if self.in_files
+            else b"",
+            agent_signature=self.agent_key.sign(message),
+        )
+
+    async def enroll(self, token: str = "", claim: join_pb2.TpmClaim | None = None) -> str:
+        """Returns why it waits. Empty: it has its certificate."""
+        reply = await self.site.zone.join.EnrollByTpm(
+            await self.proof(claim or await self.claim(token))
+        )
+        if not reply.pending.message:
+            self.own = self.site.credentials(self.keys.tls, reply.issued)
+            self.node = self.own.identity.name
+        return str(reply.pending.message)
+
+    async def approve(self) -> None:
+        await self.site.stub.ApproveEnrollment(
+            enrollment_pb2.ApproveEnrollmentRequest(name=self.enrollment)
+        )
+
+    async def link(self, secrets_key: bytes = b"") -> str:
+        """Returns why it is refused. Empty: it is welcome."""
+        relay, self.stream = self.site.relay, next(self.site.streams)
+        hello = nodelink_pb2.AgentHello(
+            node=self.node, public_key=self.agent_key.public_key, source="s1", run=self.run, spec={}
+        )
+        await relay.request(self.stream, hello=hello)
+        answer = await self.hear("challenge", "goodbye")
+        if answer.HasField("challenge"):
+            words = (answer.fence.controller, self.node, "s1", self.run)
+            proof = await asyncio.to_thread(
+                proof_of, self.agent_key, self.own, words, answer.challenge.nonce
+            )
+            proof.encryption_key.public_key = secrets_key
+            await relay.request(self.stream, proof=proof)
+            answer = await self.hear("welcome", "goodbye")
+        return str(answer.goodbye.message)
+
+    async def hear(self, *kinds: str) -> Any:
+        while True:
+            frame = (await self.site.relay.hear_node(self.stream)).response
+            if frame.WhichOneof("kind") in kinds:
+                return frame
+
+    async def recover(self, key: TlsKey | None = None) -> Credentials:
+        """Gets the successor of its certificate, for the same key or another."""
+        join, key = self.site.zone.join, key or self.own.key
+        nonce = (await join.BeginRecovery(join_pb2.BeginRecoveryRequest())).nonce
+        request = await asyncio.to_thread(new_request, key)
+        signature = await asyncio.to_thread(sign, self.own.key, nonce, request)
+        reply = await join.RecoverCertificate(
+            join_pb2.RecoverCertificateRequest(
+                certificate=to_der(self.own.leaf), request=request, nonce=nonce, signature=signature
+            )
+        )
+        return self.site.credentials(key, reply.issued)
+
+    def items(self, later_ms: int = 0) -> list[Any]:
+        """Returns the kinds of attention items about its enrollment."""
+        context = CheckContext(self.site.state, Limits(), DOMAIN, wall_clock_ms() + later_ms)
+        return [
+            each.kind
+            for each in check_enrollment.evaluate(context, DOMAIN, self.subject).conditions
+        ]
