@@ -97,6 +97,7 @@ nav:
           - how-to/preview-configuration-files.md
           - how-to/use-secrets.md
           - how-to/share-a-secret.md
+          - how-to/keep-secrets-off-the-disk.md
           - how-to/verify-artifacts.md
           - how-to/pin-signers.md
           - how-to/suppress-a-vulnerability.md

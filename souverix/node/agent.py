@@ -54,6 +54,7 @@ from souverix.node.work.local_events import INFO, WARNING
 from souverix.node.work.pins import OfferedSuccessions
 from souverix.node.work.reporter import Reporter
 from souverix.node.work.scripts import Scripts
+from souverix.node.work.sent_secrets import SentSecrets
 from souverix.node.work.upcoming import UpcomingContent
 from souverix.payloads.download import download
 from souverix.telemetry.port import OFF, Telemetry
@@ -180,7 +181,8 @@ class Agent:
         )
         self._upcoming = UpcomingContent(self._components, self._fetch, self._is_working)
         fetch_now = self._upcoming.fetch_now
-        self._applier = Applier(self._reporter, self._components, fetch_now, self._is_linked)
+        sent = SentSecrets(configuration, self._components, credentials, settings.secrets_directory)
+        self._applier = Applier(self._reporter, self._components, fetch_now, self._is_linked, sent)
         programs = DecommissionHooks(settings.decommissioning, state_dir, node)
         scripts = Scripts(settings.scripts, state_dir)
         workers = Workers(self._applier, programs, scripts, logs, self._restart)
@@ -210,6 +212,7 @@ class Agent:
 
     async def run(self, stop: asyncio.Event, renew: Renew = keep_pause) -> None:
         """Run the agent until `stop` is set. Starts without a controller, too. Raises StateUnavailable."""
+        await self._applier.secrets.restore()
         self._commands.recover()
         fence = self._identity.fence
         self._log.info(
@@ -225,6 +228,7 @@ class Agent:
             tasks.create_task(self._visits.run(stop, renew))
             tasks.create_task(self._commands.run(stop))
             tasks.create_task(self._applier.run(stop))
+            tasks.create_task(self._applier.secrets.run(stop, self._report_change))
             tasks.create_task(self._upcoming.run(stop))
             tasks.create_task(self._components.run(stop, self._report_change, self._report_update))
             tasks.create_task(self._attestations.run(stop))

@@ -13,7 +13,12 @@ from pathlib import Path
 from typing import Annotated, Any
 
 from souverix.node.errors import SettingsInvalid
-from souverix.node.updates.declaration import ApplicationSettings, ComponentName, Components
+from souverix.node.updates.declaration import (
+    ApplicationSettings,
+    ComponentName,
+    Components,
+    SecretsDirectory,
+)
 from souverix.payloads.link_limits import LinkLimits
 from souverix.settings.addresses import Address, host_of, is_loopback, shared_ports
 from souverix.settings.declaration import Rule, above_zero, from_table, max_entries, one_of
@@ -175,6 +180,9 @@ class Settings:
     #: True: a service of its own updates the components (deploy/systemd/souverix-updates.service). Otherwise the agent
     #: starts this process.
     updates_by_service: bool = False
+    #: With keys in a TPM: the directory on tmpfs for files with secrets. An updating service adds "-updates" to it.
+    #: Empty: /run/NAME-secrets, where NAME is that of the state directory.
+    secrets_directory: SecretsDirectory = ""
     uplink: LinkLimits = field(default_factory=LinkLimits)
     decommissioning: DecommissioningSettings = field(default_factory=DecommissioningSettings)
     #: Scripts that operators may run on this node, by name (docs/how-to/send-commands.md).

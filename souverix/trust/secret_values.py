@@ -42,7 +42,7 @@ PREFIX: Final = "souverix-secret:"
 _KEY_NAME: Final = re.compile(rf"{PREFIX}([\w.-]{{1,63}}/[0-9a-f]{{16}}/[0-9a-f]{{16}}):", re.ASCII)
 
 #: Values are filled up with blanks to a multiple of this, so that the ciphertext does not show how long a password is.
-_BLOCK_BYTES: Final = 64
+BLOCK_BYTES: Final = 64
 
 #: Names of the fields from the document's root to a value. Places in lists do not count.
 Names = tuple[str, ...]
@@ -108,7 +108,7 @@ def encrypted(value: Json, key: PublicKey, names: Names, key_name: str = "") -> 
     `key_name` is given for the key of a domain.
     """
     plain = rfc8785.dumps(value)
-    plain += b" " * (-len(plain) % _BLOCK_BYTES)
+    plain += b" " * (-len(plain) % BLOCK_BYTES)
     ciphertext = suite(key).encrypt(plain, key, _info(names, key_name))
     return f"{PREFIX}{key_name or key_id_of(key)}:{base64.urlsafe_b64encode(ciphertext).decode()}"
 

@@ -22,7 +22,7 @@ def files_with(directory: Path, text: str) -> set[str]:
     for file in filter(Path.is_file, directory.rglob("*")):
         # Some are short-lived, like the mark of an updater that runs.
         with contextlib.suppress(FileNotFoundError):
-            if shows(file.read_bytes(), text):
+            if not file.is_symlink() and shows(file.read_bytes(), text):
                 found.add(str(file.relative_to(directory)))
     return found
 

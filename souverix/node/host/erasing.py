@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
+import stat
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
@@ -29,6 +31,36 @@ def erase(path: Path) -> None:
     else:
         path.unlink(missing_ok=True)
     sync_directory(path.parent)
+
+
+@contextlib.contextmanager
+def overwriting(file: Path) -> Iterator[None]:
+    """Overwrites the content of a regular file after the block, if the block has taken its last name away."""
+    try:
+        descriptor = os.open(file, os.O_PATH | os.O_NOFOLLOW)
+    except FileNotFoundError:
+        yield
+        return
+    try:
+        yield
+        found = os.fstat(descriptor)
+        if stat.S_ISREG(found.st_mode) and not found.st_nlink:
+            with contextlib.suppress(OSError):
+                _overwrite(Path(f"/proc/self/fd/{descriptor}"))
+    finally:
+        os.close(descriptor)
+
+
+def replace_by_link(file: Path, to: Path) -> None:
+    """Makes a file a link, in one durable step, and overwrites what it held. Raises OSError."""
+    if file.is_symlink() and file.readlink() == to:
+        return
+    draft = file.with_name(f".{file.name}.link")
+    draft.unlink(missing_ok=True)
+    draft.symlink_to(to)
+    with overwriting(file):
+        draft.replace(file)
+        sync_directory(file.parent)
 
 
 def _overwrite(file: Path) -> None:

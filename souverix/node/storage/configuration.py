@@ -4,7 +4,7 @@ The store knows which document is in force, and which policy it comes from. A fi
 The hash is computed from the file, so hash and content always agree.
 
 Only the file has secret values in clear. Everywhere else they are encrypted. For this, the file `.NAME.json` beside it
-says how it was declared.
+says how it was declared. With keys in a TPM, a file with secrets is a link to tmpfs.
 """
 
 from __future__ import annotations
@@ -18,12 +18,14 @@ from pathlib import Path
 import rfc8785
 
 from souverix.node.errors import CommandRefused, StateUnavailable
+from souverix.node.host.erasing import erase, replace_by_link
 from souverix.node.storage.node_secrets import NodeSecrets
 from souverix.node.storage.statedir import Database
 from souverix.trust.canonical_json import canonical_object
 from souverix.trust.documents import Json, sha256_digest
-from souverix.trust.durable_files import write_durably
+from souverix.trust.durable_files import temporary_files_in, write_durably
 from souverix.trust.errors import SecretUnreadable
+from souverix.trust.secret_values import PREFIX
 
 DEFAULT_NAME = "default"
 
@@ -80,7 +82,7 @@ class ConfigurationStore:
             readable = self.secrets.decrypted(config)
             self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             self._remember_declared(name, config)
-            write_durably(target, readable.encode())
+            self._write(target, readable, has_secrets=PREFIX in config)
         except SecretUnreadable as error:
             raise StateUnavailable(str(error)) from error
         except OSError as error:
@@ -93,6 +95,38 @@ class ConfigurationStore:
             policy_version=policy.version if policy else None,
         )
         return Configuration(name, document, sha256_digest(canonical), now_us)
+
+    def restore(self) -> bool:
+        """Moves the documents with secrets to tmpfs, and writes those again that a boot has taken away.
+
+        Returns whether it wrote any. One that it cannot write is tried again by the next call.
+        """
+        has_written = False
+        for file in self._directory.glob("[!.]*.json"):
+            with contextlib.suppress(OSError, ValueError, SecretUnreadable):
+                if not file.exists():
+                    config, *_ = json.loads(self._declared_file(file.stem).read_bytes())
+                elif not file.is_symlink() and PREFIX in (
+                    config := self._without_secrets(file.stem)
+                ):
+                    self._remember_declared(file.stem, config)
+                    for left_over in temporary_files_in(self._directory):
+                        erase(left_over)
+                else:
+                    continue
+                self._write(file, self.secrets.decrypted(config), has_secrets=True)
+                has_written = True
+        return has_written
+
+    def _write(self, file: Path, readable: str, *, has_secrets: bool) -> None:
+        memory = self.secrets.tmpfs_directory()
+        if memory is not None and has_secrets:
+            write_durably(memory / file.name, readable.encode(), private=True)
+            replace_by_link(file, memory / file.name)
+            return
+        write_durably(file, readable.encode())
+        if memory is not None:
+            (memory / file.name).unlink(missing_ok=True)
 
     def follow(self, policy: Policy, now_us: int) -> None:
         """Put a policy in force that has no document; durable on return. Raises StateUnavailable."""
@@ -119,12 +153,23 @@ class ConfigurationStore:
             return None
         file = self._directory / f"{row['config_name']}.json"
         try:
+            if file.is_symlink() and not file.exists():  # This says why it has not come back.
+                declared, *_ = json.loads(self._declared_file(file.stem).read_bytes())
+                self.secrets.decrypted(declared)
             self._last_encrypted = self._without_secrets(row["config_name"])
         except (OSError, ValueError, SecretUnreadable) as error:
             raise StateUnavailable(f"{file} cannot be read: {error}; apply it again") from error
         document = json.loads(self._last_encrypted, parse_int=float)
         digest = sha256_digest(self._last_encrypted.encode())
         return Configuration(row["config_name"], document, digest, row["config_time_us"])
+
+    def has(self, name: str, canonical: bytes) -> bool:
+        """Whether this document is in force under this name. Raises StateUnavailable."""
+        file = self._directory / f"{self._database.node(self._node)['config_name']}.json"
+        if file.is_symlink() and not file.exists():  # Its secrets were lost.
+            return False
+        found = self.in_force()
+        return found is not None and (found.name, found.digest) == (name, sha256_digest(canonical))
 
     def declared(self) -> list[str]:
         """The stored documents as they were declared, in canonical JSON, as far as they can be read."""

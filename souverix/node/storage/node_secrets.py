@@ -2,6 +2,8 @@
 
 The key is a file in the state directory. The agent makes and publishes it. The process that updates components reads
 it, so this module must not import gRPC, protobuf or asyncio.
+
+With keys in a TPM, local keys on tmpfs take the place of that file. The agent puts them there (`tpm_secrets`).
 """
 
 from __future__ import annotations
@@ -10,21 +12,27 @@ import base64
 import json
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
 import rfc8785
 
 from souverix.node.storage.agent_files import AgentFiles
+from souverix.node.storage.tmpfs import directory_in
+from souverix.settings.declaration import from_table
 from souverix.trust import secret_values
-from souverix.trust.errors import SecretUnreadable, TrustError
+from souverix.trust.errors import SecretNotDelivered, SecretUnreadable, TrustError
 
 if TYPE_CHECKING:
     from souverix.trust.documents import Json
     from souverix.trust.keys import EncryptionKey
 
 KEY_FILE = "secrets.key"
+
+WRAPPED_FILE = "secrets.wrapped"
+"""Holds `WrappedKeys`. It exists in the place of `KEY_FILE` if the node has its keys in a TPM."""
 
 FIELDS_FILE = "secret-fields.json"
 """Names the fields that ever had secret values on this node. It shows none of these values."""
@@ -40,6 +48,10 @@ MAX_UNUSED_BYTES = 64 * 1024
 
 MASK = "[secret]"
 
+WITHHELD = "[withheld: secrets cannot be masked until the TPM answers]\n"
+
+_DISK_INFO = b"souverix.local-files.v1"
+
 MIN_MASKED_LINE = 8
 """A single line of a secret is masked from this many characters on. Shorter ones, such as "}", are everywhere."""
 
@@ -47,19 +59,107 @@ MIN_MASKED_LINE = 8
 Kept = Mapping[str, tuple[secret_values.Names, str]]
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WrappedKeys:
+    """The node's local keys, encrypted for the key in its TPM."""
+
+    #: The agent's `secrets_directory`.
+    root: str
+    tpm_key_id: str
+    local_key_id: str
+    #: In hexadecimal. In clear, it has 32 bytes for each key, the present one first.
+    ciphertext: str
+
+    def file(self, state_dir: Path) -> Path:
+        """Returns where the keys are in clear, on tmpfs."""
+        return directory_in(Path(self.root), state_dir) / Path(f"{self.local_key_id}.keys").name
+
+
 class NodeSecrets:
     """The secret values of the node with this state directory. Configurations are canonical JSON."""
 
     def __init__(self, state_dir: Path) -> None:
+        self.state_dir = state_dir
         self._files = AgentFiles(state_dir)
         self._file = state_dir / KEY_FILE
         self._fields_file = state_dir / FIELDS_FILE
+
+    @property
+    def is_in_tpm(self) -> bool:
+        """Whether the key is in a TPM. Then no secret may be on the disk in clear."""
+        return (self.state_dir / WRAPPED_FILE).exists()
+
+    @property
+    def is_used(self) -> bool:
+        """Whether the node ever had a secret."""
+        return self._fields_file.exists() or (self.state_dir / KEPT_FILE).exists()
+
+    def wrapped(self) -> WrappedKeys | None:
+        """Returns None unless the key is in a TPM. Raises SecretUnreadable."""
+        try:
+            return from_table(WrappedKeys, json.loads(self._files.read(WRAPPED_FILE)))
+        except FileNotFoundError:
+            return None
+        except (OSError, ValueError, TypeError) as error:
+            raise SecretUnreadable(
+                f"{self.state_dir / WRAPPED_FILE} cannot be read: {error}; delete it, "
+                "and set the node's own secrets again"
+            ) from error
+
+    def tmpfs_directory(self) -> Path | None:
+        """Returns the agent's directory on tmpfs; None unless the key is in a TPM. Raises SecretUnreadable."""
+        wrapped = self.wrapped()
+        return wrapped.file(self.state_dir).parent if wrapped else None
+
+    def keys(self) -> tuple[EncryptionKey, ...]:
+        """Returns the keys that need no TPM, the present one first.
+
+        Raises SecretUnreadable; SecretNotDelivered if the TPM has not decrypted them since the boot.
+        """
+        if (wrapped := self.wrapped()) is None:
+            return (self._key(),)
+        from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+
+        file, size = wrapped.file(self.state_dir), secret_values.X25519_BYTES
+        try:
+            raw = AgentFiles(file.parent).read(file.name)
+            parts = (raw[:size], *filter(None, [raw[size:]]))
+            return tuple(map(X25519PrivateKey.from_private_bytes, parts))
+        except (OSError, ValueError) as error:
+            raise SecretNotDelivered(
+                "the secrets wait for the TPM; if this lasts, see secrets_key_unavailable in the agent's log"
+            ) from error
+
+    def for_disk(self, value: object) -> str:
+        """Encrypts a JSON value for this node. It is no secret of any configuration. Raises SecretUnreadable."""
+        plain = json.dumps(value).encode()
+        plain += b" " * (-len(plain) % secret_values.BLOCK_BYTES)
+        data = secret_values.suite().encrypt(plain, self.keys()[0].public_key(), _DISK_INFO)
+        return base64.b64encode(data).decode()
+
+    def from_disk(self, text: str) -> Any:
+        """Decrypts a result of `for_disk`. Raises SecretUnreadable."""
+        from cryptography.exceptions import InvalidTag
+
+        try:
+            data = base64.b64decode(text)
+            return json.loads(secret_values.suite().decrypt(data, self.keys()[0], _DISK_INFO))
+        except (InvalidTag, ValueError) as error:
+            raise SecretUnreadable("it is damaged, or the TPM was cleared or replaced") from error
 
     def decrypted(self, config: str) -> str:
         """The configuration with its secret values in clear. Raises SecretUnreadable, OSError."""
         if secret_values.PREFIX not in config:
             return config
-        readable = secret_values.decrypted(_read(config), self._key(), (), self._delivered())
+        try:
+            readable = secret_values.decrypted(_read(config), self.keys(), (), self._delivered())
+        except SecretUnreadable as error:
+            if isinstance(error, SecretNotDelivered) or not self.is_in_tpm:
+                raise
+            # The agent hands over only what it has decrypted, so the local key is another one since.
+            raise SecretUnreadable(
+                "the node's own secrets were lost when its TPM was cleared or replaced: set them again"
+            ) from error
         self._secret_fields([config])
         return _canonical(readable)
 
@@ -72,11 +172,11 @@ class NodeSecrets:
         """
         known = list(dict.fromkeys(filter(None, declared)))
         fields = self._secret_fields(known) if config else {}
-        if not fields:
+        if not fields or fields.keys().isdisjoint(json.loads(config)):
             return config
         return _canonical(
             secret_values.hidden(
-                _read(config), fields, [*map(_read, known)], self._key(), (), self._delivered()
+                _read(config), fields, [*map(_read, known)], self.keys(), (), self._delivered()
             )
         )
 
@@ -108,9 +208,14 @@ class NodeSecrets:
     def masker(self) -> Callable[[str], str]:
         """Returns `masked` for the present secrets, which it decrypts only once."""
         forms: set[str] = set()
-        for names, text in self._kept().values():
+        kept = self._kept()
+        try:
+            keys = self.keys() if kept else ()
+        except SecretUnreadable:
+            return (lambda _: WITHHELD) if self.is_in_tpm else str
+        for names, text in kept.values():
             with suppress(SecretUnreadable):
-                forms.update(_forms_of(secret_values.decrypted(text, self._key(), names)))
+                forms.update(_forms_of(secret_values.decrypted(text, keys, names)))
 
         def mask(text: str) -> str:
             for form in sorted(filter(None, forms), key=len, reverse=True):
@@ -130,10 +235,13 @@ class NodeSecrets:
             return {}
 
     def _delivered(self) -> dict[str, str]:
-        for_own_key = secret_values.PREFIX + self.key_id()
-        return {
-            each: text for each, (_, text) in self._kept().items() if text.startswith(for_own_key)
-        }
+        return {each: text for each, (_, text) in self.readable().items()}
+
+    def readable(self) -> Kept:
+        """Returns the kept secrets that are encrypted for one of `keys`. Raises SecretUnreadable."""
+        ids = (secret_values.key_id_of(each.public_key()) for each in self.keys())
+        starts = tuple(secret_values.PREFIX + each for each in ids)
+        return {each: entry for each, entry in self._kept().items() if entry[1].startswith(starts)}
 
     def _secret_fields(self, declared: Iterable[str]) -> secret_values.Fields:
         """The fields that are secret in these configurations, or ever were in earlier ones. They are written down, so
@@ -166,6 +274,8 @@ class NodeSecrets:
 
     def key_id(self) -> str:
         """The id of the node's key; empty if it has none yet. Raises SecretUnreadable."""
+        if wrapped := self.wrapped():
+            return wrapped.tpm_key_id
         return secret_values.key_id_of(self._key().public_key()) if self._file.exists() else ""
 
     def read_or_make_key(self) -> EncryptionKey:

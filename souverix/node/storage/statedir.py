@@ -7,6 +7,7 @@ own rows. Rows have the node as key, so that the nodes of a simulated fleet can 
     DIR/agent.db                  identity, key, fence, backlog, ledger (SQLite, WAL, synchronous=FULL)
     DIR/attestation.key           key that signs the node's measurements, made when it is first needed
     DIR/secrets.key               key for secret values in configurations
+    DIR/secrets.wrapped           in its place, with a TPM: keys that are encrypted for the TPM
     DIR/secrets.json              the secrets that the node was sent, encrypted for that key
     DIR/config/NAME.json          configuration documents
 """

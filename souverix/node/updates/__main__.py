@@ -56,7 +56,13 @@ def main(arguments: Sequence[str]) -> None:
         components: dict[str, Component] = {}
         for name, each in declared.components.items():
             components[name] = Component(
-                name, each, state_dir, work_dir, pins_file=pins_file, members=components
+                name,
+                each,
+                state_dir,
+                work_dir,
+                pins_file=pins_file,
+                members=components,
+                secrets_directory=declared.secrets_directory,
             )
         applications = Applications(declared, state_dir, work_dir, pins_file)
         run(components, applications, with_agent=with_agent)

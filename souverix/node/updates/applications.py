@@ -6,6 +6,7 @@ passed the pins. Adding and removing are updates like any other.
 
 from __future__ import annotations
 
+import contextlib
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -76,6 +77,15 @@ class ApplicationCalls(Calls):
             self._installation.write(replace(self._installation.read(), staged=setup))
         return result
 
+    def restart_with_secrets(self, record: Record) -> bool:
+        """Calls the updater of the release in force, if there is one."""
+        with contextlib.suppress(ValueError):  # The next inspection reports it.
+            current = self._installation.read().current
+            if current.updater not in REMOVALS:
+                self._settings = self._installation.settings(current)
+                return super().restart_with_secrets(record)
+        return False
+
     def _remove(self, state: State, *, purges: bool) -> CallResult:
         if state in (State.STAGING, State.COMMITTING):
             return CallResult(0, "")
@@ -85,6 +95,7 @@ class ApplicationCalls(Calls):
             return CallResult(1, str(error))
         if not result.exit_code:
             self._work.config_file.unlink(missing_ok=True)
+            self._work.erase_secrets()
         return replace(result, output=self._secrets.masked(result.output))
 
     def _setup_for(self, update: Update, desired: Target) -> Setup:
@@ -135,7 +146,11 @@ class Applications:
     ) -> None:
         self._declared, self._state_dir = declared, state_dir
         self._component = partial(
-            Component, state_dir=state_dir, work_dir=work_dir, pins_file=pins_file
+            Component,
+            state_dir=state_dir,
+            work_dir=work_dir,
+            pins_file=pins_file,
+            secrets_directory=declared.secrets_directory,
         )
         self._problem = ""
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 from souverix.node.logs import EventLog
 from souverix.node.storage.agent_files import AgentFiles
 from souverix.node.storage.node_secrets import NodeSecrets
+from souverix.node.storage.tmpfs import is_on_tmpfs
 from souverix.node.updates.comparison import content_variables
 from souverix.node.updates.declaration import SHIPPED, ComponentSettings
 from souverix.node.updates.file_list import FileChecker
@@ -34,12 +35,16 @@ from souverix.node.updates.verification import ReleaseGate
 from souverix.node.updates.work_directory import ImageRefused, PayloadUnusable, WorkDirectory
 from souverix.settings.config_files import FILES_KEY, MANIFEST_FILE
 from souverix.trust.errors import SecretNotDelivered, SecretUnreadable
+from souverix.trust.secret_values import PREFIX
 
 if TYPE_CHECKING:
     from souverix.node.updates.config_files.generations import ConfigFiles
 
 INSPECT_TIMEOUT_S = 30.0
 """How long an inspection may take, and the answer of a hook."""
+
+RESTART_PAUSE_S = 30.0
+"""Pause between two tries to restart a component whose secrets have come back."""
 
 NOTHING: Mapping[str, str] = MappingProxyType({})
 
@@ -60,11 +65,85 @@ class Calls:
         self._shared, self._work, self._gate = shared, work, gate
         self._log = EventLog(component=name)
         self._secrets = NodeSecrets(shared.state_dir)
+        self._monotonic_s, self._restart_s = monotonic_s, 0.0
+        self._has_checked_disk = False
         self._files = FileChecker(monotonic_s)
         #: Why the component could not be inspected the last time; empty if it could.
         self.problem = ""
         #: The labels on which the result of the last `stage` depends.
         self.label_names: tuple[str, ...] = ()
+
+    def open_secrets(self, target: Target, record: Record) -> str:
+        """With keys in a TPM, provides the component's files with secrets. Returns why it cannot; empty if it has."""
+        try:
+            if self._work.secrets_copy.exists() or self._needs_tmpfs(target, record):
+                self._secrets.keys()
+                self._work.open_secrets()
+        except (OSError, SecretUnreadable) as error:
+            return str(error)
+        return ""
+
+    def _needs_tmpfs(self, target: Target, record: Record) -> bool:
+        if not self._secrets.is_in_tpm:
+            return False
+        parts = [each for u in record.updates for each in (u.target, u.previous)]
+        configs = [each.config for each in (target, record.measured, *parts) if each]
+        if not self._has_checked_disk:  # An update that failed before the move may have left one.
+            with contextlib.suppress(FileNotFoundError, ValueError):
+                left = self._work.config_file.read_text("utf-8")
+                if PREFIX in self._secrets.hidden(left, configs[:1]):
+                    return True
+            self._has_checked_disk = True
+        return any(PREFIX in each for each in configs)
+
+    @property
+    def is_restart_due(self) -> bool:
+        """Whether `restart_with_secrets` should be called now."""
+        secret = self._work.secret_directory
+        return bool(secret and secret.restarts_left) and self._monotonic_s() >= self._restart_s
+
+    def restart_with_secrets(self, record: Record) -> bool:
+        """Restarts a component that may have started without its files. Returns whether the updater was called."""
+        secret, state = self._work.secret_directory, record.update and record.update.state
+        # These end with a restart, and their work may be half done.
+        if secret is None or state in (State.APPLYING, State.ROLLING_BACK):
+            return False
+        secret.ask_for_restart(secret.restarts_left - 1)
+        more, timeout_s = {"SOUVERIX_SECRETS_RESTORED": "1"}, self._settings.verb_timeout_s
+        result = CallResult(0, "")
+        # `stage` forgets what `apply` would install, but also the way back of an update.
+        if state is State.STAGING or not (record.update or record.soaking):
+            result = self._call("stage", Target(), None, timeout_s, more)
+        if not result.exit_code:
+            result = self._call("apply", Target(), None, timeout_s, more)
+        if result.exit_code:
+            self._restart_s = self._monotonic_s() + RESTART_PAUSE_S
+            self._log.warning("restart_failed", reason=result.reason)
+        return True
+
+    def _move_secrets(self, config_file: Path | None, files: ConfigFiles | None) -> None:
+        """Takes files off the disk that were written before the node's keys moved, or by hand."""
+        if (secret := self._work.secret_directory) is None:
+            return
+        from souverix.node.updates.config_files.directory import Directory
+
+        has_moved = files is not None and files.move_secrets()
+        if config_file and self._settings.program.parent == SHIPPED:
+            directory = Directory(config_file.parent.resolve(), secret.path)
+            has_moved |= secret.take(directory, config_file.name)
+        if has_moved and self._settings.program.name in ("podman", "compose"):
+            secret.ask_for_restart()  # A container needs another mount to follow the links.
+
+    def _with_warning(self, measured: Measured, file: Path | None) -> Measured:
+        """Adds a value if the owner's updater keeps secrets on the disk of a node that should have none there."""
+        if (
+            self._work.secret_directory
+            and PREFIX in measured.config
+            and file
+            and not is_on_tmpfs(file)
+        ):
+            return replace(measured, values=measured.values | {"secrets_on_disk": str(file)})
+        return measured
 
     def measure(self, expected: Target, target: Target, record: Record) -> Measured | None:
         """Inspects the component, which should be like `expected`. None: nothing is known of it now."""
@@ -73,9 +152,12 @@ class Calls:
         if result.exit_code == 0:
             try:
                 found = self._measured_in(result)
-                if files := self._config_files(result.release_directory, found.config):
+                files = self._config_files(result.release_directory, found.config)
+                self._move_secrets(result.config_file, files)
+                if files:
                     found = files.measure(found, result.release_directory, record)
                 measured = self._without_secrets(found, expected, record)
+                measured = self._with_warning(measured, result.config_file)
                 problem = ""
             except (ValueError, SecretUnreadable) as error:
                 problem = str(error)
@@ -127,6 +209,8 @@ class Calls:
         """Calls a verb that changes the component. Only now, the secret values in its configuration are decrypted."""
         try:
             config = self._secrets.decrypted(desired.config)
+            if PREFIX in desired.config and self._secrets.is_in_tpm:
+                self._work.open_secrets()  # The keys may have moved since this step began.
         except SecretUnreadable as error:
             may_wait = isinstance(error, SecretNotDelivered) and update.state is State.STAGING
             return CallResult(EXIT_TEMPFAIL if may_wait else EXIT_REFUSED, str(error))
@@ -138,6 +222,8 @@ class Calls:
         if update.state is State.ROLLING_BACK and update.is_first_config:
             more["SOUVERIX_REMOVE_CONFIG"] = "1"
         result = self._write_files(desired, update, more)
+        if (secret := self._work.secret_directory) and secret.restarts_left:
+            more.pop("SOUVERIX_RELOAD", None)
         # The release goes back even if its files cannot.
         if not result.exit_code or update.state is State.ROLLING_BACK:
             called = self._call(verb, desired, update, self._settings.verb_timeout_s, more)
@@ -158,7 +244,7 @@ class Calls:
         # Imported here, so that other nodes need no memory for it.
         from souverix.node.updates.config_files.generations import ConfigFiles
 
-        return ConfigFiles(self._settings, self._work.generations)
+        return ConfigFiles(self._settings, self._work.generations, self._work.secret_directory)
 
     def _stage_files(
         self, desired: Target, update: Update, release: Path | None, more: Mapping[str, str]
@@ -179,7 +265,9 @@ class Calls:
         def run(script: Path, directory: Path, variables: dict[str, str]) -> CallResult:
             settings, name = self._settings, {"SOUVERIX_COMPONENT": self._name}
             environment = {**settings.environment, **name, **more, **variables}
-            ran = call(Path("sh"), str(script), environment, directory, settings.verb_timeout_s)
+            ran = self._run(
+                Path("sh"), str(script), environment, directory, settings.verb_timeout_s
+            )
             return replace(ran, output=self._secrets.masked(ran.output))
 
         config = self._secrets.decrypted(config)
@@ -220,7 +308,7 @@ class Calls:
             "SOUVERIX_VERSION": version,
         }
         hook, directory = Path(self._settings.before_change), self._work.updater_directory()
-        result = call(hook, "before-change", environment, directory, INSPECT_TIMEOUT_S)
+        result = self._run(hook, "before-change", environment, directory, INSPECT_TIMEOUT_S)
         result = replace(result, output=self._secrets.masked(result.output))
         if result.exit_code in (EXIT_TEMPFAIL, TIMED_OUT):
             last_line = replace(result, output=result.output.strip().rpartition("\n")[2])
@@ -228,6 +316,17 @@ class Calls:
         if result.exit_code != 0:
             self._log.warning("hook_failed", reason=result.reason)
         return ""
+
+    def _run(
+        self,
+        program: Path,
+        verb: str,
+        environment: Mapping[str, str],
+        directory: Path,
+        timeout_s: float,
+    ) -> CallResult:
+        in_memory = self._secrets.is_in_tpm
+        return call(program, verb, environment, directory, timeout_s, in_memory=in_memory)
 
     def _call(
         self,
@@ -251,7 +350,13 @@ class Calls:
             **content_variables(verb, desired, self._gate.trusted(update, desired)),
             **more,
         }
-        result = call(self._settings.program, verb, environment, directory, timeout_s)
+        if secret := self._work.secret_directory:
+            environment["SOUVERIX_SECRET_DIR"] = str(secret.path)
+        result = self._run(self._settings.program, verb, environment, directory, timeout_s)
+        if secret:
+            secret.save()
+            if verb in ("apply", "rollback") and not result.exit_code:
+                secret.ask_for_restart(0)
         if verb in ("inspect", "stage") and result.exit_code == 0:
             return result  # A short secret can be a part of a version or a path in it.
         return replace(result, output=self._secrets.masked(result.output))

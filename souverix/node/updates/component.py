@@ -43,6 +43,7 @@ from souverix.node.updates.states import FINAL, TRANSITIONS, VERBS, Outcome, Sta
 from souverix.node.updates.updater import EXIT_REFUSED, EXIT_TEMPFAIL, CallResult, kill_orphans
 from souverix.node.updates.verification import ReleaseGate, ReleaseRefused, VerifyLater
 from souverix.node.updates.work_directory import PayloadUnusable, WorkDirectory
+from souverix.trust.errors import SecretUnreadable
 
 CHECK_PAUSE_S = 1.0
 """Pause between two inspections while a component comes up."""
@@ -84,12 +85,14 @@ class Component:
         pins_file: Path | None = None,
         members: Mapping[str, Member] = MappingProxyType({}),
         calls: Callable[..., Calls] = Calls,
+        secrets_directory: str = "",
     ) -> None:
         """`members` are the node's components, by name. Raises OSError."""
         self.name = name
         self._settings, self._members = settings, members
         self._shared = AgentFiles(state_dir, COMPONENTS_DIRECTORY, name)
-        self._work = WorkDirectory(work_dir / COMPONENTS_DIRECTORY / name, self._shared)
+        work = work_dir / COMPONENTS_DIRECTORY / name
+        self._work = WorkDirectory(work, self._shared, secrets_directory)
         self._wall_us, self._monotonic_s = wall_us, monotonic_s
         if not self._shared.exists():
             self._work.erase()
@@ -136,11 +139,13 @@ class Component:
                 self._work.erase()
                 return DISK_PAUSE_S
             changed = self._reload_target() | self._gate.refresh()
+            if not self._has_secrets():
+                return CHECK_PAUSE_S
             if self._monotonic_s() >= self._next_s or (changed and not self._is_changing):
                 self._next_s = self._monotonic_s() + self._act(self.record.update)
             if self._watched is not None:
                 self._soak(self._watched)
-        except OSError as error:
+        except (OSError, SecretUnreadable) as error:
             self._log.error("disk_write_failed", cause=error)
             self._next_s = self._watch.next_s = self._monotonic_s() + DISK_PAUSE_S
         next_s = self._next_s if self._watched is None else min(self._next_s, self._watch.next_s)
@@ -155,6 +160,17 @@ class Component:
         """Asks the application whether it may be changed. Returns why not; empty if it may. Raises OSError."""
         update = self.record.update
         return self._calls.why_not_now(update.target.version if update else "")
+
+    def _has_secrets(self) -> bool:
+        """Brings the files with secrets back after a boot. The time until then counts against no update."""
+        calls, record = self._calls, self.record
+        if why := calls.open_secrets(self._target or Target(), record):
+            waiting = replace(record.measured or Measured(), health="degraded", reason=why)
+            self._write(replace(record, measured=waiting))
+        if why or (calls.is_restart_due and calls.restart_with_secrets(record)):
+            self._start_s = self._next_s = self._monotonic_s()
+            self._watch, self.is_verb_done = Watch(self._settings, self._start_s), False
+        return not why
 
     def _reload_target(self) -> bool:
         """Reads the target again if its file was replaced. Returns whether it was."""

@@ -45,6 +45,14 @@ ComponentName = Annotated[
     ),
 ]
 
+SecretsDirectory = Annotated[
+    str,
+    Rule(
+        "an absolute path of letters, digits, '.', '_' and '-'",
+        re.compile(r"(/[\w.-]+)*").fullmatch,
+    ),
+]
+
 _Seconds = Annotated[float, above_zero(86_400)]
 
 
@@ -142,6 +150,7 @@ class Declared:
 
     components: Components = field(default_factory=dict)
     applications: ApplicationSettings = field(default_factory=ApplicationSettings)
+    secrets_directory: SecretsDirectory = ""
 
 
 def declared_in(settings_file: Path) -> Declared:
@@ -149,7 +158,8 @@ def declared_in(settings_file: Path) -> Declared:
     table = read_toml(settings_file)
     try:
         return from_table(
-            Declared, {each.name: table.get(each.name, {}) for each in fields(Declared)}
+            Declared,
+            {each.name: table[each.name] for each in fields(Declared) if each.name in table},
         )
     except ValueError as error:
         raise ValueError(f"{settings_file}: {error}") from error

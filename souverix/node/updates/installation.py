@@ -133,7 +133,14 @@ class Installation:
                 "SOUVERIX_DIR": str(work),
                 "SOUVERIX_PURGE": "1" * purges,
             }
-            result = call(settings.program, "remove", environment, work, settings.verb_timeout_s)
+            result = call(
+                settings.program,
+                "remove",
+                environment,
+                work,
+                settings.verb_timeout_s,
+                in_memory=True,
+            )
             if result.exit_code:
                 return result
         for path in self._directory.iterdir():

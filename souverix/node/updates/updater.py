@@ -84,6 +84,12 @@ class CallResult:
         found = re.findall(r"^release_directory=(/.*)", self.output, re.MULTILINE)
         return Path(found[0]) if found else None
 
+    @property
+    def config_file(self) -> Path | None:
+        """Where the configuration is, if `inspect` has printed that."""
+        found = re.findall(r"^config_file=(/.*)", self.output, re.MULTILINE)
+        return Path(found[-1]) if found else None
+
 
 def failure_of(error: Exception) -> CallResult:
     """Returns an error of this process as the result of a verb."""
@@ -95,12 +101,18 @@ def failure_of(error: Exception) -> CallResult:
 
 
 def call(
-    program: Path, verb: str, environment: Mapping[str, str], directory: Path, timeout_s: float
+    program: Path,
+    verb: str,
+    environment: Mapping[str, str],
+    directory: Path,
+    timeout_s: float,
+    *,
+    in_memory: bool = False,
 ) -> CallResult:
     """Runs the updater in `directory` and waits for its end. What it started ends with it, if it takes too long or if
-    this process is stopped.
+    this process is stopped. With `in_memory`, what it prints never gets to the disk.
     """
-    with TemporaryFile() as output:
+    with os.fdopen(os.memfd_create("output"), "w+b") if in_memory else TemporaryFile() as output:
         try:
             process = subprocess.Popen(
                 [program, verb],

@@ -13,15 +13,20 @@ import subprocess
 import sys
 from collections.abc import Iterable
 from pathlib import Path
-from typing import BinaryIO
+from typing import TYPE_CHECKING, BinaryIO
 
-from souverix.node.host.erasing import erase
+from souverix.node.host.erasing import erase, replace_by_link
+from souverix.node.storage import tmpfs
 from souverix.node.storage.agent_files import AgentFiles
+from souverix.node.storage.node_secrets import NodeSecrets
 from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, PAYLOADS_DIRECTORY
 from souverix.node.updates.pin_files import VERIFICATION_DIRECTORY
 from souverix.node.updates.records import Target
 from souverix.node.updates.updater import EXIT_REFUSED, MAX_REASON
-from souverix.trust.durable_files import write_durably
+from souverix.trust.durable_files import temporary_files_in, write_durably
+
+if TYPE_CHECKING:
+    from souverix.node.updates.config_files.secret_directory import SecretDirectory
 
 UPDATER_DIRECTORY = "files"
 
@@ -42,14 +47,54 @@ class ImageRefused(PayloadUnusable):
 class WorkDirectory:
     """The work directory of one component. `path` may be the directory of `shared`, the agent's files of it."""
 
-    def __init__(self, path: Path, shared: AgentFiles) -> None:
-        self._path = path
+    def __init__(self, path: Path, shared: AgentFiles, secrets_directory: str = "") -> None:
+        self._path, self._shared = path, shared
         self._state_dir = shared.state_dir
         self._is_separate = path != shared.path
         self._fetched = shared.below(PAYLOADS_DIRECTORY)
         self.config_file = path / "config.json"
         #: Exists once the component has had templates or a manifest (`config_files`).
         self.generations = path / "generations"
+        root = tmpfs.root_for(shared.state_dir, secrets_directory)
+        root = Path(f"{root}-updates") if self._is_separate else root
+        self._on_tmpfs = tmpfs.directory_in(root, shared.state_dir) / f"{path.name}.component"
+        #: Exists once the component has had secrets on a node with keys in a TPM.
+        self.secrets_copy = path / "secret-files.json"
+        #: Set by `open_secrets`.
+        self.secret_directory: SecretDirectory | None = None
+
+    def open_secrets(self) -> None:
+        """Provides `secret_directory`, and moves `config_file` there. Raises OSError, SecretUnreadable."""
+        if self.secret_directory is not None:
+            self.secret_directory.open()
+            return
+        # Imported here, so that other nodes need no memory for it.
+        from souverix.node.updates.config_files.secret_directory import SecretDirectory
+
+        directory = SecretDirectory(self._on_tmpfs, self.secrets_copy, NodeSecrets(self._state_dir))
+        directory.open()
+        if self.config_file.exists() and not self.config_file.is_symlink():
+            self._write_secret_config(directory, self.config_file.read_bytes())
+        for left_over in temporary_files_in(self._path):
+            if left_over.name.startswith(f".{self.config_file.name}."):
+                erase(left_over)
+        if self._is_separate:  # These are from the time before the service.
+            self._shared.remove(self.config_file.name)
+            self._shared.below(UPDATER_DIRECTORY).remove(self.config_file.name)
+            self._shared.below("generations").remove("journal.json")
+        self.secret_directory = directory
+
+    def erase_secrets(self) -> None:
+        """Deletes `secret_directory` and its copy. Raises OSError."""
+        self.secret_directory = None
+        shutil.rmtree(self._on_tmpfs, ignore_errors=True)
+        self.secrets_copy.unlink(missing_ok=True)
+
+    def _write_secret_config(self, directory: SecretDirectory, config: bytes) -> None:
+        file = directory.path / ".wanted.json"
+        write_durably(file, config, private=True)
+        directory.save()
+        replace_by_link(self.config_file, file)
 
     def updater_directory(self) -> Path:
         """Returns the directory for the updater's own files, and creates it if necessary. Raises OSError."""
@@ -58,9 +103,12 @@ class WorkDirectory:
         return directory
 
     def write_config(self, config: str) -> None:
-        """Writes `config_file`. Raises OSError."""
+        """Writes `config_file`. Raises OSError, SecretUnreadable."""
         self.updater_directory()
-        write_durably(self.config_file, config.encode(), private=True)
+        if self.secret_directory is None:
+            write_durably(self.config_file, config.encode(), private=True)
+        else:
+            self._write_secret_config(self.secret_directory, config.encode())
 
     def payload_file(self, target: Target) -> Path:
         """Returns where the updater finds the content of a target."""
@@ -102,6 +150,7 @@ class WorkDirectory:
 
     def erase(self) -> None:
         """Overwrites and deletes everything, because it may hold secrets. Raises OSError."""
+        self.erase_secrets()
         if self._is_separate and self._path.exists():
             erase(self._path)
 

@@ -74,10 +74,11 @@ class Applier:
         components: Components,
         fetch: Fetch,
         is_linked: Callable[[], bool],
+        secrets: SentSecrets | None = None,
     ) -> None:
         self.reporter = reporter
         self._components = components
-        self._secrets = SentSecrets(reporter.configuration, components)
+        self.secrets = secrets or SentSecrets(reporter.configuration, components)
         self._fetch = fetch
         self._is_linked = is_linked
         self._log = EventLog(reporter.identity.node)
@@ -95,8 +96,9 @@ class Applier:
 
     @property
     def desired_state_digest(self) -> bytes:
-        """The digest of the desired state that was received last; empty if none was since the start."""
-        return b"" if self._desired is None else desired_state_digest(self._desired)
+        """The digest of the desired state that was received last; empty if none was, or it is needed again."""
+        desired = None if self.secrets.was_undecrypted else self._desired
+        return b"" if desired is None else desired_state_digest(desired)
 
     @property
     def is_working(self) -> bool:
@@ -114,7 +116,7 @@ class Applier:
             known = self._targets(request, command)
             if not (known or has_files or any(e.updater for e in request.components.values())):
                 raise UpdateFailed("this node has no component whose version could change")
-            self._secrets.take(request)
+            await self.secrets.wait_for(request)
             for target in known.values():
                 self._check_secrets(target.config)
             if has_files:
@@ -175,7 +177,7 @@ class Applier:
 
     async def _reconcile(self, desired: command_pb2.ApplyConfig) -> None:
         """Brings the node to its desired state where it differs."""
-        self._secrets.take(desired)
+        await self.secrets.take(desired)
         if not self._components.main:
             self._reconcile_files(desired)
         refusal = self._admit_applications(desired)
@@ -228,12 +230,12 @@ class Applier:
             self._components.set_target(name, target)
 
     def _check_secrets(self, config: str) -> None:
-        if reason := self._secrets.why_missing(config):
+        if reason := self.secrets.why_missing(config):
             raise UpdateFailed(reason)
 
     def _await_secrets(self, name: str, target: Target) -> None:
         """Raises UpdateFailed if a secret is missing. The update only waits, because a key may be on its way."""
-        if reason := self._secrets.why_missing(target.config):
+        if reason := self.secrets.why_missing(target.config):
             self._components.fetching[name] = replace(self._waiting(name, target), reason=reason)
             raise UpdateFailed(reason)
 
@@ -250,10 +252,8 @@ class Applier:
         store, policy = self.reporter.configuration, _policy_of(desired)
         is_followed = store.last_applied()[0] == policy
         if desired.HasField("document"):
-            in_force, name = store.in_force(), _name_in(desired)
-            canonical = canonical_document(desired.document, name)
-            current = (in_force.name, in_force.digest) if in_force is not None else None
-            if not is_followed or current != (name, sha256_digest(canonical)):
+            name = _name_in(desired)
+            if not (store.has(name, canonical_document(desired.document, name)) and is_followed):
                 self._store_files(desired)
         elif policy is not None and not is_followed:
             self._store_files(desired)

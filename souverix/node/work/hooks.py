@@ -34,13 +34,14 @@ class HookRunner:
         except OSError as error:
             raise StateUnavailable(f"{running} cannot be written: {error.strerror}") from error
         environment = {RUN_VARIABLE: run, "SOUVERIX_DIR": str(self.directory)}
+        own = NodeSecrets(self.directory.parent)
         try:
             result = await asyncio.to_thread(
-                call, program, verb, environment, self.directory, timeout_s
+                call, program, verb, environment, self.directory, timeout_s, in_memory=own.is_in_tpm
             )
         except asyncio.CancelledError:
             kill_orphans(run)
             raise
         finally:
             running.unlink()
-        return replace(result, output=NodeSecrets(self.directory.parent).masked(result.output))
+        return replace(result, output=own.masked(result.output))

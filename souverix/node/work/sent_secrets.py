@@ -1,29 +1,100 @@
-"""Takes the secrets that come with a configuration, before it is put in force."""
+"""Takes the secrets that come with a configuration, before it is put in force.
+
+With keys in a TPM, it also brings the secrets back after a boot, and takes them off the disk after a move.
+"""
 
 from __future__ import annotations
 
+import asyncio
 import json
+import time
+from collections.abc import Callable
+from typing import TYPE_CHECKING
 
+from souverix.node.clock import first_set
 from souverix.node.errors import StateUnavailable
+from souverix.node.logs import EventLog
 from souverix.node.storage.configuration import ConfigurationStore
+from souverix.node.storage.node_secrets import WRAPPED_FILE
 from souverix.node.work.components import Components
+from souverix.trust.errors import SecretNotDelivered, SecretUnreadable
+from souverix.trust.files import Credentials
 from souverix.trust.secret_messages import MAX_SECRET_BYTES, MAX_SECRETS, declared_secrets
-from souverix.trust.secret_values import id_of, key_name_of, secrets_in
+from souverix.trust.secret_values import Names, id_of, key_name_of, secrets_in
 from souverix.v1.command_pb2 import ApplyConfig
+
+if TYPE_CHECKING:
+    from souverix.node.storage.tpm_secrets import TpmSecrets
+
+CHECK_S = 5.0
+"""Pause between two checks whether the node has other keys, and before a TPM that has failed is asked again."""
+
+MAX_TPM_WAIT_S = 600.0
+"""How long a command waits for the TPM. Later commands wait behind it."""
 
 
 class SentSecrets:
     """The secrets of the request that a node is working on."""
 
-    def __init__(self, store: ConfigurationStore, components: Components) -> None:
+    def __init__(
+        self,
+        store: ConfigurationStore,
+        components: Components,
+        credentials: Callable[[], Credentials] | None = None,
+        secrets_directory: str = "",
+    ) -> None:
+        self._credentials, self._secrets_directory = credentials, secrets_directory
+        self._state_dir = store.secrets.state_dir
+        #: Why secrets of the request could not be decrypted, by id.
+        self._errors: dict[str, Exception] = {}
+        self._problem = ""
         self._store, self._components = store, components
         #: Why a secret is not here, by its text.
         self._missing: dict[str, str] = {}
 
-    def take(self, request: ApplyConfig) -> None:
+    @property
+    def was_undecrypted(self) -> bool:
+        """Whether a secret of the request could not be decrypted. The TPM may have another key since it was sent."""
+        return bool(self._errors)
+
+    async def run(self, stop: asyncio.Event, report: Callable[[], None]) -> None:
+        """Calls `restore` until `stop` is set, and `report` if that has changed something."""
+        while self._credentials is not None and not stop.is_set():
+            await first_set(stop, timeout_s=CHECK_S)
+            if not stop.is_set() and await self.restore():
+                report()
+
+    async def restore(self) -> bool:
+        """Puts the local keys and the node's documents on tmpfs. Returns whether it wrote a document."""
+        secrets = self._store.secrets
+        try:
+            if (tpm := self._tpm()) is None:
+                if self._credentials is not None and secrets.is_in_tpm:
+                    (self._state_dir / WRAPPED_FILE).unlink()  # It was enrolled again, with files.
+                return False
+            await asyncio.to_thread(tpm.prepare, is_needed=secrets.is_used)
+        except (OSError, SecretUnreadable) as error:
+            if str(error) != self._problem:
+                EventLog().error("secrets_key_unavailable", cause=error)
+            self._problem = str(error)
+            return False
+        self._problem = ""
+        return secrets.is_used and self._store.restore()
+
+    async def wait_for(self, request: ApplyConfig) -> None:
+        """Like `take`, but outlasts a TPM that is gone for a while. Raises StateUnavailable."""
+        end_s = time.monotonic() + MAX_TPM_WAIT_S
+        await self.take(request)
+        while SecretNotDelivered in map(type, self._errors.values()) and time.monotonic() < end_s:
+            await asyncio.sleep(CHECK_S)
+            await self.take(request)
+
+    async def take(self, request: ApplyConfig) -> None:
         """Stores the secrets of a request, so that the node needs no controller to go back. Raises StateUnavailable."""
-        sent, self._missing = {}, {}
-        for names, text in declared_secrets(request):
+        sent: dict[str, tuple[Names, str]] = {}
+        self._missing, self._errors = {}, {}
+        declared = declared_secrets(request)
+        for names, text in declared:
             secret_id = id_of(text)
             own = request.secrets.get(secret_id) if key_name_of(text) else text
             if own and secret_id not in request.withheld_secrets:
@@ -33,6 +104,10 @@ class SentSecrets:
                     f"the controller has not sent the secret {'.'.join(names)}: it must be upgraded, or this node has "
                     f"more than {MAX_SECRETS} secrets, or more than {MAX_SECRET_BYTES // 1024} KiB of them"
                 )
+        if sent and (tpm := self._tpm()):
+            sent, errors = await asyncio.to_thread(tpm.for_local_key, sent)
+            self._missing |= {t: str(errors[id_of(t)]) for _, t in declared if id_of(t) in errors}
+            self._errors = errors
         try:
             self._store.secrets.keep(sent, self._in_use)
         except OSError as error:
@@ -42,6 +117,15 @@ class SentSecrets:
         """Why a configuration of the request, in JSON, lacks a secret; empty if it has all."""
         declared = secrets_in(json.loads(config)) if config and self._missing else ()
         return next((self._missing[text] for _, text in declared if text in self._missing), "")
+
+    def _tpm(self) -> TpmSecrets | None:
+        keys = self._credentials().tpm_keys if self._credentials else None
+        if keys is None:
+            return None
+        # Imported here, so that other nodes need no memory for it.
+        from souverix.node.storage.tpm_secrets import TpmSecrets
+
+        return TpmSecrets(self._state_dir, self._secrets_directory, keys.secrets)
 
     def _in_use(self) -> list[str]:
         return [*self._store.declared(), *self._components.configurations_in_use()]

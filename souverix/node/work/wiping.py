@@ -11,6 +11,7 @@ From then on, the program only wipes, also after a restart.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import asdict, dataclass, replace
@@ -27,6 +28,7 @@ from souverix.node.link.joining import confirm_wipe, wipe_order
 from souverix.node.link.signing import with_key
 from souverix.node.logs import EventLog
 from souverix.node.settings import Settings
+from souverix.node.storage.node_secrets import NodeSecrets
 from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, WIPE_FILE, Declared
 from souverix.node.updates.installation import purge_all
 from souverix.node.updates.records import RUNNING_FILE
@@ -216,6 +218,9 @@ def _delete_files(order: Order, state_dir: Path) -> None:
     stored = [path for path in state_dir.iterdir() if path.name not in _KEPT]
     # The files of the certificate may be links to those that have the content.
     keys = [Path(name).resolve() for name in (order.key, order.certificate)]
+    with contextlib.suppress(TrustError):
+        memory = NodeSecrets(state_dir).tmpfs_directory()
+        keys += [memory] if memory and memory.exists() else []
     failures = []
     for path in (*keys, *sorted(stored, key=Path.is_dir)):
         try:

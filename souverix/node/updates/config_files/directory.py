@@ -7,9 +7,10 @@ import errno
 import os
 import stat
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
+from souverix.node.host.erasing import overwriting
 from souverix.templates.rendering import MAX_OUTPUT_BYTES
 
 MAX_COPIED_ENTRIES = 2_000
@@ -28,15 +29,25 @@ class File:
     gid: int
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SecretFile(File):
+    """A regular file on tmpfs, and a link to it."""
+
+
 class Directory:
     """Neither it nor anything in it is followed if it is a link. Methods raise OSError, which names the file."""
 
-    def __init__(self, path: Path) -> None:
-        self.path = path
+    def __init__(self, path: Path, on_tmpfs: Path | None = None) -> None:
+        """`on_tmpfs` holds each `SecretFile`. Without it, they are written like others."""
+        self.path, self.on_tmpfs = path, on_tmpfs
 
     def read(self, path: str) -> File | None:
         """Returns a file; None if there is none. Raises OSError."""
         with contextlib.suppress(FileNotFoundError), self._parent_of(path) as (at, name):
+            if self.on_tmpfs and _target_of(at, name) == str(self.on_tmpfs / path):
+                linked = Directory(self.on_tmpfs).read(path)
+                if linked is not None:
+                    return SecretFile(**asdict(linked))
             # Without O_NONBLOCK, opening a named pipe would wait for ever.
             flags = os.O_NOFOLLOW | os.O_NONBLOCK
             with open(name, "rb", opener=lambda n, f: os.open(n, f | flags, dir_fd=at)) as file:
@@ -67,8 +78,13 @@ class Directory:
             for path, file in differing.items():
                 if file is not None:
                     self._write_draft(path, file)
+            secret = {p: f for p, f in differing.items() if isinstance(f, SecretFile)}
+            if self.on_tmpfs:
+                Directory(self.on_tmpfs).write({path: secret.get(path) for path in differing})
             for path, file in differing.items():
-                with self._parent_of(path) as (at, name):
+                with self._parent_of(path) as (at, name), contextlib.ExitStack() as stack:
+                    if path in secret:
+                        stack.enter_context(overwriting(Path(f"/proc/self/fd/{at}", name)))
                     if file is None:
                         os.unlink(name, dir_fd=at)
                     else:
@@ -93,19 +109,23 @@ class Directory:
                     os.symlink(to, name, dir_fd=at)
                 elif entry.is_dir():
                     os.mkdir(name, dir_fd=at)
-                elif file := self._readable(path):
+                elif file := self.readable(path):
                     size_bytes += len(file.content)
                     own = replace(file, mode=file.mode & 0o777, uid=-1, gid=-1)
                     _create(at, name, own, is_durable=False)
 
-    def _readable(self, path: str) -> File | None:
-        with contextlib.suppress(OSError):  # The validation tells if it needs the file.
+    def readable(self, path: str) -> File | None:
+        """Returns a file; None if there is none, or it cannot be read."""
+        with contextlib.suppress(OSError):
             return self.read(path)
         return None
 
     def _write_draft(self, path: str, file: File) -> None:
         with self._parent_of(path, create=True) as (at, name):
-            _create(at, _draft_of(name), file, is_durable=True)
+            if self.on_tmpfs and isinstance(file, SecretFile):
+                os.symlink(self.on_tmpfs / path, _draft_of(name), dir_fd=at)
+            else:
+                _create(at, _draft_of(name), file, is_durable=True)
 
     def _remove_drafts(self, files: Mapping[str, object]) -> None:
         for path in files:
@@ -131,6 +151,13 @@ class Directory:
             raise OSError(error.errno, cause, str(self.path / path)) from error
         finally:
             os.close(at)
+
+
+def _target_of(at: int, name: str) -> str:
+    """Where a link leads; empty if it is none."""
+    with contextlib.suppress(OSError):
+        return os.readlink(name, dir_fd=at)
+    return ""
 
 
 def _draft_of(name: str) -> str:

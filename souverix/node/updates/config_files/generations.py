@@ -2,6 +2,7 @@
 
 Each update makes a generation: all files, as they are to be. A way back writes an earlier generation, and needs no
 template, secret or validation. The journal is written before the files, so each step can be repeated after a crash.
+With keys in a TPM, the journal has the generations with secrets only encrypted.
 """
 
 from __future__ import annotations
@@ -13,8 +14,10 @@ import shutil
 from collections.abc import Callable
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
-from souverix.node.updates.config_files.directory import Directory, File
+from souverix.node.host.erasing import overwriting
+from souverix.node.updates.config_files.directory import Directory, File, SecretFile
 from souverix.node.updates.config_files.sources import Sources
 from souverix.node.updates.declaration import ComponentSettings
 from souverix.node.updates.file_states import MeasuredFiles
@@ -25,10 +28,17 @@ from souverix.settings.declaration import from_table
 from souverix.settings.directories import overlaps
 from souverix.templates.rendering import RendererFailed, render
 from souverix.trust.durable_files import temporary_files_in, write_durably
+from souverix.trust.errors import SecretNotDelivered, SecretUnreadable
 from souverix.trust.secret_values import PREFIX
+
+if TYPE_CHECKING:
+    from souverix.node.updates.config_files.secret_directory import SecretDirectory
 
 #: Runs a shell script in a directory, with more variables.
 RunScript = Callable[[Path, Path, dict[str, str]], CallResult]
+
+#: Stands for a generation whose key is gone. It is stale, so the templates are filled again.
+_LOST = {"id": "lost"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -58,28 +68,44 @@ class _Journal:
     written: tuple[str, ...] = ()
     originals: dict[str, File] = field(default_factory=dict)
 
-    def files_of(self, generation: _Generation) -> dict[str, File | None]:
-        return {path: self.originals.get(path) for path in self.written} | generation.files
-
 
 class ConfigFiles:
     """The files of one component. Raises OSError, and ValueError if the journal in `work` is damaged."""
 
-    def __init__(self, settings: ComponentSettings, work: Path) -> None:
+    def __init__(
+        self, settings: ComponentSettings, work: Path, secret: SecretDirectory | None = None
+    ) -> None:
         self._settings, self._work, self._file = settings, work, work / "journal.json"
-        self._directory = Directory(Path(settings.config_directory))
+        self._secret = secret
+        self._directory = Directory(
+            Path(settings.config_directory), secret.rendered if secret else None
+        )
+        self._has_secrets_in_clear = False
         work.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._journal = _Journal(directory=settings.config_directory)
         if self._file.exists():
             try:
-                found = from_table(_Journal, json.loads(self._file.read_bytes()))
-            except (ValueError, TypeError):  # Its text can show a secret.
+                found = from_table(
+                    _Journal, _changed(json.loads(self._file.read_bytes()), self._decrypted)
+                )
+            except (ValueError, TypeError, KeyError):  # Its text can show a secret.
                 raise ValueError(f"{self._file} is damaged: delete it") from None
+            if secret is not None and self._has_secrets_in_clear:
+                with overwriting(self._file):
+                    self._store(found)
+                shutil.rmtree(work / "candidate", ignore_errors=True)
             # A directory that the owner no longer allows is left as it is.
             if found.directory == settings.config_directory:
                 self._journal = found
         #: The labels on which the result of `stage` depends.
         self.label_names: tuple[str, ...] = ()
+
+    def move_secrets(self) -> bool:
+        """Moves the files with secrets from the disk to tmpfs. Returns whether there were any."""
+        if self._secret is None or not self.is_private:
+            return False
+        moved = [self._secret.take(self._directory, path) for path in self._journal.current.files]
+        return any(moved)
 
     def measure(self, measured: Measured, release: Path | None, record: Record) -> Measured:
         """Adds the files to what the updater measured, and forgets the generations that no update needs."""
@@ -98,7 +124,7 @@ class ConfigFiles:
             paths, is_stale = [MANIFEST_FILE], True
         files = MeasuredFiles(
             paths=tuple(sorted({*paths, *journal.written})),
-            changed_paths=tuple(sorted(self._directory.differing(journal.files_of(current)))),
+            changed_paths=tuple(sorted(self._directory.differing(self._files_of(current)))),
             label_names=current.label_names,
             labels=current.labels,
             generation=current.id,
@@ -135,7 +161,7 @@ class ConfigFiles:
             return CallResult(code, f"the new files are not valid: {result.reason}")
         if not desired.version and not update.was_unwell:
             is_same = new.sources == self._journal.current.sources
-            is_same = is_same and not self._directory.differing(self._journal.files_of(new))
+            is_same = is_same and not self._directory.differing(self._files_of(new))
             reload = {"SOUVERIX_RELOAD": ":" if is_same else sources.manifest.reload}
             new = replace(new, variables=_variables(sources, self._directory.path) | reload)
         self._write(replace(self._journal, staged=new))
@@ -160,6 +186,12 @@ class ConfigFiles:
     def is_private(self) -> bool:
         """Whether the files in force were made from a configuration with secrets."""
         return self._journal.current.is_private
+
+    def _files_of(self, generation: _Generation) -> dict[str, File | None]:
+        files, journal = generation.files, self._journal
+        if self._secret is not None and generation.is_private:
+            files = {path: SecretFile(**asdict(file)) for path, file in files.items()}
+        return {path: journal.originals.get(path) for path in journal.written} | files
 
     def _check_directory(self, release: Path | None) -> None:
         directory = self._directory.path
@@ -195,12 +227,13 @@ class ConfigFiles:
 
     def _validate(self, sources: Sources, new: _Generation, run: RunScript) -> CallResult:
         """Even without a command, writing a copy shows whether the files can get their owners."""
-        copy, script = self._work / "candidate", self._work / "validate"
+        scratch = self._secret.scratch if self._secret else self._work
+        copy, script = scratch / "candidate", self._work / "validate"
         shutil.rmtree(copy, ignore_errors=True)
         try:
             if sources.manifest.validate:
                 self._directory.copy_to(copy)
-            Directory(copy).write(self._journal.files_of(new))
+            Directory(copy).write(self._files_of(new))
             if not sources.manifest.validate:
                 return CallResult(0, "")
             script.write_text(sources.manifest.validate, "utf-8")
@@ -212,7 +245,8 @@ class ConfigFiles:
     def _original(self, path: str) -> File | None:
         if path in self._journal.written:
             return self._journal.originals.get(path)
-        return self._directory.read(path)
+        found = self._directory.read(path)
+        return None if isinstance(found, SecretFile) else found
 
     def _put_in_force(self, new: _Generation) -> None:
         before = self._journal
@@ -223,15 +257,44 @@ class ConfigFiles:
         )
         written = tuple(sorted({*before.written, *new.files}))
         self._write(replace(after, written=written, originals=before.originals | originals))
-        self._directory.write(self._journal.files_of(new))
+        self._directory.write(self._files_of(new))
         self._write(after)
 
     def _write(self, journal: _Journal) -> None:
         if journal != self._journal:
-            for left_over in temporary_files_in(self._work):
-                left_over.unlink()
-            write_durably(self._file, json.dumps(asdict(journal)).encode(), private=True)
+            self._store(journal)
             self._journal = journal
+
+    def _store(self, journal: _Journal) -> None:
+        for left_over in temporary_files_in(self._work):
+            left_over.unlink()
+        table = _changed(asdict(journal), self._encrypted)
+        write_durably(self._file, json.dumps(table).encode(), private=True)
+
+    def _encrypted(self, generation: Any) -> Any:
+        if self._secret is None or not generation["is_private"]:
+            return generation
+        return self._secret.secrets.for_disk(generation)
+
+    def _decrypted(self, generation: Any) -> Any:
+        if not isinstance(generation, str):
+            self._has_secrets_in_clear |= generation["is_private"]
+            return generation
+        try:
+            return self._secret.secrets.from_disk(generation) if self._secret else _LOST
+        except SecretNotDelivered:
+            raise
+        except SecretUnreadable:
+            return _LOST
+
+
+def _changed(journal: Any, change: Callable[[Any], Any]) -> Any:
+    """Returns the table of a journal, with each generation changed."""
+    return journal | {
+        "current": change(journal["current"]),
+        "staged": journal["staged"] and change(journal["staged"]),
+        "earlier": [*map(change, journal["earlier"])],
+    }
 
 
 def _variables(sources: Sources, directory: Path) -> dict[str, str]:

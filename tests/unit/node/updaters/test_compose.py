@@ -223,3 +223,17 @@ def test_no_container_keeps_data_in_the_release_which_an_update_deletes(shop: Sh
         release = shop.release("1", more=shop.service("1", volumes=[volume]))
         code, output = shop.updater.call("stage", release)
         assert (code, "can write into the release" in output) == (expected, expected == REFUSED)
+
+
+def test_a_service_gets_only_the_secrets_that_its_mounts_have_links_to(shop: Shop) -> None:
+    secret = shop.updater.own_directory / "secret"
+    secret.joinpath("config").mkdir(parents=True)
+    for name in ("config/page", "config.json"):
+        secret.joinpath(name).write_text("sesame")
+        Path(shop.updater.environment["DIRECTORY"], name).symlink_to(secret / name)
+    shop.updater.environment["SOUVERIX_SECRET_DIR"] = str(secret)
+    more = shop.service("1", volumes=["${DIRECTORY}/config/page:/page:ro"])
+    shop.updater.do("stage", "apply", target=shop.release("1", more=more))
+    assert shop.run("web", f"ls {secret}; cat /config/page") == "config\nsesame"
+    assert shop.run("more", f"test ! -e {secret} && cat /page") == "sesame"
+    shop.updater.do("remove")

@@ -15,6 +15,7 @@ import pytest
 from souverix.node.updates.states import State
 from tests.api_server import TOKEN, start_api_server
 from tests.conftest import find_program
+from tests.e2e.secret_search import files_with
 from tests.processes import ProcessStarter, free_port
 from tests.unit.node.updaters.calling import (
     DONE,
@@ -285,3 +286,16 @@ def test_an_application_is_repaired_and_keeps_its_volume_until_it_is_purged(
     assert "Pending" in shop.run("kubectl get persistentvolumeclaim data")
     assert application.end("purged") == done
     assert "Terminating" in shop.run("kubectl get persistentvolumeclaim data")
+
+
+def test_with_a_secret_directory_the_disk_has_neither_values_nor_their_hash(
+    shop: Shop, tmp_path: Path, tmpfs_path: Path
+) -> None:
+    shop.updater.environment["SOUVERIX_SECRET_DIR"] = str(tmpfs_path)
+    shop.updater.do("stage", "apply", target=shop.release("1", db={"password": "sesame"}))
+    assert shop.updater.call("apply", SOUVERIX_SECRETS_RESTORED="1")[0] == 0
+    [revision] = shop.history
+    assert not files_with(tmp_path, revision["description"])
+    assert not files_with(tmp_path / "shop", "sesame")
+    assert tmp_path.joinpath("shop/config.json").stat().st_mode & 0o777 == 0o600
+    assert not shop.updater.measure().damage

@@ -247,3 +247,11 @@ def test_a_container_of_an_earlier_agent_is_adopted_and_one_made_by_hand_is_seen
     assert updater.inspect()["digest"] == f"sha256:{other}"
     updater.do("stage", "apply", "commit", target=old)
     assert updater.inspect()["digest"] == old.digest
+
+
+def test_a_container_can_follow_the_link_to_its_secrets(updater: Updater, place: Path) -> None:
+    place.joinpath("secret").mkdir()
+    updater.environment["SOUVERIX_SECRET_DIR"] = str(place / "secret")
+    updater.do("apply", target=Target(config=write_config(place / "new", password="sesame")))
+    assert place.joinpath("config.json").readlink() == place / "secret/config.json"
+    wait_until(lambda: "sesame" in place.joinpath("running").read_text(), "it has read the secret")

@@ -20,6 +20,8 @@ HOOK = '#!/bin/sh\n[ ! -e "$DIRECTORY/busy" ] || { echo noise; echo "a call is o
 class Node:
     """The components of one updating process, with clocks that the test sets."""
 
+    secrets_directory = ""
+
     def __init__(self, path: Path, *names: str) -> None:
         self.path, self._names = path, sorted(names or ["app"])
         self.now_s, self.ahead_s = 0.0, 1e6
@@ -50,6 +52,7 @@ class Node:
                 wall_us=lambda: int((self.now_s + self.ahead_s) * 1e6),
                 monotonic_s=lambda: self.now_s,
                 members=self._components,
+                secrets_directory=self.secrets_directory,
             )
 
     def release(self, version: str, *files: str, name: str = "app") -> Target:

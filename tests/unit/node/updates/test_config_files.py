@@ -3,79 +3,24 @@
 from __future__ import annotations
 
 import errno
-import json
 import os
 import subprocess
 import sys
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from souverix.node.settings import Settings
-from souverix.node.storage.node_secrets import NodeSecrets
 from souverix.node.updates.declaration import ComponentSettings
-from souverix.node.updates.records import RESTART, Target, Update
+from souverix.node.updates.records import RESTART, Target
 from souverix.node.updates.states import State
-from souverix.settings.config_files import FILES_KEY
 from souverix.settings.declaration import from_table
-from souverix.trust import secret_values
-from souverix.trust.documents import sha256_digest
-from tests.archives import tar_of
 from tests.unit.node.updates.delivered import ENVIRONMENT
-from tests.unit.node.updates.soaking_node import GROUP, SOAK_S, Node
+from tests.unit.node.updates.soaking_node import GROUP, SOAK_S
+from tests.unit.node.updates.templated_node import Host, config
 
 pytestmark = pytest.mark.usefixtures("outside")
-
-MANIFEST = """\
-validate = 'test -e "$SOUVERIX_RELEASE/app.j2" && ! grep -R wrong "$SOUVERIX_FILES"'
-reload = 'cat app.conf >> ../reloads'
-files."app.conf".template = "app.j2"
-"""
-TEMPLATE = "port {{ values.port | default(1) }}\n"
-
-
-class Host(Node):
-    def __init__(self, path: Path, *names: str) -> None:
-        super().__init__(path, *names)
-        self.etc = path / "app/config"
-        self.etc.mkdir()
-
-    def packed(self, version: str, template: str = TEMPLATE, **more: str) -> Target:
-        content = tar_of({"souverix.toml": MANIFEST, "app.j2": template, **more})
-        digest = sha256_digest(content)
-        file = self.path / "components/app/payloads" / digest.removeprefix("sha256:")
-        file.parent.mkdir(exist_ok=True)
-        file.write_bytes(content)
-        return Target(version=version, payload=digest)
-
-    def update(self, target: Target, end: State = State.SUCCEEDED, **changes: Any) -> Update:
-        """Waits for the end of the next update."""
-        before = self.record().history
-        self.want(replace(target, **changes))
-        self.run_until(lambda: self.record().history != before, 90)
-        update = self.record().history[0]
-        assert update.state is end, update.reason
-        return update
-
-    def files(self) -> dict[str, str]:
-        found = (each for each in self.etc.rglob("*") if each.is_file())
-        return {str(each.relative_to(self.etc)): each.read_text() for each in found}
-
-    def mode(self, path: str = "app.conf") -> int:
-        return (self.etc / path).stat().st_mode & 0o7777
-
-    def secret(self, value: str) -> str:
-        secrets = NodeSecrets(self.path)
-        text = secret_values.encrypted(value, secrets.read_or_make_key().public_key(), ("port",))
-        secrets.keep({secret_values.id_of(text): (("port",), text)}, list)
-        return text
-
-
-def config(files: dict[str, str] | None = None, **values: object) -> str:
-    document = values | ({FILES_KEY: files} if files else {})
-    return json.dumps(document, sort_keys=True, ensure_ascii=False, separators=(",", ":"))
 
 
 @pytest.fixture

@@ -1,0 +1,180 @@
+"""The secrets of a node with keys in swtpm: the agent's part, and the real updater `files` with the test's clock."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import cast
+
+import pytest
+
+from souverix.node.errors import StateUnavailable
+from souverix.node.storage.configuration import ConfigurationStore
+from souverix.node.storage.identity import Identity
+from souverix.node.storage.node_secrets import KEY_FILE, WITHHELD
+from souverix.node.updates.records import Measured, Target
+from souverix.node.updates.states import State
+from souverix.node.work.components import Components
+from souverix.node.work.sent_secrets import SentSecrets
+from souverix.tpm.keys import NodeKeys
+from souverix.trust.documents import struct_of
+from souverix.trust.files import Credentials
+from souverix.trust.secret_values import PREFIX, encrypted, id_of
+from souverix.v1.command_pb2 import ApplyConfig
+from tests.e2e.secret_search import files_with
+from tests.unit.node.made_up import NODE, database
+from tests.unit.node.updates.soaking_node import SOAK_S
+from tests.unit.node.updates.templated_node import Host, config
+from tools.lab.swtpm import Swtpm
+
+SECRET = "open-sesame-now"
+OF_DOMAIN = f"{PREFIX}zone/{'0' * 16}/{'1' * 16}:text"
+
+
+class Box(Host):
+    def __init__(self, path: Path, tmpfs: Path, swtpm: Swtpm) -> None:
+        self.secrets_directory, self.swtpm = str(tmpfs / "run"), swtpm
+        super().__init__(path)
+        self.tpm_keys = NodeKeys.create(swtpm.tpm)
+        Identity(kept := database(path), NODE)
+        self.store = ConfigurationStore(path / "config", kept, NODE)
+
+    def agent(self) -> SentSecrets:
+        components, keys = Components(self.path, {}, ""), cast("Credentials", self)
+        return SentSecrets(self.store, components, lambda: keys, self.secrets_directory)
+
+    def send(self, declared: str, value: str = "") -> str:
+        """Returns why the agent cannot take a configuration. `value` is that of the domain's secret."""
+        agent, request = self.agent(), ApplyConfig(document=struct_of(json.loads(declared)))
+        request.secrets[id_of(OF_DOMAIN)] = self.encrypted(value)
+        asyncio.run(agent.take(request))
+        return agent.why_missing(declared)
+
+    def encrypted(self, value: str) -> str:
+        return encrypted(value, self.tpm_keys.secrets.public_key(), ("port",))
+
+    def sent(self, value: str) -> str:
+        declared = config(port=self.encrypted(value))
+        assert not self.send(declared)
+        return declared
+
+    def boot(self) -> None:
+        shutil.rmtree(self.secrets_directory)
+        self.start()
+        asyncio.run(self.agent().restore())
+
+    def lose_tpm(self) -> None:
+        self.swtpm.clear()
+        self.tpm_keys = NodeKeys.create(self.swtpm.tpm)
+        self.boot()
+
+    @property
+    def measured(self) -> Measured:
+        return self.record().measured or Measured()
+
+
+@pytest.fixture
+def box(tmp_path: Path, tmpfs_path: Path, new_tpm: Callable[..., Swtpm]) -> Box:
+    return Box(tmp_path, tmpfs_path, new_tpm())
+
+
+def test_a_soak_waits_for_the_tpm_after_a_boot_and_keeps_its_way_back(box: Box) -> None:
+    box.update(box.packed("2"), config=box.sent(f"{SECRET}1"))
+    failed = box.update(Target(config=box.sent(f"wrong{SECRET}")), State.FAILED)
+    assert failed.reason.endswith("app.conf:port [secret]")
+    box.want(replace(box.packed("3"), config=box.sent(f"{SECRET}2"), attempt="a", soak_s=SOAK_S))
+    states = [State.SOAKING, State.FAILED, State.SUCCEEDED]
+    box.reach(*states)
+    assert not files_with(box.path, SECRET)
+    before, restarts = box.measured, len(box.restarts)
+
+    box.swtpm.stop()
+    box.boot()
+    box.run_for(2 * SOAK_S)
+    assert (box.files(), box.states()) == ({}, states)
+    assert "wait for the TPM" in box.measured.reason
+    assert box.store.secrets.masked(SECRET) == WITHHELD
+
+    box.swtpm.start()
+    asyncio.run(box.agent().restore())
+    box.run_for(2)
+    box.start()  # This is no boot.
+    box.run_for(2)
+    assert (box.measured, box.states(), len(box.restarts)) == (before, states, restarts + 1)
+    assert box.mode() == box.mode("../config.json") == 0o640
+    box.kill()
+    box.reach(State.ROLLED_BACK, *states[1:], within_s=90)
+    assert box.files() == {"app.conf": f"port {SECRET}1\n"}
+    assert not files_with(box.path, SECRET)
+
+    box.update(Target(config=config(port=3)))
+    assert not files_with(Path(box.secrets_directory), SECRET)
+
+
+def test_a_move_overwrites_the_copies_on_the_disk_and_changes_nothing_in_force(box: Box) -> None:
+    declared = config(port=box.secret(SECRET))
+    box.update(box.packed("2"), config=declared)
+    stored = box.store.apply("default", json.loads(declared), 1)
+    before, copies = box.measured, files_with(box.path, SECRET)
+    assert len(copies) == 5
+    blocks = [(box.path / each).open("rb") for each in (*copies, KEY_FILE)]
+
+    asyncio.run(box.agent().restore())
+    box.run_for(31)
+    for each in blocks:
+        with each:
+            assert set(each.read()) == {0}, each.name
+    assert not files_with(box.path, SECRET)
+    assert (box.measured, len(box.restarts)) == (before, 1)
+
+    box.boot()
+    box.run_for(2)
+    assert not box.send(declared)
+    assert (box.measured, box.states(), box.store.in_force()) == (before, [State.SUCCEEDED], stored)
+    assert box.files() == {"app.conf": f"port {SECRET}\n"}
+
+
+def test_after_a_clear_the_secrets_of_a_domain_come_again_and_the_own_are_lost(box: Box) -> None:
+    own, shared = box.sent(SECRET), config(port=OF_DOMAIN)
+    box.store.apply("default", json.loads(own), 1)
+    assert not box.send(shared, SECRET)
+    box.update(box.packed("2"), config=shared)
+    (box.path / "app/config.json").chmod(0o600)
+    box.run_for(31)
+
+    box.lose_tpm()
+    box.reach(State.STAGING, State.SUCCEEDED)
+    box.run_for(2)
+    assert box.files() == {}
+    assert not box.send(shared, SECRET)
+    box.reach(State.SUCCEEDED, State.SUCCEEDED, within_s=60)
+    assert (box.files(), box.mode("../config.json")) == ({"app.conf": f"port {SECRET}\n"}, 0o600)
+    assert len(box.restarts) == 2
+
+    assert box.send(own).endswith("set it again")
+    assert not box.store.has("default", own.encode())
+    with pytest.raises(StateUnavailable, match="lost when its TPM was cleared or replaced"):
+        box.store.in_force()
+
+
+def test_only_a_new_secret_needs_the_tpm_and_waits_for_it(box: Box) -> None:
+    known, new = box.sent(SECRET), config(port=box.encrypted("new"))
+    box.swtpm.stop()
+    assert not box.send(known)
+    assert "wait for the TPM" in box.send(new)
+    box.swtpm.start()
+    assert not box.send(new)
+
+
+def test_a_directory_that_is_not_on_tmpfs_or_is_shared_gets_no_secret(box: Box) -> None:
+    earlier, shared = config(port=box.secret(SECRET)), Path(box.secrets_directory)
+    shared.mkdir()
+    shared.chmod(0o777)
+    for path, why in (("/proc/secrets", "not on tmpfs"), (shared, "other users can change it")):
+        box.secrets_directory = str(path)
+        assert why in box.send(config(port=box.encrypted("new")))
+    assert SECRET in box.store.secrets.decrypted(earlier)
