@@ -22,6 +22,7 @@ from controller.features import (
     commands,
     conflicts,
     domains,
+    endorsement,
     enrollment,
     graph,
     lifecycle,
@@ -56,6 +57,7 @@ _log = logging.getLogger(__name__)
 FEATURES: tuple[Feature, ...] = (
     peers.install,
     access.install,
+    endorsement.install,
     enrollment.install,
     rotation.install,
     domains.install,

@@ -12,6 +12,9 @@ from typing import Any, Final, NamedTuple
 
 from controller.fleet.attestation.record import state_in
 from controller.fleet.attestation.states import Integrity
+from controller.fleet.enrollment.bindings import in_force
+from controller.fleet.enrollment.hardware import evidence_now, expects_tpms
+from controller.fleet.enrollment.trust_chain import quote_by
 from controller.fleet.facts import Bodies, Facts, effective_ms
 from controller.fleet.lifecycle.stages import ISOLATED, stage_of
 from controller.fleet.revocation.nodes import is_issuer_revoked, is_node_revoked, issuer_of
@@ -27,10 +30,11 @@ from federation.events.aspects import (
     LIFECYCLE,
     NODE_SPEC,
     RETURN_INCIDENT,
+    TPM_BINDING,
     TRUST_CHAIN,
 )
 from federation.events.identifiers import Key
-from souverix.v1 import node_pb2, supply_chain_pb2
+from souverix.v1 import attestation_pb2, node_pb2, supply_chain_pb2
 
 #: After a day, the certificate of a node has expired, and anything may have happened to it.
 UNHEARD_AFTER_MS: Final = 86_400_000
@@ -54,6 +58,7 @@ class Doubt(enum.Enum):
     SERIAL_VANISHED = 0.25, "it has reported a serial number, and no longer does"
     SOFTWARE_UNVERIFIED = 0.25, "a component is not a verified release"
     ATTESTATION_INVALID = 0.25, "its attestation has expired, or could not be checked"
+    BOOT_LOG_CHANGED = 0.25, "its boot log is not what its TPM has measured"
     UNHEARD = 0.25, "nothing is known of it here for more than a day"
     NOT_ATTESTED = 0.5, "it was never attested"
     NOT_REPORTED = 0.5, "it has never reported what it runs"
@@ -61,6 +66,9 @@ class Doubt(enum.Enum):
     ATTESTATION_OLD = 0.75, "its attestation is in the last quarter of its validity"
     HARDWARE_UNKNOWN = 0.75, "no serial number that it has reported is known here"
     NOT_CURRENT = 0.75, "it, or its controller, is not connected and in sync now"
+    KEYS_IN_FILES = 0.75, "its keys are in files, in a domain that uses TPMs"
+    TPM_UNPROVED = 0.75, "no list, maker or person vouches for its TPM"
+    BOOT_UNPROVED = 0.9, "its TPM has not proved how it has booted"
 
     def __init__(self, limit: float, text: str) -> None:
         self.limit, self.text = limit, text
@@ -74,6 +82,11 @@ _OF_HARDWARE: Final = {
     supply_chain_pb2.HARDWARE_STATE_DIFFERENT: Doubt.HARDWARE_DIFFERENT.bit,
     supply_chain_pb2.HARDWARE_STATE_UNKNOWN: Doubt.HARDWARE_UNKNOWN.bit,
 }
+_OF_BOOT_LOG: Final = {
+    attestation_pb2.BOOT_LOG_STATE_MATCHES: 0,
+    attestation_pb2.BOOT_LOG_STATE_CHANGED: Doubt.BOOT_LOG_CHANGED.bit,
+    attestation_pb2.BOOT_LOG_STATE_SHORTENED: Doubt.BOOT_LOG_CHANGED.bit,
+}
 _OF_SOFTWARE: Final = {
     supply_chain_pb2.COMPONENT_VERDICT_UNVERIFIED: Doubt.SOFTWARE_UNVERIFIED.bit,
     supply_chain_pb2.COMPONENT_VERDICT_UNKNOWN: Doubt.SOFTWARE_UNKNOWN.bit,
@@ -82,18 +95,19 @@ _OF_SOFTWARE: Final = {
 #: The aspects of a node that `trust_evidence` needs.
 TRUST_ASPECTS: Final = (
     *(ATTESTATION, LIFECYCLE, TRUST_CHAIN, RETURN_INCIDENT),
-    *(NODE_SPEC, INVENTORY, ACTUAL_STATE),
+    *(NODE_SPEC, INVENTORY, ACTUAL_STATE, TPM_BINDING),
 )
 
 
 class TrustEvidence(NamedTuple):
-    """What follows from the facts of a node and the revocations of its certificates."""
+    """What follows from the facts of a node, the revocations of its certificates, and who vouches for its TPM."""
 
     doubts: int
     #: From `issuer_of`.
     issuer: str
     #: When its verification becomes old, in milliseconds since the epoch. 0: it is not verified.
     attestation_old_ms: int
+    key_storage: supply_chain_pb2.KeyStorage
 
 
 def trust_evidence(facts: Facts, domain: str, subject: str, bodies: Bodies) -> TrustEvidence:
@@ -126,14 +140,32 @@ def trust_evidence(facts: Facts, domain: str, subject: str, bodies: Bodies) -> T
     issuer = issuer_of(facts, domain, subject, chain)
     if is_node_revoked(facts, issuer.partition("/")[0] or domain, subject, chain):
         doubts |= Doubt.CERTIFICATE_REVOKED.bit
-    return TrustEvidence(doubts, issuer, old_ms)
+    key_storage, of_tpm = _key_evidence(facts, domain, subject, bodies)
+    return TrustEvidence(doubts | of_tpm, issuer, old_ms, key_storage)
+
+
+def _key_evidence(
+    facts: Facts, domain: str, subject: str, bodies: Bodies
+) -> tuple[supply_chain_pb2.KeyStorage, int]:
+    """Returns where the keys of a node are, and the doubts about its TPM."""
+    binding = in_force(bodies.get(TPM_BINDING))
+    if binding is None:
+        if TRUST_CHAIN in bodies or ACTUAL_STATE in bodies:
+            return supply_chain_pb2.KEY_STORAGE_FILES, 0
+        return supply_chain_pb2.KEY_STORAGE_UNSPECIFIED, 0
+    doubts = Doubt.BOOT_UNPROVED.bit
+    if quote := quote_by(binding, bodies.get(ATTESTATION)):
+        doubts = _OF_BOOT_LOG.get(quote.boot.log_state, doubts)
+    if evidence_now(facts, domain, subject.partition("/")[2], binding):
+        return supply_chain_pb2.KEY_STORAGE_HARDWARE, doubts
+    return supply_chain_pb2.KEY_STORAGE_UNPROVED_TPM, doubts | Doubt.TPM_UNPROVED.bit
 
 
 class PresentDoubts:
     """Finds the doubts that a node's own facts do not tell. It caches them, so use one instance for one answer."""
 
     def __init__(self, facts: Facts, now_ms: int) -> None:
-        self._now_ms = now_ms
+        self._facts, self._now_ms = facts, now_ms
         self._verdict_on = functools.cache(
             functools.partial(verdict_on, AdmissionPolicy(facts, now_ms))
         )
@@ -146,6 +178,10 @@ class PresentDoubts:
     def of_issuer(self, issuer: str) -> int:
         """Returns the doubts about the authorities behind a certificate."""
         return Doubt.AUTHORITY_REVOKED.bit * self._is_revoked(issuer)
+
+    def of_key_files(self, domain: str) -> int:
+        """Returns the doubts about a node without a TPM. Rollouts select by the score, so an upgrade must add none."""
+        return Doubt.KEYS_IN_FILES.bit * expects_tpms(self._facts, domain)
 
     def of_age(self, doubts: Any, old_ms: Any, attested_until_ms: Any, known_until_ms: Any) -> Any:
         """Returns `doubts` with those that time brings. Takes the numbers of one node, or arrays for many."""
@@ -181,15 +217,19 @@ def trust_with(doubts: int) -> supply_chain_pb2.Trust:
 
 
 def fill_trust(node: node_pb2.Node, facts: Facts, freshness: Freshness) -> None:
-    """Fills the score of a composed node, and its reasons."""
+    """Fills the score of a composed node, its reasons, and where its keys are."""
     bodies: Any = {
         aspect: body
         for aspect in TRUST_ASPECTS
         if (body := aspect.read(facts, node.domain, node.name)) is not None
     }
-    doubts, issuer, old_ms = trust_evidence(facts, node.domain, node.name, bodies)
+    doubts, issuer, old_ms, node.trust.key_storage = trust_evidence(
+        facts, node.domain, node.name, bodies
+    )
     present = PresentDoubts(facts, freshness.now_ms)
     doubts |= present.of_issuer(issuer)
+    if node.trust.key_storage == supply_chain_pb2.KEY_STORAGE_FILES:
+        doubts |= present.of_key_files(node.domain)
     doubts |= present.of_software(node.domain, installed_on(node.spec, node.actual_state))
     key = Key(node.domain, node.name, ACTUAL_STATE)
     report_ms = effective_ms(facts, key, report) if (report := facts.winner(key)) else 0

@@ -37,7 +37,7 @@ from controller.readmodel.observing import CHANGE_OF, observe_rows
 from controller.readmodel.store.connections import StoreDamaged
 from controller.readmodel.stored_summary import FORM, pack, unpack
 from controller.readmodel.summariser import Summariser
-from controller.readmodel.trust_scores import mark_revoked
+from controller.readmodel.trust_scores import mark_changed, mark_restored
 from controller.scheduling.time_slices import TimeSlices
 from federation.events.aspects import (
     ADMISSION,
@@ -45,7 +45,6 @@ from federation.events.aspects import (
     EXISTENCE,
     LINK_STATE,
     RETIREMENT,
-    REVOCATION,
     ROLLOUT_ATTEMPT,
     SUPPLY_POLICY,
 )
@@ -192,7 +191,7 @@ class LiveColumns:
         self._unread = iter(unread)
         self._unread_count = len(unread)
         self._mark_changed_inputs()
-        mark_revoked(self.columns, self._state, self._state.subjects_everywhere("revocations"))
+        mark_restored(self.columns, self._state)
         self._mark_retired()
         self.columns.mark_ended(self._now_ms())
         self._probe(unread)
@@ -474,8 +473,6 @@ class LiveColumns:
                 self._dirty_domains[key.domain] = READ
             elif key.aspect == ROLLOUT_ATTEMPT:
                 dirty[f"nodes/{subject.partition('/')[2]}"] = None
-            elif key.aspect == REVOCATION:
-                mark_revoked(self.columns, self._state, [(key.domain, subject)])
             elif key.aspect == RETIREMENT:
                 self._mark_retired()
             elif subject.startswith(("artifacts/", "releases/")):
@@ -485,6 +482,7 @@ class LiveColumns:
                     self._dirty_domains[key.domain] = READ
             elif key.aspect == EXISTENCE:
                 self._forget_tree()
+        mark_changed(self.columns, self._state, applied)
         is_urgent = dirty or self._dirty_domains or applied.nodes_with(LINK_STATE)
         if is_urgent or (observed and not self._is_in_burst):
             self._wake.set()

@@ -60,6 +60,7 @@ from controller.readmodel.column_types import (
     Number,
     UInt8,
     UInt16,
+    UInt32,
     columns_of,
 )
 from controller.readmodel.drift_cache import (
@@ -222,8 +223,9 @@ class NodeSummary(NamedTuple):
     update_unsuccessful: bool = False
     #: The node has refused a release, and accepted none since.
     release_refused: bool = False
-    #: The next three are the fields of `TrustEvidence`.
-    doubts: UInt16 = 0
+    #: The next four are the fields of `TrustEvidence`.
+    doubts: UInt32 = 0
+    key_storage: Annotated[EnumNumber, Field("trust.key_storage", "keys")] = 0
     issuer: str = ""
     attestation_old_ms: Int64 = 0
     #: 255 if it is not reported. That is above every limit, so a node without a battery is never held back.

@@ -6,11 +6,14 @@ from collections.abc import Callable, Iterable
 
 import numpy as np
 
+from controller.fleet.enrollment.hardware import ENTRIES, MAKERS, enrolling_domain
 from controller.fleet.revocation.nodes import revoked_principal
 from controller.fleet.trust_score import PresentDoubts, score_of
 from controller.readmodel.columns import READ, Column, NodeColumns, Rows
-from federation.state.state import State
+from federation.events.aspects import EXISTENCE, REVOCATION
+from federation.state.state import Applied, State
 from souverix.trust.identity import Kind
+from souverix.v1.supply_chain_pb2 import KEY_STORAGE_FILES
 
 
 def doubts_in(columns: NodeColumns, rows: Rows, known_until_ms: Column, now_ms: int) -> Column:
@@ -27,6 +30,9 @@ def doubts_in(columns: NodeColumns, rows: Rows, known_until_ms: Column, now_ms: 
         | _map(lambda p: present.of_software(domains[p // width], installed[p % width]), pairs, int)
         | _map(lambda code: present.of_issuer(issuers[code]), columns.column("issuer", rows), int)
     )
+    in_files = columns.column("key_storage", rows) == KEY_STORAGE_FILES
+    codes = columns.column("domain", rows)
+    doubts |= in_files * _map(lambda code: present.of_key_files(domains[code]), codes, int)
     old_ms, until_ms = (
         columns.column(n, rows) for n in ("attestation_old_ms", "attested_until_ms")
     )
@@ -39,7 +45,33 @@ def scores_of(doubts: Column) -> Column:
     return _map(score_of, doubts, float)
 
 
-def mark_revoked(
+def mark_restored(columns: NodeColumns, state: State) -> None:
+    """Has the nodes read again whose saved rows may be older than a revocation, a list or a maker."""
+    _mark_revoked(columns, state, state.subjects_everywhere("revocations"))
+    columns.mark_stale(columns.column("key_storage") > KEY_STORAGE_FILES, READ)
+
+
+def mark_changed(columns: NodeColumns, state: State, applied: Applied) -> None:
+    """Has the nodes read again that the revocations, the lists and the makers in a commit may concern."""
+    changed = set()
+    for domain, subject, aspect in applied.except_nodes():
+        collection = subject.partition("/")[0]
+        if aspect == REVOCATION:
+            _mark_revoked(columns, state, [(domain, subject)])
+        elif collection in (ENTRIES, MAKERS) or (
+            # A deleted domain takes its list along.
+            (collection, aspect) == ("domains", EXISTENCE)
+            and any(state.subjects_of(domain, ENTRIES))
+        ):
+            changed.add(domain)
+    for domain in changed:
+        in_site = columns.in_domains(
+            set(state.authority.subtree_of(enrolling_domain(state, domain)))
+        )
+        columns.mark_stale(in_site & (columns.column("key_storage") > KEY_STORAGE_FILES), READ)
+
+
+def _mark_revoked(
     columns: NodeColumns, state: State, revocations: Iterable[tuple[str, str]]
 ) -> None:
     """Has the nodes read again that some revocations, each a domain and a subject, may concern."""

@@ -111,7 +111,7 @@ COUNTING_METHODS: Final = frozenset(
 #: Node fields that depend on policies. A read that asks only for other fields does not depend on them.
 EVALUATED_FIELDS: Final = frozenset(
     {"*", "drift", "effective_desired_state", "governing_policy", "pending_updates", "supply_chain"}
-    | {"trust.trust_score", "trust.reasons"}
+    | {"trust.trust_score", "trust.reasons", "trust.key_storage", "trust.steps"}
 )
 
 _NAMES = re.compile(r"[a-z_]+(?:\.[a-z_]+)*")

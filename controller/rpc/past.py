@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import grpc
 
 from controller.errors.exceptions import ServiceError
+from controller.fleet.enrollment import hardware
 from controller.fleet.facts import domains_of
 from controller.fleet.resource import POLICY
 from controller.fleet.trust import trust_key
@@ -392,7 +393,7 @@ async def siblings_at(
     return joined(writes)
 
 
-def _node_and_policy_keys(state: State, subjects: Iterable[str], above: Iterable[str]) -> list[Key]:
+def _node_and_policy_keys(state: State, subjects: Sequence[str], above: Iterable[str]) -> list[Key]:
     """Returns the keys of nodes, in every domain they lived in, and of what some domains judge them by."""
     keys = [
         Key(domain, subject, aspect)
@@ -400,7 +401,10 @@ def _node_and_policy_keys(state: State, subjects: Iterable[str], above: Iterable
         for domain in domains_of(state, subject)
         for aspect in NODE_ASPECTS
     ]
-    return keys + [key for domain in above for key in governing_keys(state, domain)]
+    keys += (key for subject in subjects for key in hardware.entry_keys(state, subject))
+    for domain in above:
+        keys += (*governing_keys(state, domain), *hardware.domain_keys(state, domain))
+    return keys
 
 
 def governing_keys(state: State, domain: str) -> list[Key]:

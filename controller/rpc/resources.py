@@ -55,7 +55,7 @@ class ResourceMethods(Part, Generic[M]):
         """Returns the handler of a standard method, such as "CreatePolicy", or of one that the subclass adds."""
         handler = super().handler(method)
         noun = self.kind.message.DESCRIPTOR.name
-        plural = f"{noun[:-1]}ies" if noun.endswith("y") else f"{noun}s"
+        plural = f"{noun[:-1]}ies" if noun[-1] == "y" and noun[-2] != "e" else f"{noun}s"
         for verb in ("Create", "Get", "Update", "Delete"):
             if handler is None and method == verb + noun:
                 return getattr(self, verb.lower(), None)

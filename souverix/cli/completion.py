@@ -28,6 +28,7 @@ LIST_REQUESTS = {
     "commands": ("command_pb2", "ListCommandsRequest"),
     "conflicts": ("conflict_pb2", "ListConflictsRequest"),
     "domains": ("domain_pb2", "ListDomainsRequest"),
+    "endorsement-keys": ("endorsement_pb2", "ListEndorsementKeysRequest"),
     "enrollments": ("enrollment_pb2", "ListEnrollmentsRequest"),
     "exemptions": ("vex_pb2", "ListExemptionsRequest"),
     "join-tokens": ("enrollment_pb2", "ListJoinTokensRequest"),
@@ -36,6 +37,7 @@ LIST_REQUESTS = {
     "relationships": ("graph_pb2", "ListRelationshipsRequest"),
     "revocations": ("revocation_pb2", "ListRevocationsRequest"),
     "rollouts": ("rollout_pb2", "ListRolloutsRequest"),
+    "tpm-makers": ("endorsement_pb2", "ListTpmMakersRequest"),
     "vex-documents": ("vex_pb2", "ListVexDocumentsRequest"),
 }
 

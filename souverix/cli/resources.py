@@ -469,7 +469,7 @@ class Resource:
         descriptor = self.message.DESCRIPTOR
         noun = descriptor.name
         if method == "List":
-            noun = f"{noun[:-1]}ies" if noun.endswith("y") else f"{noun}s"
+            noun = f"{noun[:-1]}ies" if noun[-1] == "y" and noun[-2] != "e" else f"{noun}s"
         return descriptor.file.message_types_by_name.get(f"{method}{noun}Request")
 
     def _field(self, message: Message) -> str:

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import shlex
 from collections.abc import Callable
 from typing import Any, TypeVar
 
@@ -138,10 +139,10 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
         secret = os.urandom(tokens.SECRET_BYTES)
         token_id = generated_id(caller, request.request_id, 2 * tokens.ID_BYTES)
         subject = self.kind.subject(token_id)
-        is_created = False
+        is_decided_here = False
 
         def decide(context: WriteContext) -> None:
-            nonlocal is_created
+            nonlocal is_decided_here
             now_ms = context.proposal.wall_ms
             self._check_quota(domain, now_ms)
             if not is_reachable and spec.kind not in enrollments.KINDS:
@@ -178,10 +179,12 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
             )
             record.spec.expire_time.CopyFrom(timestamp(_expiry_ms(request.spec, now_ms)))
             context.write(domain, subject, JOIN_TOKEN, record)
-            is_created = not request.validate_only
+            is_decided_here = True
 
         reply = await self.write(request, caller, domain, subject, decide)
-        if is_created and self._issuer is not None:
+        if not is_decided_here or self._issuer is None:
+            return reply
+        if not request.validate_only:
             reply.secret = tokens.format_token(domain, token_id, secret)
             reply.root_fingerprint = self._issuer.root_fingerprint()
             if is_reachable:
@@ -194,6 +197,12 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
                     enrollment_addresses=addresses.enrollment,
                 )
                 reply.full_token = Token(reply.secret, details).text
+        elif is_reachable:
+            reply.tpm_join_command = (
+                f"souverix-node join --tpm --controller {shlex.quote(','.join(addresses.controllers))}"
+                f" --enrollment {shlex.quote(','.join(addresses.enrollment))}"
+                f" --root-fingerprint {self._issuer.root_fingerprint()}"
+            )
         return reply
 
     async def revoke_join_token(

@@ -48,6 +48,8 @@ from federation.events.aspects import (
     NODE_ATTEMPTS,
     NODE_SPEC,
     PLACEMENT,
+    TPM_BINDING,
+    TRUST_CHAIN,
 )
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Key
@@ -74,6 +76,8 @@ ASPECTS_BY_PART: dict[str, tuple[Aspect, ...]] = {
 
 #: Fields that are computed from several aspects.
 INPUTS_BY_PATH: dict[str, tuple[Aspect, ...]] = {
+    **dict.fromkeys(("trust.key_storage", "trust.tpm"), (TPM_BINDING,)),
+    "trust.steps": (TPM_BINDING, TRUST_CHAIN, ATTESTATION),
     **dict.fromkeys(("trust.trust_score", "trust.reasons"), (*TRUST_ASPECTS, LINK_STATE)),
     "supply_chain.hardware_check": (NODE_SPEC, INVENTORY),
 }

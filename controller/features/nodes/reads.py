@@ -16,6 +16,7 @@ from controller.auth.methods import method_of
 from controller.features.nodes.basic_view import BASIC_FIELDS, fill_basic
 from controller.features.nodes.causes import sources_by_path
 from controller.features.nodes.clusters import Members, members_of
+from controller.fleet.enrollment.trust_chain import fill_trust_chain
 from controller.fleet.facts import Facts, domains_of, home_of, set_span, set_time
 from controller.fleet.lifecycle.stages import Stage, Trigger, legal_from, stage_of
 from controller.fleet.resource import POLICY
@@ -215,6 +216,7 @@ def whole_node(
     fill_artifacts(node, supply_policy)
     node.supply_chain.hardware_check.CopyFrom(check_hardware(node.spec, node.inventory))
     fill_trust(node, facts, freshness)
+    fill_trust_chain(node, facts, freshness.now_ms)
     explain_unknown(node.connectivity, node.domain)
     if with_drift:
         drift = analyzer.drift_of(node_at, effective)
@@ -348,6 +350,7 @@ class _NodePage:
                     keep_masked(BASIC_FIELDS, node)
                 else:
                     node.trust.MergeFrom(trust_with(doubts[number]))
+                    node.trust.key_storage = summary.key_storage  # type: ignore[assignment]
             else:
                 continue
             keep_masked(self._read_mask, node)

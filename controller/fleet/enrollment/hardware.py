@@ -9,14 +9,23 @@ from __future__ import annotations
 import functools
 from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
+from itertools import islice
 from typing import Final, NamedTuple
 
 from cryptography.hazmat.primitives.asymmetric.types import PublicKeyTypes
 
 from controller.fleet.facts import Facts, authority_in, domains_of, exists, state_of
 from controller.fleet.twin.domain import is_known
-from federation.events.aspects import DOMAIN_SPEC, ENDORSEMENT_KEY, TPM_MAKER
+from controller.fleet.twin.domain_rules import demanding_domain, path_to
+from federation.events.aspects import (
+    DOMAIN_SPEC,
+    ENDORSEMENT_KEY,
+    EXISTENCE,
+    TPM_BINDING,
+    TPM_MAKER,
+)
 from federation.events.identifiers import Key
+from federation.state.state import State
 from souverix.internal.v1.event_pb2 import Event
 from souverix.tpm.endorsement import MakerAuthorities
 from souverix.v1 import tpm_pb2
@@ -74,7 +83,7 @@ def listed(facts: Facts, own_domain: str, fingerprint: str) -> Listed | None:
     None: there is none, or there are several, as controllers can write them during a cut.
     """
     entries = listings(facts, fingerprint)
-    found = [each for each in entries if _enrolling_domain(facts, each.domain) == own_domain]
+    found = [each for each in entries if enrolling_domain(facts, each.domain) == own_domain]
     return found[0] if len(found) == 1 else None
 
 
@@ -99,18 +108,39 @@ def admits_tpms(facts: Facts, own_domain: str) -> bool:
     return any(_makers(facts, own_domain)) or any(
         exists(facts, domain, subject)
         for domain in authority_in(facts).subtree_of(own_domain)
-        if _enrolling_domain(facts, domain) == own_domain and is_known(facts, domain)
+        if enrolling_domain(facts, domain) == own_domain and is_known(facts, domain)
         for subject in state_of(facts).subjects_of(domain, ENTRIES)
     )
 
 
-def demanding_domain(facts: Facts, domain: str) -> str:
-    """Returns the highest domain that demands hardware keys of the nodes of `domain`. Empty: none does."""
-    for each in _path(facts, domain):
-        spec = DOMAIN_SPEC.read(facts, each, f"domains/{each}")
-        if spec is not None and spec.requires_hardware_keys:
-            return each
-    return ""
+def expects_tpms(facts: Facts, domain: str) -> bool:
+    """Tells whether a domain or one above it demands hardware keys, or has ever had an entry or a maker."""
+    return bool(demanding_domain(facts, domain)) or any(
+        facts.winner(Key(each, subject, EXISTENCE))
+        for each in path_to(facts, domain)
+        for subject in _signs_of_tpms(state_of(facts), each)
+    )
+
+
+def domain_keys(state: State, domain: str) -> Iterator[Key]:
+    """Yields the keys of a domain that this module reads for all of its nodes, so that their past can be loaded."""
+    yield Key(domain, f"domains/{domain}", DOMAIN_SPEC)
+    for subject in _signs_of_tpms(state, domain):
+        yield from (Key(domain, subject, each) for each in state.table.peek(domain, subject))
+
+
+def entry_keys(state: State, node_subject: str) -> Iterator[Key]:
+    """Yields the keys of the entries of all TPMs that a node has had."""
+    for home in domains_of(state, node_subject):
+        if binding := TPM_BINDING.read(state, home, node_subject):
+            for subject in map(
+                subject_of, (binding.endorsement_key, *binding.former_endorsement_keys)
+            ):
+                for domain in domains_of(state, subject):
+                    yield from (
+                        Key(domain, subject, EXISTENCE),
+                        Key(domain, subject, ENDORSEMENT_KEY),
+                    )
 
 
 def listing_domain(facts: Facts, domain: str, node: str, fingerprint: str) -> str:
@@ -120,8 +150,8 @@ def listing_domain(facts: Facts, domain: str, node: str, fingerprint: str) -> st
     """
     for each in listings(facts, fingerprint):
         if each.node == node and (
-            each.domain in _path(facts, domain)
-            or _enrolling_domain(facts, each.domain) == _enrolling_domain(facts, domain)
+            each.domain in path_to(facts, domain)
+            or enrolling_domain(facts, each.domain) == enrolling_domain(facts, domain)
         ):
             return each.domain
     return ""
@@ -154,19 +184,20 @@ def _authorities_in(raw: bytes) -> MakerAuthorities | None:
         return None  # Another controller has written it, with other checks.
 
 
+def _signs_of_tpms(state: State, domain: str) -> list[str]:
+    """Returns the subjects of a domain's makers, and of one entry that stands for its list."""
+    return [*state.subjects_of(domain, MAKERS), *islice(state.subjects_of(domain, ENTRIES), 1)]
+
+
 def _makers(facts: Facts, domain: str) -> Iterator[tuple[str, MakerAuthorities]]:
-    for each in _path(facts, domain):
+    for each in path_to(facts, domain):
         for subject in sorted(state_of(facts).subjects_of(each, MAKERS)):
             if authorities := authorities_at(facts, each, subject):
                 yield subject.partition("/")[2], authorities
 
 
-def _path(facts: Facts, domain: str) -> tuple[str, ...]:
-    return authority_in(facts).path_of(domain) or (domain,)
-
-
-def _enrolling_domain(facts: Facts, domain: str) -> str:
+def enrolling_domain(facts: Facts, domain: str) -> str:
     """Returns the nearest domain at or above `domain` that has a controller."""
     records = authority_in(facts).records
-    upwards = reversed(_path(facts, domain))
+    upwards = reversed(path_to(facts, domain))
     return next((each for each in upwards if each in records and records[each].controller), domain)

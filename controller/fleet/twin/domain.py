@@ -19,6 +19,7 @@ from controller.fleet.facts import (
 from controller.fleet.twin.connectivity import controller_mode
 from controller.fleet.twin.domain_rules import (
     approval_domain_of,
+    demanding_domain,
     drift_correction_in,
     quarantine_rules_in,
 )
@@ -118,6 +119,7 @@ def compose_domain(facts: Facts, domain: str, freshness: Freshness) -> domain_pb
         as_of_time=freshness.as_of(domain),
         effective_drift_correction=drift_correction_in(facts, domain),
         effective_quarantine=quarantine_rules_in(facts, domain),
+        hardware_keys_domain=demanding_domain(facts, domain),
         approval_domain=approval_domain_of(facts, domain),
     )
     if record is not None:

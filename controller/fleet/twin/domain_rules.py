@@ -1,6 +1,6 @@
 """Rules that a domain declares for its nodes, and that the domains below inherit.
 
-The nearest declaration counts. A demand for approval is the exception: no domain below can lift it.
+The nearest declaration counts. Demands for approval and for hardware keys differ: no domain below can lift them.
 """
 
 from __future__ import annotations
@@ -32,6 +32,15 @@ def demanding_approval(facts: Facts, domains: Iterable[str]) -> list[str]:
 def approval_domain_of(facts: Facts, domain: str) -> str:
     """Returns the topmost domain that demands approval for changes of software in a domain; empty if none does."""
     return next(iter(demanding_approval(facts, path_to(facts, domain))), "")
+
+
+def demanding_domain(facts: Facts, domain: str) -> str:
+    """Returns the highest domain that demands hardware keys of the nodes of `domain`. Empty: none does."""
+    for each in path_to(facts, domain):
+        spec = DOMAIN_SPEC.read(facts, each, f"domains/{each}")
+        if spec is not None and spec.requires_hardware_keys:
+            return each
+    return ""
 
 
 def path_to(facts: Facts, domain: str) -> Sequence[str]:

@@ -173,6 +173,8 @@ _BINDING: Final[dict[Aspect, Needs]] = {
     aspects.PLACEMENT: lambda change: OPERATE + _of_software(change, change.written.domain),
     aspects.LIFECYCLE: _of_lifecycle,
     aspects.ROLE_BINDING: _of_binding,
+    aspects.ENDORSEMENT_KEY: lambda change: () if change.new is None else POLICIES,
+    aspects.TPM_MAKER: lambda change: () if change.new is None else POLICIES,
     aspects.COMMAND: lambda change: _of_action(change.written.action),
     aspects.ROLLOUT: _of_rollout_edit,
     aspects.ROLLOUT_ORDER: _of_order,

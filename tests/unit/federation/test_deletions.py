@@ -33,6 +33,8 @@ LAST_WRITE_WINS = domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS
 DELETABLE = {
     "DeleteArtifact": ("artifacts/a", ("artifact",)),
     "DeleteDomain": (f"domains/{ZONE}", ("domain_spec", "supply_policy", "attestation_policy")),
+    "DeleteEndorsementKey": ("endorsement-keys/e", ("endorsement_key",)),
+    "DeleteTpmMaker": ("tpm-makers/m", ("tpm_maker",)),
     "DeleteExemption": ("exemptions/e", ("exemption",)),
     "DeleteVexDocument": ("vex-documents/v", ("vex_document",)),
     "DeleteNode": (

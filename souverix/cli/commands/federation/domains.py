@@ -106,12 +106,17 @@ def _each(read: Callable[[str], Any]) -> Callable[[Any, Any, Sequence[str]], Seq
     return read_all
 
 
-def _approval_warning(domain: domain_pb2.Domain, option_values: Mapping[str, Any]) -> str:
+def _demand_warning(domain: domain_pb2.Domain, option_values: Mapping[str, Any]) -> str:
     if option_values.get("requires_approval") is False and domain.approval_domain not in (
         "",
         domain.id,
     ):
         return f"changes in {domain.id} still need approval, because {domain.approval_domain} above it requires that"
+    above = domain.hardware_keys_domain
+    if option_values.get("requires_hardware_keys") is False and above not in ("", domain.id):
+        return (
+            f"nodes in {domain.id} still need hardware keys, because {above} above it requires them"
+        )
     return ""
 
 
@@ -168,6 +173,12 @@ DOMAINS = Resource(
             default=None,
         ),
         option(
+            "--requires-hardware-keys/--no-requires-hardware-keys",
+            "Whether nodes here and below must have their keys in a TPM. `get nodes --filter 'keys != HARDWARE'` shows"
+            " those that do not. A domain cannot lift what one above demands.",
+            default=None,
+        ),
+        option(
             "--child-limit LIMIT",
             "How much a child domain may send to this one in a day, such as 'edge-zone-a1 events=1000000 bytes=2GiB"
             " blobs=1GiB'; '*' stands for every child without a limit of its own. Repeatable. Replaces all limits that"
@@ -189,7 +200,7 @@ DOMAINS = Resource(
     ),
     reading={"view": "SUMMARY"},
     node_impact=NodeImpact(methods=("Update",), fields=("drift_correction", "quarantine")),
-    warning=_approval_warning,
+    warning=_demand_warning,
 )
 RETIRED_COLUMNS: Columns = {
     "ID": "id",

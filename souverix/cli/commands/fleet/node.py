@@ -40,7 +40,16 @@ from souverix.v1 import (
     aspect_names,
     history_pb2,
     node_pb2,
+    supply_chain_pb2,
 )
+
+#: What a step of the trust chain rests on, for people.
+TRUST_BASES = {
+    supply_chain_pb2.TRUST_BASIS_NONE: "not proved",
+    supply_chain_pb2.TRUST_BASIS_SOFTWARE: "software says",
+    supply_chain_pb2.TRUST_BASIS_DECLARED: "declared",
+    supply_chain_pb2.TRUST_BASIS_HARDWARE: "hardware proves",
+}
 
 #: The aspects in a timeline: all except the node's own reports, which are too frequent.
 TIMELINE_ASPECTS = (
@@ -234,9 +243,13 @@ def _show_software(session: Session, node: node_pb2.Node) -> None:
 
 
 def _show_trust(session: Session, node: node_pb2.Node) -> None:
-    """Shows the trust score with its reasons, hardware that differs, and why times are unknown."""
+    """Shows the trust chain, the score with its reasons, hardware that differs, and why times are unknown."""
     line = session.output.line
     line()
+    if node.trust.steps:
+        line("trust chain:")
+    for step in node.trust.steps:
+        line(f"  {step.name:<16} {TRUST_BASES.get(step.basis, '?'):<16} {step.message}")
     line(f"trust score: {trust_score(node)}")
     for reason in node.trust.reasons:
         line(f"  at most {reason.score_limit:g}: {reason.message}")

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import hashlib
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from controller.features.nodes.reads import whole_node
+from controller.fleet.enrollment import hardware
 from controller.fleet.facts import timestamp
 from controller.fleet.revocation.targets import subject_of
 from controller.fleet.supply.hardware import check_hardware, keep_first_hardware
 from controller.fleet.trust_score import Doubt, trust_with
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
 from federation.events import aspects
+from souverix.formatting import enum_field_name
 from souverix.trust.certificates import key_hash_of, to_der
 from souverix.v1 import node_pb2, observation_pb2, revocation_pb2, supply_chain_pb2
 from tests.certificates import CertificateTree
@@ -21,6 +24,7 @@ from tests.federation_fixture import controller_below
 from tests.unit.controller.auth.secured_calls import Region
 from tests.unit.controller.readmodel.column_checks import Follower
 from tests.unit.controller.readmodel.fleets import CutOff
+from tools.lab.swtpm import Maker
 
 REGION, ZONE = "region-a", "edge-zone-a1"
 HOUR_MS = 3_600_000
@@ -79,6 +83,8 @@ class Scene:
         trust = whole_node(state, "nodes/n1", CutOff(state, now_ms, cut)).trust
         snapshot = Snapshot(self.follower.live.columns, now_ms, cut)
         assert snapshot.column("trust").item() == trust.trust_score
+        assert snapshot.column("key_storage").item() == trust.key_storage
+        self.bases = {each.name: enum_field_name(each, "basis") for each in trust.steps}
         assert trust_with(snapshot.doubts(ALL_ROWS).item()).reasons == trust.reasons
         return trust.trust_score, [each.reason for each in trust.reasons]
 
@@ -188,3 +194,56 @@ def test_a_vanished_serial_is_accepted_until_one_appears(scene: Scene) -> None:
     assert scene.trust() == (0.75, ["HARDWARE_UNKNOWN"])
     scene.write(aspects.INVENTORY, first_hardware={"serial": "S-1"}, hardware={"serial": "S-2"})
     assert scene.trust() == (0.25, ["HARDWARE_DIFFERENT"])
+
+
+KEY = "e" * 64
+ENTRY = hardware.subject_of(KEY)
+
+
+def bind(scene: Scene, log: str = "MATCHES", **fields: Any) -> None:
+    """Binds the node to a TPM, which then quotes."""
+    scene.write(aspects.TPM_BINDING, endorsement_key=KEY, attestation_key=b"first", **fields)
+    scene.present(fingerprint="dd" * 32, certificates=[{"issuer": ZONE}], began_s=100)
+    scene.write(
+        aspects.ATTESTATION,
+        state="INTEGRITY_STATE_VERIFIED",
+        last_verified_time=timestamp(scene.now_ms),
+        expire_time=timestamp(scene.now_ms + HOUR_MS),
+        public_key=hashlib.sha256(b"first").digest(),
+        tpm={"boot": {"log_state": f"BOOT_LOG_STATE_{log}"}},
+    )
+
+
+def test_a_list_vouches_for_a_tpm_while_it_names_this_node(scene: Scene) -> None:
+    scene.write(aspects.EXISTENCE, ENTRY, exists=True)
+    scene.write(aspects.ENDORSEMENT_KEY, ENTRY, fingerprint=KEY, node="n1")
+    assert scene.trust() == (0.75, ["KEYS_IN_FILES"])
+    assert (scene.bases["keys"], scene.bases["boot"]) == ("SOFTWARE", "NONE")
+    bind(scene, evidence="TPM_EVIDENCE_LISTED")
+    assert scene.trust() == (1, [])
+    assert list(scene.bases.values()) == ["DECLARED", *["HARDWARE"] * 5, "SOFTWARE"]
+    for key, node in ((KEY, "n2"), (KEY[:-1] + "0", "n1")):
+        scene.write(aspects.ENDORSEMENT_KEY, ENTRY, fingerprint=key, node=node)
+        assert scene.trust() == (0.75, ["TPM_UNPROVED"])
+        assert list(scene.bases.values()) == ["NONE", *["SOFTWARE"] * 6]
+
+
+def test_a_maker_vouches_by_its_root_and_not_by_its_name(scene: Scene) -> None:
+    maker = Maker()
+    bind(scene, maker="acme", maker_root=hashlib.sha256(to_der(maker.root)).hexdigest())
+    for exists, trusted, score in ((True, maker, 1), (False, maker, 0.75), (True, Maker(), 0.75)):
+        scene.write(aspects.EXISTENCE, "tpm-makers/acme", exists=exists)
+        scene.write(aspects.TPM_MAKER, "tpm-makers/acme", certificates=trusted.root_pem)
+        assert scene.trust()[0] == score
+        assert ("HARDWARE" in scene.bases.values()) == (score == 1)
+
+
+def test_only_a_matching_log_of_the_present_key_proves_the_boot(scene: Scene) -> None:
+    bind(scene, "CHANGED", approve_principal="user:a")
+    assert (scene.trust(), scene.bases["boot"]) == ((0.25, ["BOOT_LOG_CHANGED"]), "NONE")
+    bind(scene, approve_principal="user:a")
+    assert (scene.trust(), scene.bases["boot"]) == ((1, []), "HARDWARE")
+    cleared = {"attestation_key": b"second", "time": timestamp(scene.now_ms)}
+    scene.write(aspects.TPM_BINDING, endorsement_key=KEY, approve_principal="user:a", **cleared)
+    assert scene.trust() == (0.9, ["BOOT_UNPROVED"])
+    assert (scene.bases["certificate"], scene.bases["boot"]) == ("NONE", "NONE")

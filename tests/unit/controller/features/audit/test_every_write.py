@@ -45,6 +45,7 @@ from tests.unit.controller.harness import Controller
 from tests.unit.controller.linked_federation import tree_in
 from tests.unit.controller.unlinked_federation import Federation, federation_in
 from tools.lab.stubs import Stub
+from tools.lab.swtpm import Maker
 from tools.lab.waiting import until
 
 METHODS = {
@@ -261,6 +262,17 @@ async def write_resources(check: Auditor, builder: CryptoSigner) -> None:
         exemption={"name": name, "spec": {"component": "later"}},
     )
     await check("DeleteExemption", "delete", "later ->", name=name)
+    entries = [{"fingerprint": "a" * 64, "node": "boxed"}]
+    await check("ImportEndorsementKeys", "import", "-> boxed", domain="global", entries=entries)
+    name = f"domains/global/endorsement-keys/{'a' * 20}"
+    await check("DeleteEndorsementKey", "delete", "boxed ->", name=name)
+    first, second = ({"certificates": Maker().root_pem.decode()} for _ in range(2))
+    await check(
+        "CreateTpmMaker", "create", "certificates", domain="global", maker_id="m", spec=first
+    )
+    name = "domains/global/tpm-makers/m"
+    await check("UpdateTpmMaker", "update", "certificates", maker={"name": name, "spec": second})
+    await check("DeleteTpmMaker", "delete", "certificates", name=name)
     policy = {"name": "domains/global/supply-policy", "spec": {"min_slsa_build_level": 2}}
     await check("UpdateSupplyPolicy", "update", "level:  -> 2", policy=policy)
     policy = {

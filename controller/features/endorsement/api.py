@@ -1,0 +1,173 @@
+"""EndorsementService: lists of endorsement keys, and makers of TPMs."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+
+from controller.auth.caller import Caller
+from controller.auth.roles import Role
+from controller.features.endorsement.entries import ImportCheck, NodeIndex
+from controller.fleet.enrollment import hardware
+from controller.fleet.enrollment.bindings import binding_of
+from controller.fleet.facts import Facts, authority_in, timestamp
+from controller.fleet.resource import ResourceKind
+from controller.fleet.twin.domain import check_domain
+from controller.fleet.twin.fields import check_id, check_text
+from controller.fleet.twin.node import find_node
+from controller.replica.replica import Replica
+from controller.replica.writes import WriteContext
+from controller.rpc.resources import ResourceMethods
+from controller.rpc.scopes import Scope
+from controller.rpc.writes import write
+from federation.errors import InvalidField, WrongState
+from federation.events.aspects import ENDORSEMENT_KEY, EXISTENCE, TPM_MAKER
+from federation.state.state import Applied
+from souverix.internal.v1.facts_pb2 import Existence
+from souverix.tpm.endorsement import MakerAuthorities
+from souverix.v1 import endorsement_pb2
+
+#: Most entries of one request. Other calls wait while they are drafted.
+MAX_ENTRIES = 200
+
+#: Most bytes of a maker's certificates: 64 with RSA keys, and half of what an event may have.
+MAX_CERTIFICATES_BYTES = 128 * 1024
+
+
+class EndorsementKeyMethods(ResourceMethods[endorsement_pb2.EndorsementKey]):
+    """The lists of one replica."""
+
+    kind = ResourceKind(endorsement_pb2.EndorsementKey, hardware.ENTRIES, ENDORSEMENT_KEY)
+
+    def __init__(self, replica: Replica) -> None:
+        super().__init__(replica)
+        self._index = NodeIndex()
+        #: The entries that the index has yet to read. None: nobody has needed it.
+        self._unread: list[tuple[str, str]] | None = None
+        self._listening = contextlib.ExitStack()
+
+    async def import_endorsement_keys(
+        self, request: endorsement_pb2.ImportEndorsementKeysRequest, caller: Caller
+    ) -> endorsement_pb2.ImportEndorsementKeysResponse:
+        """Adds all entries, or none. Raises `InvalidWrite`, `NotFound`, `WrongState`."""
+        domain = check_id(request.domain, "domain")
+        if not 0 < len(request.entries) <= MAX_ENTRIES:
+            raise InvalidField("entries", f"must have 1 to {MAX_ENTRIES} entries")
+        await self._complete_index()
+        sees = partial(self._replica.authorizer.allows, Role.VIEWER, caller)
+        outcome = endorsement_pb2.ImportEndorsementKeysResponse()
+
+        def passes(facts: Facts) -> bool:
+            check_domain(facts, domain)
+            check = ImportCheck(facts, self._index, domain, request.replace, sees)
+            problems = check.problems(request.entries)
+            if problems and not request.validate_only:
+                position, problem = min(problems.items())
+                raise WrongState(f"entries[{position}]: {problem}", domain=domain)
+            outcome.Clear()
+            outcome.problems.update(problems)
+            return not problems
+
+        def decide(context: WriteContext) -> None:
+            for entry in request.entries if passes(context.proposal) else ():
+                subject = hardware.subject_of(entry.fingerprint)
+                if hardware.entry_at(context.proposal, domain, subject) != entry:
+                    self._draft(context, domain, subject, entry)
+                    outcome.changed_count += 1
+                    if not request.validate_only:  # For the next request in the same commit.
+                        self._index.note(context.proposal, domain, subject)
+
+        # Before the call is forwarded: a controller above also knows the lists and the nodes of other zones.
+        if not passes(self._state):
+            return outcome
+        return await write(
+            self._replica,
+            request,
+            caller,
+            domain,
+            f"domains/{domain}",
+            decide,
+            lambda facts, reply: reply.MergeFrom(outcome),
+            permissions=self.permissions,
+        )
+
+    async def list_endorsement_keys(self, request: Any, caller: Caller) -> Any:
+        """Returns a page of entries."""
+        if request.node:
+            await self._complete_index()
+        return await self.list(request, caller)
+
+    def candidates(self, request: Any, scope: Scope) -> Sequence[str]:
+        """Returns the names of the entries that a list may show, in order."""
+        if not request.node:
+            return super().candidates(request, scope)
+        found = self._index.entries_of(self._state, request.node)
+        return sorted(self.kind.name(*each) for each in found if scope.holds(each[0]))
+
+    def complete(
+        self, resource: endorsement_pb2.EndorsementKey, facts: Facts, subject: str
+    ) -> None:
+        """Adds whether the TPM has enrolled."""
+        node_at = find_node(facts, f"nodes/{resource.spec.node}", resource.domain)
+        if node_at and authority_in(facts).is_within(node_at.home.domain, resource.domain):
+            binding = binding_of(facts, node_at.home.domain, node_at.node_id)
+            if binding and binding.endorsement_key == resource.spec.fingerprint:
+                resource.enroll_time.CopyFrom(binding.time)
+
+    async def stop(self) -> None:
+        """Stops following the log."""
+        self._listening.close()
+
+    def _draft(
+        self,
+        context: WriteContext,
+        domain: str,
+        subject: str,
+        entry: endorsement_pb2.EndorsementKeySpec,
+    ) -> None:
+        now = timestamp(context.proposal.wall_ms)
+        for _, replaced in self._index.entries_of(context.proposal, entry.node):
+            if replaced != subject:
+                context.write(domain, replaced, EXISTENCE, Existence(exists=False, time=now))
+        if not self.kind.exists(context.proposal, domain, subject):
+            context.write(domain, subject, EXISTENCE, Existence(exists=True, time=now))
+        context.write(domain, subject, ENDORSEMENT_KEY, entry)
+
+    async def _complete_index(self) -> None:
+        if self._unread is None:
+            self._unread = [*self._state.subjects_everywhere(hardware.ENTRIES)]
+            self._listening.enter_context(self._replica.changes.listen(self._note))
+        while self._unread:
+            self._index.note(self._state, *self._unread.pop())
+            if len(self._unread) % MAX_ENTRIES == 0:
+                await asyncio.sleep(0)
+
+    def _note(self, applied: Applied) -> None:
+        for key in applied.of(ENDORSEMENT_KEY):
+            self._index.note(self._state, key.domain, key.subject)
+
+
+class TpmMakerMethods(ResourceMethods[endorsement_pb2.TpmMaker]):
+    """The makers of one replica."""
+
+    kind = ResourceKind(endorsement_pb2.TpmMaker, hardware.MAKERS, TPM_MAKER)
+
+    def check(self, spec: endorsement_pb2.TpmMakerSpec) -> None:
+        """Checks the certificates. Raises `InvalidWrite`."""
+        check_text(spec.certificates, "spec.certificates", MAX_CERTIFICATES_BYTES)
+        if "PRIVATE KEY" in spec.certificates:
+            raise InvalidField(
+                "spec.certificates", "has a private key, which every viewer could read"
+            )
+        try:
+            MakerAuthorities(spec.certificates)
+        except ValueError as error:
+            raise InvalidField("spec.certificates", str(error)) from error
+
+    def complete(self, resource: endorsement_pb2.TpmMaker, facts: Facts, subject: str) -> None:
+        """Adds the roots."""
+        if authorities := hardware.authorities_at(facts, resource.domain, subject):
+            resource.roots.update(authorities.roots)

@@ -1,0 +1,206 @@
+"""Lists of endorsement keys, makers and the demand, through `souverixctl` and real controllers."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import hashlib
+import shlex
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+
+from controller.config.sections import AccessSection
+from controller.fleet.enrollment import hardware
+from controller.fleet.facts import timestamp
+from controller.scheduling.steady_clock import wall_clock_ms
+from federation.events.aspects import TPM_BINDING
+from federation.events.identifiers import Key
+from souverix.cli.commands.trust.endorsement import BATCH_ENTRIES
+from souverix.tpm.endorsement import fingerprint
+from souverix.trust.certificates import to_der
+from souverix.trust.keys import new_tls_key
+from souverix.v1 import endorsement_pb2, enrollment_pb2, supply_chain_pb2, tpm_pb2
+from tests.unit.cli.scripted import ctl
+from tests.unit.controller.features.moves.moving_zone import call, in_sync, moved
+from tests.unit.controller.features.rotation import rotating
+from tests.unit.controller.harness import Controller, as_caller
+from tests.unit.controller.linked_federation import tree_in
+from tests.unit.controller.single_controllers import root_served
+from tools.lab.swtpm import Maker
+from tools.lab.waiting import until
+
+pytestmark = pytest.mark.usefixtures("outside")
+
+
+def key(number: int) -> str:
+    return hashlib.sha256(str(number).encode()).hexdigest()
+
+
+async def run(at: Controller, line: str, user: str = "admin", *, fails: bool = False) -> str:
+    ran = await ctl(*shlex.split(line), "--server", at.address, "--principal", f"user:{user}")
+    assert bool(ran.exit_code) == fails, ran.out + ran.err
+    return " ".join(f"{ran.out} {ran.err}".split())
+
+
+def importing(at: Controller, domain: str, *lines: str, header: str = "node,fingerprint") -> str:
+    """Writes a file as a spreadsheet does, and returns the command that imports it."""
+    path = at.directory / "keys.csv"
+    path.write_bytes("\r\n".join((header, *lines, "")).encode("utf-8-sig"))
+    return f"create endorsement-keys {domain} -f {path}"
+
+
+@pytest.fixture
+async def root(tmp_path: Path) -> AsyncIterator[Controller]:
+    """A controller with the domains north and south. Alice is the admin of north."""
+    async with root_served(
+        tmp_path / "root", access=AccessSection("enforce", ("user:admin",))
+    ) as root:
+        for domain in ("north", "south"):
+            await run(root, f"create domain {domain} --parent global")
+        await run(root, "create role-binding north --role domain-admin --member user:alice")
+        yield root
+
+
+async def test_a_makers_file_is_imported_as_it_comes(root: Controller) -> None:
+    first, second = (new_tls_key().public_key() for _ in range(2))
+    pem = first.public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
+    padded = base64.b64encode(Maker().certify(second) + b"\xff" * 9).decode()
+    lines = [f'SN-A;"{pem}";;7;red', "", f"SN-B;{padded};south;;"]
+    lines += [f"n{n};{key(n).upper()};;;" for n in range(BATCH_ENTRIES)]
+    command = importing(root, "north", *lines, header="Serial No;EK;Domain;label.rack;Colour")
+    assert "--node-column" in await run(root, command, fails=True)
+    command += " --node-column 'Serial No' --key-column ek"
+    assert "202 endorsement keys would be listed" in await run(root, f"{command} --dry-run")
+    assert not hardware.admits_tpms(root.state, "global")
+    assert "202 endorsement keys listed, 0 unchanged" in await run(root, command)
+    assert "0 endorsement keys listed, 202 unchanged" in await run(root, command)
+    assert hardware.listed(root.state, "global", fingerprint(first)) == (
+        "north",
+        "sn-a",
+        {"rack": "7"},
+    )
+    assert hardware.listed(root.state, "global", fingerprint(second)) == ("south", "sn-b", {})
+
+
+async def test_all_bad_lines_are_named_and_nothing_is_written(root: Controller) -> None:
+    await run(root, "create node old --domain north")
+    await run(root, "create node theirs --domain south")
+    await run(root, importing(root, "south", f"boxed,{key(0)}"))
+    problems = {
+        f"b,{key(1)}": "the key is also on line 2",
+        f"a,{key(2)}": "node a is also on line 2",
+        "c,12ab": "column fingerprint has neither",
+        "d": "the first line has 2 cells",
+        f"no_id,{key(3)}": "node",
+        f"old,{key(4)}": "node old exists",
+        f"theirs,{key(5)}": "the name theirs is taken in another domain",
+        f"boxed,{key(6)}": "node boxed is listed in another domain",
+        f"e,{key(0)}": "the key is listed in another domain",
+        'f,"open': "this is not CSV",
+    }
+    said = await run(root, importing(root, "north", f"a,{key(1)}", *problems), "alice", fails=True)
+    for number, problem in enumerate(problems.values(), 3):
+        assert f"line {number}: {problem}" in said
+    taking = importing(root, "north", f"theirs,{key(5)}") + " --replace"
+    assert "is taken" in await run(root, taking, "alice", fails=True)
+    both = importing(
+        root, "north", f"a,{key(1)},", f"b,{key(2)},south", header="node,fingerprint,domain"
+    )
+    assert "line 3, for domain south" in await run(root, both, "alice", fails=True)
+    assert "no endorsement keys" in await run(root, "get endorsement-keys", "alice")
+
+
+async def test_a_name_has_one_key(root: Controller) -> None:
+    requests = (
+        endorsement_pb2.ImportEndorsementKeysRequest(
+            domain="north", entries=[{"node": "a", "fingerprint": key(n)}]
+        )
+        for n in range(2)
+    )
+    calls = (root.api.import_endorsement_keys(each, as_caller("user:admin")) for each in requests)
+    await asyncio.gather(*calls, return_exceptions=True)
+    assert sum(bool(hardware.listed(root.state, "global", key(n))) for n in range(2)) == 1
+    command = importing(root, "north", f"a,{key(2)}")
+    assert "listed with another key" in await run(root, command, fails=True)
+    await run(root, f"{command} --replace", "alice")
+    said = await run(root, "get endorsement-keys --node a")
+    assert [n for n in range(3) if key(n)[:20] in said] == [2]
+
+
+async def test_the_twin_follows_the_list_and_remembers_it(root: Controller) -> None:
+    await run(root, importing(root, "north", f"boxed,{key(1)}"))
+    await run(root, "create node boxed --domain north")
+    await root.write(
+        Key("north", "nodes/boxed", TPM_BINDING), tpm_pb2.TpmBinding(endorsement_key=key(1))
+    )
+    said = await run(root, "describe node boxed --summary")
+    assert f"on the list of north endorsement key hardware proves {key(1)}" in said
+    then_ms = wall_clock_ms()
+    await until(lambda: wall_clock_ms() > then_ms, "the next millisecond")
+    await run(root, f"delete endorsement-key north/{key(1)[:20]}")
+    assert "hardware proves" not in await run(root, "describe node boxed --summary")
+
+    async def is_found() -> bool:
+        return "boxed" in await run(root, "get nodes --filter 'keys = UNPROVED_TPM'")
+
+    await until(is_found, "the node's row")
+    past = await call(
+        root, "GetNode", "user:admin", name="nodes/boxed", as_of_time=timestamp(then_ms)
+    )
+    assert past.node.trust.key_storage == supply_chain_pb2.KEY_STORAGE_HARDWARE
+
+
+async def test_a_domain_cannot_lift_the_demand_of_one_above(root: Controller) -> None:
+    await run(root, "set domain global --requires-hardware-keys")
+    said = await run(root, "set domain north --no-requires-hardware-keys", "alice")
+    assert "because global above it requires them" in said
+
+
+async def test_what_is_written_above_moves_with_a_site_and_serves_it_alone(tmp_path: Path) -> None:
+    maker, public = Maker(), new_tls_key().public_key()
+    (tmp_path / "root.der").write_bytes(to_der(maker.root))
+    async with tree_in(tmp_path) as tree:
+        for domain, parent in (("global", ""), ("a", "global"), ("b", "global"), ("zone", "a")):
+            place = tree.add(domain, parent)
+            place.config = replace(place.config, log=replace(place.config.log, lease_ttl_s=60))
+        await tree.start()
+        top = tree["global"]
+        for domain in ("zone", "b"):
+            await in_sync(top, domain)
+        await run(top, f"create tpm-maker global/acme --certificates {tmp_path}/root.der")
+        await run(top, importing(top, "zone", f"n1,{key(1)}") + " --wait-durable global")
+        assert "listed in zone" in await run(top, importing(top, "b", f"n2,{key(1)}"), fails=True)
+        assert hardware.listed(top.state, "global", key(1)) is None
+
+        zone = await moved(tree)
+
+        await until(lambda: hardware.listed(zone.state, "zone-b", key(1)), "the entry")
+        certificate = maker.certify(public)
+        await until(
+            lambda: hardware.maker_of(zone.state, "zone-b", certificate, public, wall_clock_ms()),
+            "the maker",
+        )
+        assert [each.domain for each in hardware.listings(top.state, key(1))] == ["zone-b"]
+        await tree["b"].stop()
+        await run(zone, f"delete endorsement-key zone-b/{key(1)[:20]}")
+        assert hardware.listed(zone.state, "zone-b", key(1)) is None
+
+
+async def test_the_join_command_is_that_of_the_zone(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with rotating.tree_in(tmp_path, monkeypatch) as tree:
+        request = enrollment_pb2.CreateJoinTokenRequest(
+            domain=rotating.ZONE, spec={"kind": "ENROLLMENT_KIND_NODE"}, validate_only=True
+        )
+        reply = await asyncio.to_thread(tree.operator.call, request, rotating.ROOT)
+        address = tree.federation.enrollment_address(rotating.ZONE)
+        digest = hashlib.sha256(to_der(tree.credentials(rotating.ZONE).roots[0])).hexdigest()
+        assert reply.tpm_join_command.endswith(
+            f"--enrollment {address} --root-fingerprint {digest}"
+        )
+        assert not reply.secret

@@ -1,0 +1,67 @@
+"""The chain from the certificate of an endorsement key to a maker's root."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from souverix.tpm.endorsement import ENDORSEMENT_USAGE, MakerAuthorities
+from souverix.trust.keys import TlsKey, new_tls_key
+
+NOW = datetime(2030, 1, 1, tzinfo=UTC)
+
+
+class Certified:
+    """A key with its certificate. Authorities have the usage of endorsement keys too, which the web's rules refuse."""
+
+    def __init__(
+        self,
+        name: str,
+        by: Certified | None,
+        until: int = 2050,
+        usage: x509.ObjectIdentifier = ENDORSEMENT_USAGE,
+    ) -> None:
+        self.key: TlsKey = new_tls_key()
+        self.name: x509.Name = x509.Name.from_rfc4514_string(f"CN={name}")
+        issuer, self.public = by or self, self.key.public_key()
+        certificate = (
+            x509.CertificateBuilder(issuer.name, self.name, self.public, 1)
+            .not_valid_before(NOW.replace(year=2020))
+            .not_valid_after(NOW.replace(year=until))
+            .add_extension(x509.BasicConstraints(name != "tpm", None), critical=True)
+            .add_extension(x509.ExtendedKeyUsage([usage]), critical=False)
+            .sign(issuer.key, hashes.SHA256())
+        )
+        self.der = certificate.public_bytes(Encoding.DER)
+        self.pem = certificate.public_bytes(Encoding.PEM).decode()
+
+
+ROOT = Certified("root", None)
+FACTORY = Certified("factory", ROOT, until=2040)
+TPM = Certified("tpm", FACTORY)
+
+
+def test_only_the_makers_certificate_for_this_key_leads_to_its_root() -> None:
+    maker = MakerAuthorities(FACTORY.pem + Certified("second", None).pem + ROOT.pem)
+    assert maker.roots[maker.root_of(TPM.der + b"\xff\xff", TPM.public, NOW) or ""] == "CN=root"
+    assert maker.root_of(TPM.der, ROOT.public, NOW) is None
+    assert maker.root_of(TPM.der, TPM.public, NOW.replace(year=2041)) is None
+    assert maker.root_of(b"", TPM.public, NOW) is None
+    assert MakerAuthorities(ROOT.pem).root_of(TPM.der, TPM.public, NOW) is None
+    forged = Certified("tpm", Certified("factory", None))
+    for other in (forged, Certified("tpm", FACTORY, usage=x509.ExtendedKeyUsageOID.CLIENT_AUTH)):
+        assert maker.root_of(other.der, other.public, NOW) is None
+
+
+def test_a_maker_has_only_authorities_with_their_roots() -> None:
+    for pem, problem in (
+        ("", "no certificate"),
+        (FACTORY.pem, "without the root"),
+        (ROOT.pem + FACTORY.pem + TPM.pem, "no certificate authority"),
+    ):
+        with pytest.raises(ValueError, match=problem):
+            MakerAuthorities(pem)
