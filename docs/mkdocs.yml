@@ -66,6 +66,7 @@ nav:
           - how-to/manage-the-fleet-as-files.md
       - Nodes:
           - how-to/enroll-machines.md
+          - how-to/list-endorsement-keys.md
           - how-to/replace-a-tpm.md
           - how-to/declare-desired-state.md
           - how-to/tune-drift.md

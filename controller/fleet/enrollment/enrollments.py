@@ -15,6 +15,7 @@ from controller.fleet.enrollment.bindings import binding_of
 from controller.fleet.enrollment.errors import EnrollmentRefused, QueueFull
 from controller.fleet.enrollment.stages import Stage, Step, after, stage_at
 from controller.fleet.facts import Facts, domains_of, home_of, resource_name, timestamp
+from controller.fleet.twin.domain_rules import demanding_domain
 from federation.errors import WrongState
 from federation.events.aspects import ENDORSEMENT_KEY, ENROLLMENT, JOIN_TOKEN
 from federation.events.identifiers import Key
@@ -193,7 +194,7 @@ def _check_files_allowed(facts: Facts, token: tokens.Record, newcomer: Newcomer)
         and binding_of(facts, domain, newcomer.node) is None
     ):
         return
-    if demanding := hardware.demanding_domain(facts, domain):
+    if demanding := demanding_domain(facts, domain):
         raise EnrollmentRefused(
             "HARDWARE_KEYS_DEMANDED",
             f"domain {demanding} demands hardware keys, and the key of {newcomer.node} is in a file; enroll it by its "

@@ -146,12 +146,15 @@ def entry_keys(state: State, node_subject: str) -> Iterator[Key]:
 def listing_domain(facts: Facts, domain: str, node: str, fingerprint: str) -> str:
     """Returns the domain whose list vouches for the TPM of a node that lives in `domain`. Empty: none.
 
-    Only lists of the node's own site and of domains above count, because all controllers that know the node know these.
+    Lists along its path count, and those of its earlier domains in the same site: its own controller knows no others.
     """
     for each in listings(facts, fingerprint):
         if each.node == node and (
             each.domain in path_to(facts, domain)
-            or enrolling_domain(facts, each.domain) == enrolling_domain(facts, domain)
+            or (
+                each.domain in domains_of(facts, f"nodes/{node}")
+                and enrolling_domain(facts, each.domain) == enrolling_domain(facts, domain)
+            )
         ):
             return each.domain
     return ""

@@ -24,11 +24,12 @@ from controller.fleet.enrollment.enrollments import (
     subject_of_tpm,
 )
 from controller.fleet.enrollment.errors import EnrollmentRefused
-from controller.fleet.enrollment.hardware import Maker, admits_tpms, demanding_domain, listed
+from controller.fleet.enrollment.hardware import Maker, admits_tpms, listed
 from controller.fleet.enrollment.stages import Stage, stage_at
 from controller.fleet.facts import Facts, authority_in, domains_of, exists, home_of, timestamp
 from controller.fleet.revocation.entries import Revocations
 from controller.fleet.revocation.nodes import certificate_owner, is_node_revoked
+from controller.fleet.twin.domain_rules import demanding_domain
 from federation.events.aspects import AGENT_KEY, ENROLLMENT, LIFECYCLE, TPM_BINDING, TRUST_CHAIN
 from souverix.v1 import enrollment_pb2, lifecycle_pb2, tpm_pb2
 

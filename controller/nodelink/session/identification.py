@@ -16,8 +16,8 @@ from controller.auth.identities import ClientIdentity
 from controller.fleet.command.targets import delivering_controller
 from controller.fleet.enrollment.bindings import binding_of
 from controller.fleet.enrollment.enrollments import certificate_of
-from controller.fleet.enrollment.hardware import demanding_domain
 from controller.fleet.facts import Home, home_of
+from controller.fleet.twin.domain_rules import demanding_domain
 from controller.nodelink.agent_keys import pinned_key
 from controller.nodelink.handshake import (
     REJECTED_RETRY_S,

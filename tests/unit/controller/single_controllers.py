@@ -20,6 +20,7 @@ from controller.features import (
     attestation,
     commands,
     domains,
+    endorsement,
     graph,
     nodes,
     policies,
@@ -45,6 +46,7 @@ FEATURES = tuple(
     for each in (
         access,
         domains,
+        endorsement,
         nodes,
         policies,
         commands,

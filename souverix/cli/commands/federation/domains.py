@@ -174,8 +174,8 @@ DOMAINS = Resource(
         ),
         option(
             "--requires-hardware-keys/--no-requires-hardware-keys",
-            "Whether nodes here and below must have their keys in a TPM. `get nodes --filter 'keys != HARDWARE'` shows"
-            " those that do not. A domain cannot lift what one above demands.",
+            "Whether new nodes here and below must enroll by a TPM. Enrolled nodes go on working with keys"
+            " in files. A domain cannot lift what one above demands.",
             default=None,
         ),
         option(
