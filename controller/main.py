@@ -8,7 +8,14 @@ import sys
 import time
 from pathlib import Path
 
-from souverix.trust.errors import KeyUnreadable
+from souverix.trust.errors import TrustError
+from souverix.trust.pkcs11.keys import (
+    as_signing_key,
+    open_key,
+    stored_key,
+)
+from souverix.trust.pkcs11.options import ask_pin
+from souverix.trust.pkcs11.uri import is_uri
 
 if "GRPC_VERBOSITY" not in os.environ:
     os.environ["GRPC_VERBOSITY"] = (
@@ -193,7 +200,10 @@ def keygen(out: Path) -> None:
 
 @main.command()
 @click.option(
-    "--root-key", type=click.Path(path_type=Path), required=True, help="PEM file of the root key."
+    "--root-key",
+    metavar="PATH",
+    required=True,
+    help="PEM file of the root key, or its pkcs11: URI.",
 )
 @click.option(
     "--key",
@@ -204,14 +214,17 @@ def keygen(out: Path) -> None:
 @click.option("--controller", required=True, help="Id of the root controller.")
 @click.option("--domain", default="global", show_default=True, help="Id of the root domain.")
 @click.option("--out", type=click.Path(path_type=Path), required=True, help="File to write.")
-def genesis(root_key: Path, key: Path, controller: str, domain: str, out: Path) -> None:
+def genesis(root_key: str, key: Path, controller: str, domain: str, out: Path) -> None:
     """Sign the beginning of a federation, and print the root public key for every configuration."""
     try:
-        root = Ed25519Signer.load(root_key)
+        if is_uri(stored := stored_key(root_key)):
+            root = Ed25519Signer(as_signing_key(open_key(stored, ask_pin)))
+        else:
+            root = Ed25519Signer.load(Path(root_key))
         signed = make_genesis(root, Ed25519Signer.load(key), controller, domain)
         with out.open("xb") as file:
             file.write(signed.SerializeToString())
-    except (OSError, KeyUnreadable) as error:
+    except (OSError, TrustError) as error:
         raise click.ClickException(f"{error}; nothing was changed") from error
     click.echo(root.public_key.hex())
 

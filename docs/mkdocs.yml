@@ -133,6 +133,7 @@ nav:
           - how-to/replace-signing-keys.md
           - how-to/revoke-a-controller.md
           - how-to/rotate-the-root-key.md
+          - how-to/keep-keys-in-an-hsm.md
           - how-to/find-who-changed-what.md
           - how-to/verify-the-audit-log.md
       - Operate:

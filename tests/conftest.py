@@ -26,6 +26,7 @@ from tests.confinement import confined
 from tests.leftovers import OwnedConnection, delete_large_files
 from tests.processes import ProcessStarter
 from tests.registry import Cosign, Registry, SignedImage, sign_images
+from tests.softhsm import SoftHsm, softhsm_in
 from tools.lab import swtpm
 
 IN_CI = os.environ.get("CI") == "true"
@@ -135,6 +136,14 @@ def _verify_signatures_once() -> Iterator[None]:
 @pytest.fixture(scope="session")
 def outside() -> None:
     """Lets a test open sockets, start processes and use real gRPC."""
+
+
+@pytest.fixture
+def hsm(outside: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SoftHsm]:
+    """An empty PKCS#11 token."""
+    with softhsm_in(tmp_path, monkeypatch) as made:
+        made.create()
+        yield made
 
 
 @pytest.fixture(autouse=True)

@@ -20,6 +20,7 @@ from souverix.settings.addresses import host_of, is_loopback, is_private_url, sh
 from souverix.settings.declaration import from_table
 from souverix.settings.toml_file import read_toml
 from souverix.trust.errors import KeyUnreadable
+from souverix.trust.pkcs11.uri import KeyUri
 
 #: Sections with settings for single domains, which take their defaults from the section.
 _DOMAIN_SECTIONS: dict[str, type] = {
@@ -153,6 +154,11 @@ def _trust_problems(config: ControllerConfig) -> Iterator[str]:
 
 def _listener_problems(config: ControllerConfig) -> Iterator[str]:
     listen, oidc = config.listen, config.access.oidc
+    if config.authority is not None and config.authority.key:
+        try:
+            KeyUri.for_service(config.authority.key)
+        except KeyUnreadable as error:
+            yield f"authority.key: {error}"
     if listen.enrollment_address and config.authority is None:
         yield "listen.enrollment_address requires [authority], which issues the certificates"
     if oidc is not None and not listen.people_address:

@@ -185,6 +185,9 @@ class AuthoritySection:
     directory: str = ""
     #: File whose first line is the passphrase of the key. Empty: the key is not encrypted.
     passphrase_file: str = ""
+    #: The pkcs11: URI of the key, with module-path and pin-source; the same at all replicas. The master moves a key
+    #: that is in a file there. Empty: the key stays where it is.
+    key: str = ""
     #: Lifetime of the certificates of nodes and relays, in hours. They are renewed after two thirds of it.
     machine_life_h: Annotated[float, above_zero(MAX_LEAF_LIFETIME / timedelta(hours=1))] = 24.0
     #: How many days after its expiry a certificate can still be renewed at the enrollment listener. Someone who finds

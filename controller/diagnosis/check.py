@@ -36,6 +36,7 @@ from souverix.telemetry.settings import TelemetrySettings
 from souverix.telemetry.started import import_exporters
 from souverix.trust.channels import ClientTls
 from souverix.trust.files import Credentials
+from souverix.trust.pkcs11.keys import Pkcs11Key
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +48,8 @@ class Loaded:
     strategy: Strategy
     #: What would not stop the start, and what could not be tested.
     findings: list[Finding]
+    #: The key of its authority, if that is in a PKCS#11 token.
+    pkcs11_key: Pkcs11Key | None = None
 
     def tls(self, levels_up: int = 0) -> ClientTls | None:
         """Returns the TLS settings to dial this controller, or one above it."""
@@ -66,7 +69,9 @@ async def load(config: ControllerConfig) -> Loaded:
                 replica = host.replica
                 findings = [*_compare_with_log(config, replica), *_later_failures(config)]
                 credentials = replica.credentials.current if replica.credentials else None
-                return Loaded(credentials, strategy_of(replica), findings)
+                key = host.issuer.authority().key if host.issuer else None
+                named = key if isinstance(key, Pkcs11Key) else None
+                return Loaded(credentials, strategy_of(replica), findings, named)
         except ConfigError as error:
             raise ConfigError(
                 str(error).replace(scratch, str(config.controller.data_dir))

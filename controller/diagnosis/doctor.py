@@ -25,6 +25,7 @@ from souverix.dial.dialer import Dialer, run_blocking
 from souverix.dial.routes import Route
 from souverix.formatting import enum_field_name
 from souverix.trust.channels import ClientTls
+from souverix.trust.errors import KeyUnavailable
 from souverix.v1 import authority_pb2, controller_pb2, controller_pb2_grpc
 
 _RENEWAL = (
@@ -71,6 +72,7 @@ def examine(path: Path, service: Service, timeout_s: float) -> Examination:
         cure = "correct the setting or the file; the service's user must be able to read it"
         return Examination([Finding(Step.SETTINGS, Outcome.FAILED, str(error), cure)])
     found = Examination([*loaded.findings, *_test_log(config, timeout_s)])
+    found.findings += _test_authority_key(config, loaded, service)
     found.findings += _test_own_listener(config, loaded.tls(), service, timeout_s)
     _ask_replica(found, config.listen.address, loaded.tls(), timeout_s)
     if config.parent is not None:
@@ -89,6 +91,25 @@ def _test_log(config: ControllerConfig, timeout_s: float) -> Iterator[Finding]:
             yield Finding(Step.SERVICE, Outcome.FAILED, message, cure, "event log")
         else:
             yield Finding(Step.SERVICE, Outcome.OK, "etcd answers", subject="event log")
+
+
+def _test_authority_key(
+    config: ControllerConfig, loaded: Loaded, service: Service
+) -> Iterator[Finding]:
+    """Makes one signature, if the key is in a PKCS#11 token."""
+    finding = partial(Finding, Step.SERVICE, subject="authority key")
+    if (key := loaded.pkcs11_key) is not None:
+        try:
+            with service.as_user():
+                key.check()
+        except KeyUnavailable as error:
+            cure = "connect the PKCS#11 token, or correct its PIN or authority.key; issuing then goes on by itself"
+            yield finding(Outcome.FAILED, str(error), cure)
+        else:
+            yield finding(Outcome.OK, f"{key.uri.name} signs")
+    elif config.authority is not None and config.authority.key:
+        cure = "restart the master with this setting; if it stays so, `souverixctl get attention` says why"
+        yield finding(Outcome.WARNING, "it is still in a file, although authority.key is set", cure)
 
 
 def _test_own_listener(

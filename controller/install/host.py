@@ -41,7 +41,12 @@ from souverix.trust.authority import Authority, ServerNames
 from souverix.trust.errors import TrustError
 from souverix.trust.files import read_roots, write_file
 from souverix.trust.identity import Kind
-from souverix.trust.keys import new_tls_key, to_pem
+from souverix.trust.keys import TlsKey, new_tls_key, to_pem
+from souverix.trust.pkcs11.keys import (
+    ensure_authority_key,
+)
+from souverix.trust.pkcs11.options import new_key_option
+from souverix.trust.pkcs11.uri import KeyUri
 
 #: The user of the service, as the packages create it.
 SERVICE_USER = "souverix"
@@ -79,7 +84,7 @@ kind = "sqlite"
 # Its certificate and the authority of its domain are in data_dir/keys.
 [tls]
 [authority]
-
+{authority}
 # A node needs a certificate, and so a token.
 [agents]
 enrollment = "open"
@@ -125,6 +130,7 @@ installation_options = combined(
         type=_DIRECTORY,
         default="/var/backups/souverix",
     ),
+    new_key_option("--authority-key", "the key of the domain's authority", for_service=True),
     option("--no-start", "Do not start the service."),
     option(
         "--wait SECONDS",
@@ -149,6 +155,7 @@ class Installation:
     backup_dir: Path
     no_start: bool
     wait_s: float
+    authority_key: KeyUri | None = None
 
     @property
     def settings_file(self) -> Path:
@@ -199,6 +206,13 @@ class Installation:
         with as_service():
             self.unfinished.mkdir(mode=0o700, exist_ok=True)
 
+    def key_in_pkcs11(self) -> TlsKey | None:
+        """Returns the authority's key, as the service will reach it. None if it shall be in a file."""
+        if self.authority_key is None:
+            return None
+        with as_service():
+            return ensure_authority_key(self.authority_key)
+
     def write_keys(
         self, signer: Ed25519Signer, authority: Authority, roots: Sequence[x509.Certificate]
     ) -> None:
@@ -237,7 +251,10 @@ class Installation:
             "backup_dir": self.backup_dir,
             "backup_key": backup_key,
         }
-        text = _SETTINGS.format(domain=self.domain, **{n: _toml(v) for n, v in values.items()})
+        authority = f"key = {_toml(self.authority_key)}\n" if self.authority_key else ""
+        text = _SETTINGS.format(
+            domain=self.domain, authority=authority, **{n: _toml(v) for n, v in values.items()}
+        )
         for section, settings in sections.items():
             if lines := [f"{name} = {_toml(value)}\n" for name, value in settings.items() if value]:
                 text += f"\n[{section}]\n{''.join(lines)}"

@@ -28,6 +28,12 @@ from souverix.trust.certificates import fingerprint
 from souverix.trust.files import write_authority, write_file
 from souverix.trust.identity import check_identity_name
 from souverix.trust.keys import SigningKey, new_tls_key, to_pem
+from souverix.trust.pkcs11.keys import (
+    ensure_authority_key,
+    ensure_signing_key,
+)
+from souverix.trust.pkcs11.options import ask_pin, new_key_option
+from souverix.trust.pkcs11.uri import KeyUri
 from souverix.v1 import enrollment_pb2
 
 #: Random bytes in a generated passphrase.
@@ -49,6 +55,8 @@ PASSPHRASE_BYTES = 24
     "File whose first line encrypts the root keys. Default: a new passphrase is written into --offline-dir.",
     type=click.File("rb"),
 )
+@new_key_option("--root-authority-key", "the key of the root of certificates")
+@new_key_option("--root-key", "the federation's Ed25519 root key")
 @installation_options
 def init_command(
     domain: str,
@@ -56,6 +64,8 @@ def init_command(
     admin: str,
     offline_dir: Path,
     passphrase_file: BinaryIO | None,
+    root_authority_key: KeyUri | None,
+    root_key: KeyUri | None,
     **options: Any,
 ) -> None:
     """Make a new federation, whose root is DOMAIN, and start its controller on this host.
@@ -69,16 +79,29 @@ def init_command(
     installation = Installation(domain, **options)
     with reported():
         check_identity_name(admin)
-        now, key = utc_now(), new_tls_key()
-        root, root_key = new_root(new_tls_key(), trust_domain, domain, now), SigningKey.generate()
+        now, key = utc_now(), installation.key_in_pkcs11() or new_tls_key()
+        root = new_root(
+            ensure_authority_key(root_authority_key, ask_pin)
+            if root_authority_key
+            else new_tls_key(),
+            trust_domain,
+            domain,
+            now,
+        )
         _check_id_fits(domain)
+        signing_key = ensure_signing_key(root_key, ask_pin) if root_key else SigningKey.generate()
+        signer, root_signer = Ed25519Signer.generate(), Ed25519Signer(signing_key)
+        genesis = make_genesis(root_signer, signer, controller_id_of(domain), domain)
         certificate = root.issue_authority(key.public_key(), domain, now)
         authority = Authority(key, (certificate, root.certificate))
         generated = secrets.token_urlsafe(PASSPHRASE_BYTES).encode()
         passphrase = passphrase_file.readline().rstrip(b"\r\n") if passphrase_file else generated
         backup_identity, backup_key = new_key()
-        offline = {"root-key.pem": to_pem(root_key, passphrase), "backup-key.txt": backup_identity}
-        if passphrase_file is None:
+        offline = {
+            "root-key.pem": to_pem(signing_key, passphrase),
+            "backup-key.txt": backup_identity,
+        }
+        if passphrase_file is None and not (root_key and root_authority_key):
             offline["passphrase"] = passphrase + b"\n"
         root_pem = to_pem(root.key, passphrase)
 
@@ -92,10 +115,8 @@ def init_command(
         for name, content in offline.items():
             write_file(offline_dir / name, content, private=True)
 
-        signer, root_signer = Ed25519Signer.generate(), Ed25519Signer(root_key)
         installation.write_keys(signer, authority, root.certificates)
         token = _write_first_token(installation, admin, fingerprint(root.certificate))
-        genesis = make_genesis(root_signer, signer, controller_id_of(domain), domain)
         trust = {
             "root_public_key": root_signer.public_key.hex(),
             "genesis": installation.write_public_file("genesis.bin", genesis.SerializeToString()),
@@ -103,8 +124,9 @@ def init_command(
         installation.write_settings(backup_key, {"trust": trust})
         click.echo(token.text)
         installation.finish()
+        roots = "the root keys or their URIs" if root_key or root_authority_key else "the root keys"
         say(
-            f"{offline_dir.absolute()} has the root keys, and the key that opens backups: move it offline"
+            f"{offline_dir.absolute()} has {roots}, and the key that opens backups: move it offline"
         )
         installation.start()
     say(f"{admin} joins with the token: souverixctl auth join --from-file FILE")

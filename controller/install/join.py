@@ -89,6 +89,8 @@ def join_command(
         if given.details.kind == enrollment_pb2.ENROLLMENT_KIND_REPLICA:
             if admins:
                 raise click.UsageError("a replica has the administrators of its controller")
+            if options["authority_key"]:
+                raise click.UsageError("a replica has the authority's key of its controller")
             installation = Installation(given.domain, **options)
             join_as_replica(given, installation, member_port, request_out, answer)
             return
@@ -98,9 +100,11 @@ def join_command(
         installation = Installation(given.details.name, **options)
         if not _has_joined(installation, given):
             installation.begin()
-            signer, key = _pending_keys(installation.unfinished)
+            signer, key = _pending_keys(installation)
+            with as_service():
+                signed = new_request(key)
             request = join_pb2.JoinControllerRequest(
-                token=given.secret, request=new_request(key), signing_key=signer.public_key
+                token=given.secret, request=signed, signing_key=signer.public_key
             )
             if request_out is not None:
                 write_file(request_out, request_text(given, request).encode(), private=True)
@@ -132,13 +136,14 @@ def _has_joined(installation: Installation, token: Token) -> bool:
     )
 
 
-def _pending_keys(directory: Path) -> tuple[Ed25519Signer, TlsKey]:
+def _pending_keys(installation: Installation) -> tuple[Ed25519Signer, TlsKey]:
     """Returns the signing key and the key of the authority. A repeated join must present the same ones."""
+    directory, key = installation.unfinished, installation.key_in_pkcs11()
     path = directory / "signing-key.pem"
     with as_service():
         if not path.exists():
             write_file(path, Ed25519Signer.generate().pem, private=True)
-        return Ed25519Signer.load(path), pending_key(directory)
+        return Ed25519Signer.load(path), key or pending_key(directory)
 
 
 def trust_in(

@@ -37,7 +37,14 @@ from controller.replica.configured_log import open_store
 from controller.scheduling.steady_clock import utc_now
 from souverix.agent.v1 import join_pb2
 from souverix.diagnosis.service import why_unwritable
-from souverix.formats.backup.layout import FILES, MEMBERSHIP, TRUST_BUNDLE, BackupRefused
+from souverix.formats.backup.layout import (
+    FILES,
+    MEMBERSHIP,
+    ORIGIN_LABEL,
+    ORIGIN_PROOF,
+    TRUST_BUNDLE,
+    BackupRefused,
+)
 from souverix.formats.backup.reader import BackupReader
 from souverix.join.child import request_text
 from souverix.join.errors import JoinRefused
@@ -49,7 +56,13 @@ from souverix.settings.addresses import address_of, advertised, host_of, is_loop
 from souverix.trust.authority import Authority
 from souverix.trust.certificates import fingerprint, parse_pem
 from souverix.trust.files import write_file
-from souverix.trust.keys import EncryptionKey, read_encryption_key, to_pem
+from souverix.trust.keys import (
+    EncryptionKey,
+    NamedKey,
+    is_signed_by_tls_key,
+    read_encryption_key,
+    to_pem,
+)
 from souverix.v1.trust_pb2 import TrustBundle
 
 #: Listeners that `Installation` has no option for. They keep their ports.
@@ -94,7 +107,8 @@ def join_as_replica(
                 asyncio.run(ask_master(token, request, file, installation.wait_s))
             try:
                 reader = BackupReader(file, key)
-                _install(reader, token, installation, member_port, was_carried=answer is not None)
+                carried_to = None if answer is None else request.recipient_public_key
+                _install(reader, token, installation, member_port, carried_to)
             except (BackupRefused, DecodeError, LogError, BlobStoreError, PayloadError) as error:
                 raise JoinRefused(f"the answer cannot be installed: {error}") from error
     installation.finish()
@@ -128,10 +142,9 @@ def _install(
     token: Token,
     installation: Installation,
     member_port: int,
-    *,
-    was_carried: bool,
+    carried_to: bytes | None,
 ) -> None:
-    """Raises `JoinRefused` unless the backup is of the token's controller."""
+    """Raises `JoinRefused` unless the backup is of the token's controller. `carried_to`: a file's recipient."""
     # This reads, and so verifies, the whole backup.
     files = {
         member.name.removeprefix(FILES): member.content(MAX_FILE_BYTES)
@@ -141,10 +154,15 @@ def _install(
     if not files.keys() >= {"configuration", "keys.shared", "keys.roots"}:
         raise JoinRefused("the answer is not one for a new replica")
     with as_service():
-        authority = _write_keys(files, token, installation, reader.manifest.controller)
+        authority = _write_keys(files, token, installation)
     # Over the network, TLS has proved the origin, also under a root that has succeeded the token's.
-    if was_carried:
+    if carried_to is not None:
         check_origin(authority, files, token)
+        check_has_key(authority, files, carried_to)
+    # Only now: this loads the PKCS#11 module that the answer names.
+    with as_service():
+        store = KeyStore(installation.data_dir)
+        installation.write_certificate(store, authority, reader.manifest.controller)
     text = _settings(files["configuration"].decode(), token, installation, member_port)
     write_named_files(files, installation.load_draft(text), installation.config_dir)
     config = installation.load_draft(text)  # Some of these files count as settings.
@@ -157,6 +175,16 @@ def check_origin(authority: Authority, files: dict[str, bytes], token: Token) ->
     """Raises `JoinRefused` unless an authority is below the token's root, or below one that has succeeded it."""
     bundle = TrustBundle.FromString(files.get(TRUST_BUNDLE, b""))
     Pinned.by(token).of(authority.certificates[-1:], bundle.successions)
+
+
+def check_has_key(authority: Authority, files: dict[str, bytes], recipient: bytes) -> None:
+    """Raises `JoinRefused` unless the maker of an answer can use the authority's key. Anybody can write a URI."""
+    if isinstance(authority.key, NamedKey) and not is_signed_by_tls_key(
+        authority.certificate.public_key(), ORIGIN_LABEL + recipient, files.get(ORIGIN_PROOF, b"")
+    ):
+        raise JoinRefused(
+            "the answer is not signed by the authority that it names: ask for another"
+        )
 
 
 def _write_data(reader: BackupReader, files: dict[str, bytes], config: ControllerConfig) -> None:
@@ -180,9 +208,7 @@ def _write_data(reader: BackupReader, files: dict[str, bytes], config: Controlle
     asyncio.run(restore_content(reader, config))
 
 
-def _write_keys(
-    files: dict[str, bytes], token: Token, installation: Installation, controller: str
-) -> Authority:
+def _write_keys(files: dict[str, bytes], token: Token, installation: Installation) -> Authority:
     """Returns the authority among them. Raises `JoinRefused` unless it is that of the token's domain."""
     shutil.rmtree(installation.data_dir / KEY_DIRECTORY, ignore_errors=True)
     store = KeyStore(installation.data_dir)
@@ -190,7 +216,6 @@ def _write_keys(
     authority = store.authority(utc_now())
     if authority is None or authority.path != tuple(token.details.path):
         raise JoinRefused(f"the answer does not have the authority of {token.domain}")
-    installation.write_certificate(store, authority, controller)
     store.write_roots(parse_pem(files["keys.roots"]))
     return authority
 

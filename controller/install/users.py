@@ -57,8 +57,10 @@ def issue_user_command(name: str, config: Path, out: Path) -> None:
             raise click.ClickException(
                 f"{settings.controller.id} has not run here, and could not audit the certificate: start it first"
             )
-        leaf, own = authority.issue(key.public_key(), Kind.USER, name, now), credentials.current
+        own = credentials.current
+        # The service can write the key store, so root must not load a PKCS#11 module that it names.
         with service_of(config).as_user():
+            leaf = authority.issue(key.public_key(), Kind.USER, name, now)
             leave_for_audit(settings.controller.data_dir, leaf)
         out.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_roots(out, own.roots)

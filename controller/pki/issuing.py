@@ -27,10 +27,16 @@ from souverix.trust.certificates import (
     parse_der,
     to_der,
 )
-from souverix.trust.errors import CertificateRefused, FilesUnusable, KeyUnreadable, NameInvalid
+from souverix.trust.errors import (
+    CertificateRefused,
+    FilesUnusable,
+    KeyUnreadable,
+    NameInvalid,
+)
 from souverix.trust.files import ReloadedAuthority
 from souverix.trust.identity import Kind, dns_name_of, nodes_name_of
 from souverix.trust.keys import NamedKey
+from souverix.trust.pkcs11.uri import KeyUri
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -39,7 +45,7 @@ R = TypeVar("R")
 class Issuer:
     """Issues certificates for the own domain.
 
-    The key may be in a PKCS#11 token. So whatever signs goes through `sign` or `submit`, and can raise `KeyUnavailable`.
+    The key may be in a PKCS#11 token. So all that signs goes through `sign` or `submit`. It can raise `KeyUnavailable`.
     """
 
     def __init__(
@@ -58,7 +64,11 @@ class Issuer:
         #: How long after its expiry a certificate can still be recovered.
         self.recovery = timedelta(days=section.recovery_days)
         self.now = now
-        self._queue = SigningQueue()
+        self.queue = SigningQueue()
+        #: Where the settings want the key. None: where it is.
+        self.key_uri = KeyUri.for_service(section.key) if section.key else None
+        #: What the master cannot do in the PKCS#11 token, by task, even if it can sign.
+        self.key_problems: dict[str, str] = {}
 
     def authority(self) -> Authority:
         """Returns the authority, as it is now in the key store, or else in the files. Raises `AuthorityNotHeld`."""
@@ -111,7 +121,7 @@ class Issuer:
 
     async def sign(self, sign: Callable[..., T], *arguments: object) -> T:
         """Calls a function that signs with the authority's key. It may run in a thread, so it must not read facts."""
-        return await self._queue.run(sign, *arguments) if self.uses_pkcs11 else sign(*arguments)
+        return await self.queue.run(sign, *arguments) if self.uses_pkcs11 else sign(*arguments)
 
     async def submit(
         self,
@@ -119,11 +129,11 @@ class Issuer:
         decide: Callable[[Proposal], T],
     ) -> R:
         """Passes a decision that calls `issue` or `signed` to the journal's `submit`. It may run several times."""
-        return await self._queue.submit(submit, decide)
+        return await self.queue.submit(submit, decide)
 
     def signed(self, sign: Callable[..., T], *arguments: object) -> T:
         """Like `sign`, in a decision of `submit`. Each run of the decision must pass equal arguments."""
-        return self._queue.result_of(sign, *arguments) if self.uses_pkcs11 else sign(*arguments)
+        return self.queue.result_of(sign, *arguments) if self.uses_pkcs11 else sign(*arguments)
 
     def issue(self, public_key: object, kind: Kind, name: str) -> x509.Certificate:
         """In a decision of `submit`: issues a certificate for a machine or a user. Raises `AuthorityNotHeld`."""

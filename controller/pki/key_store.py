@@ -27,8 +27,11 @@ from souverix.trust.certificates import parse_pem, to_pem
 from souverix.trust.durable_files import make_private_directory
 from souverix.trust.errors import FilesUnusable, KeyUnreadable
 from souverix.trust.files import TrustFiles, write_file, write_identity, write_roots
-from souverix.trust.keys import read_signing_key, read_tls_key
+from souverix.trust.keys import read_signing_key
 from souverix.trust.keys import to_pem as key_to_pem
+from souverix.trust.pkcs11.keys import (
+    read_authority_key,
+)
 
 #: The entry with the domain's authority, as `authority_pem` makes it.
 AUTHORITY = "authority"
@@ -138,7 +141,9 @@ class KeyStore:
             return None
         if name not in opened:
             chain = parse_pem(pem)
-            opened[name] = Authority.opened(read_tls_key(pem), chain[:-1] or chain, chain[-1:], at)
+            opened[name] = Authority.opened(
+                read_authority_key(pem), chain[:-1] or chain, chain[-1:], at
+            )
         return opened[name]
 
     def begin(self, signer: Ed25519Signer, entries: Mapping[str, bytes]) -> None:
@@ -171,7 +176,7 @@ class KeyStore:
 
 
 def authority_pem(authority: Authority) -> bytes:
-    """Returns an authority as an entry: its key, not encrypted, and its certificates up to the root."""
+    """Returns an authority as an entry: its key in clear or its reference, and its certificates up to the root."""
     return key_to_pem(authority.key) + to_pem(authority.certificates)
 
 

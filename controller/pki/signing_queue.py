@@ -37,11 +37,20 @@ class SigningQueue:
     def __init__(self) -> None:
         self._thread = ThreadPoolExecutor(1, "pkcs11")
         self._waiting = 0
+        #: Why a signature has failed, until a test of the key clears it.
+        self.problem = ""
         #: While a decision runs: the calls that were made for it, with their results.
         self._made: list[tuple[object, Any]] | None = None
 
     async def run(self, sign: Callable[..., T], *arguments: object) -> T:
         """Calls a function that signs, in the thread. Raises its errors, and `KeyUnavailable`."""
+        try:
+            return await self._in_thread(sign, *arguments)
+        except KeyUnavailable as error:
+            self.problem = str(error)
+            raise
+
+    async def _in_thread(self, sign: Callable[..., T], *arguments: object) -> T:
         if self._waiting >= MAX_WAITING:
             raise KeyUnavailable(f"the PKCS#11 token is too slow: {MAX_WAITING} calls wait for it")
         self._waiting += 1

@@ -42,7 +42,7 @@ from souverix.trust.identity import (
     dns_name_of,
     nodes_name_of,
 )
-from souverix.trust.keys import TlsKey, is_tls_key
+from souverix.trust.keys import NamedKey, TlsKey, is_tls_key
 from souverix.trust.lineage import lineage_extension, lineage_of, renewed_not_before
 
 #: Certificates are valid from a little before they were made, because the clocks of those who check them differ.
@@ -197,6 +197,11 @@ class Authority:
         identity = authority_of(own.trust_domain, domain)
         if domain in self.path and not (own.is_root and domain == own.domain):
             raise NameInvalid(f"{domain} is {' > '.join(self.path)} itself, not below it")
+        if isinstance(self.key, NamedKey) and public_key == self.key.public_key():
+            raise CertificateRefused(
+                Reason.KEY_UNFIT,
+                f"this is the key of {own}: name another object in the PKCS#11 URI",
+            )
         path = self.path if domain == own.domain else (*self.path, domain)
         permitted = [dns_name_of(path, own.trust_domain), *map(checked_dns_name, also_names)]
         self._check_permitted(permitted)

@@ -239,14 +239,24 @@ def verify_authorities(
     return chain
 
 
-def _to_a_root(
-    certificates: Sequence[x509.Certificate], roots: Iterable[x509.Certificate]
-) -> tuple[x509.Certificate, ...]:
+def check_constraints(authorities: Sequence[x509.Certificate], at: datetime) -> None:
+    """Checks all but the signatures of authorities, the root last, for a leaf below. Raises `CertificateRefused`."""
+    _check_length(authorities)  # The leaf is presented, and the root is not.
+    _check_authorities(authorities, at)
+
+
+def _check_length(certificates: Sequence[x509.Certificate]) -> None:
     if not 0 < len(certificates) <= MAX_CHAIN:
         raise CertificateRefused(
             Reason.TOO_LARGE,
             f"a chain of {len(certificates)} certificates; 1 to {MAX_CHAIN} are read",
         )
+
+
+def _to_a_root(
+    certificates: Sequence[x509.Certificate], roots: Iterable[x509.Certificate]
+) -> tuple[x509.Certificate, ...]:
+    _check_length(certificates)
     anchors = tuple(roots)
     chain = [certificates[0]]
     above = issuers_above(certificates[0], (*anchors, *certificates[1:]))

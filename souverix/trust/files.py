@@ -47,7 +47,7 @@ IDENTITY_FILE = "identity.pem"
 ROOTS_FILE = "roots.pem"
 
 #: An authority's private key, which may be encrypted, and its certificates: its own first, without the root. For the
-#: root itself, the file has the root's certificate.
+#: root itself, the file has the root's certificate. The key's file may hold a pkcs11: URI instead.
 AUTHORITY_KEY_FILE = "ca-key.pem"
 AUTHORITY_FILE = "ca.pem"
 
@@ -235,14 +235,22 @@ class ReloadedAuthority:
         return self._read
 
 
-def read_authority(directory: Path, passphrase: bytes | None, at: datetime) -> Authority:
+def read_authority(
+    directory: Path,
+    passphrase: bytes | None,
+    at: datetime,
+    ask_pin: Callable[[str], bytes] | None = None,
+) -> Authority:
     """Reads an authority's key and certificates from a directory. Raises `FilesUnusable`, `KeyUnreadable`."""
+    # Agents read no authority, and save the memory.
+    from souverix.trust.pkcs11.keys import read_authority_key
+
     file = directory / AUTHORITY_FILE
     certificates = _parsed(file, read_bounded(file, MAX_PEM_BYTES))
     path = directory / AUTHORITY_KEY_FILE
     key_pem = read_bounded(path, MAX_KEY_BYTES)
     _check_private(path)
-    key = read_tls_key(key_pem, passphrase)
+    key = read_authority_key(key_pem, passphrase, certificates[0].public_key(), ask_pin)
     try:
         return Authority.opened(key, certificates, read_roots(directory / ROOTS_FILE), at)
     except CertificateRefused as error:

@@ -93,8 +93,10 @@ def public_key_hash(key: EllipticCurvePublicKey) -> bytes:
 def to_pem(key: TlsKey | SigningKey | EncryptionKey, passphrase: bytes | None = None) -> bytes:
     """The key as PKCS #8 PEM. With a passphrase it is encrypted (PBES2: scrypt or PBKDF2, AES-256).
 
-    Raises `KeyUnreadable` if the passphrase is too short or too long.
+    For a `NamedKey`, it is the reference. Raises `KeyUnreadable` if the passphrase is too short or too long.
     """
+    if isinstance(key, NamedKey):
+        return key.reference
     if passphrase is not None and not MIN_PASSPHRASE <= len(passphrase) <= MAX_PASSPHRASE:
         raise KeyUnreadable(f"a passphrase has {MIN_PASSPHRASE} to {MAX_PASSPHRASE} characters")
     return key.private_bytes(
@@ -140,6 +142,8 @@ def _read(pem: bytes, passphrase: bytes | None) -> object:
         raise KeyUnreadable(
             f"a key of {len(pem)} bytes is too large; at most {MAX_KEY_BYTES} are read"
         )
+    if pem.startswith(b"pkcs11:"):
+        raise KeyUnreadable("only keys of roots, authorities and signers can be in a PKCS#11 token")
     try:
         return serialization.load_pem_private_key(pem, password=passphrase)
     except TypeError as error:

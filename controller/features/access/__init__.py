@@ -5,10 +5,11 @@ from __future__ import annotations
 from functools import partial
 
 from controller.features.access.api import AccessChecks, RoleBindingMethods
+from controller.features.access.authority_key import AuthorityKeyMonitor
 from controller.features.access.certificates import CertificateReloader
 from controller.features.access.monitoring import CertificateExpiry, RevokedCallerMonitor
 from controller.features.access.revocation_api import RevocationService
-from controller.fleet.attention.signals import HeldCertificate
+from controller.fleet.attention.signals import AuthorityKeySignal, HeldCertificate
 from controller.fleet.revocation.entries import RevokedCaller
 from controller.pki.held_certificates import HeldCertificates
 from controller.pki.own_renewal import OwnRenewal
@@ -26,6 +27,10 @@ def install(host: Host) -> None:
         return
     addresses = [each for each in (config.listen.address, config.listen.people_address) if each]
     host.run_always(CertificateReloader(authenticator, replica.changes, addresses))
+    if host.issuer is not None:
+        key_monitor = AuthorityKeyMonitor(host.issuer, authenticator.credentials)
+        host.run_always(key_monitor)
+        host.signals.provide(AuthorityKeySignal, key_monitor.signals)
     renewal = None
     # Separate files for certificate and key are those of another tool, which renews them.
     if host.issuer is not None and config.tls is not None and not config.tls.certificate:

@@ -29,8 +29,8 @@ from federation.writes.transfers import authority_key
 from souverix.agent.v1 import join_pb2
 from souverix.join.child import signed
 from souverix.trust.authority import Authority
-from souverix.trust.certificates import fingerprint, to_der, verify_chain
-from souverix.trust.errors import TrustError
+from souverix.trust.certificates import check_constraints, fingerprint, to_der
+from souverix.trust.errors import CertificateRefused, NameInvalid, TrustError
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key, public_key_hash
 from souverix.v1 import audit_pb2, authority_pb2, domain_pb2, enrollment_pb2, signing_key_pb2
@@ -72,7 +72,25 @@ class ChildAdmission:
             raise InvalidField("signing_key", "is no Ed25519 public key")
         key_hash = hashlib.sha256(public_key_hash(key) + request.signing_key).digest()
 
-        def decide(proposal: Proposal) -> bytes:
+        journal = self._replica.journal()
+        # Before the directory is read for a stranger.
+        tokens.required_record(self._replica.state, presented, self._own_domain, _KIND)
+        config = self._replica.config
+        root_chain = await asyncio.to_thread(read_root_chain, config.trust)
+        bundle = self._authenticator.trust_bundle()
+        grant_with = partial(
+            join_pb2.ChildGrant,
+            parent=config.controller.id,
+            parent_addresses=(await ReplicaDirectory(self._replica).addresses()).controllers,
+            parent_key=self._replica.signer.public_key,
+            root_key=bytes.fromhex(config.trust.root_public_key),
+            root_chain=signing_key_pb2.RootChain(successions=root_chain).SerializeToString(),
+            backup_key=config.backup.encrypt_to,
+            roots=[to_der(each) for each in self._authenticator.credentials.current.roots],
+            successions=bundle.successions if bundle is not None else (),
+        )
+
+        def decide(proposal: Proposal) -> join_pb2.JoinControllerResponse:
             record, is_repeat = tokens.redeem(
                 proposal, presented, self._own_domain, _KIND, key_hash, proposal.wall_ms
             )
@@ -80,24 +98,12 @@ class ChildAdmission:
                 self._check_is_child(record)
             else:
                 self._declare(proposal, presented, record, key, request.signing_key, source)
-            return record.certificate
+            # Signed before the commit, so that a failure does not use the token up.
+            authority = self._issuer.authority()
+            chain = [record.certificate, *map(to_der, authority.certificates)]
+            return self._issuer.signed(signed, grant_with(certificates=chain), authority.key)
 
-        certificate = (await self._replica.journal().submit(decide)).value
-        config, authority = self._replica.config, self._issuer.authority()
-        root_chain = await asyncio.to_thread(read_root_chain, config.trust)
-        bundle = self._authenticator.trust_bundle()
-        grant = join_pb2.ChildGrant(
-            certificates=[certificate, *map(to_der, authority.certificates)],
-            parent=config.controller.id,
-            parent_addresses=(await ReplicaDirectory(self._replica).addresses()).controllers,
-            parent_key=self._replica.signer.public_key,
-            root_key=bytes.fromhex(config.trust.root_public_key),
-            root_chain=signing_key_pb2.RootChain(successions=root_chain).SerializeToString(),
-            backup_key=config.backup.encrypt_to,
-            roots=map(to_der, self._authenticator.credentials.current.roots),
-            successions=bundle.successions if bundle is not None else (),
-        )
-        return signed(grant, authority.key)
+        return (await self._issuer.submit(journal.submit, decide)).value
 
     def is_in_sync(self, token: str) -> bool:
         """Tells whether the child that used a token has been in sync in its session. Raises like `admit`."""
@@ -139,7 +145,8 @@ class ChildAdmission:
                 f"{reason or f'domain {domain} is being created'}; ask for a token with another id",
                 domain=domain,
             )
-        certificate = issue_child_authority(self._issuer, key, domain)
+        issuer = self._issuer
+        certificate = issuer.signed(_issue_child, issuer, issuer.authority(), key, domain)
         record.certificate = to_der(certificate)
         write = partial(proposal.write, principal=principal)
         write(self._own_domain, presented.subject, JOIN_TOKEN, record)
@@ -161,21 +168,26 @@ class ChildAdmission:
         write_audit(proposal, audit, domain=self._own_domain)
 
 
-def issue_child_authority(issuer: Issuer, key: object, domain: str) -> x509.Certificate:
+def _issue_child(
+    issuer: Issuer, authority: Authority, key: object, domain: str
+) -> x509.Certificate:
     """Issues the authority of a domain directly below the issuer's. Raises `AuthorityNotHeld`."""
     try:
-        return issuer.authority().issue_authority(key, domain, issuer.now())
-    except TrustError as error:
+        return authority.issue_authority(key, domain, issuer.now())
+    except (CertificateRefused, NameInvalid) as error:
         raise _cannot_delegate(issuer, domain, error) from error
 
 
 def check_can_delegate(issuer: Issuer, domain: str) -> None:
     """Raises `AuthorityNotHeld` if a child's certificates would be invalid, such as with too long a chain."""
     key, above, now = new_tls_key(), issuer.authority().certificates, issuer.now()
-    child = Authority(key, (issue_child_authority(issuer, key.public_key(), domain), *above))
+    # Another key signs this trial, so that it needs no PKCS#11 token.
+    child = Authority(
+        key, (_issue_child(issuer, Authority(key, above), key.public_key(), domain), *above)
+    )
     try:
-        leaf = child.issue(key.public_key(), Kind.CONTROLLER, controller_id_of(domain), now)
-        verify_chain([leaf, *child.intermediates], above[-1:], now)
+        child.issue(key.public_key(), Kind.CONTROLLER, controller_id_of(domain), now)
+        check_constraints(child.certificates, now)
     except TrustError as error:
         raise _cannot_delegate(issuer, domain, error) from error
 

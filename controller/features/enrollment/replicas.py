@@ -33,8 +33,9 @@ from federation.writes.proposal import Proposal
 from souverix.agent.v1 import join_pb2
 from souverix.dial.learning import MAX_REPLICAS
 from souverix.formats.backup.keys import is_recipient
-from souverix.formats.backup.layout import MEMBERSHIP, TRUST_BUNDLE
+from souverix.formats.backup.layout import MEMBERSHIP, ORIGIN_LABEL, ORIGIN_PROOF, TRUST_BUNDLE
 from souverix.settings.addresses import address_of, is_host
+from souverix.trust.keys import sign_with_tls_key
 from souverix.v1 import audit_pb2, enrollment_pb2, replica_pb2
 
 #: Most bytes of the backup in one message: within the limit of the enrollment listener.
@@ -110,6 +111,13 @@ class ReplicaAdmission:
             raise _busy("another replica is joining")
         turn = self._turn = _Turn()
         try:
+            files = {}
+            if self._issuer.uses_pkcs11:
+                key, message = (
+                    self._issuer.authority().key,
+                    ORIGIN_LABEL + request.recipient_public_key,
+                )
+                files[ORIGIN_PROOF] = await self._issuer.sign(sign_with_tls_key, key, message)
             await self._check_place(etcd, newcomer, is_repeat=is_repeat)
             # Registered first: a used token whose replica is not there has been deleted.
             await etcd.put(newcomer.id, newcomer.SerializeToString())
@@ -117,7 +125,7 @@ class ReplicaAdmission:
             if isinstance(replica.log, ArchivedLog):
                 # The store keeps what follows the backup, until the newcomer has archived it.
                 await replica.log.note_archived(newcomer.id)
-            files = {"keys.shared": await replica.keys.export(journal, self._issuer.authority())}
+            files["keys.shared"] = await replica.keys.export(journal, self._issuer.authority())
             if replica.credentials is not None:
                 files["keys.roots"] = replica.credentials.current.roots_pem
             if (bundle := self._authenticator.trust_bundle()) is not None:

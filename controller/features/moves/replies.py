@@ -102,7 +102,9 @@ class MoveReplies(Reconciler[tuple[str, int]]):
         offer = ParentOffer(controller=self.me, addresses=addresses)
         if self.replica.credentials is not None:
             issuer = self._required_issuer()
-            offer.certificates.extend(certify_successor(issuer.authority(), move, issuer.now()))
+            offer.certificates.extend(
+                await issuer.sign(certify_successor, issuer.authority(), move, issuer.now())
+            )
         return partial(moves.reply, move=move, answer=MoveReply(offer=offer))
 
     async def _close(self, move: DomainMove) -> Answer:
@@ -141,7 +143,9 @@ class MoveReplies(Reconciler[tuple[str, int]]):
             raise WrongState(left_behind(unable))
         key, now = new_tls_key(), issuer.now()
         authority = successor_authority(issuer.authority(), own, move, now)
-        chain = controller_chain(authority, own, key, controller_id_of(move.successor), now)
+        chain = await issuer.sign(
+            controller_chain, authority, own, key, controller_id_of(move.successor), now
+        )
         name = dns_name_of(authority.path[:-1], own.identity.trust_domain)
         return ClientTls.of(Credentials(key, chain, own.roots), name)
 

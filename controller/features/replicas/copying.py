@@ -126,11 +126,11 @@ class Copying:
             await asyncio.sleep(SILENCE_S)
 
     async def _open(self, dialer: Dialer, address: str) -> Connection:
-        own = self._credentials()
+        own = await self._credentials()
         tls = ClientTls.of(own, own.controller_name()) if own else None
         return await dialer.open([address], tls, CONNECT_TIMEOUT_S)
 
-    def _credentials(self) -> Credentials | None:
+    async def _credentials(self) -> Credentials | None:
         """Returns the own credentials; or, if a rotation has left them behind, some that are made for one connection.
 
         A replica learns of a rotation from the log. After a long absence, it needs the archive of another to read that.
@@ -142,7 +142,8 @@ class Copying:
             chain = self._issuer.authority().certificates
             if chain != own.authorities:
                 key, roots = new_tls_key(), tuple(dict.fromkeys((*own.roots, chain[-1])))
-                return Credentials(key, self._issuer.issue_own(key.public_key()), roots)
+                issued = await self._issuer.sign(self._issuer.issue_own, key.public_key())
+                return Credentials(key, issued, roots)
         return own
 
     async def _follow(self, source: str, address: str, store: Any) -> None:

@@ -5,6 +5,9 @@ Each step follows from the facts and from the key store, so the next master goes
 
 from __future__ import annotations
 
+import asyncio
+import hashlib
+import logging
 import time
 from copy import deepcopy
 from functools import partial
@@ -26,7 +29,9 @@ from controller.fleet.trust import (
     trust_of,
 )
 from controller.pki.issuing import Issuer
+from controller.pki.key_placement import is_placed, leftover_file, place
 from controller.pki.key_store import AUTHORITY, authority_pem
+from controller.replica.journal import Journal
 from controller.replica.reconciler import Outcome, Reconciler
 from controller.replica.replica import Replica
 from federation.events.aspects import CERTIFICATE_AUTHORITY, TRUST_REPORT
@@ -35,7 +40,15 @@ from federation.writes.proposal import Proposal
 from souverix.internal.v1.facts_pb2 import CertificateAuthority, TrustReport
 from souverix.trust.authority import Authority, new_request, requested_key
 from souverix.trust.certificates import fingerprint, identity_of, issuer_among, key_hash_of, to_der
-from souverix.trust.keys import TlsKey, new_tls_key, public_key_hash, read_tls_key, to_pem
+from souverix.trust.errors import KeyUnavailable
+from souverix.trust.keys import NamedKey, TlsKey, new_tls_key, public_key_hash, to_pem
+from souverix.trust.pkcs11.keys import (
+    Pkcs11Key,
+    ensure_authority_key,
+    read_authority_key,
+)
+
+_log = logging.getLogger(__name__)
 
 #: The start of the names in the key store of the keys that a running rotation may need: the next and the previous one.
 SPARE = "spare-authority-key/"
@@ -45,7 +58,10 @@ SEARCH_INTERVAL_S = 1.0
 SEARCH_PAUSE_FACTOR = 10
 
 #: The keys of the work on the own domain. All other keys are the domains of children, which have no slash.
-OWN_AUTHORITY, REPORT = "own/authority", "own/report"
+OWN_KEYS, OWN_AUTHORITY, REPORT = "own/keys", "own/authority", "own/report"
+
+#: Seconds until work is tried again that has failed in a PKCS#11 token.
+KEY_RETRY_S = 5.0
 
 
 class RotationReconciler(Reconciler[str]):
@@ -61,7 +77,9 @@ class RotationReconciler(Reconciler[str]):
     def begin(self) -> None:
         """Adds all work."""
         self._next_search_s = 0.0
-        self.queue.add_all([OWN_AUTHORITY, *self.state.authority.children_of(self._domain), REPORT])
+        self.queue.add_all(
+            [OWN_KEYS, OWN_AUTHORITY, *self.state.authority.children_of(self._domain), REPORT]
+        )
 
     def note(self, applied: Applied) -> None:
         """Adds all work after a change of an authority, and a child after its report."""
@@ -74,6 +92,27 @@ class RotationReconciler(Reconciler[str]):
 
     async def reconcile(self, key: str) -> Outcome:
         """See `Reconciler.reconcile`."""
+        problems = self._issuer.key_problems if self._issuer is not None else {}
+        try:
+            outcome = await (self._place_keys() if key == OWN_KEYS else self._rotate(key))
+        except KeyUnavailable as error:
+            effect = (
+                "authority.key is not in full effect" if key == OWN_KEYS else "a rotation waits"
+            )
+            problems[key] = f"{effect}: {error}"
+            return KEY_RETRY_S
+        problems.pop(key, None)
+        return outcome
+
+    async def run(self, journal: Journal) -> None:
+        """See `Reconciler.run`. The problems of its work end with the mastership."""
+        try:
+            await super().run(journal)
+        finally:
+            if self._issuer is not None:
+                self._issuer.key_problems.clear()
+
+    async def _rotate(self, key: str) -> Outcome:
         if not has_rotated(self.state, self._domain if key in (OWN_AUTHORITY, REPORT) else key):
             return None
         if key == REPORT:
@@ -81,17 +120,45 @@ class RotationReconciler(Reconciler[str]):
         if self._issuer is None:
             return None
         if key == OWN_AUTHORITY:
-            await self._hold_authority(self._issuer.authority())
+            await self._hold_authority(self._issuer)
             return None
-        return self._sign_child(self._issuer, key)
+        return await self._sign_child(self._issuer, key)
 
     # The own authority.
 
-    async def _hold_authority(self, current: Authority) -> None:
+    async def _place_keys(self) -> Outcome:
+        """Moves all keys to where `authority.key` says. It is done here, so that no rotation changes them meanwhile."""
+        section = self.replica.config.authority
+        if self._issuer is None or section is None or (uri := self._issuer.key_uri) is None:
+            return None
+        current, changes = self._issuer.authority(), {}
+        if not is_placed(current.key, uri):
+            placed = await asyncio.to_thread(place, current.key, uri)
+            current = Authority(placed, current.certificates)
+            changes[AUTHORITY] = authority_pem(current)
+        for name, key in self._spares().items():
+            if is_placed(key, uri):
+                continue
+            if key.public_key() == current.key.public_key():
+                changes[name] = to_pem(current.key)
+            else:
+                beside = uri.sibling(public_key_hash(key.public_key())[:8].hex())
+                changes[name] = to_pem(await asyncio.to_thread(place, key, beside))
+        if changes:
+            await self.replica.keys.share(self.replica.journal(), changes)
+            _log.info("moved the authority's key into a PKCS#11 token", extra={"key": uri.name})
+        if file := leftover_file(section):
+            raise KeyUnavailable(
+                f"{file} still holds a key: remove authority.directory, restart, and erase the file"
+            )
+        return None
+
+    async def _hold_authority(self, issuer: Issuer) -> None:
         """Makes the key of the next authority, puts the right one to use, and deletes withdrawn keys."""
         trust, spares = trust_of(self.state, self._domain), self._spares()
         if trust is None:
             return
+        current = issuer.authority()
         changes: dict[str, bytes | None] = {}
         published = set(map(key_hash_of, trust.certificates))
         is_new = trust.awaits_signature and SPARE + trust.rotation.id not in spares
@@ -100,7 +167,7 @@ class RotationReconciler(Reconciler[str]):
             if key_hash not in published and (is_new or key_hash in trust.withdrawn):
                 changes[name] = None
         if is_new:
-            changes[SPARE + trust.rotation.id] = to_pem(new_tls_key())
+            changes[SPARE + trust.rotation.id] = to_pem(await _next_key(issuer, trust))
         wanted = self._wanted(trust, current)
         if wanted is not None and wanted.certificates != current.certificates:
             changes[AUTHORITY] = authority_pem(wanted)
@@ -125,11 +192,13 @@ class RotationReconciler(Reconciler[str]):
 
     def _spares(self) -> dict[str, TlsKey]:
         entries = self.replica.keys.store.shared.entries
-        return {name: read_tls_key(pem) for name, pem in entries.items() if name.startswith(SPARE)}
+        return {
+            name: read_authority_key(pem) for name, pem in entries.items() if name.startswith(SPARE)
+        }
 
     # The authorities of children.
 
-    def _sign_child(self, issuer: Issuer, domain: str) -> Outcome:
+    async def _sign_child(self, issuer: Issuer, domain: str) -> Outcome:
         """Signs a child's new authority, and signs its present ones again if the own authority has another key."""
         trust, own = trust_of(self.state, domain), trust_of(self.state, self._domain)
         authority = issuer.authority()
@@ -140,14 +209,18 @@ class RotationReconciler(Reconciler[str]):
         fact = deepcopy(trust.fact)
         if request := request_of(self.state, trust):
             like = trust.certificates[0]
-            successor = authority.issue_successor(requested_key(request), like, issuer.now())
+            successor = await issuer.sign(
+                authority.issue_successor, requested_key(request), like, issuer.now()
+            )
             fact = phases.signed(trust, successor)
         elif own is not None and own.rotation.id:
             fact.certificates[:] = [
                 to_der(
                     each
                     if issuer_among(each, [authority.certificate]) or self._is_refused(trust, each)
-                    else authority.issue_successor(each.public_key(), each, issuer.now())
+                    else await issuer.sign(
+                        authority.issue_successor, each.public_key(), each, issuer.now()
+                    )
                 )
                 for each in trust.certificates
             ]
@@ -188,15 +261,17 @@ class RotationReconciler(Reconciler[str]):
             found = await self._search.find(trust, lacks_key=is_own and self._lacks_key(trust))
             progress.stragglers.CopyFrom(found)
             if is_own and trust.awaits_signature:
-                progress.request = request_of(self.state, trust) or self._request(trust)
+                progress.request = request_of(self.state, trust) or await self._request(trust)
         pause_s = max(SEARCH_INTERVAL_S, SEARCH_PAUSE_FACTOR * (time.monotonic() - began_s))
         self._next_search_s = time.monotonic() + pause_s
         if report != reported:
             return partial(self._write_report, report=report)
         return pause_s if any(trust.is_rotating for trust in along) else None
 
-    def _request(self, trust: DomainTrust) -> bytes:
+    async def _request(self, trust: DomainTrust) -> bytes:
         key = self._spares().get(SPARE + trust.rotation.id)
+        if isinstance(key, NamedKey):
+            return await asyncio.to_thread(new_request, key)
         return b"" if key is None else new_request(key)
 
     def _lacks_key(self, trust: DomainTrust) -> bool:
@@ -208,3 +283,16 @@ class RotationReconciler(Reconciler[str]):
 
     def _write_report(self, proposal: Proposal, report: TrustReport) -> None:
         proposal.write(*report_key(self._domain), report, principal=self.principal)
+
+
+async def _next_key(issuer: Issuer, trust: DomainTrust) -> TlsKey:
+    """Returns a new key: in a PKCS#11 token, if the present one is or shall be in one. Raises `KeyUnavailable`."""
+    present = issuer.authority().key
+    uri = issuer.key_uri or (present.uri if isinstance(present, Pkcs11Key) else None)
+    if uri is None:
+        return new_tls_key()
+    # The same label at each attempt, so that failures do not fill the PKCS#11 token. But never that of a withdrawn
+    # key, which is still there, even if a request's id is used again.
+    seed = b"".join((trust.rotation.id.encode(), *sorted(trust.withdrawn)))
+    suffix = hashlib.sha256(seed).hexdigest()[:16]
+    return await asyncio.to_thread(ensure_authority_key, uri.sibling(suffix))

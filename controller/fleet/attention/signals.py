@@ -114,3 +114,13 @@ class HeldCertificate:
     next_step: str
     #: Why the renewal fails. Empty: no known problem.
     problem: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class AuthorityKeySignal:
+    """A problem with the PKCS#11 token of the domain's authority."""
+
+    problem: str
+    stops_issuing: bool
+    #: When the certificate of this replica expires.
+    own_not_after: datetime

@@ -62,6 +62,7 @@ STEPS = {
     "move not closed": _AUDIT,
     "stream quarantined": _AUDIT,
     # These are put right on a controller's host, where a console can do nothing.
+    "authority key failing": _CONTROLLERS,
     "backup overdue": _CONTROLLERS,
     "certificate ending": _CONTROLLERS,
     "child limit": _CONTROLLERS,

@@ -25,6 +25,11 @@ MEMBERSHIP = "log.membership"
 #: Below `FILES`, only for a new replica: the roots that have succeeded the one of its token.
 TRUST_BUNDLE = "trust-bundle"
 
+#: For a new replica, if the authority's key is in a PKCS#11 token: its signature of `ORIGIN_LABEL` and the recipient's
+#: public key. Otherwise the key itself proves where the backup is from.
+ORIGIN_PROOF = "origin-proof"
+ORIGIN_LABEL = b"souverix answer to a replica 1\0"
+
 #: The member that says which domains own the blobs and payloads. Backups of earlier releases have none.
 OWNERS = "owners"
 

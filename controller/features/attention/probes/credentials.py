@@ -1,4 +1,4 @@
-"""Certificates that expire or were revoked, missing keys of the OpenID provider, and a root key that was replaced."""
+"""Certificates that expire or were revoked, keys that are missing or cannot sign, and a root key that was replaced."""
 
 from __future__ import annotations
 
@@ -8,7 +8,11 @@ from datetime import datetime
 from controller.features.attention.conditions import AttentionKind, Condition
 from controller.features.attention.probe import ProbeContext, probe
 from controller.fleet.attention.rules import Limits, Severity
-from controller.fleet.attention.signals import HeldCertificate, ProviderKeysSignal
+from controller.fleet.attention.signals import (
+    AuthorityKeySignal,
+    HeldCertificate,
+    ProviderKeysSignal,
+)
 from controller.fleet.revocation.entries import RevokedCaller
 from federation.events.chain import key_id_of
 from federation.state.retirement import retirement_of
@@ -62,6 +66,37 @@ def check_certificates(
 
 def _ms(time: datetime) -> int:
     return int(time.timestamp() * 1000)
+
+
+AUTHORITY_KEY_FAILING = AttentionKind(
+    attention_pb2.ATTENTION_KIND_AUTHORITY_KEY_FAILING,
+    # The certificates of nodes expire within hours.
+    weight=15,
+    title="{id} has a problem with the key of its authority",
+    group="{count} controllers have a problem with the key of their authority in {domain}",
+    group_step="get attention --kind authority-key-failing --domain {domain}",
+    dated=False,
+    from_log=False,
+)
+
+
+@probe()
+def probe_authority_key(context: ProbeContext) -> Iterator[Condition]:
+    """Checks the PKCS#11 token of the domain's authority."""
+    for key in context.signals.read(AuthorityKeySignal):
+        stopped = (
+            f"no certificate is issued or renewed: {key.problem}. The controller's own certificate ends at "
+            f"{key.own_not_after:%Y-%m-%dT%H:%M:%SZ}"
+        )
+        yield Condition(
+            AUTHORITY_KEY_FAILING,
+            context.domain,
+            f"controllers/{context.controller}",
+            Severity.HIGH if key.stops_issuing else Severity.MEDIUM,
+            context.now_ms,
+            stopped if key.stops_issuing else key.problem,
+            "souverix-controller doctor --config FILE",
+        )
 
 
 REVOKED_CALLER = AttentionKind(

@@ -56,12 +56,12 @@ def make_directory(directory: Path) -> None:
 
 
 def open_authority(directory: Path, passphrase: bytes | None) -> Authority:
-    """Reads the authority in a directory. Asks for a missing passphrase. Raises `TrustError` and `OSError`."""
+    """Reads the authority in a directory. Asks for a missing passphrase or PIN. Raises `TrustError` and `OSError`."""
     if not authority_key_is_encrypted(directory):
         passphrase = None
     elif passphrase is None:
         passphrase = ask_passphrase(f"Passphrase of {directory / AUTHORITY_KEY_FILE}")
-    return read_authority(directory, passphrase, datetime.now(UTC))
+    return read_authority(directory, passphrase, datetime.now(UTC), ask_passphrase)
 
 
 def ask_passphrase(prompt: str, *, twice: bool = False) -> bytes:

@@ -35,6 +35,7 @@ from souverix.cli.options import FILE
 from souverix.cli.output.output import Output, styled
 from souverix.cli.output.times import parse_duration
 from souverix.cli.session import Session, Verbs
+from souverix.client.errors import BadInput
 from souverix.settings.commands import DeferredCommand
 from souverix.settings.options import option
 from souverix.trust.authority import (
@@ -66,8 +67,13 @@ from souverix.trust.files import (
     write_identity,
 )
 from souverix.trust.identity import Kind
-from souverix.trust.keys import MIN_PASSPHRASE, new_tls_key
+from souverix.trust.keys import MIN_PASSPHRASE, TlsKey, new_tls_key
 from souverix.trust.keys import to_pem as key_to_pem
+from souverix.trust.pkcs11.keys import (
+    ensure_authority_key,
+)
+from souverix.trust.pkcs11.options import ask_pin, new_key_option
+from souverix.trust.pkcs11.uri import KeyUri
 
 #: The file with the request that `pki request` writes beside the key.
 REQUEST_FILE = "request.csr"
@@ -101,6 +107,11 @@ group = Verbs(
             "pins",
             "souverix.cli.commands.trust.signing:group",
             short_help="Change the signers that nodes have pinned.",
+        ),
+        DeferredCommand(
+            "key",
+            "souverix.cli.commands.trust.key_files:group",
+            short_help="Put private keys into a PKCS#11 token, such as an HSM.",
         ),
         DeferredCommand(
             "admit",
@@ -150,6 +161,13 @@ _csr_option = option(
     "public_key",
     type=key_in_request,
 )
+_key_option = new_key_option("--key-uri", "the new key")
+
+
+def _new_key(uri: KeyUri | None, passphrase: bytes | None) -> TlsKey:
+    if uri and passphrase:
+        raise BadInput("a key in a PKCS#11 token has no passphrase", "give only one of the two")
+    return ensure_authority_key(uri, ask_pin) if uri else new_tls_key()
 
 
 @group.command("init")
@@ -167,8 +185,14 @@ _csr_option = option(
     "passphrase",
     type=passphrase_in,
 )
+@_key_option
 def init(
-    session: Session, trust_domain: str, domain: str, out: Path, passphrase: bytes | None
+    session: Session,
+    trust_domain: str,
+    domain: str,
+    out: Path,
+    passphrase: bytes | None,
+    key_uri: KeyUri | None,
 ) -> None:
     """Create the root: an encrypted private key and a certificate, valid for twenty years.
 
@@ -180,10 +204,11 @@ def init(
     souverixctl pki init --trust-domain fleet.example --passphrase-file passphrase.txt --out root
     """
     require_new(out, AUTHORITY_KEY_FILE, AUTHORITY_FILE, ROOTS_FILE)
-    passphrase = passphrase or ask_passphrase(
-        f"New passphrase, at least {MIN_PASSPHRASE} characters", twice=True
-    )
-    root = new_root(new_tls_key(), trust_domain, domain, _now())
+    if not (key_uri or passphrase):
+        passphrase = ask_passphrase(
+            f"New passphrase, at least {MIN_PASSPHRASE} characters", twice=True
+        )
+    root = new_root(_new_key(key_uri, passphrase), trust_domain, domain, _now())
     key_pem = key_to_pem(root.key, passphrase)
     make_directory(out)
     write_authority(out, root.certificates, key_pem)
@@ -194,7 +219,14 @@ def init(
 @option("--authority-key", "The key is for an authority.", "is_authority")
 @_new_passphrase_option
 @_out_option
-def request(session: Session, is_authority: bool, new_passphrase: bytes | None, out: Path) -> None:
+@_key_option
+def request(
+    session: Session,
+    key_uri: KeyUri | None,
+    is_authority: bool,
+    new_passphrase: bytes | None,
+    out: Path,
+) -> None:
     """Create a key, and a request for its certificate. Do this on the machine that will use the key.
 
     The private key stays on this machine. Send the request to the authority. Only its public key is used; the
@@ -206,10 +238,13 @@ def request(session: Session, is_authority: bool, new_passphrase: bytes | None, 
     """
     name = AUTHORITY_KEY_FILE if is_authority else "key.pem"
     require_new(out, name, REQUEST_FILE)
-    key = new_tls_key()
+    if key_uri and not is_authority:
+        raise BadInput("--key-uri is only for the key of an authority", "add --authority-key")
+    key = _new_key(key_uri, new_passphrase)
+    signed = new_request(key)
     make_directory(out)
     write_file(out / name, key_to_pem(key, new_passphrase), private=True, replace=False)
-    write_file(out / REQUEST_FILE, new_request(key), private=False, replace=False)
+    write_file(out / REQUEST_FILE, signed, private=False, replace=False)
     session.output.line(f"send {out / REQUEST_FILE} to the authority; {out / name} stays here")
 
 
@@ -232,8 +267,10 @@ def request(session: Session, is_authority: bool, new_passphrase: bytes | None, 
 )
 @_new_passphrase_option
 @_out_option
+@_key_option
 def issue_ca(
     session: Session,
+    key_uri: KeyUri | None,
     domain: str,
     above: Path,
     passphrase: bytes | None,
@@ -255,8 +292,10 @@ def issue_ca(
     souverixctl pki issue-ca edge-zone-a1 --authority ca-region-a --out ca-edge-zone-a1 --no-delegate
     """
     require_new(out, AUTHORITY_KEY_FILE, AUTHORITY_FILE, ROOTS_FILE)
+    if key_uri and public_key:
+        raise BadInput("--key-uri and --csr both name the key", "give only one of the two")
     issuer = open_authority(above, passphrase)
-    key = new_tls_key()
+    key = _new_key(key_uri, new_passphrase)
     certificate = issuer.issue_authority(
         public_key or key.public_key(),
         domain,

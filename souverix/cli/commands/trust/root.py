@@ -35,7 +35,14 @@ from souverix.settings.options import option
 from souverix.trust.bounded_files import read_bounded
 from souverix.trust.errors import KeyUnreadable
 from souverix.trust.files import write_file
-from souverix.trust.keys import MAX_KEY_BYTES, is_encrypted, read_signing_key
+from souverix.trust.keys import is_encrypted, read_signing_key
+from souverix.trust.pkcs11.keys import (
+    as_signing_key,
+    open_key,
+    stored_key,
+)
+from souverix.trust.pkcs11.options import ask_pin
+from souverix.trust.pkcs11.uri import is_uri
 from souverix.v1 import signing_key_pb2
 
 T = TypeVar("T")
@@ -66,12 +73,12 @@ _file = partial(option, type=options.FILE)
     "The federation's bootstrap record, written by `souverix-controller genesis`.",
     required=True,
 )
-@_file("--old-key FILE", "Private key of the present root.", required=True)
-@_file("--new-key FILE", "Private key of the new root.", required=True)
+@option("--old-key FILE", "Private key of the present root, or its pkcs11: URI.", required=True)
+@option("--new-key FILE", "Private key of the new root, or its pkcs11: URI.", required=True)
 @_file("--chain FILE", "The present chain of roots. Default: none, for the first rotation.")
 @_file("--out FILE", "File for the new chain. An existing file is not overwritten.", required=True)
 def succeed(
-    session: Session, genesis: Path, old_key: Path, new_key: Path, chain: Path | None, out: Path
+    session: Session, genesis: Path, old_key: str, new_key: str, chain: Path | None, out: Path
 ) -> None:
     """Add a new root to the chain of roots, signed by the old and the new key, and print the new root's public key.
 
@@ -198,8 +205,10 @@ def _read(path: Path, max_bytes: int, read: Callable[[bytes], T]) -> T:
         raise BadInput(f"{path}: {error}") from error
 
 
-def _private_key(path: Path) -> Ed25519PrivateKey:
-    pem = read_bounded(path, MAX_KEY_BYTES)
+def _private_key(path: str) -> Ed25519PrivateKey:
+    pem = stored_key(path)
+    if is_uri(pem):
+        return as_signing_key(open_key(pem, ask_pin))
     passphrase = ask_passphrase(f"Passphrase of {path}") if is_encrypted(pem) else None
     try:
         return read_signing_key(pem, passphrase)

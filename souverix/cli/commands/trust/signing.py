@@ -12,13 +12,12 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import click
-from cryptography.exceptions import UnsupportedAlgorithm
-from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from souverix.cli import options, verbs
 from souverix.cli.commands.fleet.artifacts import POLICIES
 from souverix.cli.commands.fleet.payloads import digest_of
-from souverix.cli.commands.trust.authority_files import ask_passphrase, passphrase_in
+from souverix.cli.commands.trust.authority_files import passphrase_in
+from souverix.cli.commands.trust.key_files import private_key
 from souverix.cli.requests import repeat_if_changed
 from souverix.cli.results import present_write
 from souverix.cli.session import Session, Verbs
@@ -30,17 +29,14 @@ from souverix.settings.options import combined, option
 from souverix.trust.bounded_files import read_bounded
 from souverix.trust.documents import sha256_digest
 from souverix.trust.evidence.envelopes import MAX_ENVELOPE_BYTES, Envelope, read_envelope, signed_by
-from souverix.trust.evidence.keys import SUPPORTED_KEYS, is_supported
 from souverix.trust.evidence.pins import SUCCESSION_TYPE, read_pins, read_succession
 from souverix.trust.evidence.release_statements import (
     MAX_COUNTER,
-    PrivateKey,
     ReleaseStatement,
     sign_envelope,
     sign_release,
 )
 from souverix.trust.files import write_file
-from souverix.trust.keys import MAX_KEY_BYTES, is_encrypted
 from souverix.v1 import artifact_pb2
 
 T = TypeVar("T")
@@ -48,9 +44,9 @@ T = TypeVar("T")
 _file = partial(option, type=options.FILE)
 _COUNTER = click.IntRange(1, MAX_COUNTER)
 _key_options = combined(
-    _file(
+    option(
         "--signing-key FILE",
-        "The private key in PEM, as openssl writes it.",
+        "The private key in PEM, as openssl writes it, or its pkcs11: URI.",
         "key_file",
         required=True,
     ),
@@ -101,7 +97,7 @@ def create_statement(
     version: str,
     counter: int,
     back_from: int | None,
-    key_file: Path,
+    key_file: str,
     passphrase: bytes | None,
     out: Path,
     **content: Any,
@@ -116,7 +112,7 @@ def create_statement(
     release = ReleaseStatement(
         component=component, version=version, counter=counter, back_from=back_from or 0
     )
-    document = sign_release(release, digest, _private_key(key_file, passphrase))
+    document = sign_release(release, digest, private_key(key_file, passphrase))
     write_file(out, document, private=False, replace=False)
     session.output.note(
         f"{component} {version} with counter {counter} is {digest}: written to {out}"
@@ -160,7 +156,7 @@ group = Verbs(
 @_key_options
 @_file("--out FILE", "The succession. If it exists, the signature is added to it.", required=True)
 def sign_pins(
-    session: Session, file: Path, follows: Path, key_file: Path, passphrase: bytes | None, out: Path
+    session: Session, file: Path, follows: Path, key_file: str, passphrase: bytes | None, out: Path
 ) -> None:
     """Sign the pins in FILE as the successor of others, and say how many signatures are still missing.
 
@@ -174,7 +170,7 @@ def sign_pins(
             f"{file} does not follow {follows}",
             f'it needs name = "{old.name}" and generation = {old.generation + 1}',
         )
-    key = _private_key(key_file, passphrase)
+    key = private_key(key_file, passphrase)
     if not any(each.signs_pins and each.key == key.public_key() for each in old.signers.values()):
         raise BadInput(f"{key_file} is not the key of a signer with signs_pins in {follows}")
     signed = Envelope(SUCCESSION_TYPE, text, ())
@@ -228,22 +224,3 @@ def _read(path: Path, read: Callable[[bytes], T]) -> T:
         return read(data)
     except ValueError as error:
         raise BadInput(f"{path}: {error}") from error
-
-
-def _private_key(path: Path, passphrase: bytes | None) -> PrivateKey:
-    """Raises `BadInput` and `FilesUnusable`."""
-    pem = read_bounded(path, MAX_KEY_BYTES)
-    if not is_encrypted(pem):
-        passphrase = None
-    elif passphrase is None:
-        passphrase = ask_passphrase(f"Passphrase of {path}")
-    try:
-        key = load_pem_private_key(pem, passphrase)
-    except (ValueError, TypeError, UnsupportedAlgorithm) as error:
-        raise BadInput(
-            f"{path} is no private key in PEM, or has another passphrase",
-            "cosign's own format is not read: make a key with openssl, and give it to `cosign import-key-pair`",
-        ) from error
-    if not (isinstance(key, PrivateKey) and is_supported(key.public_key())):
-        raise BadInput(f"{path}: {SUPPORTED_KEYS}")
-    return key

@@ -1,0 +1,38 @@
+"""What the commands share that take the URI of a key."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import click
+
+from souverix.settings.options import option
+from souverix.trust.errors import KeyUnreadable
+from souverix.trust.pkcs11.uri import KeyUri
+
+
+def ask_pin(prompt: str) -> bytes:
+    """Asks for a PIN on the terminal."""
+    pin: str = click.prompt(prompt, hide_input=True, err=True)
+    return pin.encode()
+
+
+def new_key_option(flag: str, key: str, *, for_service: bool = False) -> Callable[..., Any]:
+    """Returns an option whose value is a `KeyUri` or None. `key` says in the help which key it names."""
+
+    def parse(_context: object, _option: object, text: str | None) -> KeyUri | None:
+        try:
+            return (
+                None
+                if text is None
+                else (KeyUri.for_service if for_service else KeyUri.parse)(text)
+            )
+        except KeyUnreadable as error:
+            raise click.BadParameter(str(error)) from error
+
+    return option(
+        f"{flag} URI",
+        f"Keep {key} in a PKCS#11 token, at this pkcs11: URI. It is generated if it is not there. Default: a file.",
+        callback=parse,
+    )
