@@ -15,17 +15,18 @@ from typing import NamedTuple
 
 import numpy as np
 
+from controller.fleet.attestation.boot_rules import KERNEL, ReleasedPrograms
 from controller.fleet.attestation.challenges import CHALLENGE_TTL_S, Challenge, Challenges
+from controller.fleet.attestation.counters import LastCounters
 from controller.fleet.attestation.policy import expected_in
+from controller.fleet.attestation.quotes import known_boot, read_answer
 from controller.fleet.attestation.record import Submission, decide, open_demand_ms
-from controller.fleet.attestation.statement import (
-    StatementRefused,
-    read_statement,
-)
+from controller.fleet.attestation.statement import StatementRefused
 from controller.fleet.attestation.states import Evidence, Integrity
 from controller.fleet.command.desired_state import DesiredStates
 from controller.fleet.command.targets import delivered_domains
 from controller.fleet.facts import home_of
+from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.nodelink.attestation_results import Refusals, draft_decision, draft_refusals
 from controller.nodelink.budgets import Budgets
 from controller.nodelink.link import Link
@@ -35,7 +36,14 @@ from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.replica.retrying_commits import commit
 from controller.scheduling.deadline_queue import DeadlineQueue
-from federation.events.aspects import ATTESTATION_DEMAND, ATTESTATION_POLICY
+from federation.events.aspects import (
+    ARTIFACT,
+    ARTIFACT_VERDICT,
+    ATTESTATION_DEMAND,
+    ATTESTATION_POLICY,
+    EXISTENCE,
+    SUPPLY_POLICY,
+)
 from federation.events.chain import Verifier
 from federation.state.applied import Applied
 from federation.writes.proposal import Proposal
@@ -74,6 +82,9 @@ class AttestationScheduler:
         self._links = links
         self._verifier = verifier
         self._challenges = Challenges()
+        self._counters = LastCounters()
+        #: Kept until an artifact changes, or until the next sweep, because verdicts expire.
+        self._released: ReleasedPrograms | None = None
         self._refusals = Refusals(time.monotonic())
         #: At most one for each node, because each answer uses up its challenge.
         self._answers: deque[_Answer] = deque()
@@ -114,6 +125,7 @@ class AttestationScheduler:
         self._challenges.clear()
         self._answers.clear()
         self._deadlines.clear()
+        self._counters, self._released = LastCounters(), None
         with self._replica.changes.listen(self._on_commit):
             for link in self._links:
                 self.link_opened(link)
@@ -124,7 +136,7 @@ class AttestationScheduler:
                 self._challenge_due(now_s)
                 inputs = self._unanswered(now_s) + self._take_answers()
                 if now_s >= next_sweep_s:
-                    next_sweep_s = now_s + SWEEP_S
+                    next_sweep_s, self._released = now_s + SWEEP_S, None
                     inputs += self._expired()
                 await self._write(journal, inputs)
                 if refusals := self._refusals.take():
@@ -155,8 +167,29 @@ class AttestationScheduler:
             if link is not None:
                 self.link_opened(link)
         if applied.authority_changed or applied.of(ATTESTATION_POLICY):
+            self._released = None
             for link in self._links:
                 self.link_opened(link)
+        elif self._changes_programs(applied):
+            self._released = None
+            for link in self._links:
+                if KERNEL in expected_in(self._replica.state, link.domain).boot_rules:
+                    self.link_opened(link)
+
+    def _changes_programs(self, applied: Applied) -> bool:
+        """Returns whether a commit may change which kernels and boot loaders are of verified releases."""
+        specs = (
+            ARTIFACT.read(self._replica.state, key.domain, key.subject)
+            for key in (
+                *applied.of(ARTIFACT),
+                *applied.of(ARTIFACT_VERDICT),
+                *applied.of(EXISTENCE),
+            )
+            if key.subject.startswith("artifacts/")
+        )
+        return bool(applied.of(SUPPLY_POLICY)) or any(
+            spec.measurements.kernels or spec.measurements.boot_loaders for spec in specs if spec
+        )
 
     # Challenges.
 
@@ -182,9 +215,11 @@ class AttestationScheduler:
         nonce = secrets.token_bytes(DIGEST_BYTES)
         controller = self._replica.config.controller.id
         attester = Attester(controller, link.node, link.source, link.run)
-        token = link.session.token
-        self._challenges.make(Challenge(nonce, attester, token, now_s, demand_ms))
-        frame = nodelink_pb2.AttestationChallenge(nonce=nonce)
+        token, boot = link.session.token, known_boot(state, link.domain, link.node)
+        self._challenges.make(Challenge(nonce, attester, token, now_s, demand_ms, known_boot=boot))
+        frame = nodelink_pb2.AttestationChallenge(
+            nonce=nonce, boot_digest=boot.digest if boot else b""
+        )
         link.send(nodelink_pb2.ConnectResponse(attestation_challenge=frame))
 
     def _challenge_again(self, node: str, domain: str) -> None:
@@ -220,17 +255,17 @@ class AttestationScheduler:
 
     def _take_answers(self) -> list[Submission]:
         """Reads some of the waiting statements. Refuses those that are invalid."""
-        inputs = []
+        inputs, state = [], self._replica.state
         for _ in range(min(BATCH_SIZE, len(self._answers))):
             challenge, domain, statement, source = self._answers.popleft()
             node = challenge.attester.node
             self._challenge_again(node, domain)
             try:
-                measurements = read_statement(statement, challenge.attester, self._verifier)
+                inputs.append(
+                    read_answer(state, domain, challenge, statement, self._verifier, self._counters)
+                )
             except StatementRefused as refused:
                 self._refuse(node, domain, refused, source)
-                continue
-            inputs.append(Submission(node, domain, measurements, challenge.demand_ms))
         return inputs
 
     def _expired(self) -> list[Submission]:
@@ -260,7 +295,10 @@ class AttestationScheduler:
         """Writes the results that change something. Most statements only confirm what is known."""
         state, now_ms = self._replica.state, self._replica.steady_clock.now_ms()
         controller = self._replica.config.controller.id
-        decisions = [(each, decide(state, each, now_ms, controller)) for each in inputs]
+        released = self._released = self._released or ReleasedPrograms(
+            AdmissionPolicy(state, now_ms)
+        )
+        decisions = [(each, decide(state, each, now_ms, controller, released)) for each in inputs]
         changed = [each for each, decision in decisions if decision is not None]
         for each, decision in decisions:
             if decision is not None and decision.attestation is not None:
@@ -277,7 +315,7 @@ class AttestationScheduler:
 
         def draft(proposal: Proposal) -> None:
             for each in changed:
-                decision = decide(proposal, each, now_ms, controller)
+                decision = decide(proposal, each, now_ms, controller, released)
                 if decision is not None:
                     draft_decision(proposal, each, decision)
 

@@ -134,6 +134,8 @@ def baseline_message(
         message.files.add(name=path, digest=digest)
     message.updates.extend(baseline.updates)
     message.previous.extend(baseline.previous)
+    if baseline.step_back_ms:
+        message.step_back_time.FromMilliseconds(baseline.step_back_ms)
     return message
 
 

@@ -165,7 +165,8 @@ class Agent:
             self._components,
             clock,
             self.run_id,
-            settings.measured_files,
+            settings,
+            credentials,
             ready=self._on_attested,
         )
         self._visits = Visits(
@@ -349,8 +350,7 @@ class Agent:
             case "leave_answer":
                 self._visits.answered(frame.leave_answer)
             case "attestation_challenge":
-                nonce = frame.attestation_challenge.nonce
-                self._attestations.challenged(frame.fence.controller, nonce)
+                self._attestations.challenged(frame.fence.controller, frame.attestation_challenge)
 
     async def _build_frame(self, send: effects.Send) -> nodelink_pb2.ConnectRequest | None:
         match send:

@@ -91,6 +91,7 @@ node_options = combined(
         "measured_files",
         multiple=True,
     ),
+    option("--boot-log PATH", "Boot log that the node's TPM attests. [the kernel's]"),
     option(
         "--connect-interval SECONDS",
         "Connect only at intervals, and leave when nothing is left to do. Not for relays. [stay connected]",

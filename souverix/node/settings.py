@@ -174,6 +174,8 @@ class Settings:
     software_version: _Word = ""
     #: Files that the node attests besides its own program: those that decide what it does, not a directory tree.
     measured_files: Annotated[tuple[_File, ...], _FEW] = ()
+    #: The firmware's boot log. It is read only if the node's keys are in a TPM (docs/how-to/attest-the-boot.md).
+    boot_log: _File = "/sys/kernel/security/tpm0/binary_bios_measurements"
     #: What the fleet configures and updates on this node (docs/how-to/manage-components.md).
     components: Components = field(default_factory=dict)
     applications: ApplicationSettings = field(default_factory=ApplicationSettings)

@@ -21,8 +21,8 @@ from souverix.transport.path import MAX_SILENCE_S, PathEstimate, SendWindow
 Out = TypeVar("Out", bound=Any)
 In = TypeVar("In", bound=Any)
 
-#: The field that holds the bulk, for kinds of frames whose other fields change when they are sent again.
-BULK_FIELDS = {"command": "action", "attestation": "registers"}
+#: The fields that hold the bulk, for kinds of frames whose other fields change when they are sent again.
+BULK_FIELDS = {"command": ("action",), "attestation": ("registers", "boot_log")}
 
 #: The kind of frame whose bulk is its last report. A report that was cut off on a live link is continued in a replay.
 REPLAY_KIND = "replay_chunk"
@@ -223,11 +223,11 @@ def _split(frame: Out) -> tuple[Out, bytes]:
     rest, bulk = getattr(closing, kind), getattr(frame, kind)
     if kind == REPLAY_KIND:
         return closing, rest.reports.pop()
-    if (field := BULK_FIELDS.get(kind)) and any(
-        each.name == field for each, _ in bulk.ListFields()
-    ):
-        bulk = type(bulk)(**{field: getattr(bulk, field)})
-        rest.ClearField(field)
+    names = BULK_FIELDS.get(kind)
+    if names and (fields := {e.name: value for e, value in bulk.ListFields() if e.name in names}):
+        bulk = type(bulk)(**fields)
+        for name in fields:
+            rest.ClearField(name)
     else:
         rest.Clear()
     return closing, bulk.SerializeToString(deterministic=True)

@@ -37,9 +37,17 @@ PUBLIC_KEY_BYTES = 32
 #: Length of the registers of an attestation statement, and of the digests that extend them (SHA-256).
 DIGEST_BYTES = 32
 
-#: The signature scheme of attestation statements: Ed25519, with a key in the agent's state directory. Statements signed
-#: by a TPM would be another scheme, with the digest of the same message as qualifying data.
+#: The signature scheme of attestation statements: Ed25519, with a key in the agent's state directory.
 SOFTWARE_SCHEME = "ed25519"
+
+#: The scheme of statements that a TPM signs: a quote, with the SHA-256 of the same message as qualifying data.
+QUOTE_SCHEME = "tpm2-quote"
+
+#: The PCRs of a quote, in the SHA-256 bank: those of the firmware and of GRUB. Higher ones change while Linux runs.
+QUOTED_PCRS = tuple(range(10))
+
+#: Largest boot log: half a frame. Most have less than 100 KiB.
+MAX_BOOT_LOG_BYTES = 512 * 1024
 
 
 class Attester(NamedTuple):
@@ -124,7 +132,18 @@ def statement_message(statement: nodelink_pb2.AttestationStatement, attester: At
     for register in statement.registers:
         parts += [register.name, register.value, str(len(register.events))]
         parts += [event.name for event in register.events]
+    if statement.scheme == QUOTE_SCHEME:
+        parts.append(_boot_log_parts(statement.quote))
     return STATEMENT_TAG + _parts(*parts)
+
+
+def boot_digest(quote: nodelink_pb2.TpmQuote, pcr_digest: bytes) -> bytes:
+    """Returns what identifies a boot log, or its absence, together with the quoted PCR values."""
+    return hashlib.sha256(_boot_log_parts(quote) + pcr_digest).digest()
+
+
+def _boot_log_parts(quote: nodelink_pb2.TpmQuote) -> bytes:
+    return _parts(quote.boot_log_digest, quote.boot_log_error, str(int(quote.is_boot_log_missing)))
 
 
 def extended(digests: Iterable[bytes]) -> bytes:

@@ -36,6 +36,7 @@ BENCHMARKS = {
     "soak": "tools.benchmarks.soak",
     "console": "tools.benchmarks.console",
     "agent": "tools.benchmarks.agent",
+    "quotes": "tools.benchmarks.quotes",
     "sbom": "tools.benchmarks.sbom",
     "advisories": "tools.benchmarks.advisories",
     "payload": "tools.benchmarks.payload",

@@ -5,14 +5,18 @@
 
 from __future__ import annotations
 
+import hashlib
+from dataclasses import replace
 from typing import Any, Final
 
 from google.protobuf.duration_pb2 import Duration
 
 from controller.auth.caller import Caller
+from controller.fleet.attestation.boot_rules import BOOT_LOG, BOOT_RULES
 from controller.fleet.attestation.policy import accepted, effective_policy, expected_in, forbidden
 from controller.fleet.attestation.record import installed_baseline, state_at, state_in
 from controller.fleet.attestation.statement import MAX_REGISTERS, REGISTER_PATTERN
+from controller.fleet.enrollment.bindings import binding_of
 from controller.fleet.facts import Facts, timestamp
 from controller.fleet.resource import SingletonKind
 from controller.fleet.twin.fields import check_size, check_text, id_in_name
@@ -113,7 +117,9 @@ class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
             attestation = _acceptable(proposal, domain, subject, request.measurements_digest)
             expected = expected_in(proposal, domain)
             registers = {each.register: each.value for each in attestation.registers}
-            if broken := forbidden(registers, expected):
+            found = [each.register for each in attestation.findings if expected.boot_rules]
+            of_boot = [name for name in found if name in (*BOOT_RULES, BOOT_LOG)]
+            if broken := of_boot + forbidden(registers, expected):
                 raise WrongState(
                     f"{subject}: {', '.join(broken)} cannot be accepted, for a rule of the domain's policy does not "
                     f"allow it, or it was not measured; see 'souverixctl describe attestation-policy {domain}'",
@@ -122,6 +128,8 @@ class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
                 )
             before = installed_baseline(proposal, domain, subject, proposal.wall_ms)
             baseline = accepted(registers, attestation.public_key, expected, before)
+            if step_back_ms := attestation.tpm.step_back.time.ToMilliseconds():
+                baseline = replace(baseline, step_back_ms=step_back_ms)
             message = baseline_message(baseline, proposal.wall_ms, request.reason)
             context.write(domain, subject, ATTESTATION_BASELINE, message)
             _demand(context, domain, subject, "measurements were accepted")
@@ -185,6 +193,9 @@ def _attestation(
     recorded = ATTESTATION.read(facts, domain, subject)
     if recorded is not None:
         reply.attestation.CopyFrom(recorded)
+        binding = binding_of(facts, domain, subject.partition("/")[2])
+        if binding and hashlib.sha256(binding.attestation_key).digest() == recorded.public_key:
+            reply.binding.CopyFrom(binding)
         state = state_at(recorded, now_ms)
         if state is not state_in(recorded):
             reply.attestation.previous_state = recorded.state
@@ -203,7 +214,10 @@ def _attestation(
 
 def _check_rule(rule: attestation_pb2.RegisterRule, field: str) -> None:
     check_register(rule.register, f"{field}.register")
-    if not 1 <= len(rule.allowed) <= MAX_ALLOWED:
+    if rule.register in BOOT_RULES:
+        if rule.allowed:
+            raise InvalidField(f"{field}.allowed", f"must be empty: {rule.register} is a boot rule")
+    elif not 1 <= len(rule.allowed) <= MAX_ALLOWED:
         raise InvalidField(f"{field}.allowed", f"names 1 to {MAX_ALLOWED} values")
     for number, value in enumerate(rule.allowed):
         check_digest(value, f"{field}.allowed[{number}]")

@@ -211,6 +211,9 @@ def _check_measurements(measurements: attestation_pb2.ExpectedMeasurements) -> N
             text = "does not belong here: files are stated one by one, and the controller knows the configuration"
             raise InvalidField(f"{field}.registers[{number}].register", text)
         check_digest(register.value, f"{field}.registers[{number}].value")
+    for kind in ("kernels", "boot_loaders"):
+        for number, program in enumerate(getattr(measurements, kind)):
+            check_digest(program.digest, f"{field}.{kind}[{number}].digest")
     for names in (
         [e.name for e in measurements.files],
         [e.register for e in measurements.registers],

@@ -46,6 +46,8 @@ class Baseline:
     #: For each component, the version before the last update of its version, with the measurements that this has
     #: changed.
     previous: tuple[Update, ...] = ()
+    #: Time of the last accepted step back of the TPM's counters. 0: none.
+    step_back_ms: int = 0
 
     @property
     def open_updates(self) -> list[Update]:

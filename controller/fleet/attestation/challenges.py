@@ -12,6 +12,7 @@ from typing import Final
 
 from controller.fleet.attestation.statement import StatementRefused
 from souverix.trust.agent_proofs import Attester
+from souverix.v1.attestation_pb2 import MeasuredBoot
 
 #: How long a challenge is valid, in seconds: enough for a slow host that measures itself.
 CHALLENGE_TTL_S: Final = 30.0
@@ -39,6 +40,8 @@ class Challenge:
     demand_ms: int | None
     #: Time that was added to its validity.
     extension_s: float = 0.0
+    #: The boot whose log the node need not send again. None: there is none.
+    known_boot: MeasuredBoot | None = None
 
 
 class Challenges:

@@ -8,7 +8,7 @@ shortest times and the most severe action apply.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import lru_cache
 from typing import Final
@@ -20,6 +20,7 @@ from controller.fleet.attestation.baseline import (
     is_expected,
     unexpected_files,
 )
+from controller.fleet.attestation.boot_rules import BOOT_RULES
 from controller.fleet.attestation.statement import Measurements
 from controller.fleet.attestation.states import Evidence
 from controller.fleet.facts import Facts, state_of
@@ -49,11 +50,13 @@ class Expected:
     interval_ms: int
     max_age_ms: int
     on_failure: int
+    #: The boot rules, each with the topmost domain that sets it.
+    boot_rules: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def has_expectations(self) -> bool:
         """Returns whether anything is expected. Only then must nodes attest."""
-        return bool(self.rules or self.pinned)
+        return bool(self.rules or self.pinned or self.boot_rules)
 
 
 def expected_in(facts: Facts, domain: str) -> Expected:
@@ -62,7 +65,8 @@ def expected_in(facts: Facts, domain: str) -> Expected:
     winners = (
         facts.winner(Key(ancestor, f"domains/{ancestor}", ATTESTATION_POLICY)) for ancestor in path
     )
-    return _merged(tuple(winner.raw for winner in winners if winner is not None))
+    pairs = zip(path, winners, strict=True)
+    return _merged(tuple((owner, winner.raw) for owner, winner in pairs if winner is not None))
 
 
 def effective_policy(facts: Facts, domain: str) -> attestation_pb2.AttestationPolicySpec:
@@ -76,18 +80,25 @@ def effective_policy(facts: Facts, domain: str) -> attestation_pb2.AttestationPo
     )
     for register, allowed in expected.rules:
         spec.rules.add(register=register, allowed=sorted(allowed))
+    for name in expected.boot_rules:
+        spec.rules.add(register=name)
     return spec
 
 
 @lru_cache(MERGE_CACHE_SIZE)
-def _merged(events: tuple[bytes, ...]) -> Expected:
+def _merged(events: tuple[tuple[str, bytes], ...]) -> Expected:
+    boot_rules: dict[str, str] = {}
     rules: list[tuple[str, frozenset[str]]] = []
     pinned: set[str] = set()
     intervals, ages = [], []
     action: int = attestation_pb2.FAILURE_ACTION_UNSPECIFIED
-    for event in events:
+    for domain, event in events:
         spec = event_pb2.Event.FromString(event).attestation_policy
-        rules += [(rule.register, frozenset(rule.allowed)) for rule in spec.rules]
+        for rule in spec.rules:
+            if rule.register in BOOT_RULES and not rule.allowed:
+                boot_rules.setdefault(rule.register, domain)
+            else:
+                rules.append((rule.register, frozenset(rule.allowed)))
         pinned.update(spec.pinned_registers)
         action = max(action, spec.on_failure)
         if spec.HasField("interval"):
@@ -104,6 +115,7 @@ def _merged(events: tuple[bytes, ...]) -> Expected:
         min(interval_ms, max_age_ms // 2),
         max_age_ms,
         action or attestation_pb2.FAILURE_ACTION_ATTENTION,
+        boot_rules,
     )
 
 
@@ -130,13 +142,18 @@ class Verdict:
     updated: tuple[str, ...] = ()
 
 
-def appraise(measurements: Measurements, expected: Expected, baseline: Baseline) -> Verdict:
+def appraise(
+    measurements: Measurements,
+    expected: Expected,
+    baseline: Baseline,
+    tpm_findings: tuple[Finding, ...] = (),
+) -> Verdict:
     """Compares a statement with the policy and the baseline. New values are accepted at first use only if everything
-    else holds. So a node that breaks a rule cannot set its baseline.
+    else holds. So a node that breaks a rule cannot set its baseline. `tpm_findings` are about its boot and counters.
     """
     if not expected.has_expectations and not baseline.public_key:
         return Verdict(Evidence.NOT_EVALUATED, measurements)
-    findings = _findings(measurements, expected, baseline)
+    findings = tpm_findings + _findings(measurements, expected, baseline)
     if findings:
         return Verdict(Evidence.CONTRADICTS, measurements, findings)
     if not expected.has_expectations:
@@ -150,7 +167,7 @@ def appraise(measurements: Measurements, expected: Expected, baseline: Baseline)
     new_baseline = replace(
         baseline,
         registers={**baseline.registers, **new},
-        public_key=baseline.public_key or measurements.public_key,
+        public_key=measurements.public_key,
         files=files,
     )
     return Verdict(
@@ -200,7 +217,8 @@ def _findings(
             register=name, reason=reason, measured=measured, expected=expected_value
         )
 
-    if baseline.public_key and baseline.public_key != measurements.public_key:
+    # The binding decides which key may sign a quote.
+    if measurements.tpm is None and baseline.public_key not in (b"", measurements.public_key):
         add(KEY, _R.FINDING_REASON_OTHER_KEY, baseline.public_key.hex())
     for name, allowed in expected.rules:
         if name not in measurements.registers:

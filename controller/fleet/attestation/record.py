@@ -10,6 +10,20 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from controller.fleet.attestation.baseline import Baseline, with_installed
+from controller.fleet.attestation.boot_rules import (
+    BOOT_LOG,
+    KERNEL,
+    SECURE_BOOT,
+    ReleasedPrograms,
+    appraise_boot,
+)
+from controller.fleet.attestation.counters import (
+    COUNTERS,
+    NO_COUNTERS,
+    Counters,
+    open_step_back,
+    step_back_finding,
+)
 from controller.fleet.attestation.policy import KEY, Expected, Verdict, appraise, expected_in
 from controller.fleet.attestation.statement import Measurements
 from controller.fleet.attestation.states import Evidence, Integrity, moved
@@ -101,16 +115,14 @@ def next_record(
             entry.previous_state = int(before if after is not before else state_in(old))  # type: ignore[assignment]
             entry.transition_time.FromMilliseconds(now_ms)
         entry.state = int(after)  # type: ignore[assignment]
-        only_key = [each.register for each in verdict.findings] == [KEY]
-        entry.reason = "OTHER_KEY" if only_key else _REASONS[verdict.evidence]
-        if verdict.updated:
-            entry.reason = "UPDATED"
+        entry.reason = _reason_of(verdict)
     is_answer = verdict.statement is not None and demand_ms is not None
     has_new_measurements = entry.measurements_digest != old.measurements_digest
     if (
         has_changed
         or is_answer
         or has_new_measurements
+        or _without_clock(entry) != _without_clock(old)
         or _needs_renewal(old, verdict, expected, now_ms)
     ):
         return entry
@@ -150,7 +162,7 @@ def format_findings(entry: attestation_pb2.NodeAttestation) -> str:
     """Describes the findings in a few words, such as "agent.program NOT_AS_PINNED"."""
     reason_of = attestation_pb2.FindingReason.Name
     parts = [
-        f"{each.register} {reason_of(each.reason).removeprefix('FINDING_REASON_')}"
+        each.message or f"{each.register} {reason_of(each.reason).removeprefix('FINDING_REASON_')}"
         for each in entry.findings
     ]
     return some_of(parts, MAX_NAMED)
@@ -179,6 +191,31 @@ _REASONS: Final = {
     Evidence.AGED: "TOO_OLD",
 }
 
+_TPM_REASONS: Final = {
+    COUNTERS: "TPM_STEPPED_BACK",
+    BOOT_LOG: "BOOT_LOG_UNUSABLE",
+    SECURE_BOOT: "BOOT_RULE_BROKEN",
+    KERNEL: "BOOT_RULE_BROKEN",
+}
+
+
+def _reason_of(verdict: Verdict) -> str:
+    names = [each.register for each in verdict.findings]
+    if names == [KEY]:
+        return "OTHER_KEY"
+    if names and names[0] in _TPM_REASONS:
+        return _TPM_REASONS[names[0]]
+    return "UPDATED" if verdict.updated else _REASONS[verdict.evidence]
+
+
+def _without_clock(entry: attestation_pb2.NodeAttestation) -> tuple[object, ...]:
+    """Returns what must be recorded of a quote when it changes. The clock changes with each."""
+    if not entry.HasField("tpm"):
+        return ()
+    tpm = entry.tpm
+    starts = tpm.counters.reset_count, tpm.counters.restart_count
+    return starts, tpm.boot, tpm.kernel_artifact, tpm.step_back
+
 
 def _fill_statement(
     entry: attestation_pb2.NodeAttestation, measurements: Measurements, now_ms: int
@@ -188,6 +225,9 @@ def _fill_statement(
         entry.registers.add(register=name, value=value)
     entry.measurements_digest = measurements.digest
     entry.statement_time.FromMilliseconds(now_ms)
+    entry.ClearField("tpm")
+    if measurements.tpm is not None:
+        entry.tpm.CopyFrom(measurements.tpm)
     entry.ClearField("node_time")
     if measurements.node_ms is not None:
         entry.node_time.FromMilliseconds(measurements.node_ms)
@@ -213,8 +253,8 @@ def _fill_findings(entry: attestation_pb2.NodeAttestation, verdict: Verdict) -> 
         remaining -= len(message.parts)
 
 
-def _findings_of(entry: attestation_pb2.NodeAttestation) -> list[tuple[str, int, str]]:
-    return [(each.register, each.reason, each.measured) for each in entry.findings]
+def _findings_of(entry: attestation_pb2.NodeAttestation) -> list[tuple[str, int, str, str]]:
+    return [(each.register, each.reason, each.measured, each.message) for each in entry.findings]
 
 
 @dataclass(frozen=True, slots=True)
@@ -226,6 +266,8 @@ class Submission:
     statement: Measurements | Evidence
     #: Time of the operator's request that it answers.
     demand_ms: int | None = None
+    #: The counters of the last quote by the same key, if this controller remembers them.
+    last_counters: Counters = NO_COUNTERS
 
     @property
     def subject(self) -> str:
@@ -250,7 +292,9 @@ class Decision:
         return self.attestation is not None and state_in(self.attestation) is Integrity.FAILED
 
 
-def decide(facts: Facts, submission: Submission, now_ms: int, verifier: str) -> Decision | None:
+def decide(
+    facts: Facts, submission: Submission, now_ms: int, verifier: str, released: ReleasedPrograms
+) -> Decision | None:
     """Returns what to record, or None if nothing is new or the node no longer belongs to this domain."""
     subject, domain = submission.subject, submission.domain
     home = home_of(facts, subject)
@@ -263,8 +307,12 @@ def decide(facts: Facts, submission: Submission, now_ms: int, verifier: str) -> 
     verdict = (
         Verdict(submission.statement)
         if isinstance(submission.statement, Evidence)
-        else _appraise(facts, domain, subject, submission.statement, expected, now_ms)
+        else _appraise(
+            facts, submission, submission.statement, recorded, expected, released, now_ms
+        )
     )
+    if verdict is None:
+        return None
     demand_ms = submission.demand_ms
     if recorded is not None and demand_ms is not None:
         demand_ms = demand_ms if demand_ms > recorded.demand_time.ToMilliseconds() else None
@@ -277,16 +325,37 @@ def decide(facts: Facts, submission: Submission, now_ms: int, verifier: str) -> 
 
 def _appraise(
     facts: Facts,
-    domain: str,
-    subject: str,
+    submission: Submission,
     measurements: Measurements,
+    recorded: attestation_pb2.NodeAttestation | None,
     expected: Expected,
+    released: ReleasedPrograms,
     now_ms: int,
-) -> Verdict:
-    """Appraises a statement against the baseline, including the node's installed updates."""
+) -> Verdict | None:
+    """Appraises a statement against the boot rules and the baseline, including the node's installed updates.
+
+    None: the result depends on an artifact that waits for its verdict.
+    """
+    domain, subject, quoted = submission.domain, submission.subject, measurements.tpm
     before = baseline_of(facts, domain, subject)
     current = installed_baseline(facts, domain, subject, now_ms)
-    verdict = appraise(measurements, expected, current)
+    boot = appraise_boot(quoted.boot if quoted else None, expected.boot_rules, domain, released)
+    findings = boot.findings
+    if quoted is not None:
+        if recorded is None or recorded.public_key != measurements.public_key:
+            recorded = attestation_pb2.NodeAttestation()
+        step = open_step_back(
+            quoted.counters, submission.last_counters, recorded.tpm, before.step_back_ms, now_ms
+        )
+        tpm = attestation_pb2.TpmAttestation(kernel_artifact=boot.kernel_artifact, step_back=step)
+        tpm.MergeFrom(quoted)
+        measurements = replace(measurements, tpm=tpm)
+        # Without a policy, nothing could end the failure.
+        if step is not None and expected.has_expectations:
+            findings = (step_back_finding(step), *findings)
+    verdict = appraise(measurements, expected, current, findings)
+    if verdict.evidence is Evidence.HOLDS and boot.is_open:
+        return None
     if verdict.evidence is not Evidence.HOLDS or current == before:
         return verdict
     updated = (n for n, v in current.registers.items() if v != before.registers.get(n))
@@ -317,6 +386,7 @@ def baseline_of(facts: Facts, domain: str, subject: str) -> Baseline:
         {each.name: each.digest for each in attestation_baseline.files},
         tuple(attestation_baseline.updates),
         tuple(attestation_baseline.previous),
+        attestation_baseline.step_back_time.ToMilliseconds(),
     )
 
 

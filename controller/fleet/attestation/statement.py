@@ -16,11 +16,13 @@ from federation.events.chain import Verifier
 from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.agent_proofs import (
     DIGEST_BYTES,
+    QUOTE_SCHEME,
     SOFTWARE_SCHEME,
     Attester,
     extended,
     statement_message,
 )
+from souverix.v1.attestation_pb2 import TpmAttestation
 
 #: Most registers of a statement. A TPM has 24.
 MAX_REGISTERS: Final = 32
@@ -31,7 +33,7 @@ MAX_EVENTS: Final = 1024
 #: Longest name of a part, which is a path.
 MAX_EVENT_NAME_BYTES: Final = 256
 
-#: Largest statement: the most parts, with names of usual length.
+#: Largest statement without its boot log: the most parts, with names of usual length.
 MAX_STATEMENT_BYTES: Final = 128 * 1024
 
 #: Most characters of a name that an error message repeats.
@@ -62,6 +64,8 @@ class Measurements:
     node_ms: int | None
     #: Returns the measured parts of a register, as (name, digest). Needed only for registers with findings.
     parts_of: Callable[[str], list[tuple[str, str]]] = field(compare=False)
+    #: What a TPM has proved. None: the key is in a file.
+    tpm: TpmAttestation | None = None
 
     @property
     def digest(self) -> str:
@@ -72,16 +76,27 @@ class Measurements:
 def read_statement(
     statement: nodelink_pb2.AttestationStatement, attester: Attester, verifier: Verifier
 ) -> Measurements:
-    """Checks a statement and returns its content. Raises `StatementRefused`.
+    """Checks the statement of a node that is bound to no TPM, and returns its content. Raises `StatementRefused`.
 
     The caller must check that the nonce belongs to this attester.
     """
-    _check_form(statement)
+    check_form(statement)
+    if statement.scheme == QUOTE_SCHEME:
+        _refuse("KEY_NOT_BOUND", "it is a quote, but the node is bound to no TPM")
     message = statement_message(statement, attester)
     if not verifier.verify(statement.public_key, message, statement.signature):
         raise StatementRefused(
             "BAD_SIGNATURE", "the statement is not signed with the key it names over this challenge"
         )
+    return measurements_in(statement, attester)
+
+
+def measurements_in(
+    statement: nodelink_pb2.AttestationStatement,
+    attester: Attester,
+    tpm: TpmAttestation | None = None,
+) -> Measurements:
+    """Returns the content of a statement whose form and signature were checked."""
     return Measurements(
         {each.name: digest_text(each.value) for each in statement.registers},
         statement.scheme,
@@ -89,6 +104,7 @@ def read_statement(
         attester.run,
         _node_ms(statement),
         lambda name: _parts_of(statement, name),
+        tpm,
     )
 
 
@@ -103,8 +119,9 @@ def digest_text(digest: bytes) -> str:
     return f"sha256:{digest.hex()}"
 
 
-def _check_form(statement: nodelink_pb2.AttestationStatement) -> None:
-    size, registers = statement.ByteSize(), statement.registers
+def check_form(statement: nodelink_pb2.AttestationStatement) -> None:
+    """Checks the limits and the registers of a statement. Raises `StatementRefused`."""
+    size, registers = statement.ByteSize() - len(statement.boot_log), statement.registers
     if size > MAX_STATEMENT_BYTES:
         _refuse("OVERSIZED", f"the statement is {size} bytes; at most {MAX_STATEMENT_BYTES} are")
     if len(registers) > MAX_REGISTERS:
@@ -112,11 +129,11 @@ def _check_form(statement: nodelink_pb2.AttestationStatement) -> None:
     events = sum(len(register.events) for register in registers)
     if events > MAX_EVENTS:
         _refuse("OVERSIZED", f"its registers have {events} parts; at most {MAX_EVENTS} are allowed")
-    if statement.scheme != SOFTWARE_SCHEME:
+    if statement.scheme not in (SOFTWARE_SCHEME, QUOTE_SCHEME):
         scheme = statement.scheme[:MAX_QUOTED]
         _refuse("SCHEME_UNKNOWN", f"scheme {scheme!r} is not one this version knows")
     if len(statement.public_key) != DIGEST_BYTES:
-        _refuse("MALFORMED", f"an {SOFTWARE_SCHEME} key has {DIGEST_BYTES} bytes")
+        _refuse("MALFORMED", f"the key of a statement has {DIGEST_BYTES} bytes")
     names = [register.name for register in registers]
     if names != sorted(set(names)):
         _refuse("MALFORMED", "registers are named once each, in the order of their names")

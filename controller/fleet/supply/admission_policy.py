@@ -233,7 +233,7 @@ class AdmissionPolicy:
         if key not in self._ranked:
             firmware = supply_chain_pb2.ARTIFACT_KIND_FIRMWARE
             self._ranked[key] = sorted(
-                ((self._evaluate(domain, each), each) for each in self.index.artifacts(*key)),
+                ((self.evaluate(domain, each), each) for each in self.index.artifacts(*key)),
                 # Earlier releases never delivered firmware. So it must not take the place of what they did deliver.
                 key=lambda each: (each[1].kind == firmware, not each[0].is_verified, each[1].name),
             )
@@ -245,7 +245,7 @@ class AdmissionPolicy:
             supply_policy_spec = self._policies[domain] = effective_policy(self.facts, domain)
         return supply_policy_spec
 
-    def _evaluate(self, domain: str, artifact: DeclaredArtifact) -> Coverage:
+    def evaluate(self, domain: str, artifact: DeclaredArtifact) -> Coverage:
         """Returns the state, in `domain`, of an artifact that belongs to this domain or to one above it."""
         name, owner, spec = artifact.name, artifact.claim.domain, artifact.write.body()
         verdict = recorded_verdict(self.facts, owner, artifact.subject, spec)

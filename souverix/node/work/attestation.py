@@ -1,34 +1,48 @@
-"""Answers attestation challenges: measures the host, and signs the measurements with a key in a file.
+"""Answers attestation challenges: measures the host, and signs the measurements with a key in a file or in the TPM.
 
 It handles one challenge at a time, and only the newest. The link sends the statement when it may. The signed form is
-described in docs/develop/protocol/signed-messages.md. Anybody who can read the state directory can sign as the node. So
-the signature proves that the statement comes from the agent, but not that the host is honest.
+described in docs/develop/protocol/signed-messages.md. The signature proves that the statement comes from the node, but
+not that the host is honest. Only the PCRs in a quote do not depend on that.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from souverix.agent.v1.nodelink_pb2 import AttestationStatement
+from souverix.agent.v1.nodelink_pb2 import AttestationChallenge, AttestationStatement
 from souverix.node.clock import Clock, first_set, timestamp
 from souverix.node.errors import StateUnavailable
 from souverix.node.host.inventory import Host
 from souverix.node.host.measurements import UNREADABLE, Part, Register, files_register, text_part
 from souverix.node.host.sbom import sbom_value
 from souverix.node.logs import EventLog
+from souverix.node.settings import Settings
 from souverix.node.storage.configuration import ConfigurationStore
 from souverix.node.storage.identity import Identity
 from souverix.node.work.components import Components
+from souverix.tpm.errors import TpmError, TpmUnavailableError
 from souverix.trust.agent_proofs import SOFTWARE_SCHEME, Attester, statement_message
 from souverix.trust.errors import FilesUnusable
-from souverix.trust.files import write_file
+from souverix.trust.files import Credentials, write_file
 
 KEY_FILE = "attestation.key"
+
+#: Pauses before a TPM that is unavailable is asked again. Together they fit into the 30 s of a challenge.
+RETRY_PAUSES_S = (0.25, 0.5, 1, 2, 4, 8, 8)
+
+
+def add_registers(statement: AttestationStatement, registers: Iterable[Register]) -> None:
+    """Adds the registers with their parts, in the order of their names."""
+    for register in sorted(registers, key=lambda register: register.name):
+        added = statement.registers.add(name=register.name, value=register.value)
+        for part in register.parts:
+            added.events.add(name=part.name, digest=part.digest)
 
 
 def sign(key_file: Path, attester: Attester, statement: AttestationStatement) -> None:
@@ -50,20 +64,21 @@ class Attestations:
     components: Components
     clock: Clock
     run_id: str
-    files: Sequence[str]
+    settings: Settings
+    credentials: Callable[[], Credentials] | None
     ready: Callable[[bytes], None]
 
     def __post_init__(self) -> None:
         self._log = EventLog(self.identity.node)
-        self._challenge: tuple[str, bytes] | None = None
+        self._challenge: tuple[str, AttestationChallenge] | None = None
         self._challenged = asyncio.Event()
         self._statement = AttestationStatement()
         #: Whether a challenge has arrived whose statement is not made yet.
         self.is_working = False
 
-    def challenged(self, controller: str, nonce: bytes) -> None:
+    def challenged(self, controller: str, challenge: AttestationChallenge) -> None:
         """Start on a controller's challenge. It replaces an earlier one that was not answered yet."""
-        self._challenge = (controller, nonce)
+        self._challenge = (controller, challenge)
         self.is_working = True
         self._challenged.set()
 
@@ -80,32 +95,58 @@ class Attestations:
             if challenge is None or stop.is_set():
                 continue
             try:
-                self._statement = await self._build_statement(*challenge)
-            except StateUnavailable as error:
+                self._statement = await self._build_statement(*challenge, stop)
+            except (StateUnavailable, TpmError) as error:
                 self._log.error("attestation_failed", cause=error)
                 continue
             finally:
                 self.is_working = self._challenge is not None
             self.ready(self._statement.nonce)
 
-    async def _build_statement(self, controller: str, nonce: bytes) -> AttestationStatement:
+    async def _build_statement(
+        self, controller: str, challenge: AttestationChallenge, stop: asyncio.Event
+    ) -> AttestationStatement:
         attester = Attester(controller, self.identity.node, self.identity.source, self.run_id)
-        statement = AttestationStatement(nonce=nonce, time=timestamp(self.clock.wall_us()))
+        statement = AttestationStatement(
+            nonce=challenge.nonce, time=timestamp(self.clock.wall_us())
+        )
         # Read here, because the database may only be used in this thread.
         configuration = await self._measured_configuration()
 
-        def measure_and_sign() -> None:
+        def measure() -> None:
             registers = [*self.host.registers(), configuration, self._measured_packages()]
-            if self.files:
-                registers.append(files_register(self.files))
-            for register in sorted(registers, key=lambda register: register.name):
-                added = statement.registers.add(name=register.name, value=register.value)
-                for part in register.parts:
-                    added.events.add(name=part.name, digest=part.digest)
-            sign(self.key_file, attester, statement)
+            if self.settings.measured_files:
+                registers.append(files_register(self.settings.measured_files))
+            add_registers(statement, registers)
 
-        await asyncio.to_thread(measure_and_sign)
-        return statement
+        await asyncio.to_thread(measure)
+        pauses_s = list(RETRY_PAUSES_S)
+        while True:
+            try:
+                await self._sign(attester, statement, challenge.boot_digest)
+            except TpmUnavailableError:
+                if not pauses_s:
+                    raise
+                await first_set(stop, self._challenged, timeout_s=pauses_s.pop(0))
+                if stop.is_set() or self._challenged.is_set():
+                    raise
+            else:
+                return statement
+
+    async def _sign(
+        self, attester: Attester, statement: AttestationStatement, known_boot: bytes
+    ) -> None:
+        keys = self.credentials().tpm_keys if self.credentials else None
+        if keys is None:
+            await asyncio.to_thread(sign, self.key_file, attester, statement)
+            return
+        # Nodes without a TPM do not load its modules.
+        from souverix.tpm.quoting import quote
+
+        log_file = Path(self.settings.boot_log)
+        await keys.tpm.run(
+            partial(quote, keys.attestation, attester, statement, log_file, known_boot)
+        )
 
     async def _measured_configuration(self) -> Register:
         """The configuration in force: that of the component, if the node has one. Without parts: there is none.

@@ -18,6 +18,7 @@ from cryptography import x509
 
 from souverix.cli import listing, options, verbs
 from souverix.cli.commands.fleet.payloads import digest_of, release_files, upload_file
+from souverix.cli.commands.trust.measurements import efi_program, expected_measurements
 from souverix.cli.editing import add_edit, add_label
 from souverix.cli.output.output import Cell
 from souverix.cli.output.table import Minor, Wide
@@ -37,14 +38,13 @@ from souverix.cli.session import Session
 from souverix.cli.waiting import add_wait
 from souverix.client.errors import BadInput
 from souverix.formatting import enum_field_name
-from souverix.node.host.measurements import UNREADABLE, file_part, program_register
 from souverix.payloads.platforms import oci_architecture, platform_list, platform_name
 from souverix.settings.options import option
 from souverix.trust.bounded_files import read_bounded
 from souverix.trust.certificates import to_der
 from souverix.trust.documents import sha256_digest
 from souverix.trust.evidence.envelopes import MAX_ENVELOPE_BYTES
-from souverix.v1 import artifact_pb2, attestation_pb2, observation_pb2, supply_chain_pb2
+from souverix.v1 import artifact_pb2, observation_pb2, supply_chain_pb2
 
 #: Largest file that is read into memory. Payloads are hashed in parts and can be larger.
 MAX_FILE_BYTES = 16 * 1024 * 1024
@@ -147,37 +147,6 @@ def certificates_in(path: str) -> list[bytes]:
         raise BadInput(f"{path} contains no valid certificates in PEM: {error}") from error
 
 
-def expected_measurements(
-    files: Sequence[str], agent: Path | None, registers: Sequence[str]
-) -> attestation_pb2.ExpectedMeasurements:
-    """Returns what agents will measure, from files as they will be installed. Raises BadInput."""
-    expected = attestation_pb2.ExpectedMeasurements()
-    for text in files:
-        path, equals, file = text.partition("=")
-        if not (path.startswith("/") and equals):
-            raise BadInput(
-                f"{text!r} is not PATH=FILE", "write it like /opt/gateway/gateway=build/gateway"
-            )
-        digest = file_part(Path(file), path).digest
-        if digest == UNREADABLE:
-            raise BadInput(f"{file} cannot be read, or is too large to be measured by agents")
-        expected.files.add(name=path, digest=f"sha256:{digest.hex()}")
-    if agent is not None:
-        program = program_register(agent)
-        if not (agent / "souverix" / "node").is_dir():
-            raise BadInput(
-                f"{agent} does not contain the packages of an agent",
-                "give the directory that contains `souverix`, such as site-packages",
-            )
-        expected.registers.add(register=program.name, value=f"sha256:{program.value.hex()}")
-    for text in registers:
-        register, equals, value = text.partition("=")
-        if not equals:
-            raise BadInput(f"{text!r} is not REGISTER=DIGEST", "write it like kernel=sha256:…")
-        expected.registers.add(register=register, value=value)
-    return expected
-
-
 @verbs.create.command("artifact")
 @ARTIFACTS.argument
 @option(
@@ -248,6 +217,18 @@ def expected_measurements(
     "expected_registers",
     multiple=True,
 )
+@option(
+    "--expect-kernel FILE",
+    "A kernel of this version, for attestation policies with --released-kernel. Repeatable.",
+    "kernels",
+    multiple=True,
+)
+@option(
+    "--expect-boot-loader FILE",
+    "An EFI program that runs before the kernel, such as shim or GRUB; or its digest, sha256:…. Repeatable.",
+    "boot_loaders",
+    multiple=True,
+)
 @options.write_options
 def create_artifact(
     session: Session,
@@ -262,6 +243,8 @@ def create_artifact(
     expected_files: Sequence[str],
     expect_agent: Path | None,
     expected_registers: Sequence[str],
+    kernels: Sequence[str],
+    boot_loaders: Sequence[str],
     **given: Any,
 ) -> None:
     """Declare an artifact with its proofs, and show the verdict.
@@ -299,6 +282,8 @@ def create_artifact(
             "add --payload-signature; to add the certificates of an envelope, use 'souverixctl create envelope'",
         )
     measurements = expected_measurements(expected_files, expect_agent, expected_registers)
+    measurements.kernels.extend(map(efi_program, kernels))
+    measurements.boot_loaders.extend(map(efi_program, boot_loaders))
     if measurements.ByteSize():
         spec.measurements.CopyFrom(measurements)
     if sbom_file:

@@ -6,6 +6,7 @@ The controller verifies the statements.
 from __future__ import annotations
 
 import time
+from collections.abc import Iterator
 from typing import Any
 
 from souverix.cli import options, verbs
@@ -95,7 +96,7 @@ def accept(session: Session, name: str, digest: str | None, **given: Any) -> Non
     """Accept the measurements of a node. They and the key of its attester are the expected values from now on.
 
     The node must attest again immediately, and this new statement decides. Values that a rule forbids cannot be
-    accepted: change the policy instead.
+    accepted: change the policy instead. It also accepts that the node's TPM was restored from a snapshot.
 
     \b
     souverixctl set baseline a1-gw-1 --reason "release 2.1.3"
@@ -141,6 +142,14 @@ add_edit(POLICIES)
     "allowed",
     multiple=True,
 )
+@option(
+    "--secure-boot",
+    "The TPM of each node must prove that secure boot is on. Nodes without one fail.",
+)
+@option(
+    "--released-kernel",
+    "As --secure-boot, and verified artifacts of this domain or above must state the kernel and the boot loaders.",
+)
 @option("--interval DURATION", "How often nodes must attest, such as 1h.", type=parse_duration)
 @option("--max-age DURATION", "How long a verification is valid, such as 3h.", type=parse_duration)
 @option(
@@ -151,7 +160,13 @@ add_edit(POLICIES)
 @option("--nothing-expected", "Declare that the domain expects nothing.")
 @options.change_options
 def set_policy(
-    session: Session, name: str, allowed: tuple[str, ...], nothing_expected: bool, **given: Any
+    session: Session,
+    name: str,
+    allowed: tuple[str, ...],
+    nothing_expected: bool,
+    secure_boot: bool,
+    released_kernel: bool,
+    **given: Any,
 ) -> None:
     """Replace the attestation policy of a domain. Domains below can expect more, but not less.
 
@@ -162,10 +177,15 @@ def set_policy(
     \b
     souverixctl set attestation-policy region-a --pin agent.program --pin files --on-failure quarantine
     souverixctl set attestation-policy region-a --allow kernel=sha256:… --interval 15m --max-age 1h
+    souverixctl set attestation-policy region-a --secure-boot --released-kernel
     """
-    if bool(given["pinned_registers"] or allowed) == nothing_expected:
+    if (
+        bool(given["pinned_registers"] or allowed or secure_boot or released_kernel)
+        == nothing_expected
+    ):
         raise BadInput(
-            "give either registers or --nothing-expected", "name registers with --pin or --allow"
+            "give either registers or --nothing-expected",
+            "name registers with --pin or --allow, or give --secure-boot or --released-kernel",
         )
     request = attestation_pb2.UpdateAttestationPolicyRequest()
     request.policy.name, request.policy.etag = name, given["etag"] or ""
@@ -185,6 +205,9 @@ def set_policy(
             )
     for register, digests in rules.items():
         request.policy.spec.rules.add(register=register, allowed=digests)
+    for rule, is_set in (("tpm.secure-boot", secure_boot), ("tpm.kernel", released_kernel)):
+        if is_set:
+            request.policy.spec.rules.add(register=rule)
     reply = send(session, request, given)
     present_write(session, reply, f"attestation policy of {options.short_name(name)} set")
 
@@ -212,9 +235,35 @@ def _wait(session: Session, name: str, requested_ns: int, timeout_s: float) -> N
     if entry.state != supply_chain_pb2.INTEGRITY_STATE_VERIFIED:
         raise ClientError(
             f"node {options.short_name(name)} is {enum_field_name(entry, 'state')}",
-            "correct the cause and let the node attest again, or accept the values with "
-            " `souverixctl set baseline`",
+            "docs/how-to/attest-the-boot.md has the next step for each finding"
+            if any(each.message for each in entry.findings)
+            else "correct the cause and let the node attest again, or accept the values with "
+            "`souverixctl set baseline`",
         )
+
+
+def _proved(attestation: attestation_pb2.Attestation) -> Iterator[str]:
+    """Yields the lines about what a TPM has proved."""
+    if not attestation.attestation.HasField("tpm"):
+        yield "Proved by a TPM: nothing. The statement is signed with a key in a file."
+        return
+    tpm, boot = attestation.attestation.tpm, attestation.attestation.tpm.boot
+    if not attestation.HasField("binding"):
+        yield "Proved by a TPM, with a key that is no longer the node's:"
+    elif attestation.binding.evidence:
+        yield "Proved by the node's TPM:"
+    else:
+        yield "Proved by the node's TPM, which could be a simulator (no list, maker or person confirms it):"
+    yield f"  boots          {tpm.counters.reset_count}"
+    if tpm.HasField("step_back"):
+        yield f"  counters       stepped back {age(tpm.step_back, 'time')} ago: a clone, or a snapshot"
+    yield f"  boot log       {enum_field_name(boot, 'log_state')}: {boot.message}"
+    secure_boot = enum_field_name(boot, "secure_boot").lower() if boot.secure_boot else "unknown"
+    yield f"  secure boot    {secure_boot}"
+    for number, digest in enumerate(boot.programs, 1):
+        yield f"  EFI program {number:<2} {digest}"
+    if tpm.kernel_artifact:
+        yield f"  kernel         as stated by {tpm.kernel_artifact}"
 
 
 def _show(session: Session, attestation: attestation_pb2.Attestation) -> None:
@@ -229,8 +278,11 @@ def _show(session: Session, attestation: attestation_pb2.Attestation) -> None:
     output.line(word(entry, "state"), entry.reason, since, verified)
     if entry.measurements_digest:
         output.line(f"measurements {entry.measurements_digest}")
-    if entry.findings:
-        show_table(session, FINDINGS, entry.findings)
+    for finding in entry.findings:
+        if finding.message:
+            output.line(f"{finding.register}: {finding.message}")
+    if of_registers := [each for each in entry.findings if not each.message]:
+        show_table(session, FINDINGS, of_registers)
         parts = [
             [each.register, part.name, part.digest]
             for each in entry.findings
@@ -238,6 +290,10 @@ def _show(session: Session, attestation: attestation_pb2.Attestation) -> None:
         ]
         empty_note = "the parts of the registers were not measured"
         output.table(("REGISTER", "PART", "DIGEST"), parts, empty_note)
+    if entry.measurements_digest:
+        for line in _proved(attestation):
+            output.line(line)
+        output.line("Said by the node's software, which root on the node can change:")
     pinned = {each.register: each.value for each in attestation.baseline.registers}
     registers: Columns = {
         "REGISTER": "register",

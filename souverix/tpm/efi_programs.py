@@ -1,0 +1,50 @@
+"""The digest by which firmware and shim measure an EFI program, such as a kernel.
+
+It is that of "Windows Authenticode Portable Executable Signature Format". It leaves out the signatures.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import struct
+from typing import Final
+
+#: Where the data directories begin in the optional header, by its magic number: PE32, PE32+.
+_DIRECTORIES: Final = {0x10B: 96, 0x20B: 112}
+
+#: Index of the data directory that names the signatures.
+_SIGNATURES: Final = 4
+
+
+def authenticode_digest(image: bytes) -> bytes | None:
+    """Returns the SHA-256 Authenticode digest of a PE/COFF file. None: it is no such file, or it is cut off."""
+    try:
+        parts = _hashed_ranges(image)
+    except (struct.error, KeyError):
+        return None
+    if not parts or not all(begin <= end <= len(image) for begin, end in parts):
+        return None
+    digest = hashlib.sha256()
+    for begin, end in parts:
+        digest.update(memoryview(image)[begin:end])
+    return digest.digest()
+
+
+def _hashed_ranges(image: bytes) -> list[tuple[int, int]]:
+    dos_magic, coff = struct.unpack_from("<2s58xI", image)
+    pe_magic, section_count, optional_size = struct.unpack_from("<4s2xH12xH", image, coff)
+    if (dos_magic, pe_magic) != (b"MZ", b"PE\0\0"):
+        return []
+    optional = coff + 24
+    magic, headers_size = struct.unpack_from("<H58xI", image, optional)
+    checksum, directories = optional + 64, optional + _DIRECTORIES[magic]
+    ranges, signatures_size = [(0, checksum), (checksum + 4, headers_size)], 0
+    if struct.unpack_from("<I", image, directories - 4)[0] > _SIGNATURES:
+        entry = directories + 8 * _SIGNATURES
+        (signatures_size,) = struct.unpack_from("<4xI", image, entry)
+        ranges[1:] = [(checksum + 4, entry), (entry + 8, headers_size)]
+    table = optional + optional_size
+    sections = [struct.unpack_from("<16xII", image, table + 40 * n) for n in range(section_count)]
+    ranges += sorted((begin, begin + size) for size, begin in sections if size)
+    hashed_size = headers_size + sum(size for size, _ in sections)
+    return [*ranges, (hashed_size, len(image) - signatures_size)]

@@ -1,0 +1,68 @@
+"""Has a node's TPM sign an attestation statement, by a quote of the PCRs that the boot has extended."""
+
+from __future__ import annotations
+
+import hashlib
+from pathlib import Path
+
+from souverix.agent.v1.nodelink_pb2 import AttestationStatement, TpmQuote
+from souverix.tpm.errors import TpmUnavailableError
+from souverix.tpm.keys import TpmKey
+from souverix.tpm.structures import StructureError, verified_attest
+from souverix.trust.agent_proofs import (
+    MAX_BOOT_LOG_BYTES,
+    QUOTE_SCHEME,
+    QUOTED_PCRS,
+    Attester,
+    boot_digest,
+    statement_message,
+)
+
+_SELECTION = {"sha256": QUOTED_PCRS}
+
+
+def quote(
+    key: TpmKey,
+    attester: Attester,
+    statement: AttestationStatement,
+    log_file: Path,
+    known_boot: bytes,
+) -> None:
+    """Adds the quote; also boot log and PCR values, unless `known_boot` is their digest.
+
+    Blocks, and raises TpmError. Then it can be called again.
+    """
+    by_number = key.tpm.read_pcrs(_SELECTION)["sha256"]
+    values = [by_number[pcr] for pcr in sorted(by_number)]
+    log, described = _read(log_file)
+    statement.scheme, statement.public_key = QUOTE_SCHEME, hashlib.sha256(key.public.data).digest()
+    statement.quote.CopyFrom(described)
+    digest = hashlib.sha256(statement_message(statement, attester)).digest()
+    signed = key.tpm.quote(key.wrapped, _SELECTION, digest)
+    try:
+        pcr_digest = verified_attest(key.public, *signed).digest
+    except StructureError as error:
+        raise TpmUnavailableError(f"the TPM at {key.tpm.path} gave a bad quote: {error}") from error
+    if pcr_digest != hashlib.sha256(b"".join(values)).digest():
+        raise TpmUnavailableError(f"the PCRs of the TPM at {key.tpm.path} changed during a quote")
+    statement.quote.attest, statement.signature = signed
+    if len(values) == len(QUOTED_PCRS) and boot_digest(described, pcr_digest) != known_boot:
+        statement.quote.pcr_values.extend(values)
+        statement.boot_log = log
+
+
+def _read(log_file: Path) -> tuple[bytes, TpmQuote]:
+    """Returns the boot log, and what a quote says of it."""
+    try:
+        with log_file.open("rb") as file:
+            log = file.read(MAX_BOOT_LOG_BYTES + 1)
+    except OSError as error:
+        return b"", TpmQuote(
+            boot_log_error=f"{log_file}: {error.strerror}",
+            is_boot_log_missing=isinstance(error, FileNotFoundError),
+        )
+    if not log:
+        return b"", TpmQuote(boot_log_error=f"{log_file} is empty", is_boot_log_missing=True)
+    if len(log) > MAX_BOOT_LOG_BYTES:
+        return b"", TpmQuote(boot_log_error=f"{log_file} is above {MAX_BOOT_LOG_BYTES // 1024} KiB")
+    return log, TpmQuote(boot_log_digest=hashlib.sha256(log).digest())
