@@ -21,10 +21,9 @@ from controller.fleet.attestation.quotes import known_boot, read_answer
 from controller.fleet.attestation.record import Decision, Submission, decide
 from controller.fleet.supply.admission_policy import (
     AdmissionPolicy,
-    effective_policy,
     spec_digest,
-    trust_digest,
 )
+from controller.fleet.supply.trust import effective_policy, trust_digest
 from controller.nodelink.attestation_results import draft_decision
 from controller.pki.signing import Ed25519Signer
 from controller.replica.genesis import make_genesis
@@ -34,7 +33,7 @@ from federation.events.identifiers import Identity
 from federation.state.state import State
 from federation.writes.proposal import Proposal
 from souverix.agent.v1.nodelink_pb2 import AttestationStatement
-from souverix.internal.v1.facts_pb2 import Existence
+from souverix.internal.v1.facts_pb2 import Existence, Placement
 from souverix.node.host.linux_host import LinuxHost
 from souverix.node.work.attestation import add_registers, sign
 from souverix.tpm.keys import NodeKeys, TpmKey
@@ -104,7 +103,9 @@ class _Zone:
         )
         genesis = make_genesis(root, self._signer, _ATTESTER.controller, _ZONE)
         self._write(f"domains/{_ZONE}", genesis=genesis, attestation_policy=policy)
-        self._write("nodes/n1", existence=Existence(exists=True))
+        self._write(
+            "nodes/n1", existence=Existence(exists=True), placement=Placement(domain=_ZONE, epoch=1)
+        )
         if key is not None:
             binding = tpm_pb2.TpmBinding(endorsement_key="0" * 64, attestation_key=key.public.data)
             self._write("nodes/n1", tpm_binding=binding)
@@ -163,6 +164,7 @@ def released_kernel(state: State, domain: str, kernel: str) -> dict[str, Any]:
     spec.measurements.boot_loaders.extend(attestation_pb2.MeasuredPart(digest=e) for e in loaders)
     verdict = artifact_pb2.ArtifactVerdict(
         state=artifact_pb2.VERIFICATION_STATE_VERIFIED,
+        fulfilled=effective_policy(state, domain).requirements,
         spec_digest=spec_digest(spec),
         trust_digest=trust_digest(effective_policy(state, domain)),
     )

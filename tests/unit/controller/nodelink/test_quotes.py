@@ -1,0 +1,359 @@
+"""Quotes by swtpm over real streams. Each demand, policy and change of a release brings exactly one challenge."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+
+from controller.fleet.attestation.boot_rules import BOOT_RULES, ReleasedPrograms
+from controller.fleet.attestation.challenges import Challenge
+from controller.fleet.attestation.counters import LastCounters
+from controller.fleet.attestation.quotes import known_boot, read_answer
+from controller.fleet.attestation.record import decide, format_findings
+from controller.fleet.attestation.statement import StatementRefused
+from controller.fleet.supply.admission_policy import AdmissionPolicy
+from souverix.agent.v1.nodelink_pb2 import AttestationStatement
+from souverix.internal.v1.facts_pb2 import Existence
+from souverix.tpm.keys import NodeKeys
+from souverix.tpm.quoting import quote
+from souverix.trust.agent_proofs import MAX_BOOT_LOG_BYTES, Attester, statement_message
+from souverix.trust.keys import Ed25519Verifier
+from souverix.v1 import artifact_pb2, attestation_pb2, tpm_pb2
+from tests.federation_fixture import ROOT
+from tests.unit.controller.agent_controllers import CONTROLLER, Directory
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.nodelink.attestation_steps import (
+    FAILED,
+    VERIFIED,
+    attested,
+    demand,
+    expect,
+    recorded,
+    state_of,
+    statement,
+)
+from tests.unit.controller.nodelink.drift_steps import write
+from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
+from tools.benchmarks import quotes as benchmark
+from tools.lab.boot import EV_IPL, KERNEL, Event, boot, boot_events, log_of, started
+from tools.lab.swtpm import Swtpm
+from tools.lab.waiting import until
+
+RULES = [{"register": each} for each in BOOT_RULES]
+ATTESTER = Attester(CONTROLLER, "n1", "s1", "run-1")
+
+
+class Machine:
+    """The node n1, with a TPM."""
+
+    def __init__(self, swtpm: Swtpm, directory: Path) -> None:
+        self.swtpm, self.log = swtpm, directory / "boot.log"
+        self.counters = LastCounters()
+        self.boot(boot_events())
+
+    def boot(self, events: Sequence[Event]) -> None:
+        boot(self.swtpm.path, self.log, events)
+
+    def use(self, swtpm: Swtpm) -> None:
+        self.keys = NodeKeys.from_pem(self.keys.to_pem(), swtpm.tpm)
+
+    async def bind(self, controller: Controller) -> None:
+        self.controller = controller
+        self.keys = await asyncio.to_thread(NodeKeys.create, self.swtpm.tpm)
+        key = self.keys.attestation.public.data
+        binding = tpm_pb2.TpmBinding(
+            endorsement_key=self.swtpm.fingerprints[0], attestation_key=key
+        )
+        await write(controller, "nodes/n1", tpm_binding=binding)
+
+    async def start(self, controller: Controller, *pinned: str) -> Any:
+        """Attests for the first time: under the boot rules, unless registers are pinned."""
+        await expect(controller, *pinned, rules=[] if pinned else RULES)
+        await release(controller, KERNEL)
+        await self.bind(controller)
+        return await self.connect(controller)
+
+    async def connect(self, controller: Controller) -> Any:
+        self.controller, self.agent = controller, ScriptedAgent(controller, run=ATTESTER.run)
+        await demand(controller)
+        await self.agent.greet()
+        return await self.answer()
+
+    async def quoted(
+        self, nonce: bytes = bytes(32), known: bytes = b"", attester: Attester = ATTESTER
+    ) -> AttestationStatement:
+        said = statement(nonce, *attester[1:])
+        await asyncio.to_thread(quote, self.keys.attestation, attester, said, self.log, known)
+        return said
+
+    async def answer(self) -> Any:
+        """Answers the next challenge, and returns the record, which must change."""
+        before = recorded(self.controller)
+        challenge = (await self.agent.hear("attestation_challenge")).attestation_challenge
+        attester = ATTESTER._replace(run=self.agent.run)
+        self.sent = await self.quoted(challenge.nonce, challenge.boot_digest, attester)
+        await self.agent.say(attestation=self.sent)
+        await until(lambda: recorded(self.controller) != before)
+        return recorded(self.controller)
+
+    async def attest(self) -> Any:
+        await demand(self.controller)
+        return await self.answer()
+
+    def decision(self, said: AttestationStatement) -> Any:
+        """Returns what the controller would record."""
+        state, now_ms = self.controller.state, self.controller.replica.steady_clock.now_ms()
+        challenge = Challenge(
+            said.nonce, ATTESTER, b"", 0, None, known_boot=known_boot(state, ROOT, "n1")
+        )
+        submission = read_answer(state, ROOT, challenge, said, Ed25519Verifier(), self.counters)
+        released = ReleasedPrograms(AdmissionPolicy(state, now_ms))
+        decision = decide(state, submission, now_ms, CONTROLLER, released)
+        return decision and decision.attestation
+
+    def refusal(self, said: AttestationStatement) -> str:
+        with pytest.raises(StatementRefused) as refused:
+            self.decision(said)
+        return refused.value.reason
+
+
+@pytest.fixture
+def machine(new_tpm: Callable[..., Swtpm], tmp_path: Path) -> Machine:
+    return Machine(new_tpm(), tmp_path)
+
+
+async def release(controller: Controller, kernel: str, **verdict: Any) -> None:
+    facts = benchmark.released_kernel(controller.state, ROOT, kernel)
+    facts["artifact_verdict"].MergeFrom(artifact_pb2.ArtifactVerdict(**verdict))
+    await write(controller, f"artifacts/{kernel}", **facts)
+
+
+async def accept(controller: Controller) -> None:
+    digest = recorded(controller).measurements_digest
+    await controller.stub.AcceptMeasurements(
+        attestation_pb2.AcceptMeasurementsRequest(
+            name="nodes/n1", measurements_digest=digest, reason="looked at"
+        )
+    )
+
+
+async def test_an_update_and_its_fall_back_are_verified_and_each_log_is_sent_once(
+    served: Controller, machine: Machine
+) -> None:
+    await release(served, "vmlinuz-2")
+    assert (await machine.start(served)).state == VERIFIED
+    for kernel, is_new in (
+        (KERNEL, False),
+        ("vmlinuz-2", True),
+        ("vmlinuz-2", False),
+        (KERNEL, True),
+    ):
+        machine.boot(boot_events(kernel))
+        entry = await machine.attest()
+        assert (entry.state, entry.tpm.kernel_artifact) == (
+            VERIFIED,
+            f"domains/{ROOT}/artifacts/{kernel}",
+        )
+        assert bool(machine.sent.boot_log) == is_new
+    assert machine.decision(await machine.quoted()) is None
+
+
+async def test_a_kernel_counts_only_while_its_release_is_verified(
+    served: Controller, machine: Machine
+) -> None:
+    machine.boot(boot_events("vmlinuz-2"))
+    entry = await machine.start(served)
+    assert (entry.state, entry.reason) == (FAILED, "BOOT_RULE_BROKEN")
+    assert "EFI program 3 of 3 is of no verified release" in format_findings(entry)
+    with pytest.raises(grpc.aio.AioRpcError, match=r"tpm\.kernel cannot be accepted"):
+        await accept(served)
+    await release(served, "vmlinuz-2", state=artifact_pb2.VERIFICATION_STATE_UNVERIFIABLE)
+    assert format_findings(await machine.answer()).endswith("vmlinuz-2 is UNVERIFIABLE")
+    await release(served, "vmlinuz-2")
+    assert (await machine.answer()).state == VERIFIED
+    await write(served, "artifacts/vmlinuz-2", existence=Existence(exists=False))
+    assert (await machine.answer()).state == FAILED
+
+
+async def test_a_release_that_waits_for_its_verdict_neither_fails_nor_verifies(
+    served: Controller, machine: Machine
+) -> None:
+    await expect(served, rules=RULES)
+    await machine.bind(served)
+    await release(served, KERNEL, trust_digest="of an earlier supply policy")
+    assert machine.decision(await machine.quoted()) is None
+    await release(served, KERNEL)
+    assert machine.decision(await machine.quoted()).state == VERIFIED
+
+
+async def test_no_appended_or_relabelled_event_fulfils_a_rule(
+    served: Controller, machine: Machine
+) -> None:
+    await machine.start(served)
+    good, bad = started(KERNEL), started("other")
+    hidden = [bad._replace(type=EV_IPL, data=b"") if e == good else e for e in boot_events()]
+    for events, expected in (
+        ([*boot_events("other"), good], "EFI program 3 of 4"),
+        ([*hidden, good], "EFI program 3 of 4"),
+        ([*boot_events(), bad], "EFI program 4 of 4"),
+        ([each for each in boot_events() if each != good], "none of its EFI programs"),
+        (boot_events(secure_boot=False), "secure boot is off"),
+        ([], "has not measured secure boot"),
+    ):
+        machine.boot(events)
+        assert expected in format_findings(await machine.attest())
+
+
+async def test_each_fault_of_the_log_is_reported_and_ends_with_its_repair(
+    served: Controller, machine: Machine
+) -> None:
+    await machine.start(served)
+    log = machine.log.read_bytes()
+    for content, expected in (
+        (log_of(boot_events("other")), "is not what the TPM has measured"),
+        (log[:-9], "is shortened"),
+        (b"", "is missing"),
+        (bytes(MAX_BOOT_LOG_BYTES + 1), "is unreadable"),
+    ):
+        machine.log.write_bytes(content)
+        entry = await machine.attest()
+        assert (entry.state, entry.reason) == (FAILED, "BOOT_LOG_UNUSABLE")
+        assert format_findings(entry).startswith(f"the boot log {expected}")
+    machine.log.unlink()
+    assert f'is missing: the agent says "{machine.log}' in format_findings(await machine.attest())
+    machine.log.mkdir()
+    assert "is unreadable" in format_findings(await machine.attest())
+    machine.log.rmdir()
+    machine.log.write_bytes(log)
+    machine.swtpm.extend(9, bytes(32))
+    assert (await machine.attest()).state == VERIFIED
+    machine.swtpm.extend(4, bytes(32))
+    assert "PCR 4" in format_findings(await machine.attest())
+
+
+async def test_an_inactive_bank_proves_no_boot(
+    served: Controller, new_tpm: Callable[..., Swtpm], tmp_path: Path
+) -> None:
+    entry = await Machine(new_tpm(banks=["sha384"]), tmp_path).start(served)
+    assert entry.state == FAILED
+    assert "activate the TPM's SHA-256 bank" in format_findings(entry)
+
+
+async def test_other_pcrs_with_the_digest_of_a_good_boot_prove_nothing(
+    served: Controller, machine: Machine
+) -> None:
+    await machine.start(served)
+    said, others = machine.sent, (*range(8, 17), 23)
+    pcr_digest = said.quote.attest[-32:]
+    machine.boot([e._replace(pcr=others[e.pcr]) for e in boot_events() if e.pcr < len(others)])
+    digest = hashlib.sha256(statement_message(said, ATTESTER)).digest()
+    said.quote.attest, said.signature = await asyncio.to_thread(
+        machine.swtpm.tpm.quote, machine.keys.attestation.wrapped, {"sha256": others}, digest
+    )
+    assert said.quote.attest[-32:] == pcr_digest
+    assert "covers other PCRs" in format_findings(machine.decision(said))
+
+
+async def test_only_a_quote_by_the_bound_key_over_this_statement_counts(
+    served: Controller, machine: Machine
+) -> None:
+    await machine.bind(served)
+    assert machine.refusal(statement(bytes(32), *ATTESTER[1:])) == "QUOTE_REQUIRED"
+    change: dict[str, Any]
+    for change, reason in (
+        ({"nonce": b"\1" * 32}, "BAD_SIGNATURE"),
+        ({"signature": b"x"}, "BAD_SIGNATURE"),
+        ({"registers": [{"name": "z", "value": bytes(32)}]}, "BAD_SIGNATURE"),
+        ({"quote": {"boot_log_error": "gone"}}, "BAD_SIGNATURE"),
+        ({"boot_log": b"x"}, "PARTS_CONTRADICT"),
+        ({"boot_log": bytes(MAX_BOOT_LOG_BYTES + 1)}, "OVERSIZED"),
+    ):
+        said = await machine.quoted()
+        said.MergeFrom(AttestationStatement(**change))
+        assert machine.refusal(said) == reason
+    said = await machine.quoted()
+    said.quote.pcr_values[4] = bytes(32)
+    assert machine.refusal(said) == "PARTS_CONTRADICT"
+    said = await machine.quoted()
+    await machine.bind(served)
+    assert machine.refusal(said) == "KEY_NOT_BOUND"
+    await write(served, "nodes/n1", tpm_binding=tpm_pb2.TpmBinding(time={"seconds": 1}))
+    assert machine.refusal(await machine.quoted()) == "KEY_NOT_BOUND"
+
+
+async def test_a_node_without_a_tpm_fulfils_no_boot_rule(served: Controller) -> None:
+    await expect(served, rules=RULES)
+    await attested(served)
+    assert state_of(served) == FAILED
+    assert "in no TPM" in format_findings(recorded(served))
+
+
+async def test_a_move_power_cuts_and_a_clear_are_no_failure(
+    served: Controller, machine: Machine
+) -> None:
+    await expect(served, "program")
+    machine.agent = await attested(served)
+    machine.log.unlink()
+    await machine.bind(served)
+    for _ in range(5):
+        machine.swtpm.power_cut()
+        before = await machine.attest()
+        assert (before.state, before.scheme) == (VERIFIED, "tpm2-quote")
+    machine.swtpm.clear()
+    await machine.bind(served)
+    entry = await machine.attest()
+    assert entry.tpm.counters.reset_count < before.tpm.counters.reset_count
+    assert (entry.state, entry.tpm.boot.log_state) == (
+        VERIFIED,
+        attestation_pb2.BOOT_LOG_STATE_MISSING,
+    )
+
+
+async def test_a_clone_is_found_after_a_restart_and_stays_failed_until_accepted(
+    directory: Directory, machine: Machine
+) -> None:
+    with machine.swtpm.clone() as clone:
+        for _ in range(3):
+            machine.boot(boot_events())
+        async with directory.served() as controller:
+            await controller.create_node("n1")
+            assert (await machine.start(controller, "program")).state == VERIFIED
+        async with directory.served() as controller:
+            assert (await machine.connect(controller)).state == VERIFIED
+            assert not machine.sent.boot_log
+        async with directory.served() as controller:
+            machine.use(clone)
+            assert (await machine.connect(controller)).reason == "TPM_STEPPED_BACK"
+            machine.use(machine.swtpm)
+            assert (await machine.attest()).state == FAILED
+            await accept(controller)
+            assert (await machine.answer()).state == VERIFIED
+            machine.use(clone)
+            assert (await machine.attest()).state == FAILED
+            await accept(controller)
+            assert (await machine.answer()).state == VERIFIED
+
+
+async def test_a_clock_behind_that_of_an_unrecorded_quote_is_found(
+    served: Controller, machine: Machine
+) -> None:
+    await machine.start(served)
+    earlier = later = await machine.quoted()
+    clock = slice(76, 84)
+    while later.quote.attest[clock] == earlier.quote.attest[clock]:
+        later = await machine.quoted()
+    assert machine.decision(later) is None
+    assert machine.decision(earlier).reason == "TPM_STEPPED_BACK"
+
+
+@pytest.mark.usefixtures("new_tpm")
+def test_the_benchmark_measures_quotes_with_and_without_a_log() -> None:
+    sizes = benchmark.run(statements=5)["size_bytes"]
+    assert sizes["first"] - sizes["later"] > len(log_of(boot_events()))
+    assert sizes["later"] - sizes["software"] < 256

@@ -1,0 +1,171 @@
+"""What a boot log proves, and what a host that controls it cannot make it say."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import shutil
+import struct
+import subprocess
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+import pytest
+
+from souverix.cli.commands.trust.measurements import efi_program
+from souverix.client.errors import BadInput
+from souverix.formatting import enum_field_name
+from souverix.tpm.boot_log import (
+    EV_NO_ACTION,
+    MAX_EVENTS,
+    MAX_PROGRAMS,
+    SHIM_VARIABLE,
+    replay,
+    variable_data,
+)
+from souverix.tpm.efi_programs import authenticode_digest
+from souverix.trust.agent_proofs import QUOTED_PCRS, extended
+from souverix.v1.attestation_pb2 import SECURE_BOOT_STATE_OFF, SECURE_BOOT_STATE_ON
+from tools.lab.boot import (
+    EV_IPL,
+    KERNEL,
+    LOADERS,
+    Event,
+    boot_events,
+    efi_image,
+    event,
+    log_of,
+    main,
+    secure_boot_event,
+    started,
+)
+from tools.lab.swtpm import Swtpm
+
+EVENTS = boot_events()
+LOG = log_of(EVENTS)
+ON, OFF = secure_boot_event(is_on=True), secure_boot_event(is_on=False)
+
+
+def pcrs_of(events: Sequence[Event]) -> list[bytes]:
+    return [extended(each.digest for each in events if each.pcr == pcr) for pcr in QUOTED_PCRS]
+
+
+def told(log: bytes, measured: Sequence[Event] = EVENTS) -> str:
+    boot = replay(log, pcrs_of(measured))
+    state = enum_field_name(boot, "log_state")
+    assert state == "MATCHES" or not (boot.secure_boot or boot.programs)
+    return f"{state}: {boot.message}"
+
+
+def swapped(old: Event, *new: Event) -> list[Event]:
+    index = EVENTS.index(old)
+    return [*EVENTS[:index], *new, *EVENTS[index + 1 :]]
+
+
+def test_the_tpm_tpm2_eventlog_and_the_replay_agree(
+    new_tpm: Callable[..., Swtpm], tmp_path: Path
+) -> None:
+    if not shutil.which("tpm2_eventlog"):
+        pytest.skip("tpm2_eventlog is not installed")
+    swtpm = new_tpm()
+    main([str(swtpm.path), str(tmp_path)])
+    values = swtpm.tpm.read_pcrs({"sha256": QUOTED_PCRS})["sha256"]
+    command = ["tpm2_eventlog", str(tmp_path / "boot.log")]
+    printed = subprocess.run(command, capture_output=True, text=True, check=True).stdout
+    theirs = dict(re.findall(r"(\d+) *: 0x(\w{64})", printed.partition("\npcrs:")[2]))
+    assert {pcr: bytes.fromhex(theirs[str(pcr)]) for pcr in QUOTED_PCRS} == values
+    assert "UnicodeName: SecureBoot" in printed
+    boot = replay((tmp_path / "boot.log").read_bytes(), [values[pcr] for pcr in QUOTED_PCRS])
+    assert boot.secure_boot == SECURE_BOOT_STATE_ON
+    assert boot.programs == [efi_program(str(tmp_path / e)).digest for e in (*LOADERS, KERNEL)]
+
+
+FAULTS = {
+    r"CHANGED: .* PCR 4 \(boot loaders and kernel\):": log_of(boot_events("other")),
+    r"CHANGED: .* PCR 7 \(secure boot\):": log_of(swapped(ON, OFF)),
+    "CHANGED: event 3 in PCR 7": log_of(swapped(ON, ON._replace(data=OFF.data))),
+    "CHANGED: .* PCR 7": log_of(swapped(ON, ON._replace(type=EV_NO_ACTION))),
+    "CHANGED: .* PCR 5 .* are missing": log_of(EVENTS[:-1]),
+    "SHORTENED: it ends after event 9,": log_of(EVENTS[:9]),
+    f"SHORTENED: it ends within event {len(EVENTS)},": LOG[:-1],
+    "SHORTENED: it ends within event 0": LOG[:20],
+    "UNREADABLE: it is no TCG boot log": b"hello",
+    "UNREADABLE: event 1 does not have the digests": LOG[:73] + b"\xff" * 4 + LOG[77:],
+    "UNREADABLE: it has more than": log_of([ON] * (MAX_EVENTS + 1)),
+}
+
+
+@pytest.mark.parametrize("expected", FAULTS)
+def test_each_fault_of_a_log_is_named(expected: str) -> None:
+    assert re.match(expected, told(FAULTS[expected]))
+
+
+def test_no_cut_and_no_changed_byte_makes_a_log_prove_something_else() -> None:
+    events = [OFF, started(KERNEL)]
+    log, values = log_of(events), pcrs_of(events)
+    true = replay(log, values)
+    for index in range(len(log)):
+        assert not told(log[:index], events).startswith("MATCHES")
+        boot = replay(log[:index] + bytes([log[index] ^ 1]) + log[index + 1 :], values)
+        assert boot == true or not (boot.secure_boot or boot.programs)
+
+
+def test_the_programs_of_a_boot_are_bounded() -> None:
+    events = [started(str(number)) for number in range(MAX_PROGRAMS + 1)]
+    assert told(log_of(events), events).startswith("UNREADABLE")
+
+
+def test_what_linux_and_late_firmware_measure_without_the_log_is_no_fault() -> None:
+    systemd = [event(pcr, EV_IPL, b"os-separator") for pcr in (*range(8), 9)]
+    measured = [*EVENTS, *systemd, event(9, EV_IPL, b"nvpcr-separator")]
+    assert re.match("MATCHES: .* does not explain PCR 9,", told(LOG, measured))
+    assert re.match("MATCHES: .* lacks the two events", told(log_of(EVENTS[:-2]), measured))
+    assert told(LOG, [*EVENTS, started("other"), *systemd]).startswith("CHANGED")
+
+
+def test_a_log_with_two_banks_and_a_startup_locality_is_replayed() -> None:
+    spec = b"Spec ID Event03\0" + struct.pack("<8xI4HB", 2, 4, 20, 11, 32, 0)
+    log = struct.pack("<II20xI", 0, EV_NO_ACTION, len(spec)) + spec
+    for pcr, type, digest, data in (
+        Event(0, EV_NO_ACTION, b"", b"StartupLocality\0\3"),
+        EVENTS[0],
+        ON,
+    ):
+        log += struct.pack("<IIIH20xH32sI", pcr, type, 2, 4, 11, digest, len(data)) + data
+    first = hashlib.sha256((3).to_bytes(32) + EVENTS[0].digest).digest()
+    assert replay(log, [first, *pcrs_of([ON])[1:]]).secure_boot == SECURE_BOOT_STATE_ON
+
+
+@pytest.mark.parametrize(
+    ("events", "expected"),
+    [
+        ([*swapped(ON, OFF), ON], SECURE_BOOT_STATE_OFF),
+        (swapped(ON, OFF._replace(type=EV_IPL, data=ON.data)), SECURE_BOOT_STATE_OFF),
+        ([*(each._replace(type=EV_IPL) for each in swapped(ON)), ON], 0),
+        (
+            [*EVENTS, event(7, EV_IPL, variable_data(SHIM_VARIABLE, "MokSBState", b"\1"))],
+            SECURE_BOOT_STATE_OFF,
+        ),
+    ],
+    ids=["appended", "relabelled", "hidden separator", "shim checks nothing"],
+)
+def test_secure_boot_is_on_only_by_the_firmwares_digest(events: list[Event], expected: int) -> None:
+    assert told(log_of(events), events).startswith("MATCHES")
+    assert replay(log_of(events), pcrs_of(events)).secure_boot == expected
+
+
+def test_the_digest_of_a_program_leaves_out_checksum_and_signature() -> None:
+    # As osslsigncode computes it.
+    digest = bytes.fromhex("9d900f563afa9381151259ed0ce3d8e0be5516c37f0e7ce8278e347d38b10d1c")
+    signed = bytearray(efi_image(KERNEL) + b"signed!!")
+    struct.pack_into("<I", signed, 152, 1234)
+    struct.pack_into("<II", signed, 232, 1024, 8)
+    assert authenticode_digest(efi_image(KERNEL)) == authenticode_digest(bytes(signed)) == digest
+    assert authenticode_digest(efi_image(KERNEL) + b"appended") != digest
+
+
+@pytest.mark.parametrize("size_bytes", [0, 100, 1023])
+def test_a_kernel_that_is_cut_off_is_refused(size_bytes: int, tmp_path: Path) -> None:
+    (tmp_path / KERNEL).write_bytes(efi_image(KERNEL)[:size_bytes])
+    with pytest.raises(BadInput, match="no complete EFI program"):
+        efi_program(str(tmp_path / KERNEL))
