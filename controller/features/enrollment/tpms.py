@@ -75,6 +75,7 @@ class TpmEnrollments(Part):
         self._authenticator = authenticator
         self._open_counts = waiting
         self._links = links
+        self._is_open = replica.config.agents.enrollment == "open"
         self._nonces = Nonces(os.urandom(NONCE_BYTES), CHALLENGE_LIFE_MS)
         self._challenge_key = os.urandom(NONCE_BYTES)
         self._changes = Attempts(ISSUES_PER_S, CHANGES_BURST)
@@ -174,7 +175,9 @@ class TpmEnrollments(Part):
         if not self._state.authority.term_of(self._own_domain):
             raise _not_now("this controller waits for its first contact with the parent")
         lists_node = partial(self._open_counts().is_listed, self._own_domain)
-        site = Site(self._own_domain, self._replica.revocations, lists_node, self._is_heard)
+        site = Site(
+            self._own_domain, self._replica.revocations, self._is_open, lists_node, self._is_heard
+        )
         verdict = TpmAdmission(facts, site, applicant, now_ms).verdict()
         record = verdict.record
         if record.stage == int(Stage.PENDING):
@@ -254,7 +257,8 @@ class TpmEnrollments(Part):
             )
         if verdict.binding is not None:
             context = WriteContext(proposal, principal, False)
-            _draft_binding(context, verdict, verdict.binding, applicant, claim.message.spec)
+            described = claim.message.spec if self._is_open else node_pb2.NodeSpec()
+            _draft_binding(context, verdict, verdict.binding, applicant, described)
         if record != self._recorded(proposal, record):
             subject = subject_of_tpm(record.tpm.endorsement_key)
             proposal.write(domain, subject, ENROLLMENT, record, principal=principal)

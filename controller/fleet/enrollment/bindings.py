@@ -10,7 +10,7 @@ from federation.events.aspects import TPM_BINDING
 from federation.events.identifiers import Key
 from souverix.v1.tpm_pb2 import TpmBinding
 
-#: How many earlier TPMs of a node are remembered: more than it has repairs in its life.
+#: How many endorsement keys of earlier TPMs are remembered: for more than a node has repairs in its life.
 MAX_FORMER_KEYS = 16
 
 
@@ -42,7 +42,13 @@ def recorded_binding(facts: Facts, node: str, within: str) -> TpmBinding | None:
 
 def former_keys(recorded: TpmBinding | None) -> list[str]:
     """Returns the endorsement keys that a node has had, the latest first."""
-    keys = () if recorded is None else (recorded.endorsement_key, *recorded.former_endorsement_keys)
+    if recorded is None:
+        return []
+    keys = (
+        recorded.endorsement_key,
+        *recorded.other_endorsement_keys,
+        *recorded.former_endorsement_keys,
+    )
     return list(filter(None, keys))[:MAX_FORMER_KEYS]
 
 

@@ -70,6 +70,8 @@ class Site:
 
     domain: str
     revocations: Revocations
+    #: Whether machines may declare themselves as nodes (`agents.enrollment`).
+    is_open: bool
     #: Tells whether a list names a node.
     lists_node: Callable[[str], bool]
     #: Tells whether a node was heard after a time (ms since the epoch), from none of some agent processes.
@@ -305,7 +307,8 @@ class TpmAdmission:
             self._check_may_ask()
         if self._token is not None and self._token.spec.needs_approval:
             return "its token needs approval"
-        if self._is_named or (self._token is not None and case == tpm_pb2.TPM_CASE_NEW):
+        is_invited = self._token is not None and case == tpm_pb2.TPM_CASE_NEW and self._site.is_open
+        if self._is_named or is_invited:
             return self._unmet_demand()
         if bound is not None and case in SAME_TPM:
             was_listed = bound.evidence == tpm_pb2.TPM_EVIDENCE_LISTED
@@ -414,6 +417,7 @@ class TpmAdmission:
         is_kept = self._case in SAME_TPM and not (self._is_named or self._open)
         return tpm_pb2.TpmBinding(
             endorsement_key=self._key,
+            other_endorsement_keys=[key for key in applicant.makers if key != self._key],
             evidence=self._evidence(approver),
             maker=self._maker.id,
             maker_root=self._maker.root,

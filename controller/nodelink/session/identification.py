@@ -102,7 +102,7 @@ class Identification:
 
     def check_unchanged(self, home: Home) -> None:
         """Raises `ConnectionRejected` if the mastership has ended, or the node has moved or is deleted, since its
-        hello.
+        hello; or if its certificate was refused since its proof.
         """
         link_manager, node = self._link_manager, self.hello.node
         if link_manager.journal is not self.journal:
@@ -111,6 +111,9 @@ class Identification:
         if present is not None and present != home:
             message = f"{node} lives in {present.domain} now"
             raise ConnectionRejected(nodelink_pb2.LINK_END_MOVED, message)
+        authenticator, owner = link_manager.authenticator, self.certificate_owner
+        if authenticator and owner and (cause := authenticator.refusal_reason(owner)):
+            raise ConnectionRejected(nodelink_pb2.LINK_END_IDENTITY, cause, REJECTED_RETRY_S)
 
     async def prove(self, home: Home, nonce: bytes, proof: nodelink_pb2.AgentProof) -> None:
         """Checks the answer to the challenge. Raises `ConnectionRejected`."""

@@ -80,10 +80,10 @@ class Enrolling:
         ]
 
 
-def laid_out(directory: Path) -> LocalFederation:
+def laid_out(directory: Path, **options: Any) -> LocalFederation:
     """Creates the files of a root's controller that enrolls machines."""
     federation = LocalFederation(
-        directory, [PLAN], secured=True, admins=["user:operator"], enrolling=[DOMAIN]
+        directory, [PLAN], secured=True, admins=["user:operator"], enrolling=[DOMAIN], **options
     )
     federation.lay_out()
     return federation

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
@@ -11,16 +12,25 @@ import grpc
 import pytest
 
 from controller.features.attention.checks import enrollments as kinds
-from controller.features.enrollment import join
+from controller.features.enrollment import join, tpms
 from controller.fleet.enrollment import enrollments
+from controller.fleet.enrollment.bindings import binding_of, recorded_binding
+from controller.replica.node_rules import draft_node
+from controller.replica.writes import WriteContext
 from controller.scheduling.steady_clock import wall_clock_ms
-from federation.events.aspects import NODE_SPEC
+from federation.events.aspects import NODE_SPEC, TPM_BINDING
+from federation.writes.placement import move_node
+from federation.writes.proposal import Proposal
+from souverix.agent.v1 import join_pb2
 from souverix.tpm import device
 from souverix.tpm.structures import Attribute, KeyKind
+from souverix.trust.agent_proofs import wiped_message
 from souverix.trust.certificates import to_der
+from souverix.trust.files import Credentials
 from souverix.trust.identity import Kind
-from souverix.trust.keys import new_tls_key
+from souverix.trust.keys import new_tls_key, sign_with_tls_key
 from souverix.v1 import domain_pb2, enrollment_pb2, node_pb2, revocation_pb2, tpm_pb2
+from tests.federation_fixture import controller_below, root_controller
 from tests.unit.controller.enrolling import DOMAIN, RELAY, laid_out
 from tests.unit.controller.features.enrollment.tpm_machines import Site, refused, site_of
 from tools.lab.stubs import Stub
@@ -34,12 +44,12 @@ async def site(
     tmp_path: Path, new_tpm: Any, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[Site]:
     monkeypatch.setattr(join, "FAILURES_BURST", 100)  # All machines have one address.
-    async with site_of(laid_out(tmp_path), new_tpm) as running:
+    async with site_of(laid_out(tmp_path, heartbeat_interval_s=60), new_tpm) as running:
         yield running
 
 
 async def next_second() -> None:
-    """Certificates and revocations have whole seconds."""
+    """Lets what follows be later for the controller. Certificates have whole seconds."""
     second = wall_clock_ms() // 1000
     await until(lambda: wall_clock_ms() // 1000 > second)
 
@@ -47,7 +57,7 @@ async def next_second() -> None:
 async def test_a_list_gives_name_and_place_by_any_endorsement_key(site: Site) -> None:
     await site.stub.CreateDomain(
         domain_pb2.CreateDomainRequest(
-            domain_id="hall", parent=DOMAIN, spec={"kind": "DOMAIN_KIND_EDGE_ZONE"}
+            domain_id="hall", spec={"parent": DOMAIN, "kind": "DOMAIN_KIND_EDGE_ZONE"}
         )
     )
     machine = await site.machine("localhost", endorsement_keys=("rsa2048", "p384"))
@@ -121,7 +131,7 @@ async def test_forged_proofs_are_refused(site: Site, monkeypatch: pytest.MonkeyP
 async def test_another_process_has_the_binding_and_not_the_challenge(
     tmp_path: Path, new_tpm: Any
 ) -> None:
-    federation = laid_out(tmp_path)
+    federation = laid_out(tmp_path, heartbeat_interval_s=60)
     async with site_of(federation, new_tpm) as site:
         machine = await site.bound()
         first, proof = machine.own, await machine.proof(await machine.claim())
@@ -223,7 +233,7 @@ async def test_a_thief_cannot_move_first_and_his_copy_ends_with_the_move(site: S
     assert NOT_BOUND in await thief.link()
     await next_second()
     await site.transit("QUARANTINE", exit_condition="new hardware")
-    await site.transit("REPLACE_HARDWARE", hardware={"serial_number": "2"})
+    await site.transit("REPLACE_HARDWARE", hardware={"serial": "2"})
     for machine in (node, thief):
         await refused(machine.recover(), "was given up")
     await site.list(node, "n1")
@@ -261,6 +271,7 @@ async def test_another_tpm_is_a_clone_once_the_node_is_heard(site: Site) -> None
     for machine in (copy, repaired, copy):
         assert "replaced, or the disk was copied" in await machine.enroll()
     assert copy.items() == [kinds.TPM_REPLACED]
+    await next_second()
     assert not await node.link()
     await refused(copy.enroll(), "runs elsewhere")
     assert copy.items() == [kinds.NODE_CLONED]
@@ -314,3 +325,63 @@ async def test_a_token_for_the_node_releases_its_tpm(site: Site) -> None:
     await plain.recover(new_tls_key())
     await refused(node.recover(), "was given up")
     assert await node.enroll()
+
+
+async def test_a_controller_that_may_not_create_nodes_alone_still_repairs_them(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node, new = await site.bound(), await site.machine()
+    await site.list(new, "n2")
+    monkeypatch.setattr(tpms, "is_bound", lambda *_: True)
+    assert await refused(new.enroll(), "no autonomy") == grpc.StatusCode.UNAVAILABLE
+    await node.clear()
+    assert not await node.enroll()
+
+
+async def test_a_copy_of_an_earlier_disk_does_not_confirm_a_wipe(site: Site) -> None:
+    node = await site.in_files()
+    assert not await node.link()
+    copied = node.own
+    await site.list(node, "n1")
+    assert not await node.enroll()
+    await site.transit("BEGIN_EMERGENCY_DECOMMISSION")
+
+    async def confirm(own: Credentials) -> None:
+        leaf, calls = to_der(own.leaf), site.zone.join
+        order = (await calls.GetWipeOrder(join_pb2.GetWipeOrderRequest(certificate=leaf))).order
+        signature = await asyncio.to_thread(
+            sign_with_tls_key, own.key, wiped_message(order, data_wiped=False)
+        )
+        await calls.ConfirmWipe(
+            join_pb2.ConfirmWipeRequest(certificate=leaf, order=order, signature=signature)
+        )
+
+    await refused(confirm(copied), NOT_BOUND)
+    await confirm(node.own)
+    await refused(node.enroll(), "out of service")
+
+
+def test_a_binding_moves_with_its_node_and_no_other_site_changes_it() -> None:
+    root = root_controller()
+    own, hostile, _ = (controller_below(root, f"{each}-control", each) for each in "abc")
+
+    def bind(proposal: Proposal, domain: str, *, creates: bool = True) -> None:
+        context = WriteContext(proposal, "user:test", False)
+        if creates:
+            draft_node(context, domain, "nodes/n1", node_pb2.NodeSpec(), None)
+        binding = tpm_pb2.TpmBinding(endorsement_key=proposal.identity.domain)
+        context.write(domain, "nodes/n1", TPM_BINDING, binding)
+
+    own.submit(lambda p: bind(p, "a"))
+    root.receive_from(own)
+    hostile.submit(lambda p: bind(p, "b"))
+    hostile.submit(lambda p: bind(p, "a", creates=False))
+    root.receive_from(hostile)
+    expected = tpm_pb2.TpmBinding(endorsement_key="a")
+    assert (
+        recorded_binding(root.state, "n1", "a")
+        == recorded_binding(root.state, "n1", DOMAIN)
+        == expected
+    )
+    root.submit(lambda p: move_node(p, "nodes/n1", "a", "c", principal="user:test", reason=""))
+    assert binding_of(root.state, "c", "n1") == expected
