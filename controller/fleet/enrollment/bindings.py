@@ -24,11 +24,6 @@ def in_force(recorded: TpmBinding | None) -> TpmBinding | None:
     return recorded if recorded is not None and recorded.endorsement_key else None
 
 
-def is_hardware(binding: TpmBinding | None) -> bool:
-    """Tells whether a list, a maker or a person says that the bound TPM is real. If not, it could be a simulator."""
-    return binding is not None and bool(binding.evidence)
-
-
 def recorded_binding(facts: Facts, node: str, within: str) -> TpmBinding | None:
     """Returns the fact, also a release, in the node's home. `within` is as for `home_of`."""
     subject = f"nodes/{node}"

@@ -266,11 +266,14 @@ class TpmAdmission:
         facts, site, node = self._facts, self._site, self._node
         chain = TRUST_CHAIN.read(facts, self._domain, self._subject)
         by_token = ENROLLMENT.read(facts, site.domain, f"{COLLECTION}/{node}")
-        times = [self._open and self._open.request_time, self._bound and self._bound.admit_time]
-        if self._bound is None:
-            times += [self._recorded and self._recorded.time, chain and chain.line_time]
+        times = [self._open.request_time] if self._open else []
+        if self._bound is not None:
+            times.append(self._bound.admit_time)
+        else:
+            times += [self._recorded.time] if self._recorded else []
+            times += [chain.line_time] if chain else []
             times += [by_token.request_time] if by_token and by_token.certificate else []
-        since_ms = max((each.ToMilliseconds() for each in times if each is not None), default=0)
+        since_ms = max((each.ToMilliseconds() for each in times), default=0)
         since_ms = self._now_ms if self._is_named else since_ms
         # A node that was moved here has had its certificates from another domain.
         issuers = {site.domain, (chain.issuer_domain if chain else "") or site.domain}

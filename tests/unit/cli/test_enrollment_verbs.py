@@ -71,16 +71,25 @@ async def test_who_waits_is_listed_with_its_key(
     serve: Serve, controller: ScriptedController
 ) -> None:
     waiting = enrollment_pb2.Enrollment(
+        name="domains/zone-1/enrollments/edge-7",
         node="edge-7",
         domain="zone-1",
         kind=enrollment_pb2.ENROLLMENT_KIND_NODE,
         stage=enrollment_pb2.ENROLLMENT_STAGE_PENDING,
         key_fingerprint="0123456789abcdef" * 4,
     )
-    reply = enrollment_pb2.ListEnrollmentsResponse(enrollments=[waiting])
+    by_tpm = enrollment_pb2.Enrollment(
+        name="domains/zone-1/enrollments/tpm-fe",
+        domain="zone-1",
+        stage=waiting.stage,
+        tpm={"node": "edge-8", "endorsement_key": "fe" * 32, "wait_reason": "it is on no list"},
+    )
+    reply = enrollment_pb2.ListEnrollmentsResponse(enrollments=[waiting, by_tpm])
     controller.on(enrollment_pb2.ListEnrollmentsRequest, reply)
     ran = await ctl("get", "enrollments", "--pending", "--server", await serve(controller))
     for shown in ("zone-1/edge-7", "PENDING", "0123456789abcdef"):
+        assert shown in ran.out
+    for shown in ("zone-1/tpm-fe", "fe" * 8, "edge-8, maker not proved: it is on no list"):
         assert shown in ran.out
     (request,) = controller.requests(enrollment_pb2.ListEnrollmentsRequest)
     assert list(request.stages) == [enrollment_pb2.ENROLLMENT_STAGE_PENDING]

@@ -106,7 +106,7 @@ class Site:
         )
 
     async def trust(self, machine: Machine) -> None:
-        spec = endorsement_pb2.TpmMakerSpec(certificates=machine.swtpm.maker.root_pem)
+        spec = endorsement_pb2.TpmMakerSpec(certificates=machine.swtpm.maker.root_pem.decode())
         await self._write(DOMAIN, "tpm-makers/acme", TPM_MAKER, spec)
 
     async def demand_hardware(self) -> None:
