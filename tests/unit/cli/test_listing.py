@@ -176,7 +176,7 @@ async def test_completion_is_quick_and_silent_without_an_answer(
 
 
 def test_every_get_has_the_formats_and_takes_or_explains_l_and_w() -> None:
-    downloads = {"blob", "files", "verification-summary"}
+    downloads = {"blob", "files", "join-command", "verification-summary"}
     nameless = {*downloads, "events", "history", "move", "observations", "paths", "rotation"}
     for kind, command in verbs_of(verbs.get).items():
         flags = {flag: each for each in command.params for flag in each.opts}

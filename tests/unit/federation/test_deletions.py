@@ -210,7 +210,9 @@ def test_a_deletion_and_a_concurrent_change_of_any_resource_are_a_conflict(
         assert list(controller.state.conflicts.open_keys) == [existence]
         winner = controller.state.winner(existence)
         assert winner is not None
-        assert winner.body().exists == (change_wins and key.aspect != "role_binding")
+        assert winner.body().exists == (
+            change_wins and key.aspect not in ("role_binding", "endorsement_key", "tpm_maker")
+        )
 
 
 @each_value

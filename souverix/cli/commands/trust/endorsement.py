@@ -11,7 +11,7 @@ import click
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from souverix.cli import options, verbs
+from souverix.cli import listing, options, verbs
 from souverix.cli.commands.trust.endorsement_csv import KeyList, Line
 from souverix.cli.output.table import Minor, Wide
 from souverix.cli.requests import send
@@ -117,6 +117,7 @@ def import_keys(
 
 @verbs.get.command("join-command")
 @click.argument("domain", default="")
+@listing.options(formats=())
 def show_join_command(session: Session, domain: str) -> None:
     """Print the command with which nodes join by their TPM. It has no secret, so it can be in an image.
 

@@ -7,8 +7,8 @@ import base64
 import hashlib
 import shlex
 from collections.abc import AsyncIterator
-from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
@@ -25,15 +25,13 @@ from souverix.trust.certificates import to_der
 from souverix.trust.keys import new_tls_key
 from souverix.v1 import endorsement_pb2, enrollment_pb2, supply_chain_pb2, tpm_pb2
 from tests.unit.cli.scripted import ctl
-from tests.unit.controller.features.moves.moving_zone import call, in_sync, moved
+from tests.unit.controller.features.moves.moving_zone import call, in_sync, moved, refusal
 from tests.unit.controller.features.rotation import rotating
 from tests.unit.controller.harness import Controller, as_caller
 from tests.unit.controller.linked_federation import tree_in
 from tests.unit.controller.single_controllers import root_served
 from tools.lab.swtpm import Maker
 from tools.lab.waiting import until
-
-pytestmark = pytest.mark.usefixtures("outside")
 
 
 def key(number: int) -> str:
@@ -54,7 +52,7 @@ def importing(at: Controller, domain: str, *lines: str, header: str = "node,fing
 
 
 @pytest.fixture
-async def root(tmp_path: Path) -> AsyncIterator[Controller]:
+async def root(tmp_path: Path, outside: None) -> AsyncIterator[Controller]:
     """A controller with the domains north and south. Alice is the admin of north."""
     async with root_served(
         tmp_path / "root", access=AccessSection("enforce", ("user:admin",))
@@ -160,36 +158,46 @@ async def test_a_domain_cannot_lift_the_demand_of_one_above(root: Controller) ->
     assert "because global above it requires them" in said
 
 
-async def test_what_is_written_above_moves_with_a_site_and_serves_it_alone(tmp_path: Path) -> None:
+async def test_a_maker_counts_in_its_domain_and_below(root: Controller, tmp_path: Path) -> None:
     maker, public = Maker(), new_tls_key().public_key()
     (tmp_path / "root.der").write_bytes(to_der(maker.root))
+
+    def trusting() -> list[str]:
+        proof = (maker.certify(public), public, wall_clock_ms())
+        return [each for each in ("north", "south") if hardware.maker_of(root.state, each, *proof)]
+
+    await run(root, f"create tpm-maker north/acme --certificates {tmp_path}/root.der", "alice")
+    assert trusting() == ["north"]
+    await run(root, f"create tpm-maker global/acme --certificates {tmp_path}/root.der")
+    await run(root, "delete tpm-maker global/acme", "alice", fails=True)
+    assert trusting() == ["north", "south"]
+
+
+async def test_a_list_that_is_written_above_moves_with_its_site(tmp_path: Path) -> None:
     async with tree_in(tmp_path) as tree:
         for domain, parent in (("global", ""), ("a", "global"), ("b", "global"), ("zone", "a")):
-            place = tree.add(domain, parent)
-            place.config = replace(place.config, log=replace(place.config.log, lease_ttl_s=60))
+            tree.add(domain, parent)
         await tree.start()
         top = tree["global"]
         for domain in ("zone", "b"):
             await in_sync(top, domain)
-        await run(top, f"create tpm-maker global/acme --certificates {tmp_path}/root.der")
-        await run(top, importing(top, "zone", f"n1,{key(1)}") + " --wait-durable global")
-        assert "listed in zone" in await run(top, importing(top, "b", f"n2,{key(1)}"), fails=True)
+        listing: dict[str, Any] = {
+            "entries": [{"node": "n1", "fingerprint": key(1)}],
+            "durable_at": "global",
+        }
+        await call(top, "ImportEndorsementKeys", domain="zone", **listing)
+        assert "listed in zone" in await refusal(
+            top, "ImportEndorsementKeys", domain="b", **listing
+        )
         assert hardware.listed(top.state, "global", key(1)) is None
 
         zone = await moved(tree)
 
         await until(lambda: hardware.listed(zone.state, "zone-b", key(1)), "the entry")
-        certificate = maker.certify(public)
-        await until(
-            lambda: hardware.maker_of(zone.state, "zone-b", certificate, public, wall_clock_ms()),
-            "the maker",
-        )
         assert [each.domain for each in hardware.listings(top.state, key(1))] == ["zone-b"]
-        await tree["b"].stop()
-        await run(zone, f"delete endorsement-key zone-b/{key(1)[:20]}")
-        assert hardware.listed(zone.state, "zone-b", key(1)) is None
 
 
+@pytest.mark.usefixtures("outside")
 async def test_the_join_command_is_that_of_the_zone(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

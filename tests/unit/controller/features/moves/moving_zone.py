@@ -17,6 +17,7 @@ from souverix.v1 import (
     audit_pb2,
     command_pb2,
     domain_pb2,
+    endorsement_pb2,
     move_pb2,
     node_pb2,
     policy_pb2,
@@ -27,6 +28,7 @@ from tests.unit.controller.linked_federation import Tree
 from tools.lab.waiting import DEADLINE_S, until
 
 MODULES = (
+    endorsement_pb2,
     artifact_pb2,
     move_pb2,
     node_pb2,
