@@ -136,12 +136,7 @@ class Calls:
 
     def _with_warning(self, measured: Measured, file: Path | None) -> Measured:
         """Adds a value if the owner's updater keeps secrets on the disk of a node that should have none there."""
-        if (
-            self._work.secret_directory
-            and PREFIX in measured.config
-            and file
-            and not is_on_tmpfs(file)
-        ):
+        if self._work.secret_directory and file and not is_on_tmpfs(file):
             return replace(measured, values=measured.values | {"secrets_on_disk": str(file)})
         return measured
 
@@ -153,11 +148,12 @@ class Calls:
             try:
                 found = self._measured_in(result)
                 files = self._config_files(result.release_directory, found.config)
-                self._move_secrets(result.config_file, files)
+                config = self._without_secrets(found, expected, record).config
+                secret_file = result.config_file if PREFIX in config else None
+                self._move_secrets(secret_file, files)
                 if files:
                     found = files.measure(found, result.release_directory, record)
-                measured = self._without_secrets(found, expected, record)
-                measured = self._with_warning(measured, result.config_file)
+                measured = self._with_warning(replace(found, config=config), secret_file)
                 problem = ""
             except (ValueError, SecretUnreadable) as error:
                 problem = str(error)
