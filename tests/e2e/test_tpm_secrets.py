@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import json
 import shutil
 from collections.abc import Callable
@@ -22,6 +23,8 @@ from tools.lab.tpm_nodes import enroll_by_tpm, start_tpm_agent
 from tools.lab.waiting import wait_until
 
 ZONE, NODE, SECRET = "zone", "gw-1", "correct horse battery"
+
+POLICY = "components: {app: {configuration: {souverix/files: {app.conf: '{{ values.c }}'}}}}"
 
 SETTINGS = """
 secrets_directory = "{tmpfs}"
@@ -68,6 +71,12 @@ def test_a_copied_disk_reveals_no_secret(
         record = json.loads((state / "components/app/record.json").read_text())
         return [each["state"] for each in (record["update"], *record["history"]) if each]
 
+    def switch_off() -> None:
+        agent.stop()
+        with (state / "components/lock").open() as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)  # The updating process has ended, too.
+        shutil.rmtree(tmpfs)
+
     with lab:
         lab.start_all()
         operator = lab.certificates.leaf(ZONE, Kind.USER, "operator")
@@ -84,8 +93,8 @@ def test_a_copied_disk_reveals_no_secret(
         enroll_by_tpm(lab, ZONE, NODE, tpm)
         wait_until(lambda: key() not in ("", file_key), "the key is that of the TPM", 180)
         ctl("set", "desired-state", NODE, *secret("b", "own"))
-        template = "app:souverix/files=" + json.dumps({"app.conf": "{{ values.c }}"})
-        ctl("create", "policy", f"{ZONE}/base", "--config", template, *secret("app:c", "shared"))
+        (policy := tmp_path / "policy.yaml").write_text(POLICY)
+        ctl("create", "policy", f"{ZONE}/base", "-f", str(policy), *secret("app:c", "shared"))
         arrives(document, "own")
         wait_until(lambda: updates() == ["SUCCEEDED"], "the component is updated")
         told = ctl("command", "run-script", NODE, "--script", "tell", "--wait", "-o", "json")
@@ -93,14 +102,13 @@ def test_a_copied_disk_reveals_no_secret(
         assert (app / "validated-on").read_text().split() == ["tmpfs", "tmpfs"]
         assert not files_with(disk, SECRET)
         assert not (state / "secrets.key").exists()
-        agent.stop()
+        switch_off()
 
         copy = shutil.copytree(state, tmp_path / "copy", symlinks=True)
         stolen = NodeKeys.from_pem((copy / "tls/identity.pem").read_bytes(), new_tpm().tpm)
-        with pytest.raises(SecretUnreadable, match="another TPM"):
+        with pytest.raises(SecretUnreadable, match="this disk is a copy"):
             TpmSecrets(copy, str(tmpfs), stolen.secrets).prepare(is_needed=True)
 
-        shutil.rmtree(tmpfs)
         tpm.power_cut()
         agent = lab.start_agent(
             ZONE, NODE, "--config", str(settings), server="127.0.0.1:1", tls=state / "tls"
@@ -108,10 +116,9 @@ def test_a_copied_disk_reveals_no_secret(
         arrives(document, "earlier")
         arrives(rendered, "shared")
         wait_until(lambda: (app / "starts").read_text() == "\n\n", "the program is restarted")
-        agent.stop()
+        switch_off()
         assert updates() == ["SUCCEEDED"]
 
-        shutil.rmtree(tmpfs)
         tpm.clear()
         start_tpm_agent(lab, ZONE, NODE, tpm, "--config", str(settings))
         arrives(rendered, "shared")

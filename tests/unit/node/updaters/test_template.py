@@ -82,3 +82,12 @@ def test_an_update_that_was_given_up_is_not_applied_later(updater: Updater, new:
     updater.do("stage", target=new)
     updater.do("stage", "apply", target=Target(config=new.config))
     assert state(updater) == ["1.0", "1.0", '{"version": "2.0"}']
+
+
+def test_the_configuration_goes_to_a_secret_directory(
+    updater: Updater, new: Target, tmp_path: Path
+) -> None:
+    updater.environment["SOUVERIX_SECRET_DIR"] = str(tmp_path)
+    updater.do("stage", "apply", target=new)
+    assert state(updater) == ["2.0", "2.0", '{"version": "2.0"}']
+    assert Path(updater.environment["CONFIG"]).readlink() == tmp_path / "config.json"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import shutil
 import time
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
@@ -12,6 +13,8 @@ import pytest
 
 from souverix.node.diagnosis.check import warnings_about
 from souverix.node.settings import Settings
+from souverix.node.storage.node_secrets import NodeSecrets
+from souverix.node.storage.tpm_secrets import TpmSecrets
 from souverix.node.updates import verification
 from souverix.node.updates.applications import Applications
 from souverix.node.updates.component import Component
@@ -29,9 +32,13 @@ from souverix.node.updates.verifier import answer
 from souverix.node.work.applications import ApplicationNames
 from souverix.node.work.components import Components
 from souverix.settings.applications import MAX_APPLICATIONS, PURGED, REMOVED
+from souverix.tpm.keys import NodeKeys
 from souverix.trust.documents import sha256_digest
+from souverix.trust.secret_values import encrypted
+from tests.e2e.secret_search import files_with
 from tests.signers import Signer, pins
 from tests.tar_releases import application
+from tools.lab.swtpm import Swtpm
 
 pytestmark = pytest.mark.usefixtures("outside")
 
@@ -46,13 +53,14 @@ class Node:
         self.pins_file, self.now_s = path / "node.pins.toml", 0.0
         self.start()
 
-    def start(self) -> None:
+    def start(self, secrets_directory: str = "") -> None:
         environment = {"DIRECTORY": str(self.apps / "taken/below"), "UNIT": "own"}
         declared = Declared(
             components={"own": ComponentSettings(updater="systemd", environment=environment)},
             applications=ApplicationSettings(
                 updaters=("files",), directory=str(self.apps), start_timeout_s=15
             ),
+            secrets_directory=secrets_directory,
         )
         self.components: dict[str, Component] = {}
         self._applications = Applications(
@@ -276,3 +284,23 @@ def test_files_are_still_managed_after_the_agent_has_lost_its_state(node: Node) 
     assert not (node.apps / "web/config/site").exists()
     node.follow(Target(updater=REMOVED))
     assert not [*node.path.rglob("journal.json")]
+
+
+def test_secrets_on_tmpfs_come_back_after_a_boot_and_go_with_the_application(
+    node: Node, tmpfs_path: Path, new_tpm: Callable[..., Swtpm]
+) -> None:
+    release, root, config = node.release("1"), f"{tmpfs_path}/run", node.apps / "web/config.json"
+    TpmSecrets(node.state_dir, root, NodeKeys.create(new_tpm().tpm).secrets).prepare(is_needed=True)
+    text = encrypted("open-sesame-now", NodeSecrets(node.state_dir).keys()[0].public_key(), ("a",))
+    node.start(root)
+    assert node.follow(replace(release, config=f'{{"a":"{text}"}}')).state is State.SUCCEEDED
+    shutil.rmtree(f"{root}-updates")
+    node.start(root)
+    node.step()
+    assert (config.read_text(), config.stat().st_mode & 0o777) == ('{"a":"open-sesame-now"}', 0o600)
+    modes = [each.stat().st_mode & 0o777 for each in config.resolve().parents[:4]]
+    assert modes == [0o755, 0o711, 0o711, 0o711], "programs of other users can follow a link"
+    assert node.calls() == ["start web 1"] * 2
+    assert not files_with(node.path, "open-sesame-now")
+    assert node.follow(Target(updater=REMOVED)).state is State.SUCCEEDED
+    assert not files_with(tmpfs_path, "open-sesame-now")
