@@ -108,6 +108,7 @@ nav:
           - how-to/import-advisories.md
           - how-to/refuse-vulnerable-releases.md
           - how-to/attest-nodes.md
+          - how-to/attest-the-boot.md
           - how-to/check-hardware.md
       - Federation:
           - how-to/configure-sync.md

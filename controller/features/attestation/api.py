@@ -17,6 +17,7 @@ from controller.fleet.attestation.policy import accepted, effective_policy, expe
 from controller.fleet.attestation.record import installed_baseline, state_at, state_in
 from controller.fleet.attestation.statement import MAX_REGISTERS, REGISTER_PATTERN
 from controller.fleet.enrollment.bindings import binding_of
+from controller.fleet.enrollment.hardware import evidence_now
 from controller.fleet.facts import Facts, timestamp
 from controller.fleet.resource import SingletonKind
 from controller.fleet.twin.fields import check_size, check_text, id_in_name
@@ -193,9 +194,11 @@ def _attestation(
     recorded = ATTESTATION.read(facts, domain, subject)
     if recorded is not None:
         reply.attestation.CopyFrom(recorded)
-        binding = binding_of(facts, domain, subject.partition("/")[2])
+        node = subject.partition("/")[2]
+        binding = binding_of(facts, domain, node)
         if binding and hashlib.sha256(binding.attestation_key).digest() == recorded.public_key:
             reply.binding.CopyFrom(binding)
+            reply.binding.evidence = evidence_now(facts, domain, node, binding)
         state = state_at(recorded, now_ms)
         if state is not state_in(recorded):
             reply.attestation.previous_state = recorded.state

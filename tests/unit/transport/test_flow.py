@@ -158,3 +158,15 @@ def test_frames_that_a_relay_can_make_do_not_count_as_progress() -> None:
     whole = Fragmenter(content).take(len(content))._asdict()
     flow.receive(ConnectRequest(heartbeat={}, last_fragment=whole), 3.0)
     assert flow.moved_s == 1.0
+
+
+def test_a_boot_log_that_was_cut_off_is_continued_with_the_next_challenge() -> None:
+    peers = Peers(ConnectRequest)
+    bulk = {"registers": [{"name": "kernel"}], "boot_log": noise(60_000).encode()}
+    parts = peers.carry(ConnectRequest(attestation={"nonce": b"1", **bulk}))
+    assert [next(parts) for _ in range(3)] == [None] * 3
+    peers.connect()
+    again = ConnectRequest(attestation={"nonce": b"2", **bulk})
+    *_, arrived = peers.carry(again)
+    assert without_transport(arrived) == again
+    assert peers.sent_bytes < 61_000

@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import grpc
@@ -14,12 +16,16 @@ import pytest
 from controller.fleet.attestation.boot_rules import BOOT_RULES, ReleasedPrograms
 from controller.fleet.attestation.challenges import Challenge
 from controller.fleet.attestation.counters import LastCounters
+from controller.fleet.attestation.policy import expected_in
 from controller.fleet.attestation.quotes import known_boot, read_answer
 from controller.fleet.attestation.record import decide, format_findings
 from controller.fleet.attestation.statement import StatementRefused
+from controller.fleet.enrollment.bindings import binding_of
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from souverix.agent.v1.nodelink_pb2 import AttestationStatement
 from souverix.internal.v1.facts_pb2 import Existence
+from souverix.node.work.attestation import Attestations
+from souverix.tpm.connection import Command, Connection
 from souverix.tpm.keys import NodeKeys
 from souverix.tpm.quoting import quote
 from souverix.trust.agent_proofs import MAX_BOOT_LOG_BYTES, Attester, statement_message
@@ -40,6 +46,7 @@ from tests.unit.controller.nodelink.attestation_steps import (
 )
 from tests.unit.controller.nodelink.drift_steps import write
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
+from tests.unit.node.made_up import NODE, running_agent
 from tools.benchmarks import quotes as benchmark
 from tools.lab.boot import EV_IPL, KERNEL, Event, boot, boot_events, log_of, started
 from tools.lab.swtpm import Swtpm
@@ -357,3 +364,50 @@ def test_the_benchmark_measures_quotes_with_and_without_a_log() -> None:
     sizes = benchmark.run(statements=5)["size_bytes"]
     assert sizes["first"] - sizes["later"] > len(log_of(boot_events()))
     assert sizes["later"] - sizes["software"] < 256
+
+
+async def test_a_lower_domain_cannot_release_a_kernel_for_a_rule_above(served: Controller) -> None:
+    await served.declare("site", ROOT)
+    policy = attestation_pb2.AttestationPolicySpec(rules=RULES)
+    await write(served, "domains/site", "site", attestation_policy=policy)
+    await write(
+        served, "artifacts/own", "site", **benchmark.released_kernel(served.state, "site", KERNEL)
+    )
+    released = ReleasedPrograms(AdmissionPolicy(served.state, 0))
+    assert released.of("site", expected_in(served.state, "site").boot_rules["tpm.kernel"])
+    await expect(served, rules=RULES)
+    assert not released.of("site", expected_in(served.state, "site").boot_rules["tpm.kernel"])
+
+
+@pytest.mark.parametrize("command", [Command.PCR_READ, Command.QUOTE])
+async def test_an_agent_answers_the_same_challenge_after_power_cuts_during_its_quote(
+    served: Controller,
+    machine: Machine,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    command: Command,
+) -> None:
+    await machine.bind(served)
+    await write(served, f"nodes/{NODE}", tpm_binding=binding_of(served.state, ROOT, "n1"))
+    await served.create_node(NODE)
+    await expect(served, "kernel")
+    # One more than locks a TPM out if they count as wrong passwords.
+    cuts, call = [machine.swtpm.power_cut] * 4, Connection.call
+
+    def call_and_cut(connection: Connection, called: Command, *arguments: Any, **more: Any) -> Any:
+        if called == command and cuts:
+            call(connection, called, *arguments, **more)
+            cuts.pop()()
+        return call(connection, called, *arguments, **more)
+
+    def with_tpm(*arguments: Any, **more: Any) -> Attestations:
+        """The link has no TLS, so only the attestations get the keys."""
+        credentials: Any = SimpleNamespace(tpm_keys=machine.keys)
+        return replace(Attestations(*arguments, **more), credentials=lambda: credentials)
+
+    monkeypatch.setattr(Connection, "call", call_and_cut)
+    monkeypatch.setattr("souverix.node.agent.Attestations", with_tpm)
+    monkeypatch.setattr("souverix.node.work.attestation.RETRY_PAUSES_S", (0,) * 5)
+    async with running_agent(tmp_path / "agent", served.address):
+        entry = await until(lambda: recorded(served, NODE))
+    assert (entry.state, entry.scheme, cuts) == (VERIFIED, "tpm2-quote", [])
