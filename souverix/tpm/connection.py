@@ -1,5 +1,6 @@
 """Commands to a TPM, over a character device or swtpm's Unix socket (Part 3)."""
 
+import errno
 import os
 import select
 import socket
@@ -245,6 +246,10 @@ def _explained(path: Path, error: Exception, timeout_s: float) -> str:
     match error:
         case FileNotFoundError():
             return f"there is no TPM at {path}. Check the path, and that the firmware's setup enables the TPM"
+        case PermissionError(errno=errno.EPERM):
+            return (
+                f"this service may not open the TPM at {path}. Add DeviceAllow={path} to its unit"
+            )
         case PermissionError():
             return f"this user may not open the TPM at {path}. Add the user to the device's group, usually tss"
         case TimeoutError() | BlockingIOError():

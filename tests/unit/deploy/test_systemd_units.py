@@ -14,6 +14,7 @@ import pytest
 from controller.config.file import load_config
 from controller.config.sections import ControllerConfig
 from souverix.node.settings import checked
+from tests.machine import Machine
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("outside")]
 
@@ -135,6 +136,18 @@ def test_an_agents_unit_lets_it_write_its_state_and_its_certificate(
     assert ran.returncode == 0, ran.stderr
     denied = write_in_sandbox(unit, tmp_path / "machine", Path("/etc/souverix"))
     assert "Read-only file system" in denied.stderr
+
+
+def test_the_agent_and_its_enrollment_can_open_the_tpm(tmp_path: Path) -> None:
+    """FUSE's device stands for the TPM: systemd does not permit it by default either."""
+    with Machine(tmp_path) as machine:
+        machine.run("sh", "-c", "mknod -m 660 /dev/tpmrm0 c 10 229 && chown 1:1 /dev/tpmrm0")
+        for name in ("souverix-node.service", "souverix-enroll.service"):
+            limits = "".join((UNITS / name).read_text().partition("CapabilityBoundingSet=")[1:])
+            opening = "ExecStart=sh -c 'test -c /dev/tpmrm0 && exec 3<>/dev/tpmrm0'"
+            (tmp_path / name).write_text(f"[Service]\nType=oneshot\n{opening}\n{limits}")
+            machine.run("cp", str(tmp_path / name), "/etc/systemd/system")
+            machine.run("systemctl", "start", name)
 
 
 def test_the_agent_cannot_write_where_the_updaters_work(tmp_path: Path) -> None:
