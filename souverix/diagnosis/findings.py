@@ -12,6 +12,7 @@ class Step(StrEnum):
     """What is tested, in this order."""
 
     SETTINGS = "settings"
+    KEYS = "keys"
     NAME = "name"
     ROUTE = "route"
     PROXY = "proxy"

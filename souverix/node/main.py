@@ -263,7 +263,7 @@ def relay(config: Path | None, log_level: str, **options: Any) -> None:
     default=0.0,
 )
 def status(state_dir: Path, as_json: bool, only_check: bool, wait_s: float) -> None:
-    """Print what a state directory knows: node, link, fence, backlog, ledger, configuration."""
+    """Print what a state directory knows: node, link, keys, fence, backlog, ledger, configuration."""
     if only_check:
         until_s = time.monotonic() + wait_s
         while not (found := _check(state_dir)).is_in_order and time.monotonic() < until_s:

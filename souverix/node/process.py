@@ -86,7 +86,12 @@ async def run_node(settings: Settings, settings_file: Path | None = None) -> Non
                 lambda advertised: book.learn(advertised, plan.route),
                 refused=refused.set,
             )
-            async with telling_status(state.path, agent.link_status), asyncio.TaskGroup() as tasks:
+            async with (
+                telling_status(
+                    state.path, agent.link_status, settings.tls.key if settings.tls else None
+                ),
+                asyncio.TaskGroup() as tasks,
+            ):
                 renew: Renew = keep_pause
                 if settings.takes_components and not settings.updates_by_service and settings_file:
                     tasks.create_task(supervise_updater(settings_file, state.path, stop))

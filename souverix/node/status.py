@@ -7,14 +7,16 @@ from pathlib import Path
 
 from souverix.agent.v1 import nodelink_pb2
 from souverix.node.clock import timestamp
+from souverix.node.key_status import key_finding
 from souverix.node.link.fences import fence_text
 from souverix.node.link.link_status import LinkStatus
-from souverix.node.link.status_socket import ask_agent
+from souverix.node.link.status_socket import ask_agent, ask_key_file
 from souverix.node.storage.ledger import EntryState
 from souverix.node.storage.node_secrets import NodeSecrets
 from souverix.node.storage.statedir import Database, Row, open_to_read
 from souverix.node.version import PROGRAM
 from souverix.payloads.limited_link import read_usage
+from souverix.trust.files import TrustFiles
 from souverix.v1 import command_pb2
 
 NEWEST_COMMANDS = 5
@@ -34,6 +36,7 @@ def read_status(state_dir: Path) -> list[Status]:
     shared = {
         "link": link_status(state_dir).message,
         "uplink": usage._asdict() if usage.day else None,
+        "keys": _keys(state_dir),
         "secrets_key": NodeSecrets(state_dir).key_id(),
     }
     database = open_to_read(state_dir)
@@ -89,6 +92,13 @@ def lines(status: Status) -> list[str]:
         else:
             result.append(f"  {name.replace('_', ' '):<18} {value or '-'}")
     return result
+
+
+def _keys(state_dir: Path) -> str:
+    if key_file := ask_key_file(state_dir):
+        return key_finding(key_file).message
+    joined = TrustFiles.in_directory(state_dir / "tls").key
+    return key_finding(joined).message if joined.exists() else "none known"
 
 
 def _status(database: Database, row: Row) -> Status:

@@ -193,7 +193,7 @@ def test_a_healthy_site_passes_every_step_and_is_not_disturbed(site: Site) -> No
         (step, "ok") for step in ("settings", "name", "route", "tls", "clock", "identity", "role")
     }
     assert outcomes(site.person()) == steps
-    assert outcomes(site.node()) == steps | {("service", "ok")}
+    assert outcomes(site.node()) == steps | {("keys", "ok"), ("service", "ok")}
     assert outcomes(site.controller()) >= steps | {("service", "ok")}
     assert site.controller(domain=ROOT)["first_failure"] is None
     with_dead_replica = site.node(f"127.0.0.1:{free_port()},{site.address}")

@@ -13,6 +13,7 @@ from souverix.diagnosis.walk import as_warnings, link_role, walk
 from souverix.node.diagnosis.check import Installation, Loaded, load, warnings_about
 from souverix.node.diagnosis.pins import warnings_about_pins
 from souverix.node.errors import OperatorActionRequired, StateUnavailable
+from souverix.node.key_status import key_finding
 from souverix.node.link.addresses import AddressBook
 from souverix.node.status import is_running, link_status
 from souverix.trust.channels import ClientTls
@@ -39,6 +40,10 @@ def examine(installation: Installation, timeout_s: float) -> list[Finding]:
             *warnings_about(settings),
             *warnings_about_pins(installation.file, settings),
         ]
+        if settings.tls is not None:
+            findings.append(key_finding(settings.tls.key))
+            if findings[-1].outcome is Outcome.FAILED:
+                return [*findings, _running_program(installation)]  # each handshake would fail
     test = partial(walk, environment=installation.service.environment, timeout_s=timeout_s)
     with ThreadPoolExecutor() as pool:
         to_controller, *to_enrollment = pool.map(test, _destinations(installation, loaded))

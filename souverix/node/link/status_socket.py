@@ -1,4 +1,4 @@
-"""A running agent tells `status` and `doctor` how its link stands.
+"""A running agent tells `status` and `doctor` how its link stands, and which file has its key.
 
 A file would be wrong when the agent hangs or the disk is full, and would be written at every attempt. So this is a
 socket in Linux's abstract namespace, named after the state directory. It has no permissions: both ends check the user.
@@ -13,6 +13,7 @@ import os
 import socket
 import struct
 from collections.abc import AsyncIterator, Callable
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -29,13 +30,20 @@ _CREDENTIALS = struct.Struct("iII")
 
 
 @contextlib.asynccontextmanager
-async def telling_status(state_dir: Path, status: Callable[[], LinkStatus]) -> AsyncIterator[None]:
+async def telling_status(
+    state_dir: Path, status: Callable[[], LinkStatus], key_file: Path | None
+) -> AsyncIterator[None]:
     """Answers within the block. If another process has taken the name, the agent runs without."""
 
     def answer(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if _user_of(writer.get_extra_info("socket")) in (0, os.geteuid()):
             is_in_order, message = status()
-            writer.write(json.dumps([is_in_order, message[:MAX_MESSAGE_LENGTH]]).encode() + b"\n")
+            # Earlier releases know only the first line.
+            lines = (
+                [is_in_order, message[:MAX_MESSAGE_LENGTH]],
+                key_file and str(key_file.absolute()),
+            )
+            writer.write("".join(json.dumps(line) + "\n" for line in lines).encode())
         writer.close()
 
     with contextlib.ExitStack() as stack:
@@ -46,13 +54,23 @@ async def telling_status(state_dir: Path, status: Callable[[], LinkStatus]) -> A
 
 def ask_agent(state_dir: Path) -> LinkStatus | None:
     """Returns what the agent of a state directory says. None: it gives no answer."""
+    lines = _ask(state_dir)
+    return LinkStatus(*lines[0]) if lines else None
+
+
+def ask_key_file(state_dir: Path) -> Path | None:
+    """Returns the file with the key of the agent's certificate. None: it has none, or does not tell."""
+    return next((Path(line) for line in _ask(state_dir)[1:2] if line), None)
+
+
+def _ask(state_dir: Path) -> list[Any]:
     with contextlib.suppress(OSError, ValueError), socket.socket(socket.AF_UNIX) as connection:
         connection.settimeout(ANSWER_TIMEOUT_S)
         connection.connect(_name(state_dir))
         if _user_of(connection) in (0, state_dir.stat().st_uid):
             with connection.makefile("rb") as answer:
-                return LinkStatus(*json.loads(answer.readline()))
-    return None
+                return [json.loads(line) for line in islice(answer, 2)]
+    return []
 
 
 def _name(state_dir: Path) -> str:

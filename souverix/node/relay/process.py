@@ -143,7 +143,9 @@ async def _run_parts(
     try:
         async with (
             _tunnel(settings, book, certificate),
-            telling_status(state.path, agent.link_status),
+            telling_status(
+                state.path, agent.link_status, settings.tls.key if settings.tls else None
+            ),
             asyncio.TaskGroup() as tasks,
         ):
             tasks.create_task(relay.upstream.run(stop))
