@@ -37,6 +37,7 @@ BENCHMARKS = {
     "console": "tools.benchmarks.console",
     "agent": "tools.benchmarks.agent",
     "quotes": "tools.benchmarks.quotes",
+    "tpm-agent": "tools.benchmarks.tpm_agent",
     "sbom": "tools.benchmarks.sbom",
     "advisories": "tools.benchmarks.advisories",
     "payload": "tools.benchmarks.payload",

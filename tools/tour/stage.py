@@ -39,6 +39,9 @@ SHED_NODE = "shed-unit"
 #: Another one in zone a1. It gets its certificate by enrollment.
 NEW_NODE = "new-unit"
 
+#: Another one in zone a1, if swtpm is installed. Its keys are in a TPM.
+TPM_NODE = "cabinet-unit"
+
 #: Another one in zone a1. The fleet updates the program that runs on it.
 WEB_NODE = "web-unit"
 

@@ -30,6 +30,7 @@ from tools.tour.start import start
 from tools.tour.syncing import sync_ahead_of_schedule
 from tools.tour.takeover import kill_the_master
 from tools.tour.tampering import refuse_a_tampered_backlog
+from tools.tour.tpm_enrolling import enroll_by_tpm
 from tools.tour.updating import refuse_a_forged_release, update_a_program
 
 
@@ -168,6 +169,11 @@ STEPS: Sequence[Step] = (
         "Authority is handed over",
         "The region takes zone a2 over from its controller, as planned: release, then claim.",
         hand_over,
+    ),
+    Step(
+        "A machine enrolls by its TPM",
+        "It brings no secret. It proves that it has a TPM from the maker's list, and that its keys are in it.",
+        enroll_by_tpm,
     ),
 )
 
