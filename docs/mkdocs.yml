@@ -67,6 +67,8 @@ nav:
       - Nodes:
           - how-to/enroll-machines.md
           - how-to/list-endorsement-keys.md
+          - how-to/enroll-by-tpm.md
+          - how-to/move-keys-into-a-tpm.md
           - how-to/replace-a-tpm.md
           - how-to/declare-desired-state.md
           - how-to/tune-drift.md

@@ -156,7 +156,7 @@ def use_tpm(
     replace: bool,
     wait_s: float,
 ) -> None:
-    """Gets a certificate for keys in a TPM, unless the machine has one that works and `replace` is false.
+    """Gets a certificate for keys in a TPM, unless they work already, and neither `replace` nor `token` is given.
 
     An enrolled node stays the same node, unless both `replace` and `pinned` are given. Raises OperatorActionRequired,
     JoinRefused, JoinUnavailable, TrustError.
@@ -189,7 +189,7 @@ def use_tpm(
         except TpmError as error:
             click.echo(str(error), err=True)
         else:
-            if device == in_use and not replace:
+            if device == in_use and not (replace or token):
                 click.echo(f"{own.identity.name} has its keys in the TPM already")
                 return
     device = device or DEFAULT_PATH

@@ -1,4 +1,4 @@
-"""`souverix-node join`: gets this host's certificate with a token, completes its settings, and starts the agent."""
+"""`souverix-node join`: gets this host's certificate, completes its settings, and starts the agent."""
 
 from __future__ import annotations
 
@@ -108,7 +108,7 @@ def join(
     wait_s: float,
     **options: Any,
 ) -> None:
-    """Make this host a node of the domain that TOKEN names, and start its agent.
+    """Make this host a node of the domain that TOKEN names, or that knows its TPM, and start its agent.
 
     The private key is made here, and never leaves this host. The controller must prove its identity before it gets the
     token. If the command was interrupted, repeat it.
@@ -130,6 +130,10 @@ def join(
         if root_fingerprint:
             raise click.UsageError("the token names the root: leave out --root-fingerprint")
     missing = _missing_settings(config, given, state_dir, options)
+    if uses_tpm and not (options["node"] or (given and given.details.name)):
+        missing.pop(
+            "node", None
+        )  # The certificate will name it. Hosts of one image have the same name.
     required = () if given else ("controllers", "enrollment")
     settings = load_settings(config if config.exists() else None, missing, *required)
     files = settings.tls
@@ -210,8 +214,6 @@ def _missing_settings(
         "state_dir": str(state_dir),
         "tls": str(state_dir / "tls"),
     }
-    if token is None and not stated["node"]:
-        del defaults["node"]  # The certificate will name it.
     if updaters := list(options["updaters"]):
         defaults["applications"] = {"updaters": updaters}
         match present.get("applications", defaults["applications"]):

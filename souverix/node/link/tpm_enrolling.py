@@ -41,7 +41,7 @@ from souverix.tpm.errors import TpmError
 from souverix.tpm.keys import NodeKeys
 from souverix.trust import files
 from souverix.trust.bounded_files import read_bounded
-from souverix.trust.certificates import to_der
+from souverix.trust.certificates import identity_of, to_der
 from souverix.trust.errors import FilesUnusable
 from souverix.trust.identity import Kind
 from souverix.trust.keys import MAX_KEY_BYTES, sign_with_tls_key
@@ -160,10 +160,14 @@ class TpmEnrollment:
         answer = await answer_of(verified.route, stub.EnrollByTpm, request)
         if answer.HasField("pending"):
             return PendingApproval.of(answer.pending)
-        # A machine without a name takes the one that it is given.
-        return check_issued(
-            answer.issued, verified.roots, keys.tls, (Kind.NODE,), verified.path, node or None
+        issued = check_issued(
+            answer.issued, verified.roots, keys.tls, (Kind.NODE,), verified.path, None
         )
+        if node not in ("", given := identity_of(issued.certificates[0]).name):
+            raise JoinRefused(
+                f"the controller knows this TPM as {given}, not as {node}: name no node, or that one"
+            )
+        return issued
 
 
 def stored_keys(path: Path) -> NodeKeys | None:
