@@ -23,8 +23,8 @@ POLL_S = 30.0
 
 MAX_PAUSE_S = 240.0
 
-MAX_SIGNING_CHANNELS = 2000
-"""The agent restarts after so many channels with a key in a TPM, because gRPC loses 1.7 kB of memory with each."""
+MAX_SIGNING_CHANNELS = 1000
+"""The agent restarts after so many channels with a key in a TPM, because gRPC loses some 2 kB of memory with each."""
 
 
 @dataclass(eq=False)
