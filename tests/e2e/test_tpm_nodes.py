@@ -323,12 +323,14 @@ def test_a_silent_tpm_hangs_neither_the_agent_nor_its_end(
     machine: Machine, new_tpm: NewTpm
 ) -> None:
     machine.join_listed(tpm := new_tpm())
+    machine.backdate(0.95 * DAY, DAY)  # So the renewal waits for it, too.
     with silent(tpm) as listener:
         machine.start()
         with listener.accept()[0]:
             wait_until(lambda: "not linked" in link_status(machine.disk).message, "its answer")
             machine.agent.process.terminate()
             assert machine.agent.process.wait(DEADLINE_S) == 0
+    machine.agent.stop()
     tpm.stop()
     machine.start()
     wait_until(lambda: str(tpm.path) in link_status(machine.disk).message, "the cause")

@@ -30,7 +30,8 @@ def erase(path: Path) -> None:
         shutil.rmtree(path)
     else:
         path.unlink(missing_ok=True)
-    sync_directory(path.parent)
+    with contextlib.suppress(FileNotFoundError):  # Its directory was erased before.
+        sync_directory(path.parent)
 
 
 @contextlib.contextmanager
