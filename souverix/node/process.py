@@ -117,12 +117,10 @@ async def run_node(settings: Settings, settings_file: Path | None = None) -> Non
                         refused.set,
                         stop.restart,
                     )
-                    tasks.create_task(first_done(watch.run(), stop.wait()))
                     renew = renewer.prepare_pause
-                    tasks.create_task(renewer.run(stop))
-                    tasks.create_task(
-                        watch_for_order(settings, book.enrollment, certificate, refused, stop)
-                    )
+                    order = watch_for_order(settings, book.enrollment, certificate, refused, stop)
+                    for work in (renewer.run(stop), order, watch.run()):  # They can wait for a TPM.
+                        tasks.create_task(first_done(work, stop.wait()))
                 tasks.create_task(agent.run(stop, renew))
         finally:
             await asyncio.to_thread(telemetry.stop)

@@ -16,6 +16,7 @@ from souverix.node.clock import first_set
 from souverix.node.link.connection import Connection
 from souverix.node.link.dialling import Chance
 from souverix.node.link.link_states import ESTABLISHED, LinkState
+from souverix.tasks import first_done
 
 POLL_S = 0.25
 """Pause between two checks whether a visit can end."""
@@ -83,8 +84,11 @@ class Visits:
             await first_set(stop, self._visiting, timeout_s=None)
             if stop.is_set():
                 return
-            self._pause_s = await renew(self.interval_s * (1 - JITTER * self.chance()))
+            await first_done(self._plan_pause(renew), stop.wait())  # A renewal can wait for a TPM.
             await self._complete(stop)
+
+    async def _plan_pause(self, renew: Renew) -> None:
+        self._pause_s = await renew(self.interval_s * (1 - JITTER * self.chance()))
 
     async def _complete(self, stop: asyncio.Event) -> None:
         has_reported = False
