@@ -11,7 +11,7 @@ import hashlib
 import struct
 import uuid
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Final, NamedTuple
+from typing import Final
 
 from souverix.v1.attestation_pb2 import (
     BOOT_LOG_STATE_CHANGED,
@@ -98,12 +98,8 @@ _SHIM_CHECKS_NOTHING: Final = _sha256(variable_data(SHIM_VARIABLE, "MokSBState",
 _DATA_IS_MEASURED: Final = {EV_EFI_VARIABLE_DRIVER_CONFIG, EV_EFI_ACTION}
 
 
-class _Event(NamedTuple):
-    number: int
-    pcr: int
-    type: int
-    digest: bytes
-    data: bytes
+#: PCR, type, digest and data. Named tuples are slow to make.
+_Event = tuple[int, int, bytes, bytes]
 
 
 class _Unusable(Exception):
@@ -125,7 +121,7 @@ def replay(log: bytes, pcr_values: Sequence[bytes]) -> MeasuredBoot:
 def _replay(events: Sequence[_Event], quoted: Sequence[bytes]) -> MeasuredBoot:
     digests: list[list[bytes]] = [[] for _ in quoted]
     starts = [bytes(_SHA256_BYTES)] * len(quoted)
-    for number, pcr, type, digest, data in events:
+    for number, (pcr, type, digest, data) in enumerate(events, 1):
         if type == EV_NO_ACTION:
             if data[:-1] == _STARTUP_LOCALITY:
                 starts[0] = data[-1:].rjust(_SHA256_BYTES, b"\0")
@@ -159,7 +155,7 @@ def _replay(events: Sequence[_Event], quoted: Sequence[bytes]) -> MeasuredBoot:
 
 def _mismatch(events: Sequence[_Event], wrong: Sequence[int]) -> _Unusable:
     """Firmware puts a separator into each of its PCRs. After these, a cut between two events looks like any change."""
-    separated = {each.pcr for each in events if each.type == EV_SEPARATOR}
+    separated = {pcr for pcr, type, _, _ in events if type == EV_SEPARATOR}
     if PROGRAMS_PCR in wrong and len(set(wrong) - separated) > 1:
         text = (
             f"it ends after event {len(events)}, but the TPM has measured more in {_named(wrong)}"
@@ -219,7 +215,7 @@ def _events_in(log: bytes) -> Iterator[_Event]:
                 raise _malformed(number)
             (size,) = _U32.unpack_from(log, offset)
             offset += _U32.size + size
-            yield _Event(number, pcr, type, digest, log[offset - size : offset])
+            yield pcr, type, digest, log[offset - size : offset]
     except struct.error:
         offset = len(log) + 1
     if offset > len(log):

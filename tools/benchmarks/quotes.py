@@ -24,6 +24,7 @@ from controller.fleet.supply.admission_policy import (
     spec_digest,
 )
 from controller.fleet.supply.trust import effective_policy, trust_digest
+from controller.nodelink.attestation import BATCH_SIZE
 from controller.nodelink.attestation_results import draft_decision
 from controller.pki.signing import Ed25519Signer
 from controller.replica.genesis import make_genesis
@@ -45,15 +46,15 @@ from tools.benchmarks.report import RUNS, report, rounded
 from tools.lab.boot import KERNEL, LOADERS, boot, boot_events, started
 from tools.lab.swtpm import Swtpm
 
-#: Statements of each kind in one run: about a second.
-STATEMENTS = 1000
+#: Batches of each kind in one run, as large as the controller's: about half a second.
+BATCHES = 25
 
 TARGET_RATIO = 0.7
 
 _ZONE, _ATTESTER = "zone", Attester("zone-control", "n1", "source", "run")
 
 
-def run(statements: int = STATEMENTS) -> dict[str, Any]:
+def run(batches: int = BATCHES) -> dict[str, Any]:
     """Returns the report. Its value is of later quotes; `first_ratio` compares first quotes with first statements."""
     with tempfile.TemporaryDirectory() as name, Swtpm() as swtpm:
         directory, key = Path(name), NodeKeys.create(swtpm.tpm).attestation
@@ -67,11 +68,16 @@ def run(statements: int = STATEMENTS) -> dict[str, Any]:
         answers = {kind: zone.answer() for kind, zone in zones.items()}
     rates: dict[str, list[float]] = {kind: [] for kind in zones}
     for _ in range(RUNS):
-        for kind, zone in zones.items():
-            began_s = time.process_time()
-            for _ in range(statements):
-                zone.verify(answers[kind])
-            rates[kind].append(statements / (time.process_time() - began_s))
+        took_s = dict.fromkeys(zones, 0.0)
+        # The kinds take turns, so that a change of the machine's speed affects all alike.
+        for _ in range(batches):
+            for kind, zone in zones.items():
+                began_s = time.thread_time()
+                for _ in range(BATCH_SIZE):
+                    zone.verify(answers[kind])
+                took_s[kind] += time.thread_time() - began_s
+        for kind in zones:
+            rates[kind].append(batches * BATCH_SIZE / took_s[kind])
     first, first_software = (statistics.median(rates[each]) for each in ("first", "first_software"))
     return report(
         "quotes",

@@ -361,7 +361,7 @@ async def test_a_clock_behind_that_of_an_unrecorded_quote_is_found(
 
 @pytest.mark.usefixtures("new_tpm")
 def test_the_benchmark_measures_quotes_with_and_without_a_log() -> None:
-    sizes = benchmark.run(statements=5)["size_bytes"]
+    sizes = benchmark.run(batches=1)["size_bytes"]
     assert sizes["first"] - sizes["later"] > len(log_of(boot_events()))
     assert sizes["later"] - sizes["software"] < 256
 
