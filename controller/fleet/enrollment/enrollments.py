@@ -11,7 +11,7 @@ from copy import deepcopy
 from typing import NamedTuple
 
 from controller.fleet.enrollment import hardware, tokens
-from controller.fleet.enrollment.bindings import binding_of
+from controller.fleet.enrollment.bindings import binding_of, recorded_binding
 from controller.fleet.enrollment.errors import EnrollmentRefused, QueueFull
 from controller.fleet.enrollment.stages import Stage, Step, after, stage_at
 from controller.fleet.facts import Facts, domains_of, home_of, resource_name, timestamp
@@ -156,6 +156,9 @@ def admit(
     ):
         if not earlier.certificate:
             _check_files_allowed(facts, token, newcomer)
+            # A list has given the name to a TPM while this machine waited.
+            if not token.spec.node and recorded_binding(facts, newcomer.node, own_domain):
+                raise name_taken(newcomer.node)
         return _admit_repeated(earlier, newcomer, now_ms, issue_certificate)
     if tokens.is_used_up(token):
         raise tokens.used_up(token, presented)

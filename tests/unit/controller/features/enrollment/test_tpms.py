@@ -318,8 +318,12 @@ async def test_a_revoked_node_comes_back_only_with_a_new_token(site: Site) -> No
     assert not await node.enroll()
 
 
-async def test_a_token_for_the_node_releases_its_tpm(site: Site) -> None:
-    node, plain = await site.bound(), await site.in_files()
+async def test_only_a_token_for_the_node_releases_its_tpm(site: Site) -> None:
+    waiting = (await site.zone.token(needs_approval=True), "n1", new_tls_key())
+    await site.zone.enroll(*waiting)
+    node = await site.bound()
+    await refused(site.zone.enroll(*waiting), "is taken")
+    plain = await site.in_files()
     assert not site.binding().endorsement_key
     assert site.zone.audited("node.tpm_released")
     await plain.recover(new_tls_key())
