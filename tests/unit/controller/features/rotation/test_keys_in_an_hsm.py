@@ -1,0 +1,54 @@
+"""The key of a region's authority moves into SoftHSM, and is replaced there."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from controller.fleet.attention.signals import AuthorityKeySignal
+from souverix.trust.pkcs11.keys import Pkcs11Key
+from tests.softhsm import SoftHsm
+from tests.unit.controller.features.rotation.rotating import REGION, ZONE, tree_in
+from tools.lab.rotation import FINISH, SWITCH
+from tools.lab.waiting import until
+
+
+async def test_a_key_moves_in_and_a_rotation_waits_for_the_hsm(
+    hsm: SoftHsm, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("controller.features.rotation.reconciler.KEY_RETRY_S", 0.5)
+    async with tree_in(tmp_path / "tree", monkeypatch) as tree:
+        before, settings = tree.credentials(REGION).authorities, tree.federation.config_path(REGION)
+        await tree.stop(REGION)
+        setting = f'[authority]\nkey = "{hsm.uri("region")}"'
+        settings.write_text(settings.read_text().replace("[authority]", setting))
+        await tree.start(REGION)
+        host = tree.hosts[REGION]
+        issuer, store = host.issuer, host.replica.keys.store
+        assert issuer is not None
+
+        def signals() -> str:
+            return str(list(host.signals.read(AuthorityKeySignal)))
+
+        def stored() -> list[bytes]:
+            return [entry for name, entry in store.shared.entries.items() if "authority" in name]
+
+        await until(lambda: "ca-key.pem still holds a key" in signals(), "the move")
+        assert issuer.uses_pkcs11
+        assert issuer.authority().certificates == before
+
+        with hsm.removed():
+            await asyncio.to_thread(tree.operator.start, REGION)
+            await until(lambda: "a rotation waits" in str(issuer.key_problems), "the problem")
+            assert len(stored()) == 1
+        for step in (SWITCH, FINISH):
+            await asyncio.to_thread(tree.operator.advance, REGION, step)
+            assert not any(b"PRIVATE KEY" in entry for entry in stored())
+
+        key: object = issuer.authority().key
+        assert isinstance(key, Pkcs11Key)
+        assert key.uri.label.startswith("region@")
+        assert key.public_key() != before[0].public_key()
+        assert tree.credentials(ZONE).authorities[1].public_key() == key.public_key()
