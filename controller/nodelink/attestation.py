@@ -45,6 +45,7 @@ from federation.events.aspects import (
     SUPPLY_POLICY,
 )
 from federation.events.chain import Verifier
+from federation.events.identifiers import Aspect
 from federation.state.applied import Applied
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import nodelink_pb2
@@ -178,13 +179,11 @@ class AttestationScheduler:
 
     def _changes_programs(self, applied: Applied) -> bool:
         """Returns whether a commit may change which kernels and boot loaders are of verified releases."""
+        aspects: tuple[Aspect, ...] = (ARTIFACT, ARTIFACT_VERDICT, EXISTENCE)
         specs = (
             ARTIFACT.read(self._replica.state, key.domain, key.subject)
-            for key in (
-                *applied.of(ARTIFACT),
-                *applied.of(ARTIFACT_VERDICT),
-                *applied.of(EXISTENCE),
-            )
+            for aspect in aspects
+            for key in applied.of(aspect)
             if key.subject.startswith("artifacts/")
         )
         return bool(applied.of(SUPPLY_POLICY)) or any(

@@ -37,8 +37,8 @@ from souverix.agent.v1.nodelink_pb2 import AttestationStatement
 from souverix.internal.v1.facts_pb2 import Existence, Placement
 from souverix.node.host.linux_host import LinuxHost
 from souverix.node.work.attestation import add_registers, sign
+from souverix.node.work.quoting import quote
 from souverix.tpm.keys import NodeKeys, TpmKey
-from souverix.tpm.quoting import quote
 from souverix.trust.agent_proofs import Attester
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import artifact_pb2, attestation_pb2, tpm_pb2

@@ -141,7 +141,7 @@ class Attestations:
             await asyncio.to_thread(sign, self.key_file, attester, statement)
             return
         # Nodes without a TPM do not load its modules.
-        from souverix.tpm.quoting import quote
+        from souverix.node.work.quoting import quote
 
         log_file = Path(self.settings.boot_log)
         await keys.tpm.run(

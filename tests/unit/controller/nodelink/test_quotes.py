@@ -25,9 +25,9 @@ from controller.fleet.supply.admission_policy import AdmissionPolicy
 from souverix.agent.v1.nodelink_pb2 import AttestationStatement
 from souverix.internal.v1.facts_pb2 import Existence
 from souverix.node.work.attestation import Attestations
+from souverix.node.work.quoting import quote
 from souverix.tpm.connection import Command, Connection
 from souverix.tpm.keys import NodeKeys
-from souverix.tpm.quoting import quote
 from souverix.trust.agent_proofs import MAX_BOOT_LOG_BYTES, Attester, statement_message
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import artifact_pb2, attestation_pb2, tpm_pb2
@@ -58,6 +58,8 @@ ATTESTER = Attester(CONTROLLER, "n1", "s1", "run-1")
 
 class Machine:
     """The node n1, with a TPM."""
+
+    keys: NodeKeys
 
     def __init__(self, swtpm: Swtpm, directory: Path) -> None:
         self.swtpm, self.log = swtpm, directory / "boot.log"
