@@ -146,8 +146,8 @@ class _Explainer:
             yield from self._key(self._node_key(ACTUAL_STATE), _INPUT)
             yield from self._followed() if path.startswith(POLICIES) else self._governing()
             yield from self._key(self._node_key(DRIFT_WAIVER), _INPUT)
-        elif path in INPUTS_BY_PATH:
-            for aspect in INPUTS_BY_PATH[path]:
+        elif inputs := INPUTS_BY_PATH.get(".".join(path.split(".")[:2])):
+            for aspect in inputs:
                 yield from self._key(self._node_key(aspect), _INPUT)
         elif part == LIFECYCLE and rest != "recorded_phase" and (reason := self._update_reason()):
             yield from self._key(self._node_key(ACTUAL_STATE), _DECIDES, reason)
@@ -261,7 +261,8 @@ def _why_lost(winner: Precedence, loser: Precedence) -> str:
 def _reason_of(write: Write) -> str:
     """Returns the reason in an event, with its evidence if there is any."""
     body = write.body()
-    return ": ".join(filter(None, (getattr(body, name, "") for name in ("reason", "evidence"))))
+    stated = (getattr(body, name, "") for name in ("reason", "evidence"))
+    return ": ".join(each for each in stated if each and isinstance(each, str))
 
 
 def _path_of(field: str) -> str:

@@ -89,11 +89,8 @@ def _steps_with_tpm(node: node_pb2.Node, facts: Facts, now_ms: int) -> Iterator[
     if quote is None or attested is None:
         yield "boot", TRUST_BASIS_NONE, "no quote by this attestation key is known here"
     elif quote.boot.log_state != attestation_pb2.BOOT_LOG_STATE_MATCHES:
-        yield (
-            "boot",
-            TRUST_BASIS_NONE,
-            quote.boot.message or enum_field_name(quote.boot, "log_state"),
-        )
+        state = enum_field_name(quote.boot, "log_state")
+        yield "boot", TRUST_BASIS_NONE, f"the boot log is {state}: {quote.boot.message}"
     else:
         time = f"{attested.statement_time.ToDatetime():%Y-%m-%d %H:%M} UTC"
         secure_boot = _SECURE_BOOT.get(quote.boot.secure_boot, "not measured")
