@@ -57,6 +57,7 @@ from souverix.node.work.scripts import Scripts
 from souverix.node.work.sent_secrets import SentSecrets
 from souverix.node.work.upcoming import UpcomingContent
 from souverix.payloads.download import download
+from souverix.tasks import first_done
 from souverix.telemetry.port import OFF, Telemetry
 from souverix.trust.agent_proofs import SIGNED_KINDS, signed_frame_message
 from souverix.trust.files import Credentials
@@ -232,7 +233,7 @@ class Agent:
             tasks.create_task(self._applier.secrets.run(stop, self._report_change))
             tasks.create_task(self._upcoming.run(stop))
             tasks.create_task(self._components.run(stop, self._report_change, self._report_update))
-            tasks.create_task(self._attestations.run(stop))
+            tasks.create_task(first_done(self._attestations.run(stop), stop.wait()))
             tasks.create_task(self._reporter.run(stop, self._settings.report_interval_s))
             if self._settings.event_socket:
                 path, events = self._settings.event_socket, self._reporter.events
