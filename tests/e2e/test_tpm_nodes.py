@@ -215,7 +215,7 @@ def test_a_listed_machine_learns_its_name_and_has_no_key_on_its_disk(
     machine.link()
     assert not any(b"PRIVATE KEY" in file.read_bytes() for file in machine.tls.glob("*.pem"))
     assert not (machine.disk / "secrets.key").exists()
-    doctor = forked_programs.run(machine.command("doctor"))
+    doctor = forked_programs.run(machine.command("doctor", "--timeout", "60"))
     assert f"accepted as node:{machine.name}" in doctor.stdout, doctor
     machine.agent.process.terminate()
     assert machine.agent.process.wait(DEADLINE_S) == 0

@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import Any
 
 import grpc
 import pytest
@@ -38,13 +39,13 @@ class Site:
     address: str
     in_file: ClientTls
 
-    def channel(self) -> grpc.Channel:
+    def channel(self) -> Any:
         """gRPC's thread for the channel inherits from a daemon, so that a failed test cannot hang pytest."""
         tls = ClientTls.of(self.files.read(), self.in_file.server_name)
         return self.tpm.tpm.submit(lambda: open_blocking_channel(self.address, (), tls)).result()
 
 
-def answer(channel: grpc.Channel) -> str:
+def answer(channel: Any) -> str:
     with channel, pytest.raises(grpc.RpcError) as raised:
         channel.unary_unary("/no/Method")(b"", timeout=DEADLINE_S)
     return str(raised.value.details())
