@@ -15,6 +15,8 @@ from souverix.cli.exit_codes import ExitCode
 from souverix.client.errors import BadInput
 from souverix.node.link.certificates import AgentCertificate
 from souverix.node.logs import EventLog
+from souverix.trust import secret_messages
+from souverix.trust.agent_proofs import encryption_key_message
 from souverix.trust.documents import document_of
 from souverix.trust.identity import Kind
 from souverix.trust.secret_values import decrypted
@@ -131,7 +133,8 @@ def confirmed(
     tree: CertificateTree, node: str, kind: Kind = Kind.NODE, domain: str = "edge-zone-a1"
 ) -> Any:
     files = tree.leaf(domain, kind, node)
-    return AgentCertificate(files, EventLog(node)).confirmed(PUBLIC_KEY)
+    own = AgentCertificate(files, EventLog(node)).current()
+    return secret_messages.confirmed(PUBLIC_KEY, encryption_key_message(node, PUBLIC_KEY), own)
 
 
 def test_by_tls_the_nodes_certificate_must_confirm_its_key(
