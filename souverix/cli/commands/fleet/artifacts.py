@@ -17,8 +17,8 @@ import click
 from cryptography import x509
 
 from souverix.cli import listing, options, verbs
-from souverix.cli.commands.fleet.measurements import efi_program, expected_measurements
 from souverix.cli.commands.fleet.payloads import digest_of, release_files, upload_file
+from souverix.cli.commands.measurements import efi_program, expected_measurements
 from souverix.cli.editing import add_edit, add_label
 from souverix.cli.output.output import Cell
 from souverix.cli.output.table import Minor, Wide
