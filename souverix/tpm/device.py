@@ -106,7 +106,10 @@ class Tpm:
         return await asyncio.wrap_future(self.submit(function))
 
     def endorsement_keys(self) -> list[EndorsementKey]:
-        """The keys that have a certificate in the TPM. If none has one, all that the TPM can derive."""
+        """The keys that have a certificate in the TPM. If none has one, all that the TPM can derive.
+
+        Raises TpmUnavailableError if there is none.
+        """
         keys = []
         with self._connected(_ENDORSEMENT_TIMEOUT_FACTOR) as connection:
             certificates = {

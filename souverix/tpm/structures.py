@@ -68,7 +68,7 @@ class Reader:
         self._offset = 0
 
     def take(self, size_bytes: int) -> bytes:
-        """The next bytes."""
+        """The next bytes. Raises StructureError."""
         start, self._offset = self._offset, self._offset + size_bytes
         if self._offset > len(self._data):
             raise StructureError("a TPM structure ends too early")
@@ -87,7 +87,7 @@ class Reader:
         return self.take(len(self._data) - self._offset)
 
     def selection(self) -> dict[str, tuple[int, ...]]:
-        """A TPML_PCR_SELECTION, in its order. A bank of an unknown hash is named by its number."""
+        """A TPML_PCR_SELECTION, in its order. A bank of an unknown hash is named by its number. Raises StructureError."""
         banks = {}
         for _ in range(self.number(4)):
             number = self.number(2)
@@ -99,7 +99,7 @@ class Reader:
         return banks
 
     def end(self) -> None:
-        """Checks that nothing is left."""
+        """Checks that nothing is left. Raises StructureError."""
         if self._offset != len(self._data):
             raise StructureError("a TPM structure is followed by other data")
 
