@@ -8,14 +8,14 @@ import sys
 import time
 from pathlib import Path
 
-from souverix.trust.errors import TrustError
-from souverix.trust.pkcs11.keys import (
+from souverix.pkcs11.keys import (
     as_signing_key,
     open_key,
     stored_key,
 )
-from souverix.trust.pkcs11.options import ask_pin
-from souverix.trust.pkcs11.uri import is_uri
+from souverix.pkcs11.options import ask_pin
+from souverix.pkcs11.uri import is_uri
+from souverix.trust.errors import TrustError
 
 if "GRPC_VERBOSITY" not in os.environ:
     os.environ["GRPC_VERBOSITY"] = (

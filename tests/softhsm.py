@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from souverix.trust.pkcs11.process import stop_processes
-from souverix.trust.pkcs11.uri import KeyUri
+from souverix.pkcs11.process import stop_processes
+from souverix.pkcs11.uri import KeyUri
 
 MODULE = Path("/usr/lib/softhsm/libsofthsm2.so")
 PIN = "only-for-a-trial"
@@ -59,8 +59,8 @@ def softhsm_in(directory: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Sof
     if not (MODULE.exists() and shutil.which("pkcs11-tool")):
         pytest.skip("needs Debian's softhsm2 and opensc")
     monkeypatch.setenv("SOFTHSM2_CONF", str(directory / "softhsm2.conf"))
-    monkeypatch.setattr("souverix.trust.pkcs11.process.PAUSE_S", 0)
-    monkeypatch.setattr("souverix.trust.pkcs11.process.THREAD_WAIT_S", 60)
+    monkeypatch.setattr("souverix.pkcs11.process.PAUSE_S", 0)
+    monkeypatch.setattr("souverix.pkcs11.process.THREAD_WAIT_S", 60)
     monkeypatch.setattr("controller.pki.signing_queue.MAX_WAIT_S", 60)
     try:
         yield SoftHsm(directory)

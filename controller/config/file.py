@@ -16,11 +16,11 @@ from controller.config.sections import (
 )
 from souverix.dial.proxies import ip_of, join, split
 from souverix.formats.backup.keys import parse_recipient
+from souverix.pkcs11.uri import KeyUri
 from souverix.settings.addresses import host_of, is_loopback, is_private_url, shared_ports
 from souverix.settings.declaration import from_table
 from souverix.settings.toml_file import read_toml
 from souverix.trust.errors import KeyUnreadable
-from souverix.trust.pkcs11.uri import KeyUri
 
 #: Sections with settings for single domains, which take their defaults from the section.
 _DOMAIN_SECTIONS: dict[str, type] = {

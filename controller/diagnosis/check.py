@@ -31,12 +31,12 @@ from controller.replica.tree_position import position_problems
 from controller.sync.strategy import Strategy, strategy_of
 from souverix.diagnosis.findings import Finding, Outcome, Step
 from souverix.diagnosis.service import why_not_here, why_unwritable
+from souverix.pkcs11.keys import Pkcs11Key
 from souverix.telemetry.port import TelemetryUnavailable
 from souverix.telemetry.settings import TelemetrySettings
 from souverix.telemetry.started import import_exporters
 from souverix.trust.channels import ClientTls
 from souverix.trust.files import Credentials
-from souverix.trust.pkcs11.keys import Pkcs11Key
 
 
 @dataclass(frozen=True, slots=True)

@@ -35,6 +35,11 @@ from souverix.diagnosis.service import Service
 from souverix.join.errors import JoinRefused, JoinUnavailable
 from souverix.join.listener import Pinned, ask_controller
 from souverix.join.service import SETTINGS_DIRECTORY, start_service
+from souverix.pkcs11.keys import (
+    ensure_authority_key,
+)
+from souverix.pkcs11.options import new_key_option
+from souverix.pkcs11.uri import KeyUri
 from souverix.settings.addresses import address_of, is_host, is_ip_address, is_loopback
 from souverix.settings.options import combined, option
 from souverix.trust.authority import Authority, ServerNames
@@ -42,11 +47,6 @@ from souverix.trust.errors import TrustError
 from souverix.trust.files import read_roots, write_file
 from souverix.trust.identity import Kind
 from souverix.trust.keys import TlsKey, new_tls_key, to_pem
-from souverix.trust.pkcs11.keys import (
-    ensure_authority_key,
-)
-from souverix.trust.pkcs11.options import new_key_option
-from souverix.trust.pkcs11.uri import KeyUri
 
 #: The user of the service, as the packages create it.
 SERVICE_USER = "souverix"

@@ -21,6 +21,12 @@ from federation.events.identifiers import controller_id_of
 from souverix.agent.v1 import join_pb2
 from souverix.formats.backup.keys import new_key
 from souverix.join.token import Token
+from souverix.pkcs11.keys import (
+    ensure_authority_key,
+    ensure_signing_key,
+)
+from souverix.pkcs11.options import ask_pin, new_key_option
+from souverix.pkcs11.uri import KeyUri
 from souverix.settings.addresses import address_of
 from souverix.settings.options import option
 from souverix.trust.authority import Authority, new_root
@@ -28,12 +34,6 @@ from souverix.trust.certificates import fingerprint
 from souverix.trust.files import write_authority, write_file
 from souverix.trust.identity import check_identity_name
 from souverix.trust.keys import SigningKey, new_tls_key, to_pem
-from souverix.trust.pkcs11.keys import (
-    ensure_authority_key,
-    ensure_signing_key,
-)
-from souverix.trust.pkcs11.options import ask_pin, new_key_option
-from souverix.trust.pkcs11.uri import KeyUri
 from souverix.v1 import enrollment_pb2
 
 #: Random bytes in a generated passphrase.

@@ -17,6 +17,8 @@ from controller.pki.signing_queue import SigningQueue
 from controller.scheduling.steady_clock import utc_now
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import join_pb2
+from souverix.pkcs11.keys import read_authority_key
+from souverix.pkcs11.uri import KeyUri
 from souverix.trust.authority import Authority, ServerNames
 from souverix.trust.certificates import (
     check_issued,
@@ -36,7 +38,6 @@ from souverix.trust.errors import (
 from souverix.trust.files import ReloadedAuthority
 from souverix.trust.identity import Kind, dns_name_of, nodes_name_of
 from souverix.trust.keys import NamedKey
-from souverix.trust.pkcs11.uri import KeyUri
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -247,7 +248,9 @@ class Issuer:
 def configured_authority(section: AuthoritySection) -> ReloadedAuthority | None:
     """Returns the files of the authority, if the settings name some. They count until the key store has one."""
     passphrase = Path(section.passphrase_file) if section.passphrase_file else None
-    return ReloadedAuthority(Path(section.directory), passphrase) if section.directory else None
+    if not section.directory:
+        return None
+    return ReloadedAuthority(Path(section.directory), passphrase, read_authority_key)
 
 
 def load_issuer(

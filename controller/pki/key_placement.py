@@ -7,12 +7,12 @@ from pathlib import Path
 from typing import cast
 
 from controller.config.sections import AuthoritySection
+from souverix.pkcs11.keys import Pkcs11Key, import_key, key_at
+from souverix.pkcs11.uri import KeyUri, is_uri
 from souverix.trust.bounded_files import read_bounded
 from souverix.trust.errors import FilesUnusable
 from souverix.trust.files import AUTHORITY_KEY_FILE
 from souverix.trust.keys import MAX_KEY_BYTES, TlsKey
-from souverix.trust.pkcs11.keys import Pkcs11Key, import_key, key_at
-from souverix.trust.pkcs11.uri import KeyUri, is_uri
 
 
 def is_placed(key: TlsKey, uri: KeyUri) -> bool:

@@ -21,6 +21,9 @@ from cryptography import x509
 
 from controller.config.named_files import KEY_DIRECTORY, SHARED_KEYS_FILE
 from controller.pki.signing import Ed25519Signer
+from souverix.pkcs11.keys import (
+    read_authority_key,
+)
 from souverix.trust.authority import Authority
 from souverix.trust.bounded_files import read_bounded
 from souverix.trust.certificates import parse_pem, to_pem
@@ -29,9 +32,6 @@ from souverix.trust.errors import FilesUnusable, KeyUnreadable
 from souverix.trust.files import TrustFiles, write_file, write_identity, write_roots
 from souverix.trust.keys import read_signing_key
 from souverix.trust.keys import to_pem as key_to_pem
-from souverix.trust.pkcs11.keys import (
-    read_authority_key,
-)
 
 #: The entry with the domain's authority, as `authority_pem` makes it.
 AUTHORITY = "authority"

@@ -69,7 +69,7 @@ class SigningQueue:
         submit: Callable[[Callable[[Proposal], T]], Awaitable[R]],
         decide: Callable[[Proposal], T],
     ) -> R:
-        """Submits a decision that calls `result_of`. Raises what `submit` and `run` raise."""
+        """Submits a decision that calls `result_of`. Raises `KeyUnavailable`, and what `submit` raises."""
         made: list[tuple[object, Any]] = []
 
         def with_signatures(proposal: Proposal) -> T:
@@ -88,7 +88,10 @@ class SigningQueue:
         raise KeyUnavailable("the request has changed each time while the PKCS#11 token signed it")
 
     def result_of(self, sign: Callable[..., T], *arguments: object) -> T:
-        """In a decision: returns the result of a function that signs. Each run must pass equal arguments."""
+        """In a decision: returns the result of a function that signs. Each run must pass equal arguments.
+
+        Raises `_SignatureNeeded`, which `submit` catches, and `RuntimeError` outside of `submit`.
+        """
         if self._made is None:
             raise RuntimeError("a decision that signs must be submitted by Issuer.submit")
         results: list[T] = [result for call, result in self._made if call == (sign, *arguments)]

@@ -53,6 +53,9 @@ AUTHORITY_FILE = "ca.pem"
 
 T = TypeVar("T")
 
+#: Returns an authority's key for the content of its file, its passphrase, and the public key of its certificate.
+KeyReader = Callable[[bytes, bytes | None, object], TlsKey]
+
 _KEY_BLOCK = re.compile(
     rb"-----BEGIN [A-Z ]*PRIVATE KEY-----.*?-----END [A-Z ]*PRIVATE KEY-----", re.DOTALL
 )
@@ -214,7 +217,8 @@ class ReloadedCredentials(Reloaded[Credentials]):
 class ReloadedAuthority:
     """An authority that is reloaded from its files. Its passphrase is the first line of `passphrase_file`."""
 
-    def __init__(self, directory: Path, passphrase_file: Path | None) -> None:
+    def __init__(self, directory: Path, passphrase_file: Path | None, read_key: KeyReader) -> None:
+        self._read_key = read_key
         self.directory = directory
         self._passphrase_file = passphrase_file
         self._stamp: object = None
@@ -230,27 +234,28 @@ class ReloadedAuthority:
             passphrase = None
             if self._passphrase_file is not None:
                 passphrase = read_bounded(self._passphrase_file, MAX_KEY_BYTES).split(b"\n")[0]
-            self._read = read_authority(self.directory, passphrase, at)
+            self._read = read_authority(self.directory, passphrase, at, self._read_key)
             self._stamp = stamp
         return self._read
+
+
+def _in_software(pem: bytes, passphrase: bytes | None, _public_key: object) -> TlsKey:
+    return read_tls_key(pem, passphrase)
 
 
 def read_authority(
     directory: Path,
     passphrase: bytes | None,
     at: datetime,
-    ask_pin: Callable[[str], bytes] | None = None,
+    read_key: KeyReader = _in_software,
 ) -> Authority:
     """Reads an authority's key and certificates from a directory. Raises `FilesUnusable`, `KeyUnreadable`."""
-    # Agents read no authority, and save the memory.
-    from souverix.trust.pkcs11.keys import read_authority_key
-
     file = directory / AUTHORITY_FILE
     certificates = _parsed(file, read_bounded(file, MAX_PEM_BYTES))
     path = directory / AUTHORITY_KEY_FILE
     key_pem = read_bounded(path, MAX_KEY_BYTES)
     _check_private(path)
-    key = read_authority_key(key_pem, passphrase, certificates[0].public_key(), ask_pin)
+    key = read_key(key_pem, passphrase, certificates[0].public_key())
     try:
         return Authority.opened(key, certificates, read_roots(directory / ROOTS_FILE), at)
     except CertificateRefused as error:

@@ -143,7 +143,7 @@ def _read(pem: bytes, passphrase: bytes | None) -> object:
             f"a key of {len(pem)} bytes is too large; at most {MAX_KEY_BYTES} are read"
         )
     if pem.startswith(b"pkcs11:"):
-        raise KeyUnreadable("only keys of roots, authorities and signers can be in a PKCS#11 token")
+        raise KeyUnreadable("this key must be in a file: a PKCS#11 URI is not accepted here")
     try:
         return serialization.load_pem_private_key(pem, password=passphrase)
     except TypeError as error:

@@ -43,7 +43,7 @@ INIT = ("init", "global", "--trust-domain", "fleet.example", "--admin", "alice")
 def fleet(hsm: SoftHsm, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Fleet]:
     monkeypatch.setitem(CONSTANTS, "controller.features.access.authority_key.CHECK_INTERVAL_S", 0.3)
     monkeypatch.setitem(CONSTANTS, "controller.features.enrollment.renewal.RENEWABLE_AT", 0)
-    monkeypatch.setitem(CONSTANTS, "souverix.trust.pkcs11.process.HUNG_S", 600)
+    monkeypatch.setitem(CONSTANTS, "souverix.pkcs11.process.HUNG_S", 600)
     fleet = Fleet(tmp_path)
     options = ("--offline-dir", tmp_path / "offline", "--authority-key", str(hsm.uri("global")))
     token = fleet.install("global", *INIT, *options).stdout

@@ -59,8 +59,8 @@ def test_an_environment_has_what_its_programs_import(
     }
     if "souverix.templates.rendering" in modules:  # it starts this one as a process
         modules |= graph.find_upstream_modules("souverix.templates.sandbox")
-    if "souverix.trust.pkcs11.options" in modules:  # its commands take URIs, and start this one
-        modules |= graph.find_upstream_modules("souverix.trust.pkcs11.worker")
+    if "souverix.pkcs11.process" in modules:  # likewise
+        modules |= graph.find_upstream_modules("souverix.pkcs11.worker")
     libraries = {module for module in modules if graph.is_module_squashed(module)}
     packages = {package_of(module) for module in modules - libraries} - IN_ALL | programs
     assert environment["packages"] == sorted(packages)

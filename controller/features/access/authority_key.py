@@ -10,9 +10,9 @@ from contextlib import suppress
 from controller.fleet.attention.signals import AuthorityKeySignal
 from controller.fleet.enrollment.errors import AuthorityNotHeld
 from controller.pki.issuing import Issuer
+from souverix.pkcs11.keys import Pkcs11Key
 from souverix.trust.errors import KeyUnavailable
 from souverix.trust.files import ReloadedCredentials
-from souverix.trust.pkcs11.keys import Pkcs11Key
 
 _log = logging.getLogger(__name__)
 

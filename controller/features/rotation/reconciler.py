@@ -38,15 +38,15 @@ from federation.events.aspects import CERTIFICATE_AUTHORITY, TRUST_REPORT
 from federation.state.state import Applied
 from federation.writes.proposal import Proposal
 from souverix.internal.v1.facts_pb2 import CertificateAuthority, TrustReport
-from souverix.trust.authority import Authority, new_request, requested_key
-from souverix.trust.certificates import fingerprint, identity_of, issuer_among, key_hash_of, to_der
-from souverix.trust.errors import KeyUnavailable
-from souverix.trust.keys import NamedKey, TlsKey, new_tls_key, public_key_hash, to_pem
-from souverix.trust.pkcs11.keys import (
+from souverix.pkcs11.keys import (
     Pkcs11Key,
     ensure_authority_key,
     read_authority_key,
 )
+from souverix.trust.authority import Authority, new_request, requested_key
+from souverix.trust.certificates import fingerprint, identity_of, issuer_among, key_hash_of, to_der
+from souverix.trust.errors import KeyUnavailable
+from souverix.trust.keys import TlsKey, new_tls_key, public_key_hash, to_pem
 
 _log = logging.getLogger(__name__)
 
@@ -270,9 +270,7 @@ class RotationReconciler(Reconciler[str]):
 
     async def _request(self, trust: DomainTrust) -> bytes:
         key = self._spares().get(SPARE + trust.rotation.id)
-        if isinstance(key, NamedKey):
-            return await asyncio.to_thread(new_request, key)
-        return b"" if key is None else new_request(key)
+        return b"" if key is None else await asyncio.to_thread(new_request, key)
 
     def _lacks_key(self, trust: DomainTrust) -> bool:
         if self._issuer is None or not trust.rotation.signed:

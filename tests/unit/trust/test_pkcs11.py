@@ -10,20 +10,20 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from pkcs11 import TokenFlag
 
-from souverix.trust.errors import KeyUnavailable, KeyUnreadable
-from souverix.trust.evidence.envelopes import read_envelope, signed_by
-from souverix.trust.evidence.release_statements import PrivateKey, sign_envelope
-from souverix.trust.keys import SigningKey, new_tls_key, read_signing_key, read_tls_key
-from souverix.trust.pkcs11 import process
-from souverix.trust.pkcs11.keys import (
+from souverix.pkcs11 import process
+from souverix.pkcs11.keys import (
     ensure_authority_key,
     ensure_signing_key,
     import_key,
     key_at,
     open_key,
 )
-from souverix.trust.pkcs11.uri import KeyUri
-from souverix.trust.pkcs11.worker import check_pin_may_be_tried
+from souverix.pkcs11.uri import KeyUri
+from souverix.pkcs11.worker import check_pin_may_be_tried
+from souverix.trust.errors import KeyUnavailable, KeyUnreadable
+from souverix.trust.evidence.envelopes import read_envelope, signed_by
+from souverix.trust.evidence.release_statements import PrivateKey, sign_envelope
+from souverix.trust.keys import SigningKey, new_tls_key, read_signing_key, read_tls_key
 from tests.softhsm import PIN, SoftHsm, halted_module
 
 URI = "pkcs11:token=a;object=b?module-path=/m.so&pin-source=/pin"
@@ -61,7 +61,7 @@ def test_an_unclear_uri_is_refused_and_not_quoted(text: str) -> None:
 
 def test_keys_for_tls_and_for_the_log_cannot_be_named() -> None:
     for read in (read_tls_key, read_signing_key):
-        with pytest.raises(KeyUnreadable, match="only keys of roots"):
+        with pytest.raises(KeyUnreadable, match="must be in a file"):
             read(URI.encode())
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 
 import click
@@ -11,6 +12,7 @@ from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePublicKey
 
 from souverix.cli.exit_codes import ExitCode
 from souverix.client.errors import ClientError
+from souverix.pkcs11.keys import read_authority_key
 from souverix.trust.authority import MAX_REQUEST_BYTES, Authority, requested_key
 from souverix.trust.bounded_files import read_bounded
 from souverix.trust.certificates import MAX_PEM_BYTES, MAX_ROOTS, parse_der, parse_pem
@@ -61,7 +63,8 @@ def open_authority(directory: Path, passphrase: bytes | None) -> Authority:
         passphrase = None
     elif passphrase is None:
         passphrase = ask_passphrase(f"Passphrase of {directory / AUTHORITY_KEY_FILE}")
-    return read_authority(directory, passphrase, datetime.now(UTC), ask_passphrase)
+    read_key = partial(read_authority_key, ask_pin=ask_passphrase)
+    return read_authority(directory, passphrase, datetime.now(UTC), read_key)
 
 
 def ask_passphrase(prompt: str, *, twice: bool = False) -> bytes:

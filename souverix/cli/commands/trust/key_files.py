@@ -12,14 +12,14 @@ from souverix.cli import options
 from souverix.cli.commands.trust.authority_files import ask_passphrase, passphrase_in, require_new
 from souverix.cli.session import Session, Verbs
 from souverix.client.errors import BadInput
+from souverix.pkcs11.keys import ensure_signing_key, import_key, open_key, stored_key
+from souverix.pkcs11.options import ask_pin
+from souverix.pkcs11.uri import EXAMPLE, KeyUri, is_uri
 from souverix.settings.options import option
 from souverix.trust.evidence.keys import SUPPORTED_KEYS, is_supported
 from souverix.trust.evidence.release_statements import PrivateKey
 from souverix.trust.files import write_file
 from souverix.trust.keys import NamedKey, is_encrypted, to_pem
-from souverix.trust.pkcs11.keys import ensure_signing_key, import_key, open_key, stored_key
-from souverix.trust.pkcs11.options import ask_pin
-from souverix.trust.pkcs11.uri import EXAMPLE, KeyUri, is_uri
 
 group = Verbs(
     "key",

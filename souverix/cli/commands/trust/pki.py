@@ -36,6 +36,11 @@ from souverix.cli.output.output import Output, styled
 from souverix.cli.output.times import parse_duration
 from souverix.cli.session import Session, Verbs
 from souverix.client.errors import BadInput
+from souverix.pkcs11.keys import (
+    ensure_authority_key,
+)
+from souverix.pkcs11.options import ask_pin, new_key_option
+from souverix.pkcs11.uri import KeyUri
 from souverix.settings.commands import DeferredCommand
 from souverix.settings.options import option
 from souverix.trust.authority import (
@@ -69,11 +74,6 @@ from souverix.trust.files import (
 from souverix.trust.identity import Kind
 from souverix.trust.keys import MIN_PASSPHRASE, TlsKey, new_tls_key
 from souverix.trust.keys import to_pem as key_to_pem
-from souverix.trust.pkcs11.keys import (
-    ensure_authority_key,
-)
-from souverix.trust.pkcs11.options import ask_pin, new_key_option
-from souverix.trust.pkcs11.uri import KeyUri
 
 #: The file with the request that `pki request` writes beside the key.
 REQUEST_FILE = "request.csr"

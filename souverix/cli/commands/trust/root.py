@@ -31,18 +31,18 @@ from souverix.formats.bundle.root_chain import (
     root_keys,
 )
 from souverix.formatting import counted
+from souverix.pkcs11.keys import (
+    as_signing_key,
+    open_key,
+    stored_key,
+)
+from souverix.pkcs11.options import ask_pin
+from souverix.pkcs11.uri import is_uri
 from souverix.settings.options import option
 from souverix.trust.bounded_files import read_bounded
 from souverix.trust.errors import KeyUnreadable
 from souverix.trust.files import write_file
 from souverix.trust.keys import is_encrypted, read_signing_key
-from souverix.trust.pkcs11.keys import (
-    as_signing_key,
-    open_key,
-    stored_key,
-)
-from souverix.trust.pkcs11.options import ask_pin
-from souverix.trust.pkcs11.uri import is_uri
 from souverix.v1 import signing_key_pb2
 
 T = TypeVar("T")

@@ -13,9 +13,9 @@ from controller.pki import signing_queue
 from controller.pki.signing_queue import MAX_WAITING, SigningQueue
 from souverix.formats.backup.layout import ORIGIN_LABEL, ORIGIN_PROOF
 from souverix.join.errors import JoinRefused
+from souverix.pkcs11.keys import read_authority_key
 from souverix.trust.authority import Authority, new_root
 from souverix.trust.keys import new_tls_key, sign_with_tls_key
-from souverix.trust.pkcs11.keys import read_authority_key
 
 
 @pytest.mark.usefixtures("outside")  # The test clock would not wait for the thread.

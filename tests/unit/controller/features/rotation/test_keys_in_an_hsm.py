@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from controller.fleet.attention.signals import AuthorityKeySignal
-from souverix.trust.pkcs11.keys import Pkcs11Key
+from souverix.pkcs11.keys import Pkcs11Key
 from tests.softhsm import SoftHsm
 from tests.unit.controller.features.rotation.rotating import REGION, ZONE, tree_in
 from tools.lab.rotation import FINISH, SWITCH

@@ -1,4 +1,4 @@
-"""The program that loads the module of a PKCS#11 token. `souverix.trust.pkcs11.process` starts and asks it.
+"""The program that loads the module of a PKCS#11 token. `souverix.pkcs11.process` starts and asks it.
 
 It logs in once, and ends with its parent. It never changes or deletes a key.
 """
@@ -16,9 +16,9 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from pkcs11 import Attribute, KeyType, Mechanism, MechanismFlag, ObjectClass, TokenFlag
 
+from souverix.pkcs11.process import HUNG_S
+from souverix.pkcs11.uri import KeyUri
 from souverix.trust.errors import KeyUnavailable
-from souverix.trust.pkcs11.process import HUNG_S
-from souverix.trust.pkcs11.uri import KeyUri
 
 #: The object identifiers of curves, in DER (RFC 5480, RFC 8410).
 _CURVE_IDS = {

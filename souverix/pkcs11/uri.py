@@ -64,7 +64,7 @@ class KeyUri:
 
     @classmethod
     def for_service(cls, text: str) -> KeyUri:
-        """Like `parse`, for a program that cannot ask for the PIN."""
+        """Like `parse`, for a program that cannot ask for the PIN. Raises `KeyUnreadable`."""
         uri = cls.parse(text)
         if not uri.pin_file:
             raise _refused("needs pin-source, because a controller cannot ask for the PIN")

@@ -7,9 +7,9 @@ from typing import Any
 
 import click
 
+from souverix.pkcs11.uri import KeyUri
 from souverix.settings.options import option
 from souverix.trust.errors import KeyUnreadable
-from souverix.trust.pkcs11.uri import KeyUri
 
 
 def ask_pin(prompt: str) -> bytes:

@@ -17,6 +17,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding, rsa
 from cryptography.hazmat.primitives.asymmetric.utils import encode_dss_signature
 
+from souverix.pkcs11.process import AskPin, process_for
+from souverix.pkcs11.uri import KeyUri, is_uri
 from souverix.trust.bounded_files import read_bounded
 from souverix.trust.errors import KeyUnavailable, KeyUnreadable
 from souverix.trust.keys import (
@@ -28,8 +30,6 @@ from souverix.trust.keys import (
     read_tls_key,
     to_pem,
 )
-from souverix.trust.pkcs11.process import AskPin, process_for
-from souverix.trust.pkcs11.uri import KeyUri, is_uri
 
 _PUBLIC_KEY = re.compile(rb"-----BEGIN PUBLIC KEY-----.*?-----END PUBLIC KEY-----", re.DOTALL)
 
@@ -55,7 +55,7 @@ class Pkcs11Key(NamedKey):
         return self._public_key
 
     def sign(self, data: bytes, *scheme: Any) -> bytes:
-        """Returns a valid signature. `cryptography` would put any bytes into a certificate."""
+        """Returns a verified signature: `cryptography` puts any bytes into a certificate. Raises `KeyUnavailable`."""
         signature = self._signature(data, *scheme)
         try:
             self._public_key.verify(signature, data, *scheme)

@@ -1,6 +1,6 @@
 """Runs the module of a PKCS#11 token in a process of its own, and waits for it only so long (decision 175).
 
-Requests and answers are lines of JSON, on a socket that is the standard input of `souverix.trust.pkcs11.worker`.
+Requests and answers are lines of JSON, on a socket that is the standard input of `souverix.pkcs11.worker`.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+from souverix.pkcs11.uri import KeyUri
 from souverix.trust.errors import KeyUnavailable
-from souverix.trust.pkcs11.uri import KeyUri
 
 #: Seconds without an answer after which the process is replaced. A login or a new key can take some of them.
 HUNG_S = 30
@@ -35,7 +35,7 @@ PAUSE_S = 2.0
 #: Longest PIN, in bytes.
 MAX_PIN_BYTES = 1024
 
-_WORKER = (sys.executable, "-P", "-m", "souverix.trust.pkcs11.worker")
+_WORKER = (sys.executable, "-P", "-m", "souverix.pkcs11.worker")
 
 #: Asks a person for a secret, with this prompt.
 AskPin = Callable[[str], bytes]
@@ -131,6 +131,8 @@ class ModuleProcess:
     ) -> tuple[subprocess.Popen[bytes], socket.socket]:
         if importlib.util.find_spec("pkcs11") is None:
             raise KeyUnavailable("python-pkcs11 is missing: install souverix-control-plane[pkcs11]")
+        if not os.path.isfile(uri.module):
+            raise KeyUnavailable(f"the module {uri.module} is not there: check module-path")
         self._pin = _read_pin(uri, ask_pin)
         if self._refused is not None and self._refused[0] == self._pin:
             raise KeyUnavailable(self._refused[1])
