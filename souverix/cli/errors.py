@@ -8,7 +8,13 @@ from souverix.cli.exit_codes import ExitCode
 from souverix.client import StatusCode
 from souverix.client.errors import BadInput, ClientError, Refused, WaitedTooLong
 from souverix.join.errors import JoinRefused, JoinUnavailable
-from souverix.trust.errors import FilesUnusable, KeyUnreadable, NameInvalid, TrustError
+from souverix.trust.errors import (
+    FilesUnusable,
+    KeyUnavailable,
+    KeyUnreadable,
+    NameInvalid,
+    TrustError,
+)
 
 _EXIT_CODES: Mapping[object, ExitCode] = {
     BadInput: ExitCode.USAGE,
@@ -66,6 +72,8 @@ def as_ctl_error(error: Exception) -> ClientError | None:
             return BadInput(str(error))
         case KeyUnreadable():
             return BadInput(str(error), "check the passphrase and the file")
+        case KeyUnavailable():
+            return BadInput(str(error), "check the URI, the PIN, and that the HSM is connected")
         case FilesUnusable():
             return BadInput(str(error), "see --help for the files that are needed")
         case JoinRefused():

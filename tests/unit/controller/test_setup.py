@@ -17,7 +17,7 @@ from controller.pki.key_store import AUTHORITY, KeyStore, authority_pem
 from controller.pki.signing import Ed25519Signer
 from controller.scheduling.steady_clock import utc_now
 from souverix.trust.errors import KeyUnreadable
-from souverix.trust.files import ReloadedAuthority, TrustFiles
+from souverix.trust.files import TrustFiles, read_authority
 from souverix.trust.keys import read_signing_key, read_tls_key
 
 PASSPHRASE = "a long passphrase"
@@ -115,8 +115,7 @@ def test_a_person_gets_a_certificate_of_the_authority_in_force(directory: Path) 
     text = file.read_text().replace("/etc/souverix", str(file.parent))
     file.write_text(text.replace("/var/lib/souverix", str(directory / "lib")))
     first, other = (
-        ReloadedAuthority(directory / name / "ca", None).current(utc_now())
-        for name in ("global", "region-a")
+        read_authority(directory / name / "ca", None, utc_now()) for name in ("global", "region-a")
     )
     with pytest.raises(AssertionError, match="start it first"):
         issuer("before")
