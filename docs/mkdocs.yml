@@ -169,6 +169,7 @@ nav:
       - concepts/reports.md
       - concepts/reconnecting.md
       - concepts/trust.md
+      - concepts/hardware-keys.md
       - concepts/authorization.md
       - concepts/secrets.md
       - concepts/threats.md

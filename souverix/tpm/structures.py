@@ -87,7 +87,7 @@ class Reader:
         return self.take(len(self._data) - self._offset)
 
     def selection(self) -> dict[str, tuple[int, ...]]:
-        """A TPML_PCR_SELECTION, in its order. A bank of an unknown hash is named by its number. Raises StructureError."""
+        """A TPML_PCR_SELECTION, in its order. An unknown bank is named by its number. Raises StructureError."""
         banks = {}
         for _ in range(self.number(4)):
             number = self.number(2)
