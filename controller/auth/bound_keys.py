@@ -6,7 +6,7 @@ import grpc
 
 from controller.auth.active_calls import ClientRefused
 from controller.auth.identities import ClientIdentity
-from controller.fleet.enrollment.bindings import point_of, recorded_binding
+from controller.fleet.attestation.bindings import point_of, recorded_binding
 from controller.fleet.revocation.entries import Revocations
 from federation.state.state import State
 from souverix.trust.certificates import parse_pem

@@ -10,9 +10,9 @@ import enum
 import functools
 from typing import Any, Final, NamedTuple
 
+from controller.fleet.attestation.bindings import in_force
 from controller.fleet.attestation.record import state_in
 from controller.fleet.attestation.states import Integrity
-from controller.fleet.enrollment.bindings import in_force
 from controller.fleet.enrollment.hardware import evidence_now, expects_tpms
 from controller.fleet.enrollment.trust_chain import quote_by
 from controller.fleet.facts import Bodies, Facts, effective_ms

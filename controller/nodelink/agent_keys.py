@@ -12,8 +12,8 @@ from dataclasses import replace
 from cryptography import x509
 
 from controller.auth.identities import ClientIdentity
+from controller.fleet.attestation.bindings import released
 from controller.fleet.audit.entries import write_audit
-from controller.fleet.enrollment.bindings import released
 from controller.fleet.facts import Facts, state_of, timestamp
 from controller.fleet.revocation.entries import Revocations
 from controller.nodelink.incidents import draft_resolution

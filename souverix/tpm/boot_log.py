@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import hashlib
 import struct
-import uuid
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
@@ -61,7 +60,9 @@ _U16, _U32 = struct.Struct("<H"), struct.Struct("<I")
 def variable_data(vendor: str, name: str, value: bytes) -> bytes:
     """Returns a UEFI variable as it is measured (UEFI_VARIABLE_DATA). `vendor` is a GUID."""
     sizes = struct.pack("<QQ", len(name), len(value))
-    return uuid.UUID(vendor).bytes_le + sizes + name.encode("utf-16-le") + value
+    groups = [bytes.fromhex(group) for group in vendor.split("-")]
+    guid = b"".join([group[::-1] for group in groups[:3]] + groups[3:])  # three are little-endian
+    return guid + sizes + name.encode("utf-16-le") + value
 
 
 def _sha256(data: bytes) -> bytes:

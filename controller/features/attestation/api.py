@@ -12,11 +12,11 @@ from typing import Any, Final
 from google.protobuf.duration_pb2 import Duration
 
 from controller.auth.caller import Caller
+from controller.fleet.attestation.bindings import binding_of
 from controller.fleet.attestation.boot_rules import BOOT_LOG, BOOT_RULES
 from controller.fleet.attestation.policy import accepted, effective_policy, expected_in, forbidden
 from controller.fleet.attestation.record import installed_baseline, state_at, state_in
 from controller.fleet.attestation.statement import MAX_REGISTERS, REGISTER_PATTERN
-from controller.fleet.enrollment.bindings import binding_of
 from controller.fleet.enrollment.hardware import evidence_now
 from controller.fleet.facts import Facts, timestamp
 from controller.fleet.resource import SingletonKind

@@ -11,8 +11,8 @@ from typing import Any
 from controller.auth.caller import Caller
 from controller.auth.roles import Role
 from controller.features.endorsement.entries import ImportCheck, NodeIndex
+from controller.fleet.attestation.bindings import binding_of
 from controller.fleet.enrollment import hardware
-from controller.fleet.enrollment.bindings import binding_of
 from controller.fleet.facts import Facts, authority_in, timestamp
 from controller.fleet.resource import ResourceKind
 from controller.fleet.twin.domain import check_domain

@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
-from controller.fleet.enrollment.bindings import binding_of
+from controller.fleet.attestation.bindings import binding_of
 from controller.fleet.enrollment.enrollments import certificate_of
 from controller.fleet.enrollment.hardware import enrolling_domain, entry_at, listings, subject_of
 from controller.fleet.facts import Facts, authority_in, exists, home_of

@@ -14,8 +14,8 @@ from controller.auth.client_identity import CertificateAuthenticator, current_cl
 from controller.auth.identities import ClientIdentity
 from controller.errors.exceptions import ServiceError
 from controller.features.enrollment.attempts import Attempts
+from controller.fleet.attestation.bindings import in_force, point_of, recorded_binding
 from controller.fleet.audit.entries import write_audit
-from controller.fleet.enrollment.bindings import in_force, point_of, recorded_binding
 from controller.fleet.enrollment.enrollments import certificate_of
 from controller.fleet.enrollment.errors import EnrollmentRefused, RequestRefused
 from controller.fleet.facts import Facts

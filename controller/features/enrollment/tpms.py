@@ -18,15 +18,15 @@ from controller.errors.exceptions import ServiceError
 from controller.features.enrollment.attempts import RANDOM_BYTES, Attempts, Nonces
 from controller.features.enrollment.makers import check_maker
 from controller.features.enrollment.renewal import ISSUES_PER_S, check_not_superseded
+from controller.features.enrollment.tpm_proofs import Claim
+from controller.fleet.attestation.bindings import in_force, recorded_binding
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.enrollment import tokens
-from controller.fleet.enrollment.bindings import in_force, recorded_binding
 from controller.fleet.enrollment.enrollments import OpenCounts, Record, queue_of, subject_of_tpm
 from controller.fleet.enrollment.errors import EnrollmentRefused, QueueFull
 from controller.fleet.enrollment.hardware import listed, maker_of
 from controller.fleet.enrollment.stages import Stage, stage_at
 from controller.fleet.enrollment.tpm_admission import Applicant, Site, TpmAdmission, Verdict
-from controller.fleet.enrollment.tpm_proofs import Claim
 from controller.fleet.facts import Facts, exists, home_of, resource_name
 from controller.fleet.twin.fields import check_node_spec
 from controller.nodelink.agent_keys import draft_key_release, pinned_key

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 from typing import Final
 
+from controller.fleet.attestation.bindings import binding_of
 from controller.fleet.attestation.challenges import Challenge
 from controller.fleet.attestation.counters import LastCounters
 from controller.fleet.attestation.record import Submission
@@ -14,7 +15,6 @@ from controller.fleet.attestation.statement import (
     measurements_in,
     read_statement,
 )
-from controller.fleet.enrollment.bindings import binding_of
 from controller.fleet.facts import Facts
 from federation.events.aspects import ATTESTATION
 from federation.events.chain import Verifier

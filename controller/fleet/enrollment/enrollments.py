@@ -10,8 +10,8 @@ from collections.abc import Callable
 from copy import deepcopy
 from typing import NamedTuple
 
+from controller.fleet.attestation.bindings import binding_of, recorded_binding
 from controller.fleet.enrollment import hardware, tokens
-from controller.fleet.enrollment.bindings import binding_of, recorded_binding
 from controller.fleet.enrollment.errors import EnrollmentRefused, QueueFull
 from controller.fleet.enrollment.stages import Stage, Step, after, stage_at
 from controller.fleet.facts import Facts, domains_of, home_of, resource_name, timestamp

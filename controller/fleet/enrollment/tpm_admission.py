@@ -11,9 +11,9 @@ from copy import deepcopy
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from controller.fleet.attestation.bindings import former_keys, in_force, recorded_binding
 from controller.fleet.command.targets import delivering_controller
 from controller.fleet.enrollment import tokens
-from controller.fleet.enrollment.bindings import former_keys, in_force, recorded_binding
 from controller.fleet.enrollment.enrollments import (
     COLLECTION,
     ENROLLMENT_TTL_MS,

@@ -5,8 +5,8 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterator
 
+from controller.fleet.attestation.bindings import binding_of
 from controller.fleet.enrollment import hardware
-from controller.fleet.enrollment.bindings import binding_of
 from controller.fleet.facts import Facts
 from controller.fleet.twin.domain_rules import demanding_domain
 from federation.events.aspects import ATTESTATION, TRUST_CHAIN

@@ -13,8 +13,8 @@ from typing import NoReturn
 from controller.auth.active_calls import ClientRefused
 from controller.auth.client_identity import CertificateAuthenticator, current_client
 from controller.auth.identities import ClientIdentity
+from controller.fleet.attestation.bindings import binding_of
 from controller.fleet.command.targets import delivering_controller
-from controller.fleet.enrollment.bindings import binding_of
 from controller.fleet.enrollment.enrollments import certificate_of
 from controller.fleet.facts import Home, home_of
 from controller.fleet.twin.domain_rules import demanding_domain

@@ -13,6 +13,7 @@ from typing import Any
 import grpc
 import pytest
 
+from controller.fleet.attestation.bindings import binding_of
 from controller.fleet.attestation.boot_rules import BOOT_RULES, ReleasedPrograms
 from controller.fleet.attestation.challenges import Challenge
 from controller.fleet.attestation.counters import LastCounters
@@ -20,7 +21,6 @@ from controller.fleet.attestation.policy import expected_in
 from controller.fleet.attestation.quotes import known_boot, read_answer
 from controller.fleet.attestation.record import decide, format_findings
 from controller.fleet.attestation.statement import StatementRefused
-from controller.fleet.enrollment.bindings import binding_of
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from souverix.agent.v1.nodelink_pb2 import AttestationStatement
 from souverix.internal.v1.facts_pb2 import Existence

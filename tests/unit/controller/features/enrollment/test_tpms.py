@@ -13,8 +13,8 @@ import pytest
 
 from controller.features.attention.checks import enrollments as kinds
 from controller.features.enrollment import join, tpms
+from controller.fleet.attestation.bindings import binding_of, recorded_binding
 from controller.fleet.enrollment import enrollments
-from controller.fleet.enrollment.bindings import binding_of, recorded_binding
 from controller.replica.node_rules import draft_node
 from controller.replica.writes import WriteContext
 from controller.scheduling.steady_clock import wall_clock_ms

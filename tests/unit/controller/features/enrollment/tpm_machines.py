@@ -15,8 +15,8 @@ import pytest
 from controller.features.attention.checks.enrollments import check_enrollment
 from controller.features.attention.fact_check import CheckContext
 from controller.fleet.attention.rules import Limits
+from controller.fleet.attestation.bindings import recorded_binding
 from controller.fleet.enrollment import hardware
-from controller.fleet.enrollment.bindings import recorded_binding
 from controller.fleet.enrollment.enrollments import subject_of_tpm
 from controller.pki.signing import Ed25519Signer
 from controller.scheduling.steady_clock import wall_clock_ms
