@@ -364,3 +364,11 @@ def test_a_vulnerability_is_found_and_shown_with_its_exemption(stage: Stage) -> 
     assert FLAW in whole
     assert "no port is open" in one
     assert "no port is open" in told
+
+
+def test_a_node_without_a_tpm_has_a_trust_chain_that_hardware_does_not_prove(stage: Stage) -> None:
+    http = stage.http(HARBOUR_ADMIN)
+    text = text_of(http.get(f"/nodes/{NODE}")).lower()
+    assert "software says" in text
+    assert "not proved" in text
+    assert "hardware proves" not in text

@@ -46,7 +46,7 @@ class ImportCheck(NamedTuple):
     """Checks entries for the list of one domain."""
 
     facts: Facts
-    index: NodeIndex
+    by_node: NodeIndex
     domain: str
     #: As in `ImportEndorsementKeysRequest`.
     replace: bool
@@ -76,7 +76,7 @@ class ImportCheck(NamedTuple):
         if not self.replace and (old := entry_at(self.facts, self.domain, subject)):
             how = "with other labels" if old.node == entry.node else f"for node {old.node}"
             raise WrongState(f"the key is listed {how}; --replace changes that entry")
-        for domain, _ in self.index.entries_of(self.facts, entry.node):
+        for domain, _ in self.by_node.entries_of(self.facts, entry.node):
             self._require_own(domain, f"node {entry.node}")
             if not self.replace:
                 raise WrongState(

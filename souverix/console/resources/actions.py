@@ -26,6 +26,9 @@ _NAME = Field(
 _DOMAIN = Field("domain", is_required=True)
 _END = "A node, or “domains/” and a domain."
 
+#: Commands that can do nothing without a file, so they get no form.
+_NEED_FILES = ("create-tpm-maker", "edit-tpm-maker")
+
 #: The arguments of `create KIND` and their fields, where they are not DOMAIN/ID.
 _ARGUMENTS: dict[str, tuple[str, list[Field]]] = {
     "domain": ("{id} --parent {domain}", [_NAME]),
@@ -74,7 +77,7 @@ def action_named(name: str) -> Action | None:
     """Returns an action such as "edit-policy", or None if the kind has no such command."""
     verb, _, word = name.partition("-")
     kind = all_resources().get(word)
-    if kind is None or verb not in _VERBS:
+    if kind is None or verb not in _VERBS or name in _NEED_FILES:
         return None
     group, make, done = _VERBS[verb]
     done = "revoked" if verb == "delete" and kind.request_type("Revoke") else done

@@ -79,7 +79,8 @@ def _entry(word: str) -> str:
 
 
 def _title(word: str) -> str:
-    return _IN_MENU.get(_entry(word)) or _entry(word).replace("-", " ").capitalize()
+    title = _IN_MENU.get(_entry(word)) or _entry(word).replace("-", " ").capitalize()
+    return title.replace("Tpm", "TPM")
 
 
 def _index(domain: str) -> View:

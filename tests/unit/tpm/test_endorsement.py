@@ -53,7 +53,10 @@ def test_only_the_makers_certificate_for_this_key_leads_to_its_root() -> None:
     assert maker.root_of(b"", TPM.public, NOW) is None
     assert MakerAuthorities(ROOT.pem).root_of(TPM.der, TPM.public, NOW) is None
     forged = Certified("tpm", Certified("factory", None))
-    for other in (forged, Certified("tpm", FACTORY, usage=x509.ExtendedKeyUsageOID.CLIENT_AUTH)):
+    for other in (
+        forged,
+        Certified("tpm", FACTORY, usage=x509.oid.ExtendedKeyUsageOID.CLIENT_AUTH),
+    ):
         assert maker.root_of(other.der, other.public, NOW) is None
 
 

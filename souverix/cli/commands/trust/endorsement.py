@@ -22,7 +22,7 @@ from souverix.client.errors import BadInput, ClientError, Refused
 from souverix.formatting import counted
 from souverix.settings.options import option
 from souverix.tpm.endorsement import UNUSABLE, read_certificate
-from souverix.trust.files import read_bounded
+from souverix.trust.bounded_files import read_bounded
 from souverix.v1 import endorsement_pb2, enrollment_pb2
 
 #: Entries of one request: the most that a controller takes.
