@@ -159,7 +159,7 @@ def use_tpm(
     """Gets a certificate for keys in a TPM, unless they work already, and neither `replace` nor `token` is given.
 
     An enrolled node stays the same node, unless both `replace` and `pinned` are given. Raises OperatorActionRequired,
-    JoinRefused, JoinUnavailable, TrustError.
+    JoinRefused, JoinUnavailable, StateUnavailable, TrustError.
     """
     # Imported here, because the running agent has this module in its memory.
     from souverix.node.link.tpm_enrolling import enroll_by_tpm
