@@ -214,7 +214,7 @@ class Agent:
 
     async def run(self, stop: asyncio.Event, renew: Renew = keep_pause) -> None:
         """Run the agent until `stop` is set. Starts without a controller, too. Raises StateUnavailable."""
-        await self._applier.secrets.restore()
+        await first_done(self._applier.secrets.restore(), stop.wait())
         self._commands.recover()
         fence = self._identity.fence
         self._log.info(

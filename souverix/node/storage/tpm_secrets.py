@@ -66,6 +66,7 @@ class TpmSecrets:
 
     def __init__(self, state_dir: Path, setting: str, key: TpmKey) -> None:
         self._state_dir, self._key = state_dir, key
+        self.device = key.tpm
         self._root = tmpfs.root_for(state_dir, setting)
         self._secrets = NodeSecrets(state_dir)
 

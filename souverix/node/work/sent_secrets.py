@@ -9,6 +9,7 @@ import asyncio
 import json
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING
 
 from souverix.node.clock import first_set
@@ -17,6 +18,8 @@ from souverix.node.logs import EventLog
 from souverix.node.storage.configuration import ConfigurationStore
 from souverix.node.storage.node_secrets import WRAPPED_FILE
 from souverix.node.work.components import Components
+from souverix.tasks import first_done
+from souverix.tpm.errors import TpmError
 from souverix.trust.errors import SecretNotDelivered, SecretUnreadable
 from souverix.trust.files import Credentials
 from souverix.trust.secret_messages import MAX_SECRET_BYTES, MAX_SECRETS, declared_secrets
@@ -61,7 +64,7 @@ class SentSecrets:
         """Calls `restore` until `stop` is set, and `report` if that has changed something."""
         while self._credentials is not None and not stop.is_set():
             await first_set(stop, timeout_s=CHECK_S)
-            if not stop.is_set() and await self.restore():
+            if await first_done(stop.wait(), self.restore()) and not stop.is_set():
                 report()
 
     async def restore(self) -> bool:
@@ -72,8 +75,8 @@ class SentSecrets:
                 if self._credentials is not None and secrets.is_in_tpm:
                     (self._state_dir / WRAPPED_FILE).unlink()  # It was enrolled again, with files.
                 return False
-            await asyncio.to_thread(tpm.prepare, is_needed=secrets.is_used)
-        except (OSError, SecretUnreadable) as error:
+            await tpm.device.run(partial(tpm.prepare, is_needed=secrets.is_used))
+        except (OSError, SecretUnreadable, TpmError) as error:
             if str(error) != self._problem:
                 EventLog().error("secrets_key_unavailable", cause=error)
             self._problem = str(error)
@@ -105,7 +108,10 @@ class SentSecrets:
                     f"more than {MAX_SECRETS} secrets, or more than {MAX_SECRET_BYTES // 1024} KiB of them"
                 )
         if sent and (tpm := self._tpm()):
-            sent, errors = await asyncio.to_thread(tpm.for_local_key, sent)
+            try:
+                sent, errors = await tpm.device.run(partial(tpm.for_local_key, sent))
+            except TpmError as error:  # Too many calls wait.
+                raise StateUnavailable(str(error)) from error
             self._missing |= {t: str(errors[id_of(t)]) for _, t in declared if id_of(t) in errors}
             self._errors = errors
         try:
