@@ -5,7 +5,6 @@ Requests and answers are lines of JSON, on a socket that is the standard input o
 
 from __future__ import annotations
 
-import asyncio
 import atexit
 import importlib.util
 import json
@@ -21,6 +20,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from souverix.pkcs11.uri import KeyUri
+from souverix.tasks import is_on_event_loop
 from souverix.trust.errors import KeyUnavailable
 
 #: Seconds without an answer after which the process is replaced. A login or a new key can take some of them.
@@ -61,7 +61,7 @@ class ModuleProcess:
 
         Raises `KeyUnavailable`, and `RuntimeError` on a thread that runs an event loop.
         """
-        if _is_on_event_loop():
+        if is_on_event_loop():
             raise RuntimeError("a PKCS#11 token must not be used on the event loop")
         # Only a command calls from the main thread, and has nothing else to do.
         wait_s = HUNG_S if threading.current_thread() is threading.main_thread() else THREAD_WAIT_S
@@ -183,11 +183,3 @@ def _read_pin(uri: KeyUri, ask_pin: AskPin | None) -> tuple[str, int]:
     if not pin:
         raise KeyUnavailable("the PIN is empty")
     return pin.decode(errors="replace"), written_ns
-
-
-def _is_on_event_loop() -> bool:
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return False
-    return True

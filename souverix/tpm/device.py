@@ -13,6 +13,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from souverix.tasks import is_on_event_loop
 from souverix.tpm.connection import PASSWORD, Capability, Command, Connection, connected, creation
 from souverix.tpm.errors import OtherTpmError, TpmClearedError, TpmRefusedError, TpmUnavailableError
 from souverix.tpm.structures import (
@@ -254,7 +255,7 @@ class Tpm:
 
     @contextmanager
     def _connected(self, timeout_factor: int = 1) -> Iterator[Connection]:
-        if _is_on_event_loop():
+        if is_on_event_loop():
             raise RuntimeError("a TPM must not block the event loop: use Tpm.run")
         timeout_s = self._timeout_s * timeout_factor
         if not self._turn.acquire(timeout=timeout_s):
@@ -314,14 +315,6 @@ class Tpm:
 def tpm_at(path: Path) -> Tpm:
     """The process's one Tpm for the path, so that all its keys share a thread."""
     return Tpm(path)
-
-
-def _is_on_event_loop() -> bool:
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return False
-    return True
 
 
 def _policy_session(connection: Connection, hash_name: str, profile: EndorsementProfile) -> int:
