@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import fcntl
 import os
 import re
 import signal
 import subprocess
+import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryFile
-from typing import Final
+from typing import IO, Final
 
 from souverix.node.updates.file_list import FileChecker, FileList
 from souverix.node.updates.records import Measured
@@ -45,8 +47,8 @@ POLL_S = 0.05
 MAX_OUTPUT_BYTES = 64 * 1024
 """The end of the output that is read. Configurations come as files, so this is much."""
 
-MAX_OUTPUT_ON_DISK_BYTES = 16 * 1024 * 1024
-"""Above this, earlier output is deleted, so that an updater that prints without end does not fill the disk."""
+MAX_STORED_OUTPUT_BYTES = 16 * 1024 * 1024
+"""Above this, earlier output is deleted, so that an updater that prints without end fills neither disk nor memory."""
 
 OUTPUT_POLL_S = 1.0
 """Pause between two checks of the size of the output."""
@@ -112,7 +114,7 @@ def call(
     """Runs the updater in `directory` and waits for its end. What it started ends with it, if it takes too long or if
     this process is stopped. With `in_memory`, what it prints never gets to the disk.
     """
-    with os.fdopen(os.memfd_create("output"), "w+b") if in_memory else TemporaryFile() as output:
+    with _output_file(in_memory=in_memory) as output:
         try:
             process = subprocess.Popen(
                 [program, verb],
@@ -131,12 +133,48 @@ def call(
             while exit_code == TIMED_OUT and time.monotonic() < end_s:
                 with contextlib.suppress(subprocess.TimeoutExpired):
                     exit_code = process.wait(min(timeout_s, OUTPUT_POLL_S))
-                if os.fstat(output.fileno()).st_blocks * 512 > MAX_OUTPUT_ON_DISK_BYTES:
-                    output.truncate(0)  # The updater goes on writing at its place.
+                _trim(output.fileno())
         finally:
             _end(process)
         output.seek(max(0, output.seek(0, os.SEEK_END) - MAX_OUTPUT_BYTES))
         return CallResult(exit_code, output.read().decode(errors="replace"))
+
+
+@contextlib.contextmanager
+def _output_file(*, in_memory: bool) -> Iterator[IO[bytes]]:
+    """Yields a file without a name. If a daemon keeps it open afterwards, a thread keeps it small.
+
+    A pipe would kill that daemon when this process ends.
+    """
+    with os.fdopen(os.memfd_create("output"), "w+b") if in_memory else TemporaryFile() as output:
+        # This lock lasts until all have closed the file who have inherited it.
+        fcntl.flock(output, fcntl.LOCK_SH)
+        yield output
+        own = os.open(f"/proc/self/fd/{output.fileno()}", os.O_WRONLY)
+    if _has_writer(own):
+        threading.Thread(target=_keep_trimming, args=(own,), name="output", daemon=True).start()
+    else:
+        os.close(own)
+
+
+def _has_writer(descriptor: int) -> bool:
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return True
+    return False
+
+
+def _keep_trimming(descriptor: int) -> None:
+    while _has_writer(descriptor):
+        _trim(descriptor)
+        time.sleep(OUTPUT_POLL_S)
+    os.close(descriptor)
+
+
+def _trim(descriptor: int) -> None:
+    if os.fstat(descriptor).st_blocks * 512 > MAX_STORED_OUTPUT_BYTES:
+        os.ftruncate(descriptor, 0)  # Programs go on writing at their place.
 
 
 def kill_orphans(run: str) -> None:

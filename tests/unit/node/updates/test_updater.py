@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import threading
 from pathlib import Path
 
 import pytest
@@ -36,7 +37,7 @@ def test_an_updater_that_prints_without_end_does_not_fill_the_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(updater, "OUTPUT_POLL_S", 0.05)
-    monkeypatch.setattr(updater, "MAX_OUTPUT_ON_DISK_BYTES", 100_000)
+    monkeypatch.setattr(updater, "MAX_STORED_OUTPUT_BYTES", 100_000)
     program = tmp_path / "updater"
     program.write_text("""\
 #!/bin/sh
@@ -49,3 +50,27 @@ echo done
     program.chmod(0o755)
     called = call(program, "apply", {}, tmp_path, timeout_s=30)
     assert (called.exit_code, called.output.strip("\0")) == (0, "done\n")
+
+
+@pytest.mark.parametrize("in_memory", [False, True])
+def test_nor_does_a_daemon_that_keeps_the_output(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, in_memory: bool
+) -> None:
+    monkeypatch.setattr(updater, "OUTPUT_POLL_S", 0.05)
+    monkeypatch.setattr(updater, "MAX_STORED_OUTPUT_BYTES", 100_000)
+    (tmp_path / "updater").write_text("""\
+exec 3>&1
+(
+    read -r _ < go
+    head -c 200000 /dev/zero || exit
+    while [ "$(stat -L -c %b /proc/self/fd/3)" -gt 200 ]; do sleep 0.01; done
+    touch trimmed
+) &
+""")
+    os.mkfifo(tmp_path / "go")
+    others = set(threading.enumerate())
+    assert call(Path("sh"), "updater", {}, tmp_path, 600, in_memory=in_memory).exit_code == 0
+    started = [each for each in set(threading.enumerate()) - others if each.name == "output"]
+    (tmp_path / "go").write_text("\n")
+    started[0].join()
+    assert (tmp_path / "trimmed").exists()
