@@ -120,7 +120,7 @@ class ConfigurationStore:
 
     def _write(self, file: Path, readable: str, *, has_secrets: bool) -> None:
         memory = self.secrets.tmpfs_directory()
-        if memory is not None and has_secrets:
+        if memory is not None and has_secrets and self.secrets.is_in_tpm:
             write_durably(memory / file.name, readable.encode(), private=True)
             replace_by_link(file, memory / file.name)
             return

@@ -32,7 +32,10 @@ if TYPE_CHECKING:
 KEY_FILE = "secrets.key"
 
 WRAPPED_FILE = "secrets.wrapped"
-"""Holds `WrappedKeys`. It exists in the place of `KEY_FILE` if the node has its keys in a TPM."""
+"""Holds `WrappedKeys`. While `KEY_FILE` exists too, the node works as one without a TPM."""
+
+MAX_LOCAL_KEYS = 16
+"""Most keys in `WRAPPED_FILE`. Each move into the TPM adds one, and then the oldest goes."""
 
 FIELDS_FILE = "secret-fields.json"
 """Names the fields that ever had secret values on this node. It shows none of these values."""
@@ -74,6 +77,17 @@ class WrappedKeys:
         """Returns where the keys are in clear, on tmpfs."""
         return directory_in(Path(self.root), state_dir) / Path(f"{self.local_key_id}.keys").name
 
+    def keys_in(self, raw: bytes) -> tuple[EncryptionKey, ...]:
+        """Reads the keys in clear. Raises ValueError for others: after a boot, another user may have been first."""
+        from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+
+        size = secret_values.X25519_BYTES
+        starts = range(0, len(raw), size)[:MAX_LOCAL_KEYS]
+        keys = tuple(X25519PrivateKey.from_private_bytes(raw[at : at + size]) for at in starts)
+        if not keys or secret_values.key_id_of(keys[0].public_key()) != self.local_key_id:
+            raise ValueError("these are other keys")
+        return keys
+
 
 class NodeSecrets:
     """The secret values of the node with this state directory. Configurations are canonical JSON."""
@@ -87,7 +101,7 @@ class NodeSecrets:
     @property
     def is_in_tpm(self) -> bool:
         """Whether the key is in a TPM. Then no secret may be on the disk in clear."""
-        return (self.state_dir / WRAPPED_FILE).exists()
+        return (self.state_dir / WRAPPED_FILE).exists() and not self._file.exists()
 
     @property
     def is_used(self) -> bool:
@@ -95,7 +109,7 @@ class NodeSecrets:
         return self._fields_file.exists() or (self.state_dir / KEPT_FILE).exists()
 
     def wrapped(self) -> WrappedKeys | None:
-        """Returns None unless the key is in a TPM. Raises SecretUnreadable."""
+        """Returns None if the key never was in a TPM. Raises SecretUnreadable."""
         try:
             return from_table(WrappedKeys, json.loads(self._files.read(WRAPPED_FILE)))
         except FileNotFoundError:
@@ -107,7 +121,7 @@ class NodeSecrets:
             ) from error
 
     def tmpfs_directory(self) -> Path | None:
-        """Returns the agent's directory on tmpfs; None unless the key is in a TPM. Raises SecretUnreadable."""
+        """Returns the agent's directory on tmpfs; None if the key never was in a TPM. Raises SecretUnreadable."""
         wrapped = self.wrapped()
         return wrapped.file(self.state_dir).parent if wrapped else None
 
@@ -116,15 +130,21 @@ class NodeSecrets:
 
         Raises SecretUnreadable; SecretNotDelivered if the TPM has not decrypted them since the boot.
         """
-        if (wrapped := self.wrapped()) is None:
-            return (self._key(),)
-        from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
-
-        file, size = wrapped.file(self.state_dir), secret_values.X25519_BYTES
+        if self.is_in_tpm:
+            return self.keys_on_tmpfs()
+        key = self._key()
         try:
-            raw = AgentFiles(file.parent).read(file.name)
-            parts = (raw[:size], *filter(None, [raw[size:]]))
-            return tuple(map(X25519PrivateKey.from_private_bytes, parts))
+            return key, *self.keys_on_tmpfs()
+        except SecretUnreadable:
+            return (key,)
+
+    def keys_on_tmpfs(self) -> tuple[EncryptionKey, ...]:
+        """Returns the keys of `WRAPPED_FILE`. Raises SecretUnreadable; SecretNotDelivered if they are not on tmpfs."""
+        if (wrapped := self.wrapped()) is None:
+            raise SecretUnreadable(f"{self.state_dir / WRAPPED_FILE} is missing")
+        file = wrapped.file(self.state_dir)
+        try:
+            return wrapped.keys_in(AgentFiles(Path(wrapped.root), file.parent.name).read(file.name))
         except (OSError, ValueError) as error:
             raise SecretNotDelivered(
                 "the secrets wait for the TPM; if this lasts, see secrets_key_unavailable in the agent's log"
@@ -141,11 +161,11 @@ class NodeSecrets:
         """Decrypts a result of `for_disk`. Raises SecretUnreadable."""
         from cryptography.exceptions import InvalidTag
 
-        try:
-            data = base64.b64decode(text)
-            return json.loads(secret_values.suite().decrypt(data, self.keys()[0], _DISK_INFO))
-        except (InvalidTag, ValueError) as error:
-            raise SecretUnreadable("it is damaged, or the TPM was cleared or replaced") from error
+        for key in self.keys():
+            with suppress(InvalidTag, ValueError):
+                data = base64.b64decode(text)
+                return json.loads(secret_values.suite().decrypt(data, key, _DISK_INFO))
+        raise SecretUnreadable("it is damaged, or the TPM was cleared or replaced")
 
     def decrypted(self, config: str) -> str:
         """The configuration with its secret values in clear. Raises SecretUnreadable, OSError."""
@@ -154,8 +174,13 @@ class NodeSecrets:
         try:
             readable = secret_values.decrypted(_read(config), self.keys(), (), self._delivered())
         except SecretUnreadable as error:
-            if isinstance(error, SecretNotDelivered) or not self.is_in_tpm:
+            if isinstance(error, SecretNotDelivered) or self.wrapped() is None:
                 raise
+            if not self.is_in_tpm:
+                raise SecretNotDelivered(
+                    "the node no longer uses the keys in its TPM: start it with their certificate, or set its own "
+                    "secrets again"
+                ) from error
             # The agent hands over only what it has decrypted, so the local key is another one since.
             raise SecretUnreadable(
                 "the node's own secrets were lost when its TPM was cleared or replaced: set them again"
@@ -274,7 +299,7 @@ class NodeSecrets:
 
     def key_id(self) -> str:
         """The id of the node's key; empty if it has none yet. Raises SecretUnreadable."""
-        if wrapped := self.wrapped():
+        if self.is_in_tpm and (wrapped := self.wrapped()):
             return wrapped.tpm_key_id
         return secret_values.key_id_of(self._key().public_key()) if self._file.exists() else ""
 

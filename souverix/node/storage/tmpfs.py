@@ -29,6 +29,15 @@ def is_on_tmpfs(path: Path) -> bool:
     )
 
 
+def is_own(directory: Path) -> bool:
+    """Whether a directory exists, is no link, and only this user can change it."""
+    try:
+        found = directory.lstat()
+    except OSError:
+        return False
+    return found.st_uid == os.geteuid() and not found.st_mode & 0o022
+
+
 def make_directory(directory: Path) -> None:
     """Makes a result of `directory_in`. Others can pass through it, but not list it.
 
@@ -41,8 +50,7 @@ def make_directory(directory: Path) -> None:
             with contextlib.suppress(FileExistsError):
                 each.mkdir()
                 each.chmod(0o711)
-            found = each.lstat()
-            if found.st_uid != os.geteuid() or found.st_mode & 0o022:
+            if not is_own(each):
                 raise OSError(errno.EPERM, "other users can change it")
     except OSError as error:
         raise OSError(

@@ -22,6 +22,7 @@ from souverix.node.logs import EventLog
 from souverix.node.storage import tmpfs
 from souverix.node.storage.node_secrets import (
     KEY_FILE,
+    MAX_LOCAL_KEYS,
     WRAPPED_FILE,
     Kept,
     NodeSecrets,
@@ -29,7 +30,7 @@ from souverix.node.storage.node_secrets import (
 )
 from souverix.tpm.errors import TpmError
 from souverix.tpm.keys import TpmKey
-from souverix.trust.durable_files import write_durably
+from souverix.trust.durable_files import sync_directory, write_durably
 from souverix.trust.errors import SecretNotDelivered, SecretUnreadable
 from souverix.trust.secret_values import Names, decrypted, encrypted, key_id_of, suite
 
@@ -82,15 +83,18 @@ class TpmSecrets:
         if is_needed:
             # First, so that a node without tmpfs does not lose the use of its earlier secrets.
             tmpfs.make_directory(tmpfs.directory_in(self._root, self._state_dir))
-        wrapped = self._secrets.wrapped()
-        if wrapped is None or wrapped.tpm_key_id != key_id_of(self._key.public_key()):
+        wrapped, key_file = self._secrets.wrapped(), self._state_dir / KEY_FILE
+        has_key_file = key_file.exists()
+        if wrapped is None or has_key_file or not self._can_unwrap(wrapped):
             wrapped = self._wrap(self._keys_to_wrap(wrapped), is_needed=is_needed)
         if wrapped.root != str(self._root):
             wrapped = replace(wrapped, root=str(self._root))
             self._write(wrapped)
-        for file in (self._state_dir / KEY_FILE, *self._state_dir.glob(f".{KEY_FILE}.*")):
-            if file.exists():
-                erase(file)
+        if has_key_file:  # Nobody may find it half overwritten, not even after a crash.
+            key_file.replace(self._state_dir / f".{KEY_FILE}.moved")
+            sync_directory(self._state_dir)
+        for file in self._state_dir.glob(f".{KEY_FILE}.*"):
+            erase(file)
         if is_needed and not wrapped.file(self._state_dir).exists():
             write_durably(wrapped.file(self._state_dir), self._unwrap(wrapped), private=True)
 
@@ -129,20 +133,29 @@ class TpmSecrets:
         except ValueError as error:
             raise SecretUnreadable(f"the secret {'.'.join(names)} is no JSON value") from error
 
+    def _can_unwrap(self, wrapped: WrappedKeys) -> bool:
+        return wrapped.tpm_key_id == key_id_of(self._key.public_key())
+
     def _keys_to_wrap(self, before: WrappedKeys | None) -> tuple[X25519PrivateKey, ...]:
-        earlier: tuple[X25519PrivateKey, ...] = ()
-        if before is None and (self._state_dir / KEY_FILE).exists():
+        present, *earlier = self._local_keys(before)
+        if (self._state_dir / KEY_FILE).exists():
             # It was on the disk, so nothing new is encrypted for it.
-            earlier = self._secrets.keys()
-        elif before is not None:
+            of_file = self._secrets.keys()[0]
+            earlier = [of_file, *(k for k in earlier if k.public_key() != of_file.public_key())]
+        return (present, *earlier)[:MAX_LOCAL_KEYS]
+
+    def _local_keys(self, before: WrappedKeys | None) -> tuple[X25519PrivateKey, ...]:
+        if before is not None:
             with contextlib.suppress(SecretUnreadable):
-                return self._secrets.keys()  # They are in memory until the next boot.
+                return self._secrets.keys_on_tmpfs()  # They are there until the next boot.
+            if self._can_unwrap(before):
+                return before.keys_in(self._unwrap(before))
             if self._secrets.is_used:
                 EventLog().error(
                     "secrets_lost",
                     cause="the TPM was cleared or replaced: set the node's own secrets again",
                 )
-        return X25519PrivateKey.generate(), *earlier
+        return (X25519PrivateKey.generate(),)
 
     def _wrap(self, keys: tuple[X25519PrivateKey, ...], *, is_needed: bool) -> WrappedKeys:
         public_key, raw = self._key.public_key(), b"".join(key.private_bytes_raw() for key in keys)
@@ -161,11 +174,13 @@ class TpmSecrets:
         try:
             data = bytes.fromhex(wrapped.ciphertext)
             with _watched(self._key) as key:
-                return bytes(suite(key.public_key()).decrypt(data, key, _INFO))
+                raw = bytes(suite(key.public_key()).decrypt(data, key, _INFO))
+            wrapped.keys_in(raw)
         except (InvalidTag, ValueError) as error:
             raise SecretUnreadable(
                 f"{self._state_dir / WRAPPED_FILE} is damaged: delete it, and set the node's own secrets again"
             ) from error
+        return raw
 
     def _write(self, wrapped: WrappedKeys) -> None:
         data = json.dumps(asdict(wrapped)).encode()

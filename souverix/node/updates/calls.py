@@ -127,12 +127,13 @@ class Calls:
             return
         from souverix.node.updates.config_files.directory import Directory
 
-        has_moved = files is not None and files.move_secrets()
+        # A container needs another mount to follow the links.
+        needs_restart = self._settings.program.name in ("podman", "compose")
+        if files is not None:
+            files.move_secrets(needs_restart=needs_restart)
         if config_file and self._settings.program.parent == SHIPPED:
             directory = Directory(config_file.parent.resolve(), secret.path)
-            has_moved |= secret.take(directory, config_file.name)
-        if has_moved and self._settings.program.name in ("podman", "compose"):
-            secret.ask_for_restart()  # A container needs another mount to follow the links.
+            secret.take(directory, config_file.name, needs_restart=needs_restart)
 
     def _with_warning(self, measured: Measured, file: Path | None) -> Measured:
         """Adds a value if the owner's updater keeps secrets on the disk of a node that should have none there."""
@@ -350,7 +351,10 @@ class Calls:
             environment["SOUVERIX_SECRET_DIR"] = str(secret.path)
         result = self._run(self._settings.program, verb, environment, directory, timeout_s)
         if secret:
-            secret.save()
+            try:
+                secret.save()
+            except OSError as error:  # Otherwise the last inspection would count for ever.
+                return failure_of(error)
             if verb in ("apply", "rollback") and not result.exit_code:
                 secret.ask_for_restart(0)
         if verb in ("inspect", "stage") and result.exit_code == 0:

@@ -87,7 +87,8 @@ class WorkDirectory:
     def erase_secrets(self) -> None:
         """Deletes `secret_directory` and its copy. Raises OSError."""
         self.secret_directory = None
-        shutil.rmtree(self._on_tmpfs, ignore_errors=True)
+        if tmpfs.is_own(self._on_tmpfs.parents[1]):
+            shutil.rmtree(self._on_tmpfs, ignore_errors=True)
         self.secrets_copy.unlink(missing_ok=True)
 
     def _write_secret_config(self, directory: SecretDirectory, config: bytes) -> None:

@@ -16,11 +16,10 @@ from souverix.node.clock import first_set
 from souverix.node.errors import StateUnavailable
 from souverix.node.logs import EventLog
 from souverix.node.storage.configuration import ConfigurationStore
-from souverix.node.storage.node_secrets import WRAPPED_FILE
 from souverix.node.work.components import Components
 from souverix.tasks import first_done
 from souverix.tpm.errors import TpmError
-from souverix.trust.errors import SecretNotDelivered, SecretUnreadable
+from souverix.trust.errors import SecretNotDelivered, TrustError
 from souverix.trust.files import Credentials
 from souverix.trust.secret_messages import MAX_SECRET_BYTES, MAX_SECRETS, declared_secrets
 from souverix.trust.secret_values import Names, id_of, key_name_of, secrets_in
@@ -34,6 +33,9 @@ CHECK_S = 5.0
 
 MAX_TPM_WAIT_S = 600.0
 """How long a command waits for the TPM. Later commands wait behind it."""
+
+END_WAIT_S = 5.0
+"""How long it still waits when the agent is stopped. Its unit kills it after 30 s."""
 
 
 class SentSecrets:
@@ -51,6 +53,7 @@ class SentSecrets:
         #: Why secrets of the request could not be decrypted, by id.
         self._errors: dict[str, Exception] = {}
         self._problem = ""
+        self._stopped = asyncio.Event()
         self._store, self._components = store, components
         #: Why a secret is not here, by its text.
         self._missing: dict[str, str] = {}
@@ -66,6 +69,7 @@ class SentSecrets:
             await first_set(stop, timeout_s=CHECK_S)
             if await first_done(stop.wait(), self.restore()) and not stop.is_set():
                 report()
+        self._stopped.set()
 
     async def restore(self) -> bool:
         """Puts the local keys and the node's documents on tmpfs. Returns whether it wrote a document."""
@@ -73,10 +77,10 @@ class SentSecrets:
         try:
             if (tpm := self._tpm()) is None:
                 if self._credentials is not None and secrets.is_in_tpm:
-                    (self._state_dir / WRAPPED_FILE).unlink()  # It was enrolled again, with files.
+                    secrets.read_or_make_key()  # Its certificate has a key in a file now.
                 return False
             await tpm.device.run(partial(tpm.prepare, is_needed=secrets.is_used))
-        except (OSError, SecretUnreadable, TpmError) as error:
+        except (OSError, TrustError, TpmError) as error:
             if str(error) != self._problem:
                 EventLog().error("secrets_key_unavailable", cause=error)
             self._problem = str(error)
@@ -86,6 +90,14 @@ class SentSecrets:
 
     async def wait_for(self, request: ApplyConfig) -> None:
         """Like `take`, but outlasts a TPM that is gone for a while. Raises StateUnavailable."""
+        await first_done(self._keep_trying(request), self._fail_at_end())
+
+    async def _fail_at_end(self) -> None:
+        await self._stopped.wait()
+        await asyncio.sleep(END_WAIT_S)
+        raise StateUnavailable("the agent was stopped while secrets waited for the TPM: try again")
+
+    async def _keep_trying(self, request: ApplyConfig) -> None:
         end_s = time.monotonic() + MAX_TPM_WAIT_S
         await self.take(request)
         while SecretNotDelivered in map(type, self._errors.values()) and time.monotonic() < end_s:

@@ -100,12 +100,11 @@ class ConfigFiles:
         #: The labels on which the result of `stage` depends.
         self.label_names: tuple[str, ...] = ()
 
-    def move_secrets(self) -> bool:
-        """Moves the files with secrets from the disk to tmpfs. Returns whether there were any."""
-        if self._secret is None or not self.is_private:
-            return False
-        moved = [self._secret.take(self._directory, path) for path in self._journal.current.files]
-        return any(moved)
+    def move_secrets(self, *, needs_restart: bool) -> None:
+        """Moves the files with secrets from the disk to tmpfs."""
+        if self._secret is not None and self.is_private:
+            for path in self._journal.current.files:
+                self._secret.take(self._directory, path, needs_restart=needs_restart)
 
     def measure(self, measured: Measured, release: Path | None, record: Record) -> Measured:
         """Adds the files to what the updater measured, and forgets the generations that no update needs."""

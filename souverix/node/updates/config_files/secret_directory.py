@@ -51,7 +51,8 @@ class SecretDirectory:
 
     def open(self) -> None:
         """Makes the directory, with the files that it had before the boot. Nothing happens if it is there."""
-        if self.scratch.exists():
+        # Who has seen a link knows the name, and could have made all of it after a boot.
+        if tmpfs.is_own(self._parent.parents[1]) and self.scratch.exists():
             return
         tmpfs.make_directory(self._parent.parent)
         tmpfs.make_directory(self._parent)
@@ -80,15 +81,16 @@ class SecretDirectory:
             write_durably(self._copy, json.dumps(copy).encode(), private=True)
             self._saved = files
 
-    def take(self, directory: Directory, path: str) -> bool:
-        """Moves a file from the disk to the directory's place on tmpfs. Returns False if no such file can be read."""
+    def take(self, directory: Directory, path: str, *, needs_restart: bool) -> None:
+        """Moves a file from the disk to the directory's place on tmpfs, if it can be read."""
         file = directory.readable(path)
         if file is None or isinstance(file, SecretFile) or directory.on_tmpfs is None:
-            return False
+            return
         Directory(directory.on_tmpfs).write({path: file})
         self.save()
+        if needs_restart:  # Before the link: after a crash, nothing else shows that it is due.
+            self.ask_for_restart()
         directory.write({path: SecretFile(**asdict(file))})
-        return True
 
     @property
     def restarts_left(self) -> int:

@@ -5,23 +5,28 @@ from __future__ import annotations
 import asyncio
 import json
 import shutil
+import threading
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import cast
+from unittest.mock import patch
 
 import pytest
 
 from souverix.node.errors import StateUnavailable
+from souverix.node.storage.agent_files import AgentFiles
 from souverix.node.storage.configuration import ConfigurationStore
 from souverix.node.storage.identity import Identity
 from souverix.node.storage.node_secrets import KEY_FILE, WITHHELD
 from souverix.node.updates.records import Measured, Target
 from souverix.node.updates.states import State
+from souverix.node.updates.work_directory import WorkDirectory
 from souverix.node.work.components import Components
 from souverix.node.work.sent_secrets import SentSecrets
-from souverix.tpm.keys import NodeKeys
+from souverix.tpm.keys import NodeKeys, TpmKey
 from souverix.trust.documents import struct_of
+from souverix.trust.errors import SecretNotDelivered
 from souverix.trust.files import Credentials
 from souverix.trust.secret_values import PREFIX, encrypted, id_of
 from souverix.v1.command_pb2 import ApplyConfig
@@ -178,3 +183,76 @@ def test_a_directory_that_is_not_on_tmpfs_or_is_shared_gets_no_secret(box: Box) 
         box.secrets_directory = str(path)
         assert why in box.send(config(port=box.encrypted("new")))
     assert SECRET in box.store.secrets.decrypted(earlier)
+
+
+@pytest.mark.parametrize("boots", [False, True])
+def test_a_time_with_keys_in_files_loses_no_secret(box: Box, *, boots: bool) -> None:
+    earlier, secrets = config(port=box.secret(SECRET)), box.store.secrets
+    box.update(box.packed("2"), config=earlier)
+    assert not box.send(earlier)
+    box.run_for(31)
+
+    with patch.object(box, "tpm_keys", None):
+        if boots:
+            box.boot()
+        asyncio.run(box.agent().restore())
+        box.run_for(31)
+        meanwhile = config(port=box.secret("meanwhile"))
+        box.store.apply("default", json.loads(meanwhile), 1)
+        assert boots or secrets.masked(SECRET) == "[secret]"
+
+    box.boot()
+    box.run_until(lambda: box.files() == {"app.conf": f"port {SECRET}\n"}, 90)
+    assert "meanwhile" in secrets.decrypted(meanwhile)
+    assert not (box.path / KEY_FILE).exists()
+    assert not files_with(box.path, SECRET)
+    assert not files_with(box.path, "meanwhile")
+
+
+def test_what_others_have_put_on_tmpfs_is_not_used(box: Box, tmp_path: Path) -> None:
+    box.update(box.packed("2"), config=box.sent(SECRET))
+    root = Path(box.secrets_directory)
+    root.symlink_to(theirs := root.rename(root.with_name("theirs")))
+    box.start()
+    box.run_for(2)
+    assert "other users can change it" in box.measured.reason
+    WorkDirectory(tmp_path / "work/app", AgentFiles(box.path, "work", "app"), str(root)).erase()
+    assert files_with(theirs, SECRET)
+
+    [keys] = theirs.glob("*/*.keys")
+    keys.write_bytes(bytes(range(32)))
+    with pytest.raises(SecretNotDelivered):
+        box.store.secrets.for_disk(SECRET)
+
+
+def test_a_silent_tpm_does_not_delay_the_end_of_the_agent(box: Box) -> None:
+    asked, answers, agent = threading.Event(), threading.Event(), box.agent()
+    request = ApplyConfig(document=struct_of({"port": box.encrypted(SECRET)}))
+
+    def silent(*_: object) -> None:
+        asked.set()
+        answers.wait()
+
+    async def run() -> None:
+        running = asyncio.create_task(agent.run(stop := asyncio.Event(), print))
+        command = asyncio.create_task(agent.wait_for(request))
+        await asyncio.to_thread(asked.wait)
+        stop.set()
+        await running
+        with pytest.raises(StateUnavailable, match="was stopped while secrets waited"):
+            await command
+
+    with patch.object(TpmKey, "exchange", silent), patch(f"{SentSecrets.__module__}.END_WAIT_S", 0):
+        asyncio.run(run())
+        answers.set()
+    assert not box.send(config(port=box.encrypted(SECRET)))
+
+
+def test_a_file_that_cannot_be_copied_is_reported(box: Box) -> None:
+    box.update(Target(config=box.sent(SECRET)))
+    large = (box.path / "app/config.json").resolve().with_name("large")
+    large.write_bytes(bytes(2 * 1024 * 1024))
+    box.run_until(lambda: "large: It is larger than" in str(box.record()), 120)
+    assert box.measured.health != "ok"
+    large.unlink()
+    box.run_until(lambda: box.measured.health == "ok", 120)
