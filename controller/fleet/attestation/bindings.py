@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePublicKey
+from cryptography.hazmat.primitives.asymmetric.ec import SECP256R1, EllipticCurvePublicKey
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from controller.fleet.facts import Facts, home_of, state_of, timestamp
 from federation.events.aspects import TPM_BINDING
 from federation.events.identifiers import Key
+from souverix.trust.keys import public_key_hash
 from souverix.v1.tpm_pb2 import TpmBinding
 
 #: How many endorsement keys of earlier TPMs are remembered: for more than a node has repairs in its life.
@@ -54,6 +55,11 @@ def released(recorded: TpmBinding, at_ms: int) -> TpmBinding:
         former_endorsement_keys=former_keys(recorded),
         released_tls_key=recorded.tls_key or recorded.released_tls_key,
     )
+
+
+def tls_key_hash(binding: TpmBinding) -> bytes:
+    """Returns the SHA-256 of the SubjectPublicKeyInfo of the TLS key of a binding in force."""
+    return public_key_hash(EllipticCurvePublicKey.from_encoded_point(SECP256R1(), binding.tls_key))
 
 
 def point_of(key: object) -> bytes:

@@ -20,7 +20,7 @@ from souverix.dial.dialer import Dialer
 from souverix.dial.routes import Route
 from souverix.node.errors import SettingsInvalid
 from souverix.node.logs import EventLog
-from souverix.trust.certificates import parse_der, parse_pem, to_der, verify_chain
+from souverix.trust.certificates import key_hash_of, parse_der, parse_pem, to_der, verify_chain
 from souverix.trust.channels import ClientTls, ListenerTls
 from souverix.trust.errors import CertificateRefused, FilesUnusable, TrustError
 from souverix.trust.files import Credentials, ReloadedCredentials, TrustFiles, write_file
@@ -186,6 +186,11 @@ def sign_key_binding(credentials: Credentials, message: bytes) -> nodelink_pb2.K
     return nodelink_pb2.KeyBinding(
         certificate=to_der(credentials.leaf), signature=sign_with_tls_key(credentials.key, message)
     )
+
+
+def caller_key_hash(context: Any) -> bytes:
+    """Returns the SHA-256 of the public key of a caller that has passed `check_agent`."""
+    return key_hash_of(parse_pem(context.auth_context()[_LEAF][0])[0])
 
 
 def certificate_of(files: TrustFiles, name: str, kinds: Sequence[Kind]) -> AgentCertificate:

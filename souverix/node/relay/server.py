@@ -26,7 +26,7 @@ from souverix.agent.v1 import (
 from souverix.join.listener import CALL_TIMEOUT_S, DETAILS
 from souverix.node.clock import Clock, duration, first_set
 from souverix.node.errors import StateUnavailable
-from souverix.node.link.certificates import AgentCertificate
+from souverix.node.link.certificates import AgentCertificate, caller_key_hash
 from souverix.node.link.dialling import MAX_PAUSE_S, MAX_SPREAD_S, DialPlan
 from souverix.node.link.link import HANDSHAKE_TIMEOUT_S
 from souverix.node.logs import EventLog
@@ -129,7 +129,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
             yield _goodbye("the first frame must be a handshake")
             return
         session = self.upstream.session
-        frames = self._store_reports(first.hello, request_iterator)
+        frames = self._store_reports(first.hello, request_iterator, context)
         if session is not None:
             frames = self._proxy(session, first, request_iterator)
         async for frame in frames:
@@ -180,7 +180,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
     # Store and forward, while the controller is away.
 
     async def _store_reports(
-        self, hello: nodelink_pb2.AgentHello, requests: AsyncIterator[Request]
+        self, hello: nodelink_pb2.AgentHello, requests: AsyncIterator[Request], context: Any
     ) -> AsyncGenerator[Response, None]:
         """Stores the reports of an agent. It gets no answer, and leaves the stream at its silence limit."""
         back = self._controller_back
@@ -192,7 +192,8 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
             return
         self._log.info("store_and_forward_started", of=hello.node, backlog=hello.backlog_reports)
         yield Response(custody_offer={})
-        await first_done(self._receive_batches(hello, requests), back.wait())
+        key_hash = caller_key_hash(context) if self._certificate else b""
+        await first_done(self._receive_batches(hello, requests, key_hash), back.wait())
         away = "the relay stores no more reports of this node"
         yield _goodbye("the controller is back" if back.is_set() else away, retry_after_s=0)
 
@@ -215,10 +216,11 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
         return known.source == hello.source and known.frame.fence == hello.highest_fence
 
     async def _receive_batches(
-        self, hello: nodelink_pb2.AgentHello, requests: AsyncIterator[Request]
+        self, hello: nodelink_pb2.AgentHello, requests: AsyncIterator[Request], key_hash: bytes
     ) -> None:
         async for request in requests:
             batch = request.replay_chunk
+            batch.tls_key_hash = key_hash
             is_asked_for = batch.first_sequence == hello.oldest_report and batch.signature
             if not is_asked_for or len(batch.reports) > MAX_CUSTODY_REPORTS:
                 continue

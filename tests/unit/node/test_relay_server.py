@@ -5,16 +5,22 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
+from cryptography.hazmat.primitives.serialization import Encoding
 
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
 from souverix.node.clock import Clock, duration
 from souverix.node.link.dialling import DialPlan
 from souverix.node.relay.server import MAX_REDIALS_PER_S, RelayServer
 from souverix.node.relay.session import RelaySession, Response
-from souverix.node.relay.store import VERSIONS, RelayStore
+from souverix.node.relay.store import VERSIONS, RelayStore, StoredWelcome
 from souverix.node.storage.statedir import open_database
+from souverix.trust.files import TrustFiles
+from souverix.trust.identity import Kind
+from souverix.trust.keys import public_key_hash
+from tests.unit.controller.enrolling import DOMAIN, laid_out
 from tools.lab.waiting import until
 
 Request = nodelink_pb2.ConnectRequest
@@ -118,3 +124,28 @@ async def test_agents_pause_longer_in_a_long_outage_and_in_a_large_site(
     relay.upstream.changed()
     pauses_s = [await pause_s(relay) for _ in range(3 * MAX_REDIALS_PER_S)]
     assert (pauses_s[0], pauses_s[-1]) == pytest.approx((1, 3), abs=0.02)
+
+
+async def test_a_stored_batch_names_the_callers_key_whatever_the_caller_says(
+    tmp_path: Path,
+) -> None:
+    files = laid_out(tmp_path / "site").certificates.leaf(DOMAIN, Kind.NODE, "n1")
+    own = TrustFiles.in_directory(files).read()
+    context = Mock(auth_context=lambda: {"x509_pem_cert": [own.leaf.public_bytes(Encoding.PEM)]})
+    database = open_database(tmp_path / "relay.db", VERSIONS, "reports")
+    store, plan = RelayStore(database, "relay-1"), DialPlan(["controller:1"], lambda: 0.5)
+    store.store_welcomes([("n1", StoredWelcome("s1", nodelink_pb2.ConnectResponse()))])
+    relay = RelayServer("relay-1", plan, store, Clock(), Mock(check_agent=lambda *_: ""))
+
+    async def requests() -> AsyncIterator[Request]:
+        yield Request(hello={"node": "n1", "source": "s1", "oldest_report": 1})
+        yield Request(
+            replay_chunk={"first_sequence": 1, "signature": b"x", "tls_key_hash": b"another"}
+        )
+
+    assert [each async for each in relay.Connect(requests(), context)]
+    relay.write()
+    batch = store.batch_of("n1", "s1")
+    database.close()
+    assert batch is not None
+    assert batch.tls_key_hash == public_key_hash(own.key.public_key())
