@@ -134,6 +134,7 @@ def baseline_message(
         message.files.add(name=path, digest=digest)
     message.updates.extend(baseline.updates)
     message.previous.extend(baseline.previous)
+    message.boot_digest = baseline.boot_digest
     if baseline.step_back_ms:
         message.step_back_time.FromMilliseconds(baseline.step_back_ms)
     return message

@@ -129,6 +129,7 @@ class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
                 )
             before = installed_baseline(proposal, domain, subject, proposal.wall_ms)
             baseline = accepted(registers, attestation.public_key, expected, before)
+            baseline = replace(baseline, boot_digest=attestation.tpm.boot.digest)
             if step_back_ms := attestation.tpm.step_back.time.ToMilliseconds():
                 baseline = replace(baseline, step_back_ms=step_back_ms)
             message = baseline_message(baseline, proposal.wall_ms, request.reason)

@@ -48,6 +48,8 @@ class Baseline:
     previous: tuple[Update, ...] = ()
     #: Time of the last accepted step back of the TPM's counters. 0: none.
     step_back_ms: int = 0
+    #: Identifies the last accepted boot log, with its PCRs. Empty: none.
+    boot_digest: bytes = b""
 
     @property
     def open_updates(self) -> list[Update]:

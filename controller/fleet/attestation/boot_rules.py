@@ -83,8 +83,7 @@ def appraise_boot(
     if boot is None:
         return _broken(min(rules), _MISSING, "its keys are in no TPM, so nothing proves its boot")
     if boot.log_state != attestation_pb2.BOOT_LOG_STATE_MATCHES:
-        reason, fault = _LOG_FAULTS.get(boot.log_state, (_MISSING, "cannot be checked"))
-        return _broken(BOOT_LOG, reason, f"the boot log {fault}: {boot.message}")
+        return _faulty_log(boot)
     # The rule for kernels needs it, too. Without it, GRUB starts kernels that are not measured into PCR 4.
     if boot.secure_boot == attestation_pb2.SECURE_BOOT_STATE_OFF:
         return _broken(SECURE_BOOT, _NOT_ALLOWED, "secure boot is off")
@@ -93,6 +92,18 @@ def appraise_boot(
     if KERNEL not in rules:
         return BootVerdict()
     return _appraise_programs(boot, released.of(domain, rules[KERNEL]), rules[KERNEL])
+
+
+def log_contradictions(boot: MeasuredBoot, accepted_digest: bytes) -> tuple[RegisterFinding, ...]:
+    """Returns what fails a node without a boot rule: a log that its TPM contradicts, unless it is accepted."""
+    if boot.digest == accepted_digest:
+        return ()
+    return tuple(each for each in _faulty_log(boot).findings if each.reason == _NOT_ALLOWED)
+
+
+def _faulty_log(boot: MeasuredBoot) -> BootVerdict:
+    reason, fault = _LOG_FAULTS.get(boot.log_state, (_MISSING, "cannot be checked"))
+    return _broken(BOOT_LOG, reason, f"the boot log {fault}: {boot.message}")
 
 
 def _appraise_programs(

@@ -16,6 +16,7 @@ from controller.fleet.attestation.boot_rules import (
     SECURE_BOOT,
     ReleasedPrograms,
     appraise_boot,
+    log_contradictions,
 )
 from controller.fleet.attestation.counters import (
     COUNTERS,
@@ -146,6 +147,9 @@ def quarantine(
     if not is_fresh or state_in(entry) is not Integrity.FAILED:
         return None
     if expected.on_failure < attestation_pb2.FAILURE_ACTION_QUARANTINE:
+        return None
+    # Some firmware writes wrong logs. Moving keys into a TPM must not take such a node out of service.
+    if not expected.boot_rules and [each.register for each in entry.findings] == [BOOT_LOG]:
         return None
     if (stage_of(lifecycle), Trigger.QUARANTINE) not in TRANSITIONS:
         return None
@@ -351,8 +355,10 @@ def _appraise(
         tpm.MergeFrom(quoted)
         measurements = replace(measurements, tpm=tpm)
         # Without a policy, nothing could end the failure.
-        if step is not None and expected.has_expectations:
-            findings = (step_back_finding(step), *findings)
+        if expected.has_expectations:
+            findings = findings or log_contradictions(quoted.boot, before.boot_digest)
+            if step is not None:
+                findings = (step_back_finding(step), *findings)
     verdict = appraise(measurements, expected, current, findings)
     if verdict.evidence is Evidence.HOLDS and boot.is_open:
         return None
@@ -387,6 +393,7 @@ def baseline_of(facts: Facts, domain: str, subject: str) -> Baseline:
         tuple(attestation_baseline.updates),
         tuple(attestation_baseline.previous),
         attestation_baseline.step_back_time.ToMilliseconds(),
+        attestation_baseline.boot_digest,
     )
 
 

@@ -249,7 +249,7 @@ def _proved(attestation: attestation_pb2.Attestation) -> Iterator[str]:
         return
     tpm, boot = attestation.attestation.tpm, attestation.attestation.tpm.boot
     if not attestation.HasField("binding"):
-        yield "Proved by a TPM, with a key that is no longer the node's:"
+        yield "Said by a TPM, with a key that this controller does not know as the node's present one:"
     elif attestation.binding.evidence:
         yield "Proved by the node's TPM:"
     else:

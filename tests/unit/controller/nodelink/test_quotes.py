@@ -19,7 +19,7 @@ from controller.fleet.attestation.challenges import Challenge
 from controller.fleet.attestation.counters import LastCounters
 from controller.fleet.attestation.policy import expected_in
 from controller.fleet.attestation.quotes import known_boot, read_answer
-from controller.fleet.attestation.record import decide, format_findings
+from controller.fleet.attestation.record import decide, format_findings, quarantine
 from controller.fleet.attestation.statement import StatementRefused
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from souverix.agent.v1.nodelink_pb2 import AttestationStatement
@@ -30,7 +30,7 @@ from souverix.tpm.connection import Command, Connection
 from souverix.tpm.keys import NodeKeys
 from souverix.trust.agent_proofs import MAX_BOOT_LOG_BYTES, Attester, statement_message
 from souverix.trust.keys import Ed25519Verifier
-from souverix.v1 import artifact_pb2, attestation_pb2, tpm_pb2
+from souverix.v1 import artifact_pb2, attestation_pb2, lifecycle_pb2, tpm_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.agent_controllers import CONTROLLER, Directory
 from tests.unit.controller.harness import Controller
@@ -244,6 +244,28 @@ async def test_each_fault_of_the_log_is_reported_and_ends_with_its_repair(
     assert (await machine.attest()).state == VERIFIED
     machine.swtpm.extend(4, bytes(32))
     assert "PCR 4" in format_findings(await machine.attest())
+
+
+async def test_without_boot_rules_a_changed_log_fails_until_accepted_and_causes_no_quarantine(
+    served: Controller, machine: Machine
+) -> None:
+    await machine.start(served, "program")
+    machine.log.write_bytes(log_of(boot_events("other")))
+    entry = await machine.attest()
+    assert (entry.state, entry.reason) == (FAILED, "BOOT_LOG_UNUSABLE")
+    strict = replace(
+        expected_in(served.state, ROOT), on_failure=attestation_pb2.FAILURE_ACTION_QUARANTINE
+    )
+    active = lifecycle_pb2.LifecycleState(phase=lifecycle_pb2.LIFECYCLE_PHASE_ACTIVE)
+    for rules in ({}, {BOOT_RULES[0]: ROOT}):
+        step = quarantine(
+            entry, active, replace(strict, boot_rules=rules), is_fresh=True, principal=""
+        )
+        assert bool(step) == bool(rules)
+    await accept(served)
+    assert (await machine.answer()).state == VERIFIED
+    machine.log.write_bytes(machine.log.read_bytes()[:-9])
+    assert (await machine.attest()).state == FAILED
 
 
 async def test_an_inactive_bank_proves_no_boot(
