@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from controller.features.moves.obstacles import must_follow
+from controller.fleet.attestation.bindings import binding_of
 from controller.fleet.enrollment import enrollments
 from controller.fleet.facts import Facts
-from federation.events.aspects import ENROLLMENT, TRUST_CHAIN
+from federation.events.aspects import ENROLLMENT, TPM_BINDING, TRUST_CHAIN
 from federation.events.identifiers import Key, controller_id_of
 from federation.state.moves import reply_to
 from federation.state.state import State
@@ -40,6 +41,8 @@ def absent_nodes(facts: Facts, move: DomainMove, subjects: list[str]) -> Iterato
     for subject in subjects:
         shown = facts.winner(Key(move.successor, subject, TRUST_CHAIN))
         node = subject.partition("/")[2]
+        if not shown and binding_of(facts, move.successor, node):
+            shown = facts.winner(Key(move.successor, subject, TPM_BINDING))
         is_former = (
             shown.event().HasField("moved_from") if shown else _has_enrolled(facts, move, node)
         )

@@ -20,7 +20,7 @@ from controller.nodelink.links import Links
 from controller.pki.issuing import Issuer
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import utc_now
-from federation.events.aspects import TRUST_CHAIN
+from federation.events.aspects import ENROLLMENT, TRUST_CHAIN
 from souverix.internal.v1.facts_pb2 import TrustChain
 from souverix.trust.certificates import issuer_among, key_hash_of, parse_der
 from souverix.trust.succession import certificate_id, held_by
@@ -185,7 +185,9 @@ class StragglerSearch:
                     yield _Found(found, chain.issuer_key)
         enrolled = sorted(state.subjects_of(self._domain, enrollments.COLLECTION))
         async for subject in _with_pauses(enrolled if demand.outgoing_keys else ()):
-            if self._is_stranded(demand, node := subject.partition("/")[2]):
+            record = ENROLLMENT.read(state, self._domain, subject) or enrollments.Record()
+            node = record.tpm.node or subject.partition("/")[2]
+            if self._is_stranded(demand, node, record.certificate):
                 reason = (
                     "has never connected, so it has no pinned key; start it, or enroll it again"
                 )
@@ -240,12 +242,11 @@ class StragglerSearch:
             return MANUAL, "it is offline, and cannot catch up without listen.enrollment_address"
         return OFFLINE, "it catches up when it is back"
 
-    def _is_stranded(self, demand: Demand, node: str) -> bool:
+    def _is_stranded(self, demand: Demand, node: str, der: bytes) -> bool:
         """Tells whether a machine was enrolled by an authority that goes, and has never connected."""
         state, subject = self._state, f"nodes/{node}"
         if any(TRUST_CHAIN.read(state, each, subject) for each in domains_of(state, subject)):
             return False
-        der = enrollments.certificate_of(state, self._domain, node)
         if not der or self._issuer is None:
             return False
         certificate = parse_der(der)

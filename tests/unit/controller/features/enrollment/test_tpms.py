@@ -13,6 +13,7 @@ import pytest
 
 from controller.features.attention.checks import enrollments as kinds
 from controller.features.enrollment import join, tpms
+from controller.features.moves.progress import absent_nodes
 from controller.fleet.attestation.bindings import binding_of, recorded_binding
 from controller.fleet.enrollment import enrollments
 from controller.replica.node_rules import draft_node
@@ -22,6 +23,7 @@ from federation.events.aspects import NODE_SPEC, TPM_BINDING
 from federation.writes.placement import move_node
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import join_pb2
+from souverix.internal.v1.moves_pb2 import DomainMove
 from souverix.tpm import device
 from souverix.tpm.structures import Attribute, KeyKind
 from souverix.trust.agent_proofs import wiped_message
@@ -389,3 +391,5 @@ def test_a_binding_moves_with_its_node_and_no_other_site_changes_it() -> None:
     )
     root.submit(lambda p: move_node(p, "nodes/n1", "a", "c", principal="user:test", reason=""))
     assert binding_of(root.state, "c", "n1") == expected
+    # It has never connected, so the move of its site waits for it.
+    assert list(absent_nodes(root.state, DomainMove(successor="c"), ["nodes/n1"])) == ["n1"]
