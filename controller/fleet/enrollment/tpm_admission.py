@@ -24,13 +24,21 @@ from controller.fleet.enrollment.enrollments import (
     subject_of_tpm,
 )
 from controller.fleet.enrollment.errors import EnrollmentRefused
-from controller.fleet.enrollment.hardware import Maker, admits_tpms, listed
+from controller.fleet.enrollment.hardware import Maker, admits_tpms, listed, trusts_root
 from controller.fleet.enrollment.stages import Stage, stage_at
+from controller.fleet.enrollment.trust_chain import quote_by
 from controller.fleet.facts import Facts, authority_in, domains_of, exists, home_of, timestamp
 from controller.fleet.revocation.entries import Revocations
 from controller.fleet.revocation.nodes import certificate_owner, is_node_revoked
 from controller.fleet.twin.domain_rules import demanding_domain
-from federation.events.aspects import AGENT_KEY, ENROLLMENT, LIFECYCLE, TPM_BINDING, TRUST_CHAIN
+from federation.events.aspects import (
+    AGENT_KEY,
+    ATTESTATION,
+    ENROLLMENT,
+    LIFECYCLE,
+    TPM_BINDING,
+    TRUST_CHAIN,
+)
 from souverix.v1 import enrollment_pb2, lifecycle_pb2, tpm_pb2
 
 _LEAVING = (lifecycle_pb2.LIFECYCLE_PHASE_DECOMMISSIONING, lifecycle_pb2.LIFECYCLE_PHASE_RETIRED)
@@ -124,7 +132,11 @@ class TpmAdmission:
         self._recorded = TPM_BINDING.read(facts, self._domain, self._subject)
         self._bound = in_force(self._recorded)
         self._key = max(applicant.makers, key=self._standing)
-        self._maker = applicant.makers[self._key] or Maker("", "")
+        maker = applicant.makers[self._key]
+        # It was found for the domain of an entry, which may not be the node's.
+        self._maker = (
+            maker if maker and trusts_root(facts, self._domain, maker.root) else Maker("", "")
+        )
         self._earlier = self._records.get(self._key)
         self._case = self._find_case()
         self._open = self._open_request()
@@ -205,8 +217,11 @@ class TpmAdmission:
         facts, has_disk = self._facts, self._applicant.has_disk
         pin = AGENT_KEY.read(facts, self._domain, self._subject)
         if self._bound is not None and self._bound.endorsement_key in self._applicant.makers:
-            if pin is None or not pin.public_key or self._bound.tls_key == self._applicant.tls_key:
+            if self._has_bound_keys():
                 return tpm_pb2.TPM_CASE_SAME
+            if pin is None or not pin.public_key:
+                # Enrolling twice in a row must not end the attention item about the first time.
+                return self._bound.case if self._bound.case in SAME_TPM else tpm_pb2.TPM_CASE_SAME
             return tpm_pb2.TPM_CASE_CLEARED if has_disk else tpm_pb2.TPM_CASE_REINSTALLED
         if has_disk:
             return tpm_pb2.TPM_CASE_MOVE if self._bound is None else tpm_pb2.TPM_CASE_REPLACED
@@ -229,15 +244,24 @@ class TpmAdmission:
         is_alike = any(self._case in each and earlier.tpm.case in each for each in alike)
         return earlier if is_alike and earlier.tpm.node == self._node else None
 
+    def _has_bound_keys(self) -> bool:
+        bound, applicant = self._bound, self._applicant
+        keys = (applicant.attestation_key, applicant.tls_key, applicant.secrets_key)
+        return bound is not None and keys == (
+            bound.attestation_key,
+            bound.tls_key,
+            bound.secrets_key,
+        )
+
     def _is_repeated(self, earlier: Record) -> bool:
         """Tells whether these keys are bound already, with the best evidence."""
-        bound, applicant = self._bound, self._applicant
+        bound = self._bound
         return (
             bound is not None
             and self._token is None
             and earlier.stage == int(Stage.ISSUED)
-            and (bound.endorsement_key, bound.attestation_key, bound.tls_key, bound.secrets_key)
-            == (self._key, applicant.attestation_key, applicant.tls_key, applicant.secrets_key)
+            and bound.endorsement_key == self._key
+            and self._has_bound_keys()
             and bool(bound.evidence or not self._evidence(""))
         )
 
@@ -314,6 +338,10 @@ class TpmAdmission:
         if self._is_named or is_invited:
             return self._unmet_demand()
         if bound is not None and case in SAME_TPM:
+            # New keys have new counters, so a copy could end the finding and lock the node out.
+            quote = quote_by(bound, ATTESTATION.read(self._facts, self._domain, self._subject))
+            if quote is not None and quote.HasField("step_back"):
+                return "its counters have stepped back, so a copy of this TPM could ask the same"
             was_listed = bound.evidence == tpm_pb2.TPM_EVIDENCE_LISTED
             return (
                 "it is on no list any more"

@@ -7,6 +7,7 @@ node's only if the caller has presented that node's certificate or key. Otherwis
 
 from __future__ import annotations
 
+import hashlib
 import time
 from typing import NoReturn
 
@@ -31,7 +32,7 @@ from controller.nodelink.link_manager import LinkManager
 from controller.nodelink.report_events import highest_report
 from controller.replica.journal import Journal
 from controller.replica.node_rules import freshness_of
-from federation.events.aspects import AGENT_KEY
+from federation.events.aspects import NODE_SPEC, TRUST_CHAIN
 from federation.events.chain import key_id_of
 from souverix.agent.v1 import nodelink_pb2
 from souverix.formatting import enum_name
@@ -40,7 +41,7 @@ from souverix.trust.certificates import parse_der, to_pem
 from souverix.trust.errors import CertificateRefused
 from souverix.trust.identity import Identity, Kind
 from souverix.trust.keys import is_signed_by_tls_key
-from souverix.v1 import reconnect_pb2
+from souverix.v1 import node_pb2, reconnect_pb2
 
 #: Longest accepted signature: ECDSA P-256 in DER has at most 72 bytes.
 MAX_SIGNATURE_BYTES = 72
@@ -184,16 +185,27 @@ class Identification:
         # A certificate that was issued by hand has passed no enrollment.
         if (
             binding is None
-            and certificate_owner.identity.kind is Kind.NODE
-            and AGENT_KEY.read(facts, home.domain, f"nodes/{node}") is None
-            and not certificate_of(facts, certificate_owner.domain, node)
+            and not pinned_key(facts, home.domain, node)
             and (demanding := demanding_domain(facts, home.domain))
+            and not self._may_have_key_files(home, certificate_owner)
         ):
             raise ConnectionRejected(
                 nodelink_pb2.LINK_END_IDENTITY,
                 f"HARDWARE_KEYS_DEMANDED: domain {demanding} demands hardware keys; enroll {node} by its TPM",
                 REJECTED_RETRY_S,
             )
+
+    def _may_have_key_files(self, home: Home, certificate_owner: ClientIdentity) -> bool:
+        """Tells whether it is a relay, or has been admitted with this certificate or one of its predecessors."""
+        facts, node = self._link_manager.replica.state, self.hello.node
+        if certificate_owner.identity.kind is Kind.RELAY:
+            spec = NODE_SPEC.read(facts, home.domain, f"nodes/{node}") or self.hello.spec
+            return spec.kind == node_pb2.NODE_KIND_RELAY
+        admitted = {hashlib.sha256(certificate_of(facts, certificate_owner.domain, node)).digest()}
+        if chain := TRUST_CHAIN.read(facts, home.domain, f"nodes/{node}"):
+            admitted |= {bytes.fromhex(chain.fingerprint), *chain.renewed_from}
+        line = (bytes.fromhex(certificate_owner.fingerprint), *certificate_owner.renewed_from)
+        return not admitted.isdisjoint(line)
 
     def _charge_budget(self, home: Home) -> None:
         """Takes the handshake from the node's budget, because it can record new keys. Raises `ConnectionRejected`."""

@@ -105,9 +105,9 @@ class Site:
             domain, hardware.subject_of(key), ENDORSEMENT_KEY, entry, exists=bool(node)
         )
 
-    async def trust(self, machine: Machine) -> None:
+    async def trust(self, machine: Machine, domain: str = DOMAIN) -> None:
         spec = endorsement_pb2.TpmMakerSpec(certificates=machine.swtpm.maker.root_pem.decode())
-        await self._write(DOMAIN, "tpm-makers/acme", TPM_MAKER, spec)
+        await self._write(domain, "tpm-makers/acme", TPM_MAKER, spec)
 
     async def demand_hardware(self) -> None:
         await self._write(
@@ -162,7 +162,7 @@ class Machine:
         self.in_files: Credentials | None = None
         self.subject = subject_of_tpm(swtpm.fingerprints[0])
         self.enrollment = f"domains/{DOMAIN}/{self.subject}"
-        self.stream = 0
+        self.stream, self.spec = 0, node_pb2.NodeSpec()
 
     async def make_keys(self) -> None:
         self.keys = await asyncio.to_thread(NodeKeys.create, self.swtpm.tpm)
@@ -235,7 +235,11 @@ class Machine:
         """Returns why it is refused. Empty: it is welcome."""
         relay, self.stream = self.site.relay, next(self.site.streams)
         hello = nodelink_pb2.AgentHello(
-            node=self.node, public_key=self.agent_key.public_key, source="s1", run=self.run, spec={}
+            node=self.node,
+            public_key=self.agent_key.public_key,
+            source="s1",
+            run=self.run,
+            spec=self.spec,
         )
         await relay.request(self.stream, hello=hello)
         answer = await self.hear("challenge", "goodbye")

@@ -1,0 +1,150 @@
+"""Other ways to what a binding, or the demand for hardware keys, forbids; and rotations."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+from unittest.mock import MagicMock
+
+import pytest
+
+from controller.features.attention.checks.enrollments import TPM_CLEARED
+from controller.features.enrollment import join, tpms
+from controller.features.rotation.stragglers import Demand, StragglerSearch
+from controller.fleet.trust import trust_of
+from federation.events.aspects import ATTESTATION, LINK_STATE, TRUST_CHAIN
+from souverix.agent.v1 import nodelink_pb2, relay_pb2
+from souverix.trust.certificates import key_hash_of
+from souverix.trust.identity import Kind
+from souverix.trust.keys import new_tls_key
+from souverix.v1 import attestation_pb2, connectivity_pb2, domain_pb2, node_pb2
+from tests.unit.controller.enrolling import DOMAIN, RELAY, laid_out
+from tests.unit.controller.features.enrollment.tpm_machines import Site, refused, site_of
+from tests.unit.controller.nodelink.scripted_links import batch_of, key_of
+from tools.lab.waiting import until
+
+
+@pytest.fixture
+async def site(
+    tmp_path: Path, new_tpm: Any, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[Site]:
+    monkeypatch.setattr(join, "FAILURES_BURST", 100)  # All machines have one address.
+    async with site_of(laid_out(tmp_path, heartbeat_interval_s=60), new_tpm) as running:
+        yield running
+
+
+async def test_reports_that_an_earlier_copy_left_at_a_relay_are_not_taken(site: Site) -> None:
+    node = await site.in_files()
+    node.agent_key, copied = key_of("n1"), node.own
+    await site.list(node, "n1")
+    assert not await node.enroll()
+    assert not await node.link()
+    behind = connectivity_pb2.LinkState(relay="relay-1")
+    await site.zone.replica.journal().submit(
+        lambda p: p.write(DOMAIN, "nodes/n1", LINK_STATE, behind, principal="user:test")
+    )
+    batch = batch_of(
+        "n1", "s1", nodelink_pb2.Report(sequence=1, actual_state={"reported_version": "v1"})
+    )
+    for own, taken in ((None, 0), (copied, 0), (node.own, 1)):
+        if own is not None:
+            batch.tls_key_hash = key_hash_of(own.leaf)
+        await site.relay.say(deposit=relay_pb2.Deposit(node="n1", source="s1", batch=batch))
+        assert (await site.relay.hear_kind("deposit")).sequence == taken
+
+
+async def test_a_known_name_or_a_relay_token_does_not_pass_the_demand(site: Site) -> None:
+    old, new, key = await site.in_files(), await site.machine("n1"), new_tls_key()
+    assert not await old.link()
+    await site.demand_hardware()
+    await site.stub.ResetAgentKey(node_pb2.ResetAgentKeyRequest(name="nodes/n1", reason="lost"))
+    for kind in (Kind.NODE, Kind.RELAY):
+        new.own = site.by_hand(kind, "n1")
+        assert "demands hardware keys" in await new.link()
+    old.own = await old.recover(new_tls_key())
+    assert not await old.link()
+
+    reply = await site.zone.enroll(await site.zone.token(RELAY, node="n2"), "n2", key)
+    new.node, new.own = "n2", site.credentials(key, reply.issued)
+    assert "demands hardware keys" in await new.link()
+    new.spec.kind = node_pb2.NODE_KIND_RELAY
+    assert not await new.link()
+
+
+async def test_no_change_of_keys_goes_without_an_item(site: Site) -> None:
+    node = await site.bound()
+    before = node.keys
+    await node.make_keys()
+    node.keys = replace(before, attestation=node.keys.attestation)
+    assert not await node.enroll()
+    assert node.items() == [TPM_CLEARED]
+    node.agent_key = node.agent_key.generate()
+    for _ in range(2):
+        await node.make_keys()
+        assert not await node.enroll()
+        assert node.items() == [TPM_CLEARED]
+
+
+async def test_a_cloned_tpm_does_not_end_its_finding_by_new_keys(site: Site) -> None:
+    node = await site.bound()
+    key = hashlib.sha256(site.binding().attestation_key).digest()
+    found = attestation_pb2.NodeAttestation(public_key=key, tpm={"step_back": {}})
+    await site.zone.replica.journal().submit(
+        lambda p: p.write(DOMAIN, "nodes/n1", ATTESTATION, found, principal="user:test")
+    )
+    await node.make_keys()
+    assert "counters have stepped back" in await node.enroll()
+    await node.approve()
+    assert not await node.enroll()
+
+
+async def test_the_maker_of_a_lower_domain_vouches_for_no_node_outside_it(site: Site) -> None:
+    spec = domain_pb2.DomainSpec(parent=DOMAIN, kind="DOMAIN_KIND_EDGE_ZONE")
+    await site.stub.CreateDomain(domain_pb2.CreateDomainRequest(domain_id="hall", spec=spec))
+    node = await site.in_files()
+    assert not await node.link()
+    await site.list(node, "n1", domain="hall")
+    await site.trust(node, "hall")
+    await site.demand_hardware()
+    assert "demands hardware keys" in await node.enroll(await site.zone.token(node="n1"))
+
+
+async def test_a_rotation_knows_the_enrollment_of_a_tpm_by_its_node(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node, unseen = await site.bound(), await site.machine()
+    await site.list(unseen, "n2")
+    assert not await unseen.enroll()
+    await until(lambda: TRUST_CHAIN.read(site.state, DOMAIN, "nodes/n1"))
+    demand = Demand(await until(lambda: trust_of(site.state, DOMAIN)))
+    monkeypatch.setitem(vars(demand), "outgoing_keys", {key_hash_of(node.own.authorities[0])})
+    others = MagicMock(recovery=timedelta(days=1))
+    search = StragglerSearch(site.zone.replica, others, others, others, others)
+    found = [each.straggler.principal async for each in search._machines(demand)]  # noqa: SLF001
+    assert found == ["node:n1", "node:n2"]
+
+
+async def test_with_closed_enrollment_a_list_creates_nodes_at_a_bounded_rate_and_a_token_does_not(
+    tmp_path: Path, new_tpm: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tpms, "CHANGES_BURST", 1)
+    monkeypatch.setattr(tpms, "ISSUES_PER_S", 1e-5)
+    federation = laid_out(tmp_path, heartbeat_interval_s=60)
+    async with site_of(federation, new_tpm) as site:
+        await site.stub.CreateNode(
+            node_pb2.CreateNodeRequest(
+                domain=DOMAIN, node_id="relay-1", spec={"kind": "NODE_KIND_RELAY"}
+            )
+        )
+    config = federation.config_path(DOMAIN)
+    config.write_text(config.read_text().replace('"open"', '"known"'))
+    async with site_of(federation, new_tpm) as site:
+        node, other = await site.bound(), await site.machine("n2")
+        assert not await node.enroll()
+        await node.make_keys()
+        await refused(node.enroll(), "times in a row")
+        assert "on no list" in await other.enroll(await site.zone.token())
