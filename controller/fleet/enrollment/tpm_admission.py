@@ -54,6 +54,8 @@ _UNLISTED = {
     tpm_pb2.TPM_CASE_NEW: "it is on no list",
 }
 
+_COPIED = "it has a copy of the node's disk: the node itself was heard afterwards"
+
 
 class Applicant(NamedTuple):
     """A TPM whose proof is verified. The keys have the forms of `TpmBinding`."""
@@ -150,6 +152,9 @@ class TpmAdmission:
         binding = None
         if self._earlier is not None and self._is_repeated(self._earlier):
             record = deepcopy(self._earlier)
+        elif self._is_approved_clone():
+            record = self._record(_COPIED)
+            record.tpm.case = tpm_pb2.TPM_CASE_CLONE
         elif self._open is not None and self._open.stage == int(Stage.APPROVED):
             record = deepcopy(self._open)
             record.stage = enrollment_pb2.ENROLLMENT_STAGE_ISSUED
@@ -396,16 +401,26 @@ class TpmAdmission:
         if self._open is None:
             return self._record(reason)
         record = deepcopy(self._open)
-        # An agent whose TPM was replaced while it ran is still heard on its old link.
-        runs = (record.tpm.run, self._applicant.run)
-        if self._case == tpm_pb2.TPM_CASE_REPLACED and self._site.is_heard(
-            self._node, record.request_time.ToMilliseconds(), runs
-        ):
-            record.tpm.case = tpm_pb2.TPM_CASE_CLONE
-            record.tpm.wait_reason = (
-                "it has a copy of the node's disk: the node itself was heard afterwards"
-            )
+        if self._is_clone(record):
+            record.tpm.case, record.tpm.wait_reason = tpm_pb2.TPM_CASE_CLONE, _COPIED
         return record
+
+    def _is_clone(self, request: Record) -> bool:
+        # An agent whose TPM was replaced while it ran is still heard on its old link.
+        runs = (request.tpm.run, self._applicant.run)
+        return self._case == tpm_pb2.TPM_CASE_REPLACED and self._site.is_heard(
+            self._node, request.request_time.ToMilliseconds(), runs
+        )
+
+    def _is_approved_clone(self) -> bool:
+        """A copy that asks only once looks like a repair. Its approval must not lock out the node that still runs."""
+        request = self._open
+        return (
+            request is not None
+            and request.stage == int(Stage.APPROVED)
+            and not request.tpm.needs_approval
+            and self._is_clone(request)
+        )
 
     def _record(self, wait_reason: str) -> Record:
         applicant = self._applicant

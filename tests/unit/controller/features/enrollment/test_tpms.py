@@ -294,6 +294,19 @@ async def test_another_tpm_is_a_clone_once_the_node_is_heard(site: Site) -> None
     assert "has given this TPM up" in await node.enroll()
 
 
+async def test_an_early_approval_of_a_copy_does_not_lock_the_node_out(site: Site) -> None:
+    node = await site.bound()
+    copy = await node.copy_disk()
+    assert await copy.enroll()
+    await next_second()
+    assert not await node.link()
+    await copy.approve()
+    for _ in range(2):
+        await refused(copy.enroll(), "runs elsewhere")
+    assert copy.items() == [kinds.NODE_CLONED]
+    assert not await node.link()
+
+
 async def test_a_revoked_node_comes_back_only_with_a_new_token(site: Site) -> None:
     node, token = await site.bound(), await site.zone.token(node="n1")
     assert not await node.enroll(token)
