@@ -113,7 +113,6 @@ async def run_node(settings: Settings, settings_file: Path | None = None) -> Non
                         book.enrollment,
                         sign,
                         agent.run_id,
-                        agent.link_status,
                         refused.set,
                         stop.restart,
                     )

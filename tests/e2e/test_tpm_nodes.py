@@ -307,8 +307,9 @@ def test_the_agent_enrolls_again_after_a_clearing_and_after_an_approved_replacem
     tpm = new_tpm()
     machine.join("--tpm-device", tpm.path, "--token-file", token)
     machine.link()
+    tpm.clear()  # The link stays open, so no handshake finds this out.
+    machine.wait_for("tpm_enrolled")
     machine.agent.stop()
-    tpm.clear()
     machine.link()
     assert "was cleared" in machine.log()
 

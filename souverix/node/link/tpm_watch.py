@@ -10,7 +10,6 @@ from souverix.join.errors import JoinRefused, JoinUnavailable
 from souverix.join.pending_key import TPM_KEYS_FILE
 from souverix.node.link.certificates import AgentCertificate
 from souverix.node.link.joining import PendingApproval, Sign
-from souverix.node.link.link_status import LinkStatus
 from souverix.node.link.signing import KEYS_LOST, with_key
 from souverix.node.logs import EventLog
 from souverix.node.settings import Settings
@@ -39,7 +38,6 @@ class TpmWatch:
     enrollment: Sequence[str]
     sign_as_agent: Sign
     run_id: str
-    link_status: Callable[[], LinkStatus]
     refused: Callable[[], None]
     restart: Callable[[], None]
 
@@ -67,8 +65,8 @@ class TpmWatch:
 
     async def _has_lost_keys(self) -> bool:
         own = self.certificate.current()
-        # A TPM is cleared or replaced while the host restarts. So one that has signed for the link is left alone.
-        if own.tpm_keys is None or self.link_status().is_in_order:
+        # Also while linked: an open link outlives its key.
+        if own.tpm_keys is None:
             return False
         try:
             await with_key(own, own.tpm_keys.check)
