@@ -61,7 +61,7 @@ directory = "/etc/souverix/tls"
 [authority]
 directory = "/etc/souverix/ca"
 
-# A node needs a certificate, and so a token.
+# A node needs a certificate, and so a token or an admitted TPM.
 [agents]
 enrollment = "open"
 

@@ -68,6 +68,7 @@ nav:
           - how-to/enroll-machines.md
           - how-to/list-endorsement-keys.md
           - how-to/enroll-by-tpm.md
+          - how-to/try-a-simulated-tpm.md
           - how-to/move-keys-into-a-tpm.md
           - how-to/replace-a-tpm.md
           - how-to/declare-desired-state.md

@@ -57,7 +57,10 @@ class Doubt(enum.Enum):
     HARDWARE_DIFFERENT = 0.25, "it reports other hardware than expected"
     SERIAL_VANISHED = 0.25, "it has reported a serial number, and no longer does"
     SOFTWARE_UNVERIFIED = 0.25, "a component is not a verified release"
-    ATTESTATION_INVALID = 0.25, "its attestation has expired, or could not be checked"
+    ATTESTATION_INVALID = (
+        0.25,
+        "its attestation has expired, was not answered, or has no policy to compare with",
+    )
     BOOT_LOG_CHANGED = 0.25, "its boot log is not what its TPM has measured"
     UNHEARD = 0.25, "nothing is known of it here for more than a day"
     NOT_ATTESTED = 0.5, "it was never attested"

@@ -85,7 +85,7 @@ kind = "sqlite"
 [tls]
 [authority]
 {authority}
-# A node needs a certificate, and so a token.
+# A node needs a certificate, and so a token or an admitted TPM.
 [agents]
 enrollment = "open"
 

@@ -22,7 +22,7 @@ from souverix.node.enroll import tpm_options, use_tpm
 from souverix.node.errors import SettingsInvalid
 from souverix.node.link.joining import enroll_into, own_controller, pinned_roots
 from souverix.node.settings import load_settings, split_addresses
-from souverix.node.status import link_status
+from souverix.node.status import is_running, link_status
 from souverix.node.updates.pin_files import pins_file_of
 from souverix.settings.applications import UPDATERS
 from souverix.settings.options import option
@@ -165,6 +165,9 @@ def join(
     except OSError as error:
         raise SettingsInvalid(f"{error.filename} cannot be written: {error.strerror}") from error
     if no_start or not start_service(UNIT, config, restart=True):
+        if not missing and is_running(Path(settings.state_dir)):
+            click.echo("its agent runs already")
+            return
         click.echo(f"start the agent with: souverix-node run --config {config}")
         if settings.updates_by_service:
             click.echo(f"and its updates with: systemctl enable --now {UPDATES_UNIT}")

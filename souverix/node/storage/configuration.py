@@ -24,7 +24,7 @@ from souverix.node.storage.statedir import Database
 from souverix.trust.canonical_json import canonical_object
 from souverix.trust.documents import Json, sha256_digest
 from souverix.trust.durable_files import temporary_files_in, write_durably
-from souverix.trust.errors import SecretUnreadable
+from souverix.trust.errors import SecretNotDelivered, SecretUnreadable
 from souverix.trust.secret_values import PREFIX
 
 DEFAULT_NAME = "default"
@@ -157,6 +157,8 @@ class ConfigurationStore:
                 declared, *_ = json.loads(self._declared_file(file.stem).read_bytes())
                 self.secrets.decrypted(declared)
             self._last_encrypted = self._without_secrets(row["config_name"])
+        except SecretNotDelivered as error:  # To apply it again would not help.
+            raise StateUnavailable(f"{file} cannot be read: {error}") from error
         except (OSError, ValueError, SecretUnreadable) as error:
             raise StateUnavailable(f"{file} cannot be read: {error}; apply it again") from error
         document = json.loads(self._last_encrypted, parse_int=float)

@@ -227,7 +227,7 @@ def check_attestation(node: CheckedNode) -> Iterator[Condition]:
     since = recorded.transition_time if state is state_in(recorded) else recorded.expire_time
     since_ms = since.ToMilliseconds()
     if state is Integrity.FAILED:
-        message = f"its measurements contradict what is expected: {format_findings(recorded)}"
+        message = f"its attestation has failed: {format_findings(recorded)}"
         step = f"describe attestation {node.id}"
         yield node.condition(ATTESTATION_FAILED, since_ms, message, step, Severity.HIGH)
     elif state is not Integrity.VERIFIED and node.stage in IN_SERVICE:

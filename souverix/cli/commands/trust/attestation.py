@@ -232,6 +232,11 @@ def _wait(session: Session, name: str, requested_ns: int, timeout_s: float) -> N
             )
         time.sleep(POLL_INTERVAL_S)
     present(session, reply, lambda: _show(session, reply.attestation))
+    if entry.reason == "NOTHING_EXPECTED":
+        raise ClientError(
+            f"node {options.short_name(name)} is UNKNOWN: nothing says what is expected of it",
+            "declare that with `souverixctl set attestation-policy`",
+        )
     if entry.state != supply_chain_pb2.INTEGRITY_STATE_VERIFIED:
         raise ClientError(
             f"node {options.short_name(name)} is {enum_field_name(entry, 'state')}",
