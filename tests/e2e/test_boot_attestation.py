@@ -55,7 +55,13 @@ def test_a_signed_kernel_is_verified_through_a_relay_and_a_changed_log_is_report
     boot.main([str(tpm.path), str(files)])
     plans = [DomainPlan(ROOT, log="sqlite")]
     with LocalFederation(
-        tmp_path / "federation", plans, secured=True, enrolling=[ROOT], admins=["user:operator"]
+        tmp_path / "federation",
+        plans,
+        secured=True,
+        enrolling=[ROOT],
+        admins=["user:operator"],
+        lease_ttl_s=60.0,
+        heartbeat_interval_s=20.0,
     ) as federation:
         federation.start_all()
         tls = federation.certificates.leaf(ROOT, Kind.USER, "operator")

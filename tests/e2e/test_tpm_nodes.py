@@ -128,7 +128,12 @@ def federation(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalFedera
     with (
         pytest.MonkeyPatch.context() as patch,
         LocalFederation(
-            directory, [plan], secured=True, admins=["user:operator"], enrolling=[ZONE]
+            directory,
+            [plan],
+            lease_ttl_s=60.0,
+            secured=True,
+            admins=["user:operator"],
+            enrolling=[ZONE],
         ) as running,
     ):
         for name in (

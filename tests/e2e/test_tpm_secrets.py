@@ -34,7 +34,7 @@ scripts.tell = "{app}/tell"
 updater = "files"
 environment = {{ DIRECTORY = "{app}", RESTART = "cat config/app.conf && echo >> starts" }}
 config_directory = "{app}/config"
-validate = "cat app.conf && stat -fc %T . /proc/$$/fd/2 > {app}/validated-on"
+validate = "cat app.conf && readlink /proc/$$/cwd /proc/$$/fd/2 > {app}/validated-on"
 healthy_s = 0.01
 """
 
@@ -51,7 +51,15 @@ def test_a_copied_disk_reveals_no_secret(
     (app / "tell").write_text(f"#!/bin/sh\ncat {document} {rendered}")
     (app / "tell").chmod(0o755)
     plans = [DomainPlan(ZONE, log="sqlite")]
-    lab = LocalFederation(disk, plans, secured=True, enrolling=[ZONE], admins=["user:operator"])
+    lab = LocalFederation(
+        disk,
+        plans,
+        secured=True,
+        enrolling=[ZONE],
+        admins=["user:operator"],
+        lease_ttl_s=60.0,
+        heartbeat_interval_s=20.0,
+    )
 
     def secret(field: str, name: str) -> tuple[str, str]:
         (tmp_path / name).write_text(f"{SECRET} {name}")
@@ -99,7 +107,9 @@ def test_a_copied_disk_reveals_no_secret(
         wait_until(lambda: updates() == ["SUCCEEDED"], "the component is updated")
         told = ctl("command", "run-script", NODE, "--script", "tell", "--wait", "-o", "json")
         assert told.out.count("[secret]") == 3
-        assert (app / "validated-on").read_text().split() == ["tmpfs", "tmpfs"]
+        directory, output = (app / "validated-on").read_text().splitlines()
+        assert Path(directory).is_relative_to(tmpfs)
+        assert output.startswith("/memfd:")
         assert not files_with(disk, SECRET)
         assert not (state / "secrets.key").exists()
         switch_off()
