@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from controller.features.moves.obstacles import must_follow
-from controller.fleet.attestation.bindings import binding_of
+from controller.fleet.attestation.bindings import in_force
 from controller.fleet.enrollment import enrollments
 from controller.fleet.facts import Facts
 from federation.events.aspects import ENROLLMENT, TPM_BINDING, TRUST_CHAIN
@@ -41,8 +41,6 @@ def absent_nodes(facts: Facts, move: DomainMove, subjects: list[str]) -> Iterato
     for subject in subjects:
         shown = facts.winner(Key(move.successor, subject, TRUST_CHAIN))
         node = subject.partition("/")[2]
-        if not shown and binding_of(facts, move.successor, node):
-            shown = facts.winner(Key(move.successor, subject, TPM_BINDING))
         is_former = (
             shown.event().HasField("moved_from") if shown else _has_enrolled(facts, move, node)
         )
@@ -60,6 +58,9 @@ def never_connected(state: State, move: DomainMove) -> Iterator[str]:
 
 def _has_enrolled(facts: Facts, move: DomainMove, node: str) -> bool:
     """Tells whether a node has got a certificate by enrolling in the source."""
+    bound = facts.winner(Key(move.successor, f"nodes/{node}", TPM_BINDING))
+    if bound is not None and in_force(bound.body()):
+        return bound.event().HasField("moved_from")
     write = facts.winner(Key(move.successor, f"{enrollments.COLLECTION}/{node}", ENROLLMENT))
     return (
         write is not None

@@ -22,9 +22,10 @@ from souverix.trust.certificates import key_hash_of
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
 from souverix.v1 import attestation_pb2, connectivity_pb2, domain_pb2, node_pb2
+from tests.unit.controller.agent_controllers import key_of
 from tests.unit.controller.enrolling import DOMAIN, RELAY, laid_out
 from tests.unit.controller.features.enrollment.tpm_machines import Site, refused, site_of
-from tests.unit.controller.nodelink.scripted_links import batch_of, key_of
+from tests.unit.controller.nodelink.scripted_links import batch_of
 from tools.lab.waiting import until
 
 
