@@ -159,6 +159,8 @@ def _key_evidence(
     doubts = Doubt.BOOT_UNPROVED.bit
     if quote := quote_by(binding, bodies.get(ATTESTATION)):
         doubts = _OF_BOOT_LOG.get(quote.boot.log_state, doubts)
+        if quote.HasField("step_back"):
+            return supply_chain_pb2.KEY_STORAGE_UNPROVED_TPM, doubts
     if evidence_now(facts, domain, subject.partition("/")[2], binding):
         return supply_chain_pb2.KEY_STORAGE_HARDWARE, doubts
     return supply_chain_pb2.KEY_STORAGE_UNPROVED_TPM, doubts | Doubt.TPM_UNPROVED.bit

@@ -75,10 +75,9 @@ def _steps_with_tpm(node: node_pb2.Node, facts: Facts, now_ms: int) -> Iterator[
     is_real = node.trust.key_storage == KEY_STORAGE_HARDWARE
     origin = "; ".join(_origin(node, facts))
     if quote and quote.HasField("step_back"):
-        is_real, origin = (
-            False,
-            f"{origin}; but its counters have stepped back, as those of a copy do",
-        )
+        origin += "; but its counters have stepped back, as those of a copy do"
+    elif not is_real:
+        origin += "; so the TPM could be a simulator"
     # What a simulator proves is the word of software.
     basis = TRUST_BASIS_HARDWARE if is_real else TRUST_BASIS_SOFTWARE
     yield "origin", TRUST_BASIS_DECLARED if is_real else TRUST_BASIS_NONE, origin
@@ -119,8 +118,6 @@ def _origin(node: node_pb2.Node, facts: Facts) -> Iterator[str]:
         yield f"the root of its maker {binding.maker} is no longer trusted"
     if binding.approve_principal:
         yield f"approved by {binding.approve_principal}"
-    if node.trust.key_storage != KEY_STORAGE_HARDWARE:
-        yield "so the TPM could be a simulator"
 
 
 def _certificate(

@@ -24,7 +24,6 @@ from souverix.trust.certificates import to_der
 from souverix.trust.channels import ListenerTls
 from souverix.trust.files import ReloadedCredentials
 from souverix.trust.identity import Kind
-from souverix.v1 import reconnect_pb2
 from tests.certificates import CertificateTree
 from tests.federation_fixture import ROOT
 from tests.unit.controller.agent_controllers import CONTROLLER, Directory
@@ -243,7 +242,7 @@ async def test_a_relay_cannot_spoil_a_part_of_the_proof(
             request.proof.ClearField(part)
         return [request]
 
-    key, linked = reconnect_pb2.EncryptionKey(public_key=b"k" * 32), list[str]()
+    key, linked = b"k" * 32, list[str]()
     more: dict[str, Any] = {"encryption_key": lambda: key, "linked": linked.append}
     async with node(served, tmp_path, **more):
         await answers_its_controller(served)
@@ -252,7 +251,7 @@ async def test_a_relay_cannot_spoil_a_part_of_the_proof(
         node(served, tmp_path, relay, **more),
     ):
         await until(lambda: len(linked) == 2)
-        assert fact(served, AGENT_KEY).encryption_key == key
+        assert fact(served, AGENT_KEY).encryption_key.public_key == key
         assert fact(served, RETURN_INCIDENT) is None
 
 

@@ -22,6 +22,7 @@ from souverix.trust.certificates import key_hash_of
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
 from souverix.v1 import attestation_pb2, connectivity_pb2, domain_pb2, node_pb2
+from souverix.v1.supply_chain_pb2 import KEY_STORAGE_UNPROVED_TPM
 from tests.unit.controller.agent_controllers import key_of
 from tests.unit.controller.enrolling import DOMAIN, RELAY, laid_out
 from tests.unit.controller.features.enrollment.tpm_machines import Site, refused, site_of
@@ -97,6 +98,8 @@ async def test_a_cloned_tpm_does_not_end_its_finding_by_new_keys(site: Site) -> 
     await site.zone.replica.journal().submit(
         lambda p: p.write(DOMAIN, "nodes/n1", ATTESTATION, found, principal="user:test")
     )
+    twin = (await site.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n1"))).node
+    assert twin.trust.key_storage == KEY_STORAGE_UNPROVED_TPM
     await node.make_keys()
     assert "counters have stepped back" in await node.enroll()
     await node.approve()
