@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from typing import Any
 
@@ -11,6 +12,7 @@ from google.protobuf import duration_pb2, message_factory, struct_pb2
 from google.protobuf.descriptor import FieldDescriptor, MethodDescriptor
 from google.protobuf.message import Message
 
+from controller.rpc.calls import REFUSALS_BURST, REFUSALS_PER_S
 from souverix.v1 import (
     audit_pb2,
     command_pb2,
@@ -276,8 +278,10 @@ def test_a_malformed_principal_is_refused(attacked: Attacked, principal: str) ->
 
 
 def test_a_flood_of_refusals_writes_a_bounded_number_of_audit_entries(attacked: Attacked) -> None:
-    before = attacked.audit_entries()
+    began_s, before = time.monotonic(), attacked.audit_entries()
     for number in range(300):
         with pytest.raises(grpc.RpcError):
             attacked.root.update_policy(ROOT, f"no-such-policy-{number}", "v1")
-    assert attacked.audit_entries() - before < 100
+    written = attacked.audit_entries() - before
+    # Refusals of the test before may be written only now, so two bursts can meet.
+    assert written <= 2 * REFUSALS_BURST + REFUSALS_PER_S * (time.monotonic() - began_s)
