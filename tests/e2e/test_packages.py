@@ -16,7 +16,7 @@ from tests.conftest import find_program
 from tests.machine import Machine
 from tests.processes import free_port
 from tests.remote_hosts import BUILT, built_packages
-from tools.lab.waiting import wait_until
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 NAMES = ("souverix-console", "souverix-controller", "souverix-node", "souverixctl")
 
@@ -74,6 +74,36 @@ of_host = ssl.create_default_context(cafile=sys.argv[1]).get_ca_certs()
 assert ssl.create_default_context().get_ca_certs() == of_host != []
 assert next(pathlib.Path(sys.prefix).glob("lib/*/site-packages/grpc/**/roots.pem")).samefile(sys.argv[1])
 """
+
+#: A controller with its authority in SoftHSM, and a host from an image, with swtpm in the place of its TPM.
+USE_HARDWARE_KEYS = r"""
+set -eux
+cd /root
+install --mode 640 --group souverix <(echo only-for-a-test) /etc/souverix/pin
+adduser souverix softhsm
+runuser -u souverix -- softhsm2-util --init-token --free --label fleet --pin only-for-a-test --so-pin of-its-officer
+mkdir /etc/systemd/system/souverix-controller@global.service.d
+printf '[Service]\nReadWritePaths=/var/lib/softhsm/tokens\n' > "$_/hsm.conf"
+hsm="module-path=/usr/lib/softhsm/libsofthsm2.so&pin-source=file:/etc/souverix/pin"
+souverix-controller init global --trust-domain fleet.example --host 127.0.0.1 --port "$0" --enrollment-port "$1" \
+    --admin alice --authority-key "pkcs11:token=fleet;object=global?$hsm" > alice.token
+souverixctl auth join --from-file alice.token
+
+mkdir tpm
+swtpm_setup --tpm2 --tpmstate /root/tpm --create-ek-cert --write-ek-cert-files tpm
+systemd-run --service-type=forking swtpm socket --daemon --tpm2 --tpmstate dir=/root/tpm \
+    --server type=unixio,path=/dev/tpmrm0 --flags not-need-init,startup-clear
+printf 'node,certificate\nedge-7,%s\n' "$(base64 -w0 tpm/ek-rsa2048.crt)" > delivery.csv
+souverixctl create endorsement-keys global -f delivery.csv
+souverixctl set domain global --drift-correction correct
+
+printf 'controllers = ["127.0.0.1:%s"]\nenrollment = ["127.0.0.1:%s"]\ntls = "/var/lib/souverix-node/tls"\n' "$0" "$1" \
+    > /etc/souverix/node.toml
+echo "ENROLL_OPTIONS=--tpm $(souverixctl get join-command global | grep -o -- '--root-fingerprint [^ ]*')" \
+    > /etc/souverix/enrollment.env
+systemctl start souverix-node souverix-enroll
+"""
+
 DEBIAN_CA = "/etc/ssl/certs/ca-certificates.crt"
 RED_HAT_CA = "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem"
 
@@ -306,3 +336,22 @@ def test_lintian_finds_nothing(shared: Path) -> None:
         capture_output=True, text=True, check=False,
     )  # fmt: skip
     assert ran.returncode == 0, ran.stdout + ran.stderr
+
+
+def test_the_units_reach_an_hsm_and_a_tpm_and_keep_secrets_in_memory(
+    machine: Machine, shared: Path
+) -> None:
+    for program in ("softhsm2-util", "swtpm_setup"):
+        find_program(program)
+    install(machine, [shared / f"{name}.deb" for name in NAMES])
+    machine.run("bash", "-c", USE_HARDWARE_KEYS, str(free_port()), str(free_port()))
+    listing = ("souverixctl", "get", "nodes", "--filter", "keys = HARDWARE AND phase = ACTIVE")
+    wait_until(lambda: "edge-7" in machine.run(*listing), "the node", 3 * DEADLINE_S)
+
+    secret, document = "correct horse battery", "/var/lib/souverix-node/config/default.json"
+    machine.write("/root/secret", secret)
+    machine.run("souverixctl", "set", "desired-state", "edge-7", "--secret", "a=/root/secret")
+    wait_until(lambda: secret in machine.call("cat", document).stdout, "the secret", 3 * DEADLINE_S)
+    machine.run("systemctl", "stop", "souverix-node")
+    assert secret in machine.run("cat", document)
+    assert machine.call("grep", "--recursive", secret, "/var/lib/souverix-node").returncode == 1
