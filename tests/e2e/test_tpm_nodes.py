@@ -306,6 +306,20 @@ def test_a_node_works_while_its_move_waits_and_an_earlier_copy_is_dead_afterward
     assert machine.credentials().tpm_keys == NodeKeys.from_pem(before[TPM_KEYS_FILE])
 
 
+def test_the_open_link_of_a_copy_ends_when_the_node_is_bound(
+    machine: Machine, new_tpm: NewTpm, token: Path
+) -> None:
+    machine.join("--token-file", token)
+    machine.link()
+    machine.agent.stop()
+    copy = machine.copy()
+    copy.link()
+    list_tpm(machine.federation, ZONE, machine.name, tpm := new_tpm())
+    machine.join("--tpm-device", tpm.path)  # No agent runs, whose link would replace the copy's.
+    copy.wait_for("this certificate is for another key")
+    wait_until(lambda: not link_status(copy.disk).is_in_order, "the end of its link")
+
+
 def test_the_agent_enrolls_again_after_a_clearing_and_after_an_approved_replacement(
     machine: Machine, new_tpm: NewTpm, ctl: Ctl, token: Path
 ) -> None:

@@ -33,6 +33,7 @@ from souverix.v1 import (
     attestation_pb2,
     authority_pb2,
     domain_pb2,
+    endorsement_pb2,
     graph_pb2,
     lifecycle_pb2,
     node_pb2,
@@ -106,6 +107,16 @@ OF_ADMINS: dict[str, tuple[str, Any, Any]] = {
         NODE,
         attestation_pb2.AttestationBaseline(public_key=b"one"),
         attestation_pb2.AttestationBaseline(public_key=b"other"),
+    ),
+    "endorsement_key": (
+        f"endorsement-keys/{'e' * 20}",
+        endorsement_pb2.EndorsementKeySpec(fingerprint="e" * 64, node="n1"),
+        endorsement_pb2.EndorsementKeySpec(fingerprint="e" * 64, node="n2"),
+    ),
+    "tpm_maker": (
+        "tpm-makers/acme",
+        endorsement_pb2.TpmMakerSpec(certificates="one"),
+        endorsement_pb2.TpmMakerSpec(certificates="other"),
     ),
     "rollout": (
         "rollouts/r",
