@@ -128,7 +128,8 @@ def export(session: Session, directory: Path, domain: str | None, include_subtre
     """Write the declared resources to files. Each has its own file, which `apply` accepts without a change.
 
     The files are DIR/DOMAIN/domain.yaml, DIR/DOMAIN/nodes/NODE.yaml, DIR/DOMAIN/policies/ID.yaml and so on. Existing
-    files are replaced. Secrets stay encrypted.
+    files are replaced. Secrets stay encrypted. Supply policies, attestation policies, endorsement keys and TPM makers
+    are not written.
 
     \b
     souverixctl export fleet/
