@@ -6,6 +6,7 @@ import hashlib
 from collections.abc import Iterator
 
 from controller.fleet.attestation.bindings import binding_of
+from controller.fleet.attestation.boot_rules import BOOT_LOG, BOOT_RULES
 from controller.fleet.enrollment import hardware
 from controller.fleet.facts import Facts
 from controller.fleet.twin.domain_rules import demanding_domain
@@ -15,6 +16,7 @@ from souverix.v1 import attestation_pb2, node_pb2
 from souverix.v1.supply_chain_pb2 import (
     KEY_STORAGE_HARDWARE,
     TRUST_BASIS_DECLARED,
+    TRUST_BASIS_FAILED,
     TRUST_BASIS_HARDWARE,
     TRUST_BASIS_NONE,
     TRUST_BASIS_SOFTWARE,
@@ -74,22 +76,31 @@ def _steps_with_tpm(node: node_pb2.Node, facts: Facts, now_ms: int) -> Iterator[
     quote = quote_by(binding, attested)
     is_real = node.trust.key_storage == KEY_STORAGE_HARDWARE
     origin = "; ".join(_origin(node, facts))
+    origin_basis = TRUST_BASIS_DECLARED if is_real else TRUST_BASIS_NONE
     if quote and quote.HasField("step_back"):
+        origin_basis = TRUST_BASIS_FAILED
         origin += "; but its counters have stepped back, as those of a copy do"
     elif not is_real:
         origin += "; so the TPM could be a simulator"
     # What a simulator proves is the word of software.
     basis = TRUST_BASIS_HARDWARE if is_real else TRUST_BASIS_SOFTWARE
-    yield "origin", TRUST_BASIS_DECLARED if is_real else TRUST_BASIS_NONE, origin
+    yield "origin", origin_basis, origin
     yield "endorsement key", basis, binding.endorsement_key
     yield "attestation key", basis, "it is in the TPM with this endorsement key"
     yield "keys", basis, "the keys for TLS and for secrets are fixed to this TPM"
     yield "certificate", *_certificate(node, facts, basis, now_ms)
     if quote is None or attested is None:
         yield "boot", TRUST_BASIS_NONE, "no quote by this attestation key is known here"
+    elif faults := [
+        each.message for each in attested.findings if each.register in (BOOT_LOG, *BOOT_RULES)
+    ]:
+        yield "boot", TRUST_BASIS_FAILED, "; ".join(faults)
     elif quote.boot.log_state != attestation_pb2.BOOT_LOG_STATE_MATCHES:
         state = enum_field_name(quote.boot, "log_state")
-        yield "boot", TRUST_BASIS_NONE, f"the boot log is {state}: {quote.boot.message}"
+        # A log that a person has accepted is no finding, but the TPM still contradicts it.
+        is_changed = any(each.reason == "BOOT_LOG_CHANGED" for each in node.trust.reasons)
+        message = f"the boot log is {state}: {quote.boot.message}"
+        yield "boot", TRUST_BASIS_FAILED if is_changed else TRUST_BASIS_NONE, message
     else:
         time = f"{attested.statement_time.ToDatetime():%Y-%m-%d %H:%M} UTC"
         secure_boot = _SECURE_BOOT.get(quote.boot.secure_boot, "not measured")
@@ -129,7 +140,7 @@ def _certificate(
         return TRUST_BASIS_NONE, "it has not presented one for these keys"
     for each in node.trust.reasons:
         if each.reason in ("CERTIFICATE_REVOKED", "AUTHORITY_REVOKED"):
-            return TRUST_BASIS_NONE, each.message
+            return TRUST_BASIS_FAILED, each.message
     leaf = chain.certificates[0]
     expired = leaf.valid_until_time.ToMilliseconds() <= now_ms
     note = "; the last one that is known here has expired" if expired else ""

@@ -49,6 +49,7 @@ TRUST_BASES = {
     supply_chain_pb2.TRUST_BASIS_SOFTWARE: "software says",
     supply_chain_pb2.TRUST_BASIS_DECLARED: "declared",
     supply_chain_pb2.TRUST_BASIS_HARDWARE: "hardware proves",
+    supply_chain_pb2.TRUST_BASIS_FAILED: "failed",
 }
 
 #: The aspects in a timeline: all except the node's own reports, which are too frequent.

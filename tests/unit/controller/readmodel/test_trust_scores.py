@@ -240,7 +240,9 @@ def test_a_maker_vouches_by_its_root_and_not_by_its_name(scene: Scene) -> None:
 
 def test_only_a_matching_log_of_the_present_key_proves_the_boot(scene: Scene) -> None:
     bind(scene, "CHANGED", approve_principal="user:a")
-    assert (scene.trust(), scene.bases["boot"]) == ((0.25, ["BOOT_LOG_CHANGED"]), "NONE")
+    assert (scene.trust(), scene.bases["boot"]) == ((0.25, ["BOOT_LOG_CHANGED"]), "FAILED")
+    bind(scene, "MISSING", approve_principal="user:a")
+    assert (scene.trust(), scene.bases["boot"]) == ((0.9, ["BOOT_UNPROVED"]), "NONE")
     bind(scene, approve_principal="user:a")
     assert (scene.trust(), scene.bases["boot"]) == ((1, []), "HARDWARE")
     cleared = {"attestation_key": b"second", "time": timestamp(scene.now_ms)}
