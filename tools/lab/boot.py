@@ -167,7 +167,7 @@ def _grub(kind: str, text: str) -> Event:
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Runs the command."""
-    parser = argparse.ArgumentParser("python -m tools.lab.boot", description=__doc__)
+    parser = argparse.ArgumentParser("tools.lab.boot", description=__doc__)
     parser.add_argument("tpm", metavar="SOCKET", type=Path, help="of swtpm, beside SOCKET.ctrl")
     parser.add_argument("directory", metavar="DIRECTORY", type=Path)
     parser.add_argument("--kernel", default=KERNEL, help="its name in DIRECTORY [%(default)s]")
