@@ -6,6 +6,7 @@ import base64
 import contextlib
 import hashlib
 import json
+import os
 import zlib
 from collections.abc import Iterator
 from pathlib import Path
@@ -19,7 +20,9 @@ _GZIP_MEMBER = bytes.fromhex("1f8b08")
 def files_with(directory: Path, text: str) -> set[str]:
     """The files below a directory that contain a text or something from which it can be guessed."""
     found = set()
-    for file in filter(Path.is_file, directory.rglob("*")):
+    # `rglob` of Python 3.11 fails if a directory is deleted meanwhile.
+    paths = (Path(parent, name) for parent, _, names in os.walk(directory) for name in names)
+    for file in filter(Path.is_file, paths):
         # Some are short-lived, like the mark of an updater that runs.
         with contextlib.suppress(FileNotFoundError):
             if not file.is_symlink() and shows(file.read_bytes(), text):

@@ -35,6 +35,7 @@ from tests.softhsm import PIN, SoftHsm, halted_module, softhsm_in
 from tools.lab.waiting import DEADLINE_S, wait_until
 
 REASON = "AUTHORITY_KEY_UNAVAILABLE"
+THREAD_WAIT = "souverix.pkcs11.process.THREAD_WAIT_S"
 AGENT = "souverix.node.main"
 INIT = ("init", "global", "--trust-domain", "fleet.example", "--admin", "alice")
 
@@ -44,6 +45,9 @@ def fleet(hsm: SoftHsm, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iter
     monkeypatch.setitem(CONSTANTS, "controller.features.access.authority_key.CHECK_INTERVAL_S", 0.3)
     monkeypatch.setitem(CONSTANTS, "controller.features.enrollment.renewal.RENEWABLE_AT", 0)
     monkeypatch.setitem(CONSTANTS, "souverix.pkcs11.process.HUNG_S", 600)
+    # A signature can include the start of a process, and a slow machine is no slow PKCS#11 token.
+    monkeypatch.setitem(CONSTANTS, THREAD_WAIT, DEADLINE_S)
+    monkeypatch.setitem(CONSTANTS, "controller.pki.signing_queue.MAX_WAIT_S", DEADLINE_S)
     fleet = Fleet(tmp_path)
     options = ("--offline-dir", tmp_path / "offline", "--authority-key", str(hsm.uri("global")))
     token = fleet.install("global", *INIT, *options).stdout
@@ -114,7 +118,9 @@ def test_only_issuing_stops_while_the_hsm_is_gone_or_hangs(fleet: Fleet, hsm: So
             child = ("join", "--token-file", fleet.token("zone", "--child", "zone"))
             assert REASON in fleet.install("first-try", *child, "--wait", "0", code=1).stderr
             fleet.processes["global"].stop()
-            fleet.start("global")
+            with pytest.MonkeyPatch.context() as patch:
+                patch.delitem(CONSTANTS, THREAD_WAIT)  # This process must give up on a hung module.
+                fleet.start("global")
             fleet.run("controller.main", "health", "--config", settings, "--wait", "90")
             wait_until(lambda: "is not present" in item(fleet), "the item, without traffic")
             goes_on("gone")

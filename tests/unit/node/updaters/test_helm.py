@@ -292,10 +292,11 @@ def test_with_a_secret_directory_the_disk_has_neither_values_nor_their_hash(
     shop: Shop, tmp_path: Path, tmpfs_path: Path
 ) -> None:
     shop.updater.environment["SOUVERIX_SECRET_DIR"] = str(tmpfs_path)
-    shop.updater.do("stage", "apply", target=shop.release("1", db={"password": "sesame"}))
+    secret = "open-sesame-now"  # The base64 of a short one can be in a file by chance.
+    shop.updater.do("stage", "apply", target=shop.release("1", db={"password": secret}))
     assert shop.updater.call("apply", SOUVERIX_SECRETS_RESTORED="1")[0] == 0
     [revision] = shop.history
     assert not files_with(tmp_path, revision["description"])
-    assert not files_with(tmp_path / "shop", "sesame")
+    assert not files_with(tmp_path / "shop", secret)
     assert tmp_path.joinpath("shop/config.json").stat().st_mode & 0o777 == 0o600
     assert not shop.updater.measure().damage
