@@ -20,21 +20,21 @@ ENROLLMENT_PENDING = AttentionKind(
 TPM_CLEARED = AttentionKind(
     attention_pb2.ATTENTION_KIND_TPM_CLEARED,
     weight=4,
-    title="A node has new keys in its TPM",
+    title="A node of {domain} has new keys in its TPM",
     group="{count} nodes of {domain} have new keys in their TPMs",
     group_step="get enrollments --domain {domain}",
 )
 TPM_REPLACED = AttentionKind(
     attention_pb2.ATTENTION_KIND_TPM_REPLACED,
     weight=10,
-    title="The disk of a node has another TPM",
+    title="The disk of a node of {domain} has another TPM",
     group="{count} disks of nodes of {domain} have other TPMs",
     group_step="get enrollments --domain {domain} --pending",
 )
 NODE_CLONED = AttentionKind(
     attention_pb2.ATTENTION_KIND_NODE_CLONED,
     weight=12,
-    title="The disk of a node was copied",
+    title="The disk of a node of {domain} was copied",
     group="{count} copies of disks of nodes were refused in {domain}",
     group_step="get enrollments --domain {domain} --pending",
 )
