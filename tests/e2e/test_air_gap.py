@@ -66,6 +66,8 @@ class Gap:
         relay = self.federation.relay_address(RELAY)
         self.federation.start_agent(ZONE, NODE, "--config", str(file), server=relay)
         wait_until(lambda: self.twin().get("inventory") and self.component(), "the node")
+        # The relay is a node, too. While its architecture is unknown, bundles have all platforms.
+        wait_until(lambda: self.twin(RELAY).get("inventory"), "the relay's own node")
 
     def play(self, registry: Registry) -> str:
         """Runs the page's commands. Returns what they print."""
@@ -78,9 +80,9 @@ class Gap:
         assert len(printed) == 4
         return "".join(printed)
 
-    def twin(self) -> Any:
+    def twin(self, node: str = NODE) -> Any:
         twins = self.zone("get", "nodes", "-o", "json").json.get("nodes", [])
-        return next((twin for twin in twins if twin["name"] == f"nodes/{NODE}"), {})
+        return next((twin for twin in twins if twin["name"] == f"nodes/{node}"), {})
 
     def component(self) -> Any:
         return next(iter(self.twin().get("actualState", {}).get("components", [])), {})
