@@ -15,6 +15,9 @@ from google.protobuf.message import Message
 #: Levels of nested messages that are filled. Documents (`Struct`) can be deeper, see `_nested`.
 MAX_LEVELS = 5
 
+#: More than a controller accepts. Making still more would take seconds, in which the calls of other methods expire.
+MAX_REPEATED_BYTES = 8 * 1024 * 1024
+
 #: Number of words to remember for each field, from the controller's answers.
 MAX_WORDS = 40
 
@@ -145,6 +148,7 @@ class RequestMaker:
             if field.type == FieldDescriptor.TYPE_MESSAGE:
                 if level < MAX_LEVELS:
                     one = self.message(field.message_type, level + 1)
+                    count = min(count, 1 + MAX_REPEATED_BYTES // (1 + one.ByteSize()))
                     getattr(made, field.name).extend([one] * count)
             else:
                 getattr(made, field.name).extend([self._scalar(field) for _ in range(count)])

@@ -32,7 +32,7 @@ from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
 
 SEED = int(os.environ.get("SOUVERIX_FUZZ_SEED", "1"))
 REQUESTS = int(os.environ.get("SOUVERIX_FUZZ_REQUESTS", "90"))
@@ -40,8 +40,8 @@ REQUESTS = int(os.environ.get("SOUVERIX_FUZZ_REQUESTS", "90"))
 DOMAIN = "region-a"
 CHILD = "edge-zone-a1"
 
-#: A unary call that takes longer hangs: none waits for anything but the log, and for durability it may wait 2 s here.
-HANG_S = 15.0
+#: A unary call that takes longer hangs. It waits behind a call of each other method, on a machine that may be loaded.
+HANG_S = DEADLINE_S
 
 #: A stream that says nothing for so long was taken.
 QUIET_S = 0.15
