@@ -93,7 +93,7 @@ def _interleave(items: list[pytest.Item]) -> None:
     outside = {item.path for item in items if not item.get_closest_marker("quick")}
     by_share: dict[float, list[Path]] = {}
     for path in dict.fromkeys(item.path for item in items):
-        is_long = "e2e" in path.parts or path.match("tests/console/*")
+        is_long = "process" in path.parts or path.match("tests/console/*")
         share = 0.7 if is_long else 0.85 if path in outside else 1.0
         by_share.setdefault(share, []).append(path)
     positions = {

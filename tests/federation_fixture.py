@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Mapping, Sequence
 from typing import Any, TypeVar
 
-from controller.pki.signing import Ed25519Signer
 from federation.events.aspects import (
     DOMAIN_SPEC,
     GENESIS,
@@ -14,6 +13,8 @@ from federation.events.aspects import (
     ROOT_SUCCESSION,
     STREAM_SEALED,
 )
+
+from controller.pki.signing import Ed25519Signer
 from federation.events.clock import HybridClock
 from federation.events.codec import Write
 from federation.events.identifiers import Identity, Key, StreamId

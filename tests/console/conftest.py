@@ -9,7 +9,7 @@ import pytest
 from playwright.sync_api import Browser
 
 from tests.console.stage import Stage, staged
-from tests.e2e.conftest import _quick_starts, _real  # noqa: F401 they apply here too
+from tests.process.conftest import _quick_starts, _real  # noqa: F401 they apply here too
 from tools.lab.browser import chromium
 
 

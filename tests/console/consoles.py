@@ -11,7 +11,7 @@ from pathlib import Path
 
 import httpx
 
-from tests.e2e.ctl import Ctl
+from tests.process.ctl import Ctl
 from tools.lab.waiting import DEADLINE_S, wait_until
 
 

@@ -35,8 +35,8 @@ from souverix.v1 import (
 from tests import forked_programs
 from tests.advisories import affected, record
 from tests.console.consoles import Person, http_client
-from tests.e2e.ctl import Ctl
 from tests.feeds import archive_of
+from tests.process.ctl import Ctl
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.link_proxy import LinkProxy

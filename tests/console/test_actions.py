@@ -10,7 +10,7 @@ import pytest
 
 from souverix.trust.identity import Kind
 from tests.console.consoles import Person, console_of
-from tests.e2e.ctl import Ctl
+from tests.process.ctl import Ctl
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.link_proxy import LinkProxy

@@ -31,7 +31,7 @@ from tests.console.stage import (
     Stage,
 )
 from tests.console.windows import opened
-from tests.e2e.ctl import Ctl
+from tests.process.ctl import Ctl
 from tools.lab.waiting import wait_until
 
 #: A step is a click that leads to another page, or sends a form.

@@ -17,7 +17,7 @@ import pytest
 from souverix.client import Client, Context
 from souverix.v1 import domain_pb2
 from tests.console.consoles import fields_in, http_client, showing, text_of, wait_for_update
-from tests.e2e.ctl import Ctl
+from tests.process.ctl import Ctl
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.waiting import wait_until

@@ -16,8 +16,8 @@ from playwright.sync_api import Browser
 from souverix.trust.files import IDENTITY_FILE, ROOTS_FILE
 from souverix.trust.identity import Kind
 from tests.console.consoles import fields_in, http_client, wait_for_update
-from tests.e2e.ctl import Ctl
-from tests.e2e.oidc_provider import CLIENT, SECRET, OidcProvider
+from tests.process.ctl import Ctl
+from tests.process.oidc_provider import CLIENT, SECRET, OidcProvider
 from tests.processes import accepts_connections
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any
 
 import grpc
+from federation.events.aspects import ACTUAL_STATE, INVENTORY, ROLE_BINDING
 from google.protobuf import json_format, message_factory
 from google.protobuf.message import Message
 
@@ -28,7 +29,6 @@ from controller.config.sections import AccessSection
 from controller.replica.blobs import BlobStore
 from controller.replica.owners import Owned
 from controller.scheduling.steady_clock import wall_clock_ms
-from federation.events.aspects import ACTUAL_STATE, INVENTORY, ROLE_BINDING
 from federation.events.identifiers import Key
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import access_pb2, node_pb2, observation_pb2, options_pb2

@@ -9,6 +9,17 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from federation.events.aspects import (
+    ACTUAL_STATE,
+    COMMAND,
+    DELIVERY,
+    LINK_STATE,
+    NODE_ATTEMPTS,
+    PLACEMENT,
+    POLICY,
+    ROLLOUT_RUN,
+)
+
 from controller.features.rollouts.engine import Engine, Step
 from controller.features.rollouts.following import follow
 from controller.features.rollouts.run import Run
@@ -22,16 +33,6 @@ from controller.readmodel.columns import NodeColumns
 from controller.readmodel.drift_cache import Comparison
 from controller.readmodel.node_summary import summarise
 from controller.readmodel.snapshot import Snapshot
-from federation.events.aspects import (
-    ACTUAL_STATE,
-    COMMAND,
-    DELIVERY,
-    LINK_STATE,
-    NODE_ATTEMPTS,
-    PLACEMENT,
-    POLICY,
-    ROLLOUT_RUN,
-)
 from federation.events.identifiers import Key
 from federation.state.applied import Applied
 from federation.writes.placement import carry_late_writes, finish_moves, half_moves, late_writes

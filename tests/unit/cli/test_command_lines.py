@@ -70,7 +70,7 @@ def test_arguments_in_slow_tests() -> None:
     # Programs of earlier releases have other commands.
     files = [
         path
-        for path in [*ROOT.glob("tests/*.py"), *ROOT.glob("tests/e2e/*.py")]
+        for path in [*ROOT.glob("tests/*.py"), *ROOT.glob("tests/process/*.py")]
         if re.search(r"\bCtl\b|\bctl\(", path.read_text()) and "earlier_ctl" not in path.read_text()
     ]
     found = [(path.name, line, words) for path in files for line, words in argument_lists(path)]

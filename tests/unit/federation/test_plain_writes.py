@@ -6,9 +6,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
-from hypothesis import example, given
-from hypothesis import strategies as st
-
 from federation.events.aspects import (
     ACTUAL_STATE,
     AUDIT,
@@ -18,6 +15,9 @@ from federation.events.aspects import (
     LIFECYCLE,
     POLICY,
 )
+from hypothesis import example, given
+from hypothesis import strategies as st
+
 from federation.events.codec import EventDecoder, Write
 from federation.events.identifiers import Aspect, Dot, Key, StreamId
 from federation.state.applied import Applied

@@ -16,7 +16,7 @@ from souverix.telemetry.buffer import BLOCK_BYTES, Buffer, ReceiverUnavailable, 
 from souverix.telemetry.port import Metric
 from souverix.telemetry.settings import TelemetrySettings
 from souverix.telemetry.started import start
-from tests.e2e.otlp_receiver import OtlpReceiver
+from tests.process.otlp_receiver import OtlpReceiver
 from tests.processes import free_port
 from tools.lab.waiting import wait_until
 

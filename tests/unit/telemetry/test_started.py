@@ -13,7 +13,7 @@ from souverix.telemetry.context import begin, current
 from souverix.telemetry.port import NO_SPAN, OFF, Metric, TelemetryUnavailable
 from souverix.telemetry.settings import TelemetrySettings
 from souverix.telemetry.started import start
-from tests.e2e.otlp_receiver import OtlpReceiver
+from tests.process.otlp_receiver import OtlpReceiver
 from tests.processes import free_port
 
 pytestmark = pytest.mark.usefixtures("outside")

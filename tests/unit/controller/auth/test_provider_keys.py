@@ -22,7 +22,7 @@ from controller.scheduling.tasks import cancel_and_wait
 from souverix.trust.tokens import MAX_KEYS_BYTES, ReloadedTokenKeys, TokenRules
 from tests.certificates import CertificateTree
 from tests.clock import Clock
-from tests.e2e.oidc_provider import OidcProvider
+from tests.process.oidc_provider import OidcProvider
 from tests.tokens import AUDIENCE, PROVIDER
 from tools.lab.waiting import until
 

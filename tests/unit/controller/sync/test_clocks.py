@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import POLICY
+
+from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.clock import wall_ms_of
 from federation.events.identifiers import Key
 from tests.unit.controller.linked_federation import Tree

@@ -15,7 +15,7 @@ import pytest
 from souverix.node.updates.states import State
 from tests.api_server import TOKEN, start_api_server
 from tests.conftest import find_program
-from tests.e2e.secret_search import files_with
+from tests.process.secret_search import files_with
 from tests.processes import ProcessStarter, free_port
 from tests.unit.node.updaters.calling import (
     DONE,

@@ -35,7 +35,7 @@ from souverix.settings.applications import MAX_APPLICATIONS, PURGED, REMOVED
 from souverix.tpm.keys import NodeKeys
 from souverix.trust.documents import sha256_digest
 from souverix.trust.secret_values import encrypted
-from tests.e2e.secret_search import files_with
+from tests.process.secret_search import files_with
 from tests.signers import Signer, pins
 from tests.tar_releases import application
 from tools.lab.swtpm import Swtpm

@@ -30,7 +30,7 @@ from souverix.trust.errors import SecretNotDelivered
 from souverix.trust.files import Credentials
 from souverix.trust.secret_values import PREFIX, encrypted, id_of
 from souverix.v1.command_pb2 import ApplyConfig
-from tests.e2e.secret_search import files_with
+from tests.process.secret_search import files_with
 from tests.unit.node.made_up import NODE, database
 from tests.unit.node.updates.soaking_node import SOAK_S
 from tests.unit.node.updates.templated_node import Host, config

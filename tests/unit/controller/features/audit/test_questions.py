@@ -11,6 +11,7 @@ from typing import Any
 
 import grpc.aio
 import pytest
+from federation.events.aspects import AUDIT, INVENTORY
 
 from controller.app import FEATURES
 from controller.config.sections import AccessSection
@@ -24,7 +25,6 @@ from controller.fleet.audit.entries import write_audit
 from controller.fleet.command.delivery import Target
 from controller.fleet.command.messages import delivery_key
 from controller.fleet.facts import timestamp
-from federation.events.aspects import AUDIT, INVENTORY
 from federation.events.identifiers import Key
 from federation.state import applied
 from souverix.cli.exit_codes import ExitCode

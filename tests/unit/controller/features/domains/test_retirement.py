@@ -12,6 +12,7 @@ from typing import Any
 
 import grpc
 import pytest
+from federation.events.aspects import LINK_STATE, POLICY, ROLLOUT_RUN
 from google.protobuf import message_factory
 
 from controller.errors.exceptions import AccessDenied
@@ -21,7 +22,6 @@ from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.bundle.peers import peer_of
 from controller.telemetry import catalogue
 from federation.errors import AlreadyExists, InvalidWrite, NotFound, WrongState
-from federation.events.aspects import LINK_STATE, POLICY, ROLLOUT_RUN
 from federation.events.identifiers import Key
 from souverix.client import AsyncClient, Context
 from souverix.client.errors import Refused

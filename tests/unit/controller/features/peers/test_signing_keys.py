@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
+from federation.events.aspects import NODE_SPEC, STREAM_SEALED
 
 from controller.auth.caller import Caller
 from controller.pki.signing import Ed25519Signer
@@ -16,7 +17,6 @@ from federation.errors import (
     OutOfReach,
     WrongState,
 )
-from federation.events.aspects import NODE_SPEC, STREAM_SEALED
 from federation.events.chain import chain_start, extend, seal
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Key, Lane, Origin, StreamId

@@ -1,0 +1,49 @@
+"""Runs one of our modules in a process with a wrong wall clock: `python -m tests.process.bent_clock FILE MODULE
+[ARGUMENT]...`.
+
+The file has the difference in seconds, and may change. The monotonic clock stays right, as when the date of a machine
+is changed.
+"""
+
+from __future__ import annotations
+
+import runpy
+import sys
+import time
+from datetime import UTC, datetime, tzinfo
+from importlib.machinery import SourceFileLoader
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+_true_ns = time.time_ns
+
+
+def bend(ahead_s: Path) -> None:
+    """Makes all modules that are imported from now on see a time that is ahead."""
+
+    def time_ns() -> int:
+        return _true_ns() + int(ahead_s.read_text()) * 1_000_000_000
+
+    class Bent(datetime):
+        @classmethod
+        def now(cls, tz: tzinfo | None = None) -> Any:
+            return datetime.fromtimestamp(time_ns() / 1e9, UTC).astimezone(tz)
+
+    execute = SourceFileLoader.exec_module
+
+    def exec_module(loader: SourceFileLoader, module: ModuleType) -> None:
+        execute(loader, module)
+        # The type itself must stay, because extensions in other languages need it.
+        if vars(module).get("datetime") is datetime:
+            vars(module)["datetime"] = Bent
+
+    time.time_ns = time_ns
+    time.time = lambda: time_ns() / 1e9
+    SourceFileLoader.exec_module = exec_module  # type: ignore[assignment, method-assign]
+
+
+if __name__ == "__main__":
+    bend(Path(sys.argv[1]))
+    del sys.argv[:2]
+    runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)

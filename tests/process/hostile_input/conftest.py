@@ -1,0 +1,95 @@
+"""Two controllers under attack, and a child that the tests play. After each test, the controllers must still serve,
+and nothing but a limited number of audit entries may have changed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+import pytest
+
+from controller.pki.signing import Ed25519Signer
+from souverix.v1 import controller_pb2
+from tests.process.hostile_input.played_child import Forger, HostileChild
+from tools.lab.clients import Clients, lane_of
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
+from tools.lab.waiting import DEADLINE_S
+
+ROOT = "region-a"
+HOSTILE = "edge-zone-h1"
+HOSTILE_CONTROL = f"{HOSTILE}-control"
+
+
+@dataclass
+class Attacked:
+    """The controllers under attack, and what the tests need to play the child."""
+
+    federation: LocalFederation
+    root: Clients
+    zone: Clients
+
+    @property
+    def address(self) -> str:
+        return self.root.address
+
+    def positions(self) -> dict[tuple[str, str, str], int]:
+        """Returns the number of events in effect at the root: (domain, controller, lane) -> events. Leaves out the
+        audit lane and the played child's own domain.
+        """
+        found = {}
+        for domain in (ROOT, "edge-zone-a1"):
+            request = controller_pb2.ListStreamsRequest(domain=domain)
+            for held in self.root.stub.ListStreams(request, timeout=DEADLINE_S).streams:
+                if lane_of(held) != "audit":
+                    found[domain, held.stream.controller, lane_of(held)] = held.applied
+        return found
+
+    def audit_entries(self) -> int:
+        """Returns the number of audit entries that the root wrote for its own domain."""
+        request = controller_pb2.ListStreamsRequest(domain=ROOT)
+        held = self.root.stub.ListStreams(request, timeout=DEADLINE_S).streams
+        return sum(s.received for s in held if lane_of(s) == "audit")
+
+    def forger(self, incarnation: int = 1) -> Forger:
+        """Makes runs with the child's key, which the root knows."""
+        key = Ed25519Signer.load(self.federation.directory / f"{HOSTILE_CONTROL}.pem")
+        return Forger(HOSTILE_CONTROL, HOSTILE, key, incarnation)
+
+    def child(self) -> HostileChild:
+        """A sync stream of the played child."""
+        return HostileChild(self.address, HOSTILE_CONTROL, HOSTILE)
+
+
+@pytest.fixture(scope="module")
+def attacked(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Attacked]:
+    plans = [
+        DomainPlan(ROOT, kind="global", level="global", log="sqlite"),
+        DomainPlan("edge-zone-a1", ROOT, log="sqlite"),
+        DomainPlan(HOSTILE, ROOT, log="sqlite"),
+    ]
+    with LocalFederation(tmp_path_factory.mktemp("federation"), plans) as federation:
+        for domain in (ROOT, "edge-zone-a1"):
+            federation.start_controller(domain)
+        for domain in (ROOT, "edge-zone-a1"):
+            federation.wait_for_master(domain)
+            federation.wait_for_authority(domain)
+        with (
+            Clients(federation.address(ROOT)) as root,
+            Clients(federation.address("edge-zone-a1")) as zone,
+        ):
+            zone.create_policy("edge-zone-a1", "standing", "v1")
+            root.wait_for_policy("edge-zone-a1", "standing", "v1")
+            yield Attacked(federation, root, zone)
+
+
+@pytest.fixture(autouse=True)
+def _unchanged(attacked: Attacked) -> Iterator[None]:
+    """Checks after each test that the controllers still serve, and that only audit entries were written."""
+    before = attacked.positions()
+    yield
+    for domain in (ROOT, "edge-zone-a1"):
+        assert attacked.federation.processes[f"{domain}/r1"].process.poll() is None
+    attacked.root.create_policy(ROOT, "alive", "v1", validate_only=True)
+    assert attacked.positions() == before

@@ -1,0 +1,84 @@
+"""Policies, commands and rollouts add components to real agents that have none, and remove them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.forked_programs import CONSTANTS
+from tests.process.updated_nodes import TOP, Node, Site, new_site
+from tests.tar_releases import application
+from tools.lab.clients import STEADY_LEASE_TTL_S
+from tools.lab.federation import LocalFederation
+from tools.lab.waiting import wait_until
+
+pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
+
+ADD = ("--updater", "web=files", "--target-component", "web=1")
+
+
+@pytest.fixture
+def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
+    """The owner of the node `open` allows applications, that of `shut` does not."""
+    monkeypatch.setitem(CONSTANTS, "controller.features.rollouts.reconciler.POLL_INTERVAL_S", 0.2)
+    monkeypatch.setitem(CONSTANTS, "souverix.node.work.components.POLL_S", 0.2)
+    allowed = (
+        f"[applications]\nupdaters = ['files']\ndirectory = '{tmp_path}/open'\nhealthy_s = 0.1"
+    )
+    with LocalFederation(tmp_path, [TOP], lease_ttl_s=STEADY_LEASE_TTL_S) as federation:
+        federation.start_all()
+        with new_site(federation, "site") as site:
+            for name, settings in (("open", allowed), ("shut", "")):
+                site.nodes.append(node := Node(federation, name))
+                node.directory.mkdir()
+                (node.directory / "node.toml").write_text(settings)
+                site.ctl("create", "node", name, "--domain", "site")
+                node.start()
+            (tmp_path / "web.tar").write_bytes(application("web", "1"))
+            release = ("--kind", "files", "--component", "web", "--component-version", "1")
+            site.ctl("create", "artifact", "site/web", *release, "--payload", f"{tmp_path}/web.tar")
+            site.await_nodes("mode = LIVE AND health = OK", *site.nodes)
+            yield site
+
+
+def test_a_component_is_added_and_removed_in_each_way(site: Site) -> None:
+    directory = site.nodes[0].directory
+    program, data = directory / "web/current", directory / "web/data/rows"
+
+    def drift(node: str) -> str:
+        return site.ctl("describe", "node", node, "-o", "json").out
+
+    site.ctl("create", "policy", "site/web", *ADD)
+    assert "componentDrifts" in drift("open")
+    assert "has not allowed the updater files" in drift("shut")
+    assert site.ctl.run("command", "apply-desired", "shut", "--wait").code
+    site.ctl("command", "apply-desired", "open", "--wait")
+    wait_until(lambda: "DRIFT_STATE_IN_SPEC" in drift("open"), "no drift")
+    assert "mainComponent" not in drift("open")
+    assert (
+        "policies/web"
+        in site.ctl("describe", "node", "open", "--why", "components.web.updater", "-o", "json").out
+    )
+    data.touch()
+
+    site.ctl("delete", "policy", "site/web")
+    site.ctl("set", "domain", "site", "--drift-correction", "correct")
+    removal = site.roll_out("remove", "--updater", "web=removed", nodeFilter="id = open")
+    removal.reaches("COMPLETED", succeeded=1)
+    assert (program.exists(), data.exists()) == (False, True)
+    removal.undo().reaches("COMPLETED", succeeded=1)
+    assert (program.exists(), data.exists()) == (True, True)
+
+    site.ctl("set", "desired-state", "open", "--updater", "web=purged")
+    wait_until(lambda: "DRIFT_STATE_IN_SPEC" in drift("open"), "the purge")
+    assert not program.parent.exists()
+
+    addition = site.roll_out("add", *ADD)
+    addition.reaches("COMPLETED", succeeded=1, skipped=1)
+    assert "has not allowed" in addition.do("explain", "-o", "json")
+    data.touch()
+    addition.undo().reaches("COMPLETED", succeeded=1)
+    assert (program.exists(), data.exists()) == (False, True)
+    assert (directory / "calls").read_text().splitlines() == ["start web 1", "stop web 1"] * 3

@@ -1,0 +1,94 @@
+"""A zone has a rollout's content before its wave, and nodes have theirs before their window."""
+
+from __future__ import annotations
+
+import io
+import tarfile
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+
+from souverix.payloads.files import name_of
+from souverix.trust.documents import sha256_digest
+from tests.process.ctl import Ctl
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
+from tools.lab.waiting import wait_until
+
+TOP, ZONE = "global", "zone"
+
+#: The rollout selects the first two. The domain corrects the drift of the last.
+NODES = {"canary": TOP, "selected": ZONE, "corrected": ZONE}
+
+
+def start_agent(federation: LocalFederation, node: str) -> None:
+    """Its component comes up only once the file `go` exists."""
+    directory = federation.directory / node
+    directory.mkdir()
+    check = f"test ! -e current/app -o -e {federation.directory / 'go'}"
+    (directory / "node.toml").write_text(
+        f"""\
+[components.gateway]
+updater = "files"
+environment = {{ DIRECTORY = "{directory}", CHECK = "{check}" }}
+inspect_interval_s = 0.5
+start_timeout_s = 120
+healthy_s = 0.1
+"""
+    )
+    federation.start_agent(NODES[node], node, "--config", str(directory / "node.toml"))
+
+
+def offer(top: Ctl, directory: Path, version: str) -> str:
+    """Publishes a version. Returns the file name of its payload."""
+    archive = directory / f"{version}.tar"
+    with tarfile.open(archive, "w") as packed:
+        entry = tarfile.TarInfo("app")
+        entry.size = len(version)
+        packed.addfile(entry, io.BytesIO(version.encode()))
+    top("create", "payload", str(archive))
+    kind = ("--kind", "package", "--component", "gateway", "--component-version", version)
+    top("create", "artifact", f"{TOP}/gateway-{version}", *kind, "--payload", str(archive))
+    return name_of(sha256_digest(archive.read_bytes()))
+
+
+@pytest.mark.system
+def test_content_comes_before_the_wave_and_before_the_window(tmp_path: Path) -> None:
+    def holders(payload: str) -> set[str]:
+        files = tmp_path.glob(f"**/components/gateway/payloads/{payload}")
+        return {node for file in files for node in NODES if node in str(file.relative_to(tmp_path))}
+
+    def installed() -> set[str]:
+        return {node for node in NODES if (tmp_path / node / "current" / "app").exists()}
+
+    plans = [
+        DomainPlan(TOP, kind="global", level="global", log="sqlite"),
+        DomainPlan(ZONE, TOP, log="sqlite"),
+    ]
+    with LocalFederation(tmp_path, plans) as federation:
+        federation.start_all()
+        top, zone = Ctl(federation.server(TOP)), Ctl(federation.server(ZONE))
+        for node in NODES:
+            start_agent(federation, node)
+        later = (datetime.now(UTC).hour + 6) % 24
+        closed = ("--maintenance-window", f"{later:02}:00-{later:02}:59")
+        zone("set", "domain", ZONE, *closed, "--drift-correction", "correct")
+        one, two = offer(top, tmp_path, "1"), offer(top, tmp_path, "2")
+        listing = ("get", "nodes", "--subtree", "-o", "json")
+        wait_until(lambda: len(top(*listing).json.get("nodes", [])) == len(NODES), "all nodes")
+
+        waves = ("--filter", "id != corrected", "--wave", "canary: id = canary")
+        target = ("--target-version", "1", "--soak-time", "100ms")
+        top("create", "rollout", f"{TOP}/one", *target, *waves)
+        wait_until(lambda: any(tmp_path.glob(f"**/cached/{one}")), "the content at the zone")
+        zone("set", "desired-state", "corrected", "--target-version", "2")
+        wait_until(lambda: holders(two) == {"corrected"}, "the content of the desired state")
+        assert holders(one) <= {"canary"}
+
+        (tmp_path / "go").touch()
+        wait_until(lambda: holders(one) == {"canary", "selected"}, "the content of the wave")
+        assert installed() == {"canary"}
+
+        zone("set", "domain", ZONE, "--maintenance-window", "")
+        wait_until(lambda: installed() == set(NODES), "the updates in the window")

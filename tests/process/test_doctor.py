@@ -1,0 +1,271 @@
+"""Things are broken on purpose around real controllers, a relay and agents. `doctor` names each cause."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from souverix.trust.identity import Kind
+from tests import forked_programs
+from tests.processes import free_port
+from tools.lab.certificates import LocalCertificates
+from tools.lab.clients import STEADY_LEASE_TTL_S
+from tools.lab.federation import LocalFederation
+from tools.lab.http_proxy import HttpProxy
+from tools.lab.layout import DomainPlan
+from tools.lab.link_proxy import LinkProxy
+from tools.lab.waiting import wait_until
+
+ROOT, ZONE = "global", "zone-1"
+TREE = [
+    DomainPlan(ROOT, kind="global", level="global", log="sqlite"),
+    DomainPlan(ZONE, ROOT, log="sqlite"),
+]
+NODE, CONTROLLER, CTL = "souverix.node.main", "controller.main", "souverix.cli.main"
+#: The command of nodes and controllers. `souverixctl` has `-o json`.
+DOCTOR = ["doctor", "--json"]
+LONG_AGO = datetime.now(UTC) - timedelta(days=30)
+
+
+def run(module: str, *words: object, **environment: str) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-m", module, *map(str, words)]
+    ran = forked_programs.run(command, {"PATH": "/usr/bin:/bin", "COLUMNS": "300", **environment})
+    assert "Traceback" not in ran.stderr, ran.stderr
+    return ran
+
+
+def report_of(ran: subprocess.CompletedProcess[str]) -> Any:
+    report = json.loads(ran.stdout)
+    assert ran.returncode == (report["first_failure"] is not None), ran
+    return report
+
+
+def outcomes(report: Any) -> set[tuple[str, str]]:
+    return {(each["step"], each["outcome"]) for each in report["findings"]}
+
+
+@dataclass
+class Site:
+    """A zone below the root, with the linked node edge-1."""
+
+    federation: LocalFederation
+
+    @property
+    def address(self) -> str:
+        return self.federation.address(ZONE)
+
+    def node_words(self, address: str = "", node: str = "edge-1", **other: Path) -> list[object]:
+        tls = other.get("tls") or self.federation.certificates.leaf(ZONE, Kind.NODE, node)
+        state = other.get("state") or self.federation.directory / f"agent-{node}"
+        words = ["--node", node, "--controller", address or self.address, "--tls", tls]
+        return [*DOCTOR, *words, "--state-dir", state]
+
+    def node(self, address: str = "", *more: str, proxy: str = "", **other: Any) -> Any:
+        return report_of(run(NODE, *self.node_words(address, **other), *more, https_proxy=proxy))
+
+    def controller(self, *edits: tuple[object, object], domain: str = ZONE) -> Any:
+        draft = self.federation.directory / "draft.toml"
+        text = self.federation.config_path(domain).read_text()
+        for old, new in edits:
+            text = text.replace(str(old), str(new))
+        draft.write_text(text)
+        return report_of(run(CONTROLLER, *DOCTOR, "--config", draft))
+
+    def ctl(self, *words: str, user: str = "operator") -> subprocess.CompletedProcess[str]:
+        certificates = self.federation.certificates
+        server = ("--server", self.address, "--server-name", certificates.server_name(ZONE))
+        return run(CTL, *server, "--tls", certificates.leaf(ZONE, Kind.USER, user), *words)
+
+    def person(self, user: str = "operator") -> Any:
+        return report_of(self.ctl("doctor", "-o", "json", user=user))
+
+    def wait_for_link(self, state: str) -> None:
+        state_dir = self.federation.directory / state
+        ran = run(NODE, "status", "--check", "--wait", "60", "--state-dir", state_dir)
+        assert ran.returncode == 0, ran.stdout
+
+    def wait_for_log(self, process: str, text: str) -> None:
+        log = self.federation.processes[process].log_path
+        wait_until(lambda: text in log.read_text(), f"{text!r} in the log of {process}")
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    directory = tmp_path_factory.mktemp("doctor")
+    # The agent must not lose its link because it or its controller stands still for 3 s.
+    with LocalFederation(
+        directory,
+        TREE,
+        lease_ttl_s=STEADY_LEASE_TTL_S,
+        heartbeat_interval_s=2.5,
+        secured=True,
+        admins=["user:operator"],
+        enrolling=[ZONE],
+    ) as federation:
+        federation.start_all()
+        federation.start_agent(ZONE, "edge-1")
+        made = Site(federation)
+        made.wait_for_link("agent-edge-1")
+        yield made
+
+
+@contextlib.contextmanager
+def behind_firewall() -> Iterator[str]:
+    """Yields an address that drops every attempt to connect, because its queue is full."""
+    with (
+        socket.create_server(("127.0.0.1", 0), backlog=0) as listener,
+        socket.create_connection(listener.getsockname()),
+    ):
+        yield f"127.0.0.1:{listener.getsockname()[1]}"
+
+
+def test_each_thing_that_is_broken_is_named_with_a_cure(site: Site, tmp_path: Path) -> None:
+    federation, certificates = site.federation, site.federation.certificates
+    port, closed = site.address.rpartition(":")[2], f"127.0.0.1:{free_port()}"
+
+    def named(report: Any, step: str, cause: str, cure: str) -> None:
+        failure = report["first_failure"]
+        assert failure is not None, report
+        assert (failure["step"], cause in failure["message"]) == (step, True), report
+        assert cure in failure["cure"], failure
+
+    # A node.
+    named(site.node(tls=tmp_path / "none"), "settings", "identity.pem cannot be read", "token")
+    named(site.node(f"zone.invalid:{port}"), "name", "zone.invalid is not resolved", "name servers")
+    refused = site.node(closed)
+    named(refused, "route", "Connection refused", "correct the port")
+    assert {("tls", "untested"), ("identity", "untested")} <= outcomes(refused)
+    with behind_firewall() as dropped:
+        named(site.node(dropped, "--timeout", "0.3"), "route", "no answer within", "firewalls")
+    with HttpProxy({"zone.invalid": "127.0.0.1"}, "edge:right") as proxy:
+        name, login = f"zone.invalid:{port}", f"http://edge:%s@{proxy.endpoint}"
+        named(site.node(name, proxy=login % "wrong"), "proxy", "status 407", "https_proxy")
+        named(site.node(name, proxy="socks5://gate"), "proxy", "is ignored", "correct the variable")
+        assert site.node(name, proxy=login % "right")["first_failure"] is None
+        named(site.node(proxy.endpoint), "tls", "does not use TLS", "correct the port")
+    stranger = LocalCertificates(tmp_path / "other", [(ROOT, ""), (ZONE, ROOT)])
+    foreign = stranger.leaf(ZONE, Kind.NODE, "edge-1")
+    named(site.node(tls=foreign), "tls", "no root that is trusted", "another federation")
+    named(site.node(federation.address(ROOT)), "tls", "global-control of", "correct controllers")
+    named(site.node(federation.enrollment_address(ZONE)), "role", "for enrollment", "the port")
+    (tmp_path / "ahead").write_text("1200")
+    bent = [sys.executable, "-m", "tests.process.bent_clock", tmp_path / "ahead", NODE]
+    command = [*map(str, (*bent, *site.node_words()))]
+    ahead = subprocess.run(command, capture_output=True, text=True, check=False)
+    named(report_of(ahead), "clock", "20m ahead", "NTP")
+    certificates.issue(ZONE, Kind.NODE, "old", at=LONG_AGO)
+    named(site.node(node="old"), "identity", "our certificate expired at", "souverix-node recover")
+    named(site.node(state=tmp_path / "lost"), "role", "another agent key", "delete agent-key")
+    named(site.node(node="edge-2"), "service", "no agent runs", "start it")
+    for words in (("create", "node", "gone", "--domain", ZONE), ("delete", "node", "gone")):
+        assert site.ctl(*words).returncode == 0
+    named(site.node(node="gone"), "role", "gone was deleted", "")
+
+    # A controller.
+    own, other = (certificates.leaf(d, Kind.CONTROLLER, f"{d}-control") for d in (ZONE, ROOT))
+    named(site.controller((own, other)), "settings", "controller/global-control", "")
+    named(site.controller((site.address, closed)), "service", "it does not run", "start it")
+    unknown = certificates.leaf(ZONE, Kind.CONTROLLER, "unknown")
+    renamed = site.controller((own, unknown), (f'id = "{ZONE}-control"', 'id = "unknown"'))
+    named(renamed, "role", "is not a child of global-control", "join")
+
+    # A person.
+    named(site.person("bob"), "role", "user:bob has no role", "create role-binding")
+    certificates.issue(ZONE, Kind.USER, "carol", at=LONG_AGO)
+    named(site.person("carol"), "identity", "our certificate expired at", "new certificate")
+    revoked = site.ctl("pki", "revoke", "user:bob", "--reason", "left")
+    assert revoked.returncode == 0, revoked.stderr
+    named(site.person("bob"), "identity", "revoked", "new certificate")
+
+
+def test_a_healthy_site_passes_every_step_and_is_not_disturbed(site: Site) -> None:
+    steps = {
+        (step, "ok") for step in ("settings", "name", "route", "tls", "clock", "identity", "role")
+    }
+    assert outcomes(site.person()) == steps
+    assert outcomes(site.node()) == steps | {("keys", "ok"), ("service", "ok")}
+    assert outcomes(site.controller()) >= steps | {("service", "ok")}
+    assert site.controller(domain=ROOT)["first_failure"] is None
+    with_dead_replica = site.node(f"127.0.0.1:{free_port()},{site.address}")
+    assert with_dead_replica["first_failure"] is None
+    assert ("route", "warning") in outcomes(with_dead_replica)
+
+    processes = site.federation.processes
+    assert "link_lost" not in processes["agent/edge-1"].log_path.read_text()
+    assert "incident" not in processes[f"{ZONE}/r1"].log_path.read_text()
+    assert "replaced" not in processes[f"{ZONE}/r1"].log_path.read_text().lower()
+
+
+def test_a_node_behind_a_relay_learns_that_the_relay_is_cut_off(site: Site) -> None:
+    federation, closed = site.federation, f"127.0.0.1:{free_port()}"
+    relay = federation.start_relay(ZONE, "relay-1", server=closed)
+    site.wait_for_log("agent/relay-1", "upstream_dial_failed")
+    failure = site.node(federation.relay_address("relay-1"))["first_failure"]
+    assert "the relay relay-1 has no link" in failure["message"]
+    relay.stop()
+
+    federation.start_relay(ZONE, "relay-1")
+    site.wait_for_link("relay-relay-1")
+    behind = site.node(federation.relay_address("relay-1"))
+    assert {("clock", "ok"), ("identity", "ok"), ("role", "untested")} <= outcomes(behind)
+    settings = {
+        "node": "relay-1",
+        "listen": federation.relay_address("relay-1"),
+        "controllers": [site.address],
+        "enrollment": [federation.enrollment_address(ZONE)],
+        "tls": str(federation.certificates.leaf(ZONE, Kind.RELAY, "relay-1")),
+        "state_dir": str(federation.directory / "relay-relay-1"),
+    }
+    file = federation.directory / "relay.toml"
+    file.write_text("".join(f"{name} = {json.dumps(each)}\n" for name, each in settings.items()))
+    own = report_of(run(NODE, *DOCTOR, "--config", file))
+    assert {outcome for _, outcome in outcomes(own)} == {"ok"}, own
+
+
+def test_a_far_link_is_not_taken_for_a_fault(site: Site) -> None:
+    with LinkProxy(site.address) as link:
+        link.delay(0.4)
+        assert {outcome for _, outcome in outcomes(site.node(link.endpoint))} == {"ok"}
+
+
+def test_a_node_between_two_visits_is_in_order(site: Site) -> None:
+    site.federation.start_agent(ZONE, "buoy", "--connect-interval", "3600")
+    site.wait_for_log("agent/buoy", "visit_over")
+    report = site.node(node="buoy")
+    assert report["first_failure"] is None
+    assert "between two visits" in report["findings"][-1]["message"]
+
+
+def test_programs_name_their_expired_certificate(site: Site) -> None:
+    federation, expired = site.federation, "our certificate expired at"
+    for kind, name in ((Kind.NODE, "late"), (Kind.RELAY, "late-relay"), (Kind.USER, "dave")):
+        federation.certificates.issue(ZONE, kind, name, at=LONG_AGO)
+    processes = (federation.start_agent(ZONE, "late"), federation.start_relay(ZONE, "late-relay"))
+    assert expired in site.ctl("get", "nodes", user="dave").stderr
+    for process in processes:
+        site.wait_for_log(process.name, expired)
+        process.stop()
+
+
+def test_enrollment_says_at_once_that_the_port_is_wrong(site: Site, tmp_path: Path) -> None:
+    federation = site.federation
+    fingerprint = federation.certificates.root_fingerprint
+    for name, address, cause in (
+        ("closed", f"127.0.0.1:{free_port()}", "Connection refused; still trying"),
+        ("main", site.address, "no listener for enrollment"),
+    ):
+        words = ["enroll", "--node", "new", "--token", f"{ZONE}.id.secret", "--controller", address]
+        words += ["--root-fingerprint", fingerprint, "--tls", str(tmp_path / name)]
+        process = federation.start_program(name, [sys.executable, "-m", NODE, *words])
+        site.wait_for_log(process.name, cause)
+        process.stop()

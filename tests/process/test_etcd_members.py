@@ -1,0 +1,270 @@
+"""A controller on an etcd of three members, under writes: whatever happens to the members, the log has each
+acknowledged write exactly once, and the controller goes on without a restart.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+import subprocess
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import pytest
+from google.rpc import error_details_pb2
+from grpc_status import rpc_status
+
+from controller.eventlog.etcd.access import Access
+from controller.eventlog.etcd_log import EtcdLog
+from souverix.internal.v1 import event_pb2
+from tests.conftest import find_program
+from tests.etcd_process import EtcdProcess
+from tests.process.etcd_logs import NONCE, read_all, use_up_quota
+from tests.process.policy_load import PolicyLoad, all_policies
+from tests.processes import ProcessStarter
+from tools.lab.clients import Clients, reason_of
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
+from tools.lab.waiting import wait_until
+
+pytestmark = pytest.mark.system
+
+DOMAIN = "global"
+QUOTA_BYTES = 16 * 1024 * 1024
+
+#: Writes that are waited for before and after each disturbance.
+SOME = 50
+
+
+@dataclass
+class Cluster:
+    """An etcd of three members, as its operator sees it."""
+
+    members: list[EtcdProcess]
+    etcdctl_binary: Path
+    #: Members that do not run.
+    dead: list[EtcdProcess] = field(default_factory=list)
+
+    def start(self) -> None:
+        for member in self.members:
+            member.join(self.members, "new")
+            member.launch()
+        for member in self.members:
+            member.wait_until_serving()
+
+    @property
+    def running(self) -> list[EtcdProcess]:
+        return [member for member in self.members if member not in self.dead]
+
+    def kill(self, member: EtcdProcess) -> None:
+        member.kill()
+        self.dead.append(member)
+
+    def start_again(self, member: EtcdProcess) -> None:
+        member.launch()
+        self.dead.remove(member)
+
+    def etcdctl(self, *words: str, at: Sequence[EtcdProcess] = ()) -> str:
+        """Runs a command, which must succeed, at the given members, by default at all that run."""
+        done = self._call(words, at or self.running)
+        assert done.returncode == 0, (words, done.stderr)
+        return done.stdout
+
+    def add(self, member: EtcdProcess) -> None:
+        """Adds a member. An etcd refuses it until its members have been connected for five seconds."""
+        words = ("member", "add", member.name, f"--peer-urls={member.peer_url}")
+        wait_until(lambda: not self._call(words, self.running).returncode, "room for a new member")
+
+    def make_leader(self, member: EtcdProcess) -> None:
+        """Moves the leadership to a member. An election that comes in between makes a try fail."""
+
+        def try_once() -> bool:
+            words = ("move-leader", self.id_of(member))
+            return (leader := self.leader()) is member or not self._call(words, [leader]).returncode
+
+        wait_until(try_once, f"the leadership of {member.name}")
+
+    def _call(
+        self, words: Sequence[str], at: Sequence[EtcdProcess]
+    ) -> subprocess.CompletedProcess[str]:
+        endpoints = ",".join(member.endpoint for member in at)
+        command = [
+            str(self.etcdctl_binary),
+            f"--endpoints={endpoints}",
+            "--command-timeout=30s",
+            *words,
+        ]
+        return subprocess.run(
+            command, env={"ETCDCTL_API": "3"}, capture_output=True, text=True, check=False
+        )
+
+    def status(self, member: EtcdProcess) -> dict[str, Any]:
+        """Returns what a member says of itself."""
+        [answer] = json.loads(self.etcdctl("endpoint", "status", "--write-out=json", at=[member]))
+        status: dict[str, Any] = answer["Status"]
+        return status
+
+    def id_of(self, member: EtcdProcess) -> str:
+        """Returns a member's id in the format of etcdctl."""
+        return f"{self.status(member)['header']['member_id']:x}"
+
+    def leader(self) -> EtcdProcess:
+        """Returns the member that leads now, once there is one."""
+
+        def find() -> EtcdProcess | None:
+            for member in self.running:
+                status = self.status(member)
+                if status.get("leader") == status["header"]["member_id"]:
+                    return member
+            return None
+
+        found = wait_until(find, "a leader of etcd")
+        assert found is not None
+        return found
+
+
+@pytest.fixture(params=["etcd", "etcd-newest"])
+def cluster(
+    request: pytest.FixtureRequest,
+    start_process: ProcessStarter,
+    etcd_binary: Path,
+    etcdctl_binary: Path,
+    tmp_path: Path,
+) -> Cluster:
+    binary = etcd_binary if request.param == "etcd" else find_program(request.param)
+    quota = f"--quota-backend-bytes={QUOTA_BYTES}"
+    members = [
+        EtcdProcess(start_process, binary, tmp_path / name, quota, name=name)
+        for name in ("m1", "m2", "m3")
+    ]
+    started = Cluster(members, etcdctl_binary)
+    started.start()
+    return started
+
+
+@pytest.fixture
+def federation(tmp_path: Path, cluster: Cluster) -> Iterator[LocalFederation]:
+    plan = DomainPlan(DOMAIN, kind="global", level="global", replicas=2)
+    endpoints = {DOMAIN: [member.endpoint for member in cluster.members]}
+    with LocalFederation(tmp_path / "federation", [plan], etcd_addresses=endpoints) as running:
+        running.start_all()
+        yield running
+        assert all(replica.process.poll() is None for replica in running.processes.values())
+
+
+def wait_for_writes(load: PolicyLoad) -> None:
+    """Waits until the load has got on."""
+    before = len(load.acknowledged)
+    wait_until(lambda: len(load.acknowledged) >= before + SOME, f"{SOME} writes more")
+
+
+def check_refusals(load: PolicyLoad) -> None:
+    """Each error that a caller got names its reason, says what to do, and when."""
+    for error in load.refusals:
+        assert reason_of(error) in ("NOT_MASTER", "LOG_UNAVAILABLE", "OUTCOME_UNKNOWN")
+        status = rpc_status.from_call(error)  # type: ignore[arg-type]
+        assert status is not None
+        assert any(word in status.message for word in ("retry", "repeat", "ask the other")), error
+        assert any(detail.Is(error_details_pb2.RetryInfo.DESCRIPTOR) for detail in status.details)
+
+
+async def count_written(cluster: Cluster, federation: LocalFederation) -> Counter[str]:
+    """Returns how often the log has a policy, by the id of the request that wrote it."""
+    access = Access([member.endpoint for member in cluster.members])
+    log = EtcdLog(access, federation.log_prefix(DOMAIN))
+    try:
+        await log.open(NONCE)
+        commits = [event_pb2.Commit.FromString(data) for _, data in await read_all(log)]
+    finally:
+        await log.close()
+    runs = [run.SerializeToString() for commit in commits for run in commit.runs]
+    events = [event for run in runs for event in event_pb2.RunEvents.FromString(run).events]
+    return Counter(event.request_id for event in events if event.HasField("policy"))
+
+
+def check_writes(load: PolicyLoad, cluster: Cluster, federation: LocalFederation) -> None:
+    """Each acknowledged write is there, and none was made twice."""
+    times = asyncio.run(count_written(cluster, federation))
+    assert all(times[f"request-{policy}"] == 1 for policy in load.acknowledged)
+    assert set(times.values()) == {1}
+    with Clients(federation.address(DOMAIN)) as client:
+        wait_until(
+            lambda: set(load.acknowledged) <= set(all_policies(client, DOMAIN)),
+            "all writes are read",
+        )
+
+
+@pytest.fixture
+def load(cluster: Cluster, federation: LocalFederation) -> Iterator[PolicyLoad]:
+    """Clients write during the whole test. At its end, they still can, and all that was acknowledged is there."""
+    with PolicyLoad(federation, DOMAIN) as load:
+        wait_for_writes(load)
+        yield load
+        wait_for_writes(load)
+    check_refusals(load)
+    check_writes(load, cluster, federation)
+
+
+def test_writes_go_on_after_the_leader_was_killed(cluster: Cluster, load: PolicyLoad) -> None:
+    for _ in range(2):
+        leader = cluster.leader()
+        cluster.kill(leader)
+        wait_for_writes(load)
+        assert cluster.leader() is not leader
+        cluster.start_again(leader)
+        leader.wait_until_serving()
+        wait_for_writes(load)
+
+
+def test_a_member_that_is_lost_for_good_is_replaced_under_writes(
+    cluster: Cluster, load: PolicyLoad
+) -> None:
+    lost, old, _ = cluster.members
+    lost_id = cluster.id_of(lost)
+    cluster.kill(lost)
+    wait_for_writes(load)
+    cluster.etcdctl("member", "remove", lost_id)
+    cluster.add(lost)
+    shutil.rmtree(lost.data)
+    lost.join(cluster.members, "existing")
+    cluster.start_again(lost)
+    lost.wait_until_serving()
+    wait_for_writes(load)
+    # Without the new member, there is no majority from now on.
+    cluster.kill(old)
+
+
+def test_writes_go_on_while_the_leadership_moves(cluster: Cluster, load: PolicyLoad) -> None:
+    for member in [*cluster.members, *cluster.members]:
+        cluster.make_leader(member)
+        wait_for_writes(load)
+
+
+def test_writes_are_refused_without_a_majority_and_go_on_when_there_is_one(
+    cluster: Cluster, load: PolicyLoad
+) -> None:
+    for member in cluster.members[:2]:
+        cluster.kill(member)
+    wait_until(lambda: load.refusals, "an error for the caller")
+    cluster.start_again(cluster.members[0])
+
+
+def test_writes_go_on_when_all_members_have_room_again(cluster: Cluster, load: PolicyLoad) -> None:
+    # The alarm of one member stops writes at all of them.
+    revision = max(asyncio.run(use_up_quota(each.endpoint)) for each in cluster.members)
+    wait_until(lambda: load.refusals, "an error for the caller")
+    cluster.etcdctl("compact", "--physical", str(revision))
+
+    def have_room() -> bool:
+        # The other members compact a little later than the one that answered.
+        cluster.etcdctl("defrag")
+        return all(cluster.status(each)["dbSize"] < QUOTA_BYTES / 2 for each in cluster.members)
+
+    wait_until(have_room, "room at all members")
+    cluster.etcdctl("alarm", "disarm")
+    wait_for_writes(load)
+    assert not cluster.etcdctl("alarm", "list")

@@ -1,0 +1,73 @@
+"""The etcd log when etcd's quota is used up."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from controller.eventlog.errors import LogUnavailable
+from controller.eventlog.etcd.client import Etcd
+from controller.eventlog.etcd.errors import SpaceExceeded
+from tests.etcd_process import EtcdProcess
+from tests.process.etcd_logs import PATIENCE_S, TTL_S, opened, read_all, use_up_quota
+from tests.processes import ProcessStarter
+
+QUOTA_BYTES = 4 * 1024 * 1024
+
+
+@pytest.fixture
+def etcd(start_process: ProcessStarter, etcd_binary: Path, tmp_path: Path) -> EtcdProcess:
+    quota = f"--quota-backend-bytes={QUOTA_BYTES}"
+    process = EtcdProcess(start_process, etcd_binary, tmp_path / "data", quota)
+    process.start()
+    return process
+
+
+async def test_a_used_up_quota_refuses_appends_and_keeps_the_mastership(
+    etcd: EtcdProcess, etcdctl_binary: Path
+) -> None:
+    async def etcdctl(*words: str) -> None:
+        command = [str(etcdctl_binary), f"--endpoints={etcd.endpoint}", *words]
+        environment = {"ETCDCTL_API": "3"}
+        await asyncio.to_thread(subprocess.run, command, check=True, env=environment)
+
+    async with opened(etcd.endpoint) as log, opened(etcd.endpoint) as standby:
+        lease = await log.campaign("a", TTL_S)
+        head = await log.append(lease.mastership, await log.head(), b"before")
+        revision = await use_up_quota(etcd.endpoint)
+        with pytest.raises(LogUnavailable, match="alarm"):
+            await log.append(lease.mastership, head, b"refused")
+        assert await read_all(log) == [(0, b"before")]
+        await asyncio.sleep(TTL_S + 1)
+        assert lease.valid
+        waiting = asyncio.create_task(standby.campaign("b", TTL_S))
+        await etcdctl("compact", "--physical", str(revision))
+        await etcdctl("defrag")
+        await etcdctl("alarm", "disarm")
+        await log.append(lease.mastership, head, b"after")
+        assert await read_all(log) == [(0, b"before"), (1, b"after")]
+        await lease.release()
+        async with asyncio.timeout(PATIENCE_S):
+            await waiting
+
+
+async def test_an_append_that_etcd_made_although_it_had_no_room_is_found_to_stand(
+    etcd: EtcdProcess, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with opened(etcd.endpoint) as log:
+        lease = await log.campaign("a", TTL_S)
+        txn: Callable[..., Awaitable[Any]] = Etcd.txn
+
+        async def refuse_after_it_is_made(client: Etcd, *request: Any) -> Any:
+            await txn(client, *request)
+            raise SpaceExceeded("etcdserver: mvcc: database space exceeded")
+
+        monkeypatch.setattr(Etcd, "txn", refuse_after_it_is_made)
+        head = await log.append(lease.mastership, await log.head(), b"one")
+        assert head == await log.head()
+        assert await read_all(log) == [(0, b"one")]

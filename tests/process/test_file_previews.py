@@ -1,0 +1,98 @@
+"""A real agent writes the files that souverixctl has shown, and the controller sees when they differ."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.archives import tar_of
+from tests.forked_programs import CONSTANTS
+from tests.process.updated_nodes import TOP, Node, Site, new_site
+from tools.lab.clients import STEADY_LEASE_TTL_S
+from tools.lab.federation import LocalFederation
+
+pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
+
+MANIFEST = """
+component = "web"
+updater = "files"
+environment = {RESTART = "true"}
+policy_files = ["*.site"]
+files."web.conf".template = "web.j2"
+"""
+
+
+@pytest.fixture
+def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
+    monkeypatch.setitem(CONSTANTS, "souverix.node.work.components.POLL_S", 0.2)
+    monkeypatch.setitem(CONSTANTS, "controller.features.rollouts.reconciler.POLL_INTERVAL_S", 0.2)
+    with LocalFederation(tmp_path, [TOP], lease_ttl_s=STEADY_LEASE_TTL_S) as federation:
+        federation.start_all()
+        with new_site(federation, "site") as site:
+            site.nodes.append(node := Node(federation, "one"))
+            node.directory.mkdir()
+            (node.directory / "node.toml").write_text(
+                f"[applications]\nupdaters = ['files']\ndirectory = '{node.directory}'\nhealthy_s = 0.1"
+            )
+            site.ctl("create", "node", "one", "--domain", "site")
+            node.start()
+            site.await_nodes("mode = LIVE AND health = OK", node)
+            yield site
+
+
+def test_the_node_writes_what_was_shown_and_follows_its_labels(site: Site, tmp_path: Path) -> None:
+    ctl, archive, declared = site.ctl, tmp_path / "web.tar", tmp_path / "web.json"
+    written = site.nodes[0].directory / "web/config/web.conf"
+
+    def create(template: str) -> str:
+        archive.write_bytes(tar_of({"souverix.toml": MANIFEST, "web.j2": template}))
+        release = ("--kind", "files", "--component", "web", "--component-version", "1")
+        return ctl.run("create", "artifact", "site/web", *release, "--payload", str(archive)).err
+
+    def preview(configuration: object, code: int, version: str = "1") -> str:
+        web = {"updater": "files", "targetVersion": version, "configuration": configuration}
+        declared.write_text(
+            json.dumps({"policy": {"name": "site/web", "spec": {"components": {"web": web}}}})
+        )
+        printed = ctl.run("get", "files", "one", "-f", str(declared))
+        assert printed.code == code, printed.err
+        return printed.out + printed.err
+
+    assert "web.conf, line 1" in create("{% if %}")
+    create("{{ labels.site }}:{{ values.port }}\n")
+    ctl("label", "node", "one", "site=lyon")
+    assert "values.port is missing" in preview({}, 2)
+    assert "may not give" in preview({"souverix/files": {"other": ""}}, 2)
+    assert "+lyon:<secret " in preview({"port": "souverix-secret:a:b"}, 9)
+    assert "@@ -0,0 +1 @@\n+lyon:80\n" in preview({"port": 80}, 9)
+    ctl("apply", "-f", str(declared), "--yes")
+    ctl("command", "apply-desired", "one", "--wait")
+    assert ctl("get", "files", "one").out == f"==> web/web.conf <==\n{written.read_text()}"
+    assert "-lyon:80\n+lyon:81\n" in preview({"port": 81}, 9)
+    assert "its templates are unknown" in preview({"port": 80}, 0, version="9")
+    site.await_nodes("drift.state = IN_SPEC", *site.nodes)
+
+    ctl("label", "node", "one", "site=oslo")
+    site.await_nodes("drift.state = DRIFTING", *site.nodes)
+    assert "label site" in ctl("describe", "node", "one").out
+    ctl("set", "domain", "site", "--drift-correction", "correct")
+    site.await_nodes("drift.state = IN_SPEC", *site.nodes)
+    assert written.read_text() == "oslo:80\n"
+
+    target = {"components": {"web": {"configuration": {"port": 82}}}}
+    site.roll_out("port", target=target).reaches("COMPLETED", succeeded=1)
+    assert written.read_text() == "oslo:82\n"
+    preview({"port": 80, "unused": 1}, 0)
+    assert "-oslo:82\n+oslo:83\n" in preview({"port": 83}, 9)
+
+    for command, files, cause in (
+        ("create policy site/bad", {"a": "{% if %}"}, "a, line 1"),
+        ("set desired-state one", {"../a": ""}, "relative path"),
+        ("create rollout site/bad", ["a"], "must be an object"),
+        ("command apply-config one", {"a": "{{ values.b }}"}, "values.b is missing"),
+    ):
+        declared.write_text(json.dumps({"souverix/files": files}))
+        assert cause in ctl.run(*command.split(), "--config-file", str(declared)).err

@@ -1,0 +1,56 @@
+"""The example `interconnect` works as its README tells it, with a real agent and a real certificate."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.process.ctl import Ctl
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
+from tools.lab.waiting import wait_until
+
+ROOT = Path(__file__).parents[2]
+ZONE, NODE = "edge-zone-a1", "interconnect-1"
+
+
+@pytest.fixture
+def federation(tmp_path: Path) -> Iterator[LocalFederation]:
+    plans = [DomainPlan(ZONE, kind="global", level="global", log="sqlite")]
+    with LocalFederation(tmp_path / "federation", plans) as running:
+        running.start_all()
+        yield running
+
+
+def test_the_readme_can_be_followed(federation: LocalFederation, tmp_path: Path) -> None:
+    readme = ROOT.joinpath("deploy/examples/interconnect/README.md").read_text()
+    make_files, _, set_limits, waive = re.findall(r"```sh\n(.*?)```", readme, re.DOTALL)
+    directory = tmp_path / "interconnect"
+    make_files = re.sub(r"^DIRECTORY=.*", f"DIRECTORY={directory}", make_files)
+    subprocess.run(["sh", "-euc", make_files], cwd=ROOT, check=True, capture_output=True)
+    federation.start_agent(ZONE, NODE, "--config", str(directory / "node.toml"))
+    ctl = Ctl(federation.server(ZONE))
+
+    def follow(commands: str) -> None:
+        """Runs the lines for `souverixctl`."""
+        for program, *arguments in map(shlex.split, commands.splitlines()):
+            if program == "souverixctl":
+                ctl(*arguments)
+
+    def outside() -> set[str]:
+        drift = ctl("get", "drift", NODE, "-o", "json").json["node"]["drift"]
+        return {each["value"] for each in drift.get("policyDrift", {}).get("values", ())}
+
+    wait_until(lambda: "peering_rules" in ctl.run("describe", "node", NODE).out, "the values")
+    follow(set_limits)
+    certificate, down = "interconnect.stir_certificate_end", "interconnect.peering_rules_down"
+    assert outside() == {certificate, down}
+    told = f"limit of policy {ZONE}/interconnect: at least 30d ahead"
+    wait_until(lambda: told in ctl("get", "attention").out, "the attention item")
+    follow(waive)
+    assert outside() == {down}

@@ -1,0 +1,153 @@
+"""A controller whose log is gone while its witness is not. It never serves an empty fleet unless it is told to."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from controller.replica.continuity import witness_in
+from souverix.v1 import controller_pb2
+from tests import forked_programs
+from tests.process.ctl import Ctl
+from tools.lab.clients import STEADY_LEASE_TTL_S, Clients
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
+from tools.lab.waiting import DEADLINE_S, wait_until
+
+pytestmark = [pytest.mark.usefixtures("outside"), pytest.mark.timeout(300)]
+
+ROOT, ZONE = "global", "edge-zone-a1"
+
+
+@pytest.fixture
+def federation(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[LocalFederation]:
+    plans = [
+        DomainPlan(ROOT, kind="global", level="global", log=getattr(request, "param", "sqlite")),
+        DomainPlan(ZONE, ROOT, log="sqlite"),
+    ]
+    with LocalFederation(
+        tmp_path / "federation", plans, lease_ttl_s=STEADY_LEASE_TTL_S
+    ) as laid_out:
+        yield laid_out
+
+
+def start(federation: LocalFederation, domain: str = ROOT) -> None:
+    federation.start_controller(domain)
+    federation.wait_for_master(domain)
+
+
+def stop(federation: LocalFederation, domain: str = ROOT) -> None:
+    """Stops a controller, once its witness knows its present log."""
+    path = federation.data_dir(domain) / "witness.json"
+    path.unlink(missing_ok=True)
+    with Clients(federation.address(domain)) as client:
+        client.create_policy(domain, f"at-{federation.processes[f'{domain}/r1'].pid}", "v1")
+    wait_until(witness_in(path.parent).load, "the witness")
+    federation.processes[f"{domain}/r1"].stop()
+
+
+def lose_log(federation: LocalFederation, domain: str = ROOT) -> None:
+    data_dir = federation.data_dir(domain)
+    shutil.rmtree(data_dir / "etcd", ignore_errors=True)
+    for file in data_dir.glob("log.sqlite*"):
+        file.unlink()
+
+
+def controller(federation: LocalFederation, *arguments: str) -> subprocess.CompletedProcess[str]:
+    config = str(federation.config_path(ROOT))
+    return forked_programs.run(
+        [sys.executable, "-m", "controller.main", *arguments, "--config", config]
+    )
+
+
+def refusal(federation: LocalFederation, *options: str) -> str:
+    """Starts the root's controller, which must refuse. Returns the id of the log that it misses."""
+    ran = controller(federation, "run", *options)
+    assert ran.returncode == 1, ran
+    assert "souverix-controller restore" in ran.stderr
+    (log_id,) = re.findall(r"--abandon-log (\w+)", ran.stderr)
+    return str(log_id)
+
+
+def abandon(federation: LocalFederation, log_id: str) -> None:
+    config = str(federation.config_path(ROOT))
+    command = [sys.executable, "-m", "controller.main", "run", "--config", config]
+    federation.processes[f"{ROOT}/r1"] = forked_programs.start_process(
+        federation.directory, f"{ROOT}/r1", [*command, "--abandon-log", log_id]
+    )
+    federation.wait_for_master(ROOT)
+
+
+def incarnation(federation: LocalFederation) -> int:
+    with Clients(federation.address(ROOT)) as client:
+        status = client.stub.GetStatus(controller_pb2.GetStatusRequest(), timeout=DEADLINE_S)
+    return int(status.incarnation)
+
+
+def back_up(federation: LocalFederation, file: Path) -> None:
+    with Clients(federation.address(ROOT)) as client:
+        client.create_policy(ROOT, "backed-up", "v1")
+    Ctl(federation.server(ROOT))("backup", "create", "--out", str(file))
+
+
+def restore(federation: LocalFederation, file: Path) -> None:
+    restored = controller(federation, "restore", str(file))
+    assert restored.returncode == 0, restored
+    start(federation)
+    with Clients(federation.address(ROOT)) as client:
+        client.wait_for_policy(ROOT, "backed-up", "v1")
+
+
+@pytest.mark.parametrize("federation", ["sqlite", "embedded"], indirect=True)
+def test_a_root_without_its_log_refuses_to_start_until_it_is_restored(
+    federation: LocalFederation, tmp_path: Path
+) -> None:
+    start(federation)
+    back_up(federation, tmp_path / "backup.tar")
+    stop(federation)
+    lose_log(federation)
+    # A supervisor starts it again and again.
+    assert refusal(federation) == refusal(federation)
+    restore(federation, tmp_path / "backup.tar")
+
+
+def test_a_root_gives_up_only_the_log_that_is_named(
+    federation: LocalFederation, tmp_path: Path
+) -> None:
+    start(federation)
+    back_up(federation, tmp_path / "backup.tar")
+    stop(federation)
+    log = federation.data_dir(ROOT) / "log.sqlite"
+    first = log.rename(tmp_path / "first.sqlite")
+    first_id = refusal(federation)
+    abandon(federation, first_id)
+    assert incarnation(federation) == 2
+    stop(federation)
+
+    # The option was left in place, and the store has another log.
+    lose_log(federation)
+    first.rename(log)
+    assert refusal(federation, "--abandon-log", first_id) != first_id
+
+    # The backup is of another log than the witness knows.
+    lose_log(federation)
+    restore(federation, tmp_path / "backup.tar")
+    assert incarnation(federation) > 2
+
+
+def test_a_zone_without_its_log_starts_and_is_refilled(federation: LocalFederation) -> None:
+    federation.start_all()
+    with Clients(federation.address(ZONE)) as zone, Clients(federation.address(ROOT)) as root:
+        zone.create_policy(ZONE, "p", "v1")
+        root.wait_for_policy(ZONE, "p", "v1")
+    stop(federation, ZONE)
+    lose_log(federation, ZONE)
+    start(federation, ZONE)
+    with Clients(federation.address(ZONE)) as zone:
+        zone.wait_for_policy(ZONE, "p", "v1")

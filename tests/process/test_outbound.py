@@ -1,0 +1,121 @@
+"""What leaves a real controller: its master is killed, and the receivers of webhooks and audit entries miss nothing and
+are not flooded. The availability of its nodes becomes a file.
+"""
+
+from __future__ import annotations
+
+import csv
+from collections.abc import Iterator
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+
+from souverix.v1 import lifecycle_pb2, node_pb2
+from tests.process.ctl import Ctl
+from tests.receivers import SECRET_LINE, SyslogReceiver, WebhookReceiver
+from tools.lab.clients import PRINCIPAL, STEADY_LEASE_TTL_S, Clients
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
+from tools.lab.waiting import DEADLINE_S, wait_until
+
+DOMAIN = "global"
+QUARANTINE = lifecycle_pb2.LIFECYCLE_TRANSITION_QUARANTINE
+
+
+@dataclass(frozen=True)
+class Running:
+    """A controller with two replicas, and its receivers."""
+
+    federation: LocalFederation
+    hook: WebhookReceiver
+    siem: SyslogReceiver
+
+    def quarantine(self, node: str) -> None:
+        """Creates a node with a problem."""
+        master = self.federation.wait_for_master(DOMAIN)
+        with Clients(self.federation.address(DOMAIN, master)) as clients:
+            create = node_pb2.CreateNodeRequest(node_id=node, domain=DOMAIN)
+            clients.stub.CreateNode(create, timeout=DEADLINE_S, metadata=PRINCIPAL)
+            transit = node_pb2.TransitionNodeRequest(
+                name=f"nodes/{node}",
+                transition=QUARANTINE,
+                reason="seal broken",
+                exit_condition="new seal",
+            )
+            clients.stub.TransitionNode(transit, timeout=DEADLINE_S, metadata=PRINCIPAL)
+
+    def told(self) -> list[str]:
+        """The resources of the items that were told to begin, one for each message.
+
+        A master that is killed before it has stored the answer leaves the message to the next one, with the same id.
+        """
+        # The receiver accepts all messages, but one that arrives just now may be in one list only.
+        arrived = zip(self.hook.accepted, self.hook.bodies, strict=False)
+        return list({id_: body["data"]["resource"] for (id_, _, _), body in arrived}.values())
+
+    def audited(self) -> set[str]:
+        """The resources of the writes that the SIEM knows."""
+        return {each["record"].get("resource", "") for each in self.siem.entries()}
+
+
+@pytest.fixture
+def running(tmp_path: Path, etcd_binary: Path) -> Iterator[Running]:
+    plans = [DomainPlan(DOMAIN, kind="global", level="global", replicas=2)]
+    secret = tmp_path / "secret"
+    secret.write_text(SECRET_LINE)
+    with (
+        WebhookReceiver() as hook,
+        SyslogReceiver() as siem,
+        LocalFederation(
+            tmp_path / "federation", plans, lease_ttl_s=STEADY_LEASE_TTL_S
+        ) as federation,
+    ):
+        for replica in (1, 2):
+            with federation.config_path(DOMAIN, replica).open("a") as file:
+                file.write(
+                    f'[[webhooks]]\nname = "oncall"\nurl = "{hook.url}"\nsecret_file = "{secret}"\n'
+                    'delay_s = 1\nkinds = ["node-quarantined"]\n'
+                    f'[audit_receiver]\naddress = "{siem.address}"\ntls = false\n'
+                )
+        federation.start_all()
+        yield Running(federation, hook, siem)
+
+
+def test_the_next_master_continues_where_the_killed_one_stopped(running: Running) -> None:
+    running.quarantine("n1")
+    wait_until(lambda: running.told() == ["nodes/n1"], "the first item")
+    wait_until(lambda: "nodes/n1" in running.audited(), "the first audit entries")
+    running.siem.go_away()
+    running.quarantine("n2")
+    wait_until(lambda: running.told() == ["nodes/n1", "nodes/n2"], "the second item")
+    master = running.federation.wait_for_master(DOMAIN)
+    running.federation.processes[f"{DOMAIN}/r{master}"].kill()
+    running.quarantine("n3")
+    running.siem.come_back()
+    wait_until(lambda: running.told() == ["nodes/n1", "nodes/n2", "nodes/n3"], "the third item")
+    wait_until(lambda: {"nodes/n2", "nodes/n3"} <= running.audited(), "entries of the outage")
+
+
+def test_the_availability_of_nodes_is_written_to_a_file(running: Running, tmp_path: Path) -> None:
+    federation = running.federation
+    ctl = Ctl(federation.server(DOMAIN))
+    path, month = tmp_path / "month.csv", f"{datetime.now(UTC):%Y-%m}"
+
+    def reported(column: str) -> dict[str, str]:
+        """Returns the node's row if a time in it is above 0. A mode is shown before it is recorded for reports."""
+        path.unlink(missing_ok=True)
+        ctl("get", "availability", "--month", month, "--out", str(path))
+        with path.open(newline="") as file:
+            return next((row for row in csv.DictReader(file) if float(row[column]) > 0), {})
+
+    agent = federation.start_agent(DOMAIN, "n1")
+    wait_until(lambda: reported("up_s"), "the node is connected")
+    agent.stop()
+    row = wait_until(lambda: reported("down_s"), "the node has said goodbye")
+
+    assert (row["month"], row["domain"], row["node"]) == (month, DOMAIN, "n1")
+    assert (row["outages"], row["complete"]) == ("1", "yes")
+    assert DOMAIN in ctl("get", "availability", "--month", month).out
+    assert "already exists" in ctl("get", "availability", "--out", str(path), code=2).err

@@ -1,0 +1,270 @@
+"""A real agent with pinned signers installs what they have signed, and nothing that its zone's controller makes up."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from souverix.settings.config_files import FILES_KEY
+from souverix.trust.documents import sha256_digest
+from souverix.v1 import command_pb2
+from tests.archives import tar_of
+from tests.console.consoles import console_of
+from tests.process.ctl import Ctl
+from tests.signers import Signer, pins
+from tests.tar_releases import application
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
+from tools.lab.waiting import wait_until
+
+pytestmark = pytest.mark.system
+
+TOP, ZONE, NODE = "global", "zone", "edge-1"
+ALICE, BOB, BUILD, THIEF = map(Signer, ("alice", "bob", "build", "thief"))
+OWNERS = (ALICE.pinned(signs_pins=True), BOB.pinned(signs_pins=True))
+
+
+@dataclass
+class Site:
+    federation: LocalFederation
+    directory: Path
+    top: Ctl
+    zone: Ctl
+    more_files: dict[str, str] = field(default_factory=dict)
+
+    def start_agent(self) -> None:
+        self.federation.start_agent(ZONE, NODE, "--config", str(self.directory / "node.toml"))
+
+    def pack(self, text: str) -> tuple[str, str]:
+        """Returns the path and the digest of an archive whose file `what` has a text."""
+        archive = self.directory / f"{text}.tar"
+        archive.write_bytes(tar_of({"what": text, **self.more_files}))
+        return str(archive), sha256_digest(archive.read_bytes())
+
+    def publish(self, version: str, *evidence: str) -> None:
+        name = ("--component", "app", "--component-version", version, "--kind", "files")
+        content = ("--payload", self.pack(version)[0])
+        self.top("create", "artifact", f"{TOP}/app-{version}", *name, *content, *evidence)
+
+    def statement(self, version: str, counter: int, signer: Signer, *more: str) -> str:
+        out = str(self.directory / f"{version}-{signer.name}-{len(more)}.json")
+        self.top(
+            *("create", "statement", "--component", "app", "--component-version", version),
+            *("--counter", str(counter), "--payload", self.pack(version)[0], *more),
+            *("--signing-key", signer.key_file(self.directory), "--out", out),
+        )
+        return out
+
+    def lie(self, version: str, payload: str, digest: str = "", *signatures: bytes) -> None:
+        desired = command_pb2.ApplyConfig(target_version=version, payload_digest=payload)
+        if digest:
+            desired.release.digest, desired.release.content.digest = digest, payload
+            desired.release.signatures.extend(signatures)
+        self.send(desired, version)
+
+    def send(self, desired: command_pb2.ApplyConfig, name: str) -> None:
+        draft = self.directory / "draft"
+        draft.write_bytes(desired.SerializeToString())
+        draft.replace(self.lie_file)
+        self.zone("label", "node", NODE, f"lie={name}")  # It then looks at the node again.
+
+    @property
+    def lie_file(self) -> Path:
+        return self.federation.config_path(ZONE).with_name("lie")
+
+    def verification(self) -> Any:
+        found = self.top.run("get", "node", NODE, "-o", "json")
+        state = found.json["node"].get("actualState", {}) if found.code == 0 else {}
+        return state.get("components", [{}])[0].get("verification", {})
+
+    def update_states(self) -> list[str]:
+        state = self.zone("get", "node", NODE, "-o", "json").json["node"]["actualState"]
+        return [each["state"] for each in state["components"][0].get("updates", [])]
+
+    def await_refusal(self, version: str, cause: str) -> None:
+        item = f"was told to install app {version}, and refused: {cause}"
+        wait_until(lambda: item in self.top("get", "attention", "-o", "json").out, item)
+
+    def await_release(self, version: str, **verified: object) -> None:
+        def is_done() -> bool:
+            return self.installed() == version and not (self.directory / ".staged").exists()
+
+        wait_until(is_done, f"version {version}")
+        wait_until(
+            lambda: verified.items() <= self.verification().items(), f"{verified} at the top"
+        )
+
+    def installed(self) -> str:
+        file = self.directory / "current/what"
+        return file.read_text() if file.exists() else ""
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Iterator[Site]:
+    plans = [
+        DomainPlan(TOP, kind="global", level="global", log="sqlite"),
+        DomainPlan(ZONE, TOP, log="sqlite"),
+    ]
+    directory = tmp_path / NODE
+    directory.mkdir()
+    (directory / "node.toml").write_text(
+        f"[components.app]\nupdater = 'files'\nenvironment = {{ DIRECTORY = '{directory}' }}\nhealthy_s = 0.1\n"
+        f"config_directory = '{directory}/config'\ninspect_interval_s = 1\n"
+        f"[applications]\nupdaters = ['files']\ndirectory = '{tmp_path}/added'\nhealthy_s = 0.1\n"
+    )
+    (directory / "node.pins.toml").write_text(pins(*OWNERS, THIEF.pinned("app"), threshold=2))
+    with LocalFederation(tmp_path, plans) as federation:
+        federation.start_controller(TOP)
+        federation.start_controller(ZONE, module="tests.process.lying_controller")
+        site = Site(
+            federation, directory, Ctl(federation.server(TOP)), Ctl(federation.server(ZONE))
+        )
+        site.start_agent()
+        federation.wait_for_master(TOP)
+        federation.wait_for_authority(ZONE)
+        wait_until(lambda: site.verification().get("pinned"), "the node's pins at the top")
+        site.top("set", "domain", TOP, "--drift-correction", "correct")
+        yield site
+
+
+def succeed(site: Site, generation: int, text: str) -> None:
+    """Both owners sign a generation of the pins, and it is published at the top."""
+    new, out = site.directory / f"{generation}.toml", str(site.directory / f"{generation}.json")
+    old = new.with_stem(str(generation - 1)) if generation > 2 else new.with_name("node.pins.toml")
+    new.write_text(text)
+    for owner in (ALICE, BOB):
+        key = ("--signing-key", owner.key_file(site.directory), "--out", out)
+        site.top("pki", "pins", "sign", str(new), "--follows", str(old), *key)
+    site.top("pki", "pins", "publish", out, "--domain", TOP)
+
+
+def test_a_node_follows_its_pins_and_refuses_what_its_controller_makes_up(site: Site) -> None:
+    signature = site.directory / "signature"
+    signature.write_bytes(THIEF.raw_signature(site.pack("2")[1]))
+    site.publish("2", "--payload-signature", str(signature))
+    site.zone("set", "desired-state", NODE, "--target-version", "2")
+    site.await_release("2", grade="VERIFICATION_GRADE_SIGNATURE", signer="thief")
+
+    # While the node is away, its pins change twice: the stolen key is replaced, and statements are demanded.
+    site.federation.processes[f"agent/{NODE}"].stop()
+    signers = (*OWNERS, BUILD.pinned("app"))
+    succeed(site, 2, pins(*signers, threshold=2, generation=2))
+    succeed(site, 3, pins(*signers, threshold=2, generation=3, require_statement=["app"]))
+    site.publish("3", "--envelope", site.statement("3", 3, BUILD))
+    site.publish("1", "--envelope", site.statement("1", 1, BUILD))
+    site.zone("set", "desired-state", NODE, "--target-version", "3")
+    site.start_agent()
+    site.await_release("3", grade="VERIFICATION_GRADE_STATEMENT", counter=3, generation=3)
+    shown = site.top("describe", "node", NODE, "--summary").out
+    assert "statement by build, counter 3" in shown
+    with console_of(site.top) as person:
+        assert "statement by build, counter 3" in person.read(f"/nodes/{NODE}")
+
+    (archive, evil), old, new = site.pack("evil"), site.pack("1")[1], site.pack("4")[1]
+    site.zone("create", "payload", archive)
+    lies: list[tuple[tuple[Any, ...], str]] = [
+        (("5", ""), "it has no content"),
+        (("6", evil), "it is not signed"),
+        (("7", evil, evil, THIEF.statement(evil, "7", 7)), "it has no statement"),
+        (("4", evil, new, BUILD.statement(new, "4", 4)), "its content is not the one"),
+        (("9", old, old, BUILD.statement(old, "1", 1)), "build has signed it as app 1"),
+        (("1", old, old, BUILD.statement(old, "1", 1)), "its counter 1 is below 3"),
+    ]
+    for lie, cause in lies:
+        site.lie(*lie)
+        site.await_refusal(lie[0], cause)
+        assert site.installed() == "3"
+
+    # The owner permits what the node has just refused.
+    site.lie_file.unlink()
+    site.zone("set", "desired-state", NODE, "--target-version", "1")
+    permission = site.statement("1", 1, BUILD, "--back-from", "3")
+    site.top("create", "envelope", f"{TOP}/app-1", permission)
+    site.await_release("1", counter=1, highestCounter=3)
+    wait_until(lambda: "refused" not in site.top("get", "attention").out, "the end of the item")
+
+
+def test_a_lying_controller_adds_only_what_is_signed_under_that_name(site: Site) -> None:
+    (site.directory / "node.pins.toml").write_text(pins(BUILD.pinned("app", "web")))
+    calls, archive = site.federation.directory / "added/calls", site.directory / "added.tar"
+
+    def add(name: str, version: str, named: str, signer: Signer) -> None:
+        archive.write_bytes(application(named, version))
+        site.zone("create", "payload", str(archive))
+        desired, digest = command_pb2.ApplyConfig(), sha256_digest(archive.read_bytes())
+        part = desired.components[name]
+        part.updater, part.target_version = "files", version
+        part.payload_digest = part.release.digest = part.release.content.digest = digest
+        part.release.signatures.append(signer.signature(digest))
+        site.send(desired, version)
+
+    def await_report(text: str) -> None:
+        wait_until(lambda: text in site.zone("get", "node", NODE, "-o", "json").out, text)
+
+    add("unnamed", "1", "unnamed", BUILD)
+    await_report("no signer is pinned for unnamed")
+    add("web", "2", "web", THIEF)
+    await_report("no signer who is pinned for web has signed it")
+    add("web", "3", "app", BUILD)
+    await_report("the release needs a souverix.toml with component")
+    add("web", "4", "web", BUILD)
+    await_report("UPDATE_STATE_SUCCEEDED")
+    assert calls.read_text() == "start web 4\n"
+
+
+def test_files_follow_the_signed_release_and_no_lie_about_them_runs_a_program(site: Site) -> None:
+    file, marker = site.directory / "config/app.conf", site.directory / "marker"
+    run = f"touch {marker}"
+
+    def await_file(text: str) -> None:
+        wait_until(lambda: file.exists() and file.read_text() == text, f"the file {text}")
+
+    def await_shown(text: str) -> None:
+        wait_until(lambda: text in site.zone("describe", "node", NODE).out, text)
+
+    # Like many programs, this one has a directive that runs another.
+    site.more_files = {
+        "souverix.toml": """
+            validate = "sed -n 's/^run //p' *.conf | sh && ! grep wrong app.conf"
+            policy_files = ["motd"]
+            files."app.conf".template = "app.j2"
+        """,
+        "app.j2": "name {{ values.name }} at {{ labels.site | default('none') }}",
+    }
+    signature = site.directory / "signature"
+    signature.write_bytes(THIEF.raw_signature(site.pack("2")[1]))
+    site.publish("2", "--payload-signature", str(signature))
+    site.zone("set", "desired-state", NODE, "--target-version", "2", "--config", "name=a")
+    await_file("name a at none")
+    site.zone("label", "node", NODE, "site=oslo")
+    await_file("name a at oslo")
+    wait_until(lambda: site.update_states()[:2] == ["UPDATE_STATE_SUCCEEDED"] * 2, "both updates")
+    file.write_text("by hand")
+    await_file("name a at oslo")
+
+    escape = f"{{{{ cycler.__init__.__globals__.os.system('{run}') }}}}"
+    lies: list[tuple[dict[str, Any], str]] = [
+        ({FILES_KEY: {"../current/souverix.toml": f"validate = '{run}'"}}, "a relative path"),
+        ({FILES_KEY: {"more.conf": f"run {run}"}}, "may not give the file more.conf"),
+        ({FILES_KEY: {"app.conf": f"run {run}"}}, "may not give the file app.conf"),
+        ({FILES_KEY: {"motd": escape}}, "motd, line 1"),
+        ({"name": f"a\nrun {run}\n"}, "values.name has a line break"),
+        ({"name": f"wrong $({run}) {escape}", "validate": run}, "not valid: name wrong $(touch"),
+    ]
+    for number, (values, cause) in enumerate(lies):
+        desired = command_pb2.ApplyConfig()
+        desired.document.update({"name": "a"} | values)
+        site.send(desired, str(number))
+        await_shown(cause)
+
+    site.more_files["souverix.toml"] = f"validate = '{run}'\nfiles.a.template = 'what'"
+    archive, unsigned = site.pack("evil")
+    site.zone("create", "payload", archive)
+    site.lie("6", unsigned)
+    site.await_refusal("6", "it is not signed")
+    assert not marker.exists()
+    assert [each.read_text() for each in file.parent.iterdir()] == ["name a at oslo"]

@@ -1,0 +1,104 @@
+"""Releases with a real agent: firmware arrives, a version keeps its content, and a wrong platform changes nothing."""
+
+from __future__ import annotations
+
+import io
+import json
+import os
+import tarfile
+from pathlib import Path
+
+import pytest
+
+from tests.process.ctl import Ctl
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
+from tools.lab.waiting import wait_until
+
+
+@pytest.mark.system
+def test_a_node_gets_the_one_content_of_a_version_for_its_platform_or_keeps_what_it_runs(
+    tmp_path: Path,
+) -> None:
+    settings = 'component_type = "app"\n'
+    for name in ("app", "dock"):
+        (tmp_path / name).mkdir()
+        settings += f'[components.{name}]\nupdater = "files"\nhealthy_s = 0.1\n'
+        settings += f'environment = {{ DIRECTORY = "{tmp_path / name}" }}\n'
+    (tmp_path / "node.toml").write_text(settings)
+    library = {"referenceType": "purl", "referenceLocator": "pkg:maven/org.example/logger@2.14.1"}
+    sbom = {"spdxVersion": "SPDX-2.3", "packages": [{"name": "logger", "externalRefs": [library]}]}
+    (tmp_path / "sbom.json").write_text(json.dumps(sbom))
+
+    def packed(text: str) -> str:
+        with tarfile.open(tmp_path / f"{text}.tar", "w") as archive:
+            entry = tarfile.TarInfo("what")
+            entry.size = len(text)
+            archive.addfile(entry, io.BytesIO(text.encode()))
+        return str(tmp_path / f"{text}.tar")
+
+    def runs(component: str, text: str) -> bool:
+        file = tmp_path / component / "current/what"
+        return file.exists() and file.read_text() == text
+
+    plan = DomainPlan("global", kind="global", level="global", log="sqlite")
+    with LocalFederation(tmp_path / "federation", [plan]) as federation:
+        federation.start_all()
+        federation.start_agent("global", "n1", "--config", str(tmp_path / "node.toml"))
+        ctl = Ctl(federation.server("global"))
+
+        def create(name: str, kind: str, version: str, *content: str) -> str:
+            details = (
+                "--kind",
+                kind,
+                "--component",
+                name.partition("-")[0],
+                "--component-version",
+                version,
+            )
+            return ctl.run("create", "artifact", f"global/{name}", *details, *content).err
+
+        foreign = f"--platform=s390x={packed('foreign')}"
+        create("dock-2", "firmware", "2.0", "--payload", packed("firmware"))
+        create(
+            "app-2-0",
+            "files",
+            "2.0",
+            f"--sbom={tmp_path / 'sbom.json'}",
+            foreign,
+            f"--platform={os.uname().machine}={packed('tested')}",
+        )
+        assert "one release for ever" in create(
+            "app-2", "files", "2.0", "--payload", packed("untested")
+        )
+        create("app-3", "files", "3.0", foreign)
+        wait_until(lambda: ctl.run("get", "node", "n1").code == 0, "the node")
+        ctl("set", "domain", "global", "--drift-correction", "correct")
+        ctl(
+            "set",
+            "desired-state",
+            "n1",
+            "--target-version",
+            "2.0",
+            "--target-component",
+            "dock=2.0",
+        )
+        wait_until(lambda: runs("app", "tested") and runs("dock", "firmware"), "both releases")
+        wait_until(
+            lambda: (
+                {"n1", "AFFECTED", "app"}
+                <= {*ctl("get", "affected-nodes", "logger", "<2.17").out.split()}
+            ),
+            "the library in the SBOM of what the node has measured",
+        )
+        wait_until(lambda: "run now: dock\n" in ctl("get", "sboms", "n1").err, "the lineage")
+
+        assert "is in use" in ctl.run("delete", "artifact", "global/dock-2").err
+        ctl("delete", "artifact", "global/dock-2", "--force")
+        ctl("set", "desired-state", "n1", "--target-version", "3.0")
+        reported = "version 3.0 is held back: domains/global/artifacts/app-3 is for s390x"
+        wait_until(
+            lambda: reported in ctl("get", "node", "n1", "-o", "json").out, "the node's report"
+        )
+        assert runs("app", "tested")
+        assert runs("dock", "firmware")

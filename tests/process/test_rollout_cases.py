@@ -1,0 +1,483 @@
+"""Second rollouts, second components, policies and late failures, with real agents.
+
+What a rollout says is compared with the files on the nodes.
+"""
+
+from __future__ import annotations
+
+import itertools
+import json
+import os
+import stat
+import tarfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import grpc
+import pytest
+
+from souverix.trust.documents import sha256_digest
+from souverix.v1 import command_pb2
+from tests.forked_programs import CONSTANTS
+from tests.machine import Machine
+from tests.process.ctl import Ctl
+from tests.process.shipped_updaters import PACKAGES, updater_behind
+from tests.process.updated_nodes import CHECK, TOP, Node, Rollout, Site, new_site
+from tests.signers import Signer
+from tests.small_disk import may_mount
+from tools.lab.clients import PRINCIPAL, STEADY_LEASE_TTL_S, Clients
+from tools.lab.federation import LocalFederation
+from tools.lab.waiting import DEADLINE_S, wait_until
+
+pytestmark = pytest.mark.system
+
+TO_2 = ("--target-version", "2.0")
+
+#: A rollout with this condition passes over a node until its door is open.
+IF_OPEN = ("--condition", "labels.door != shut")
+
+#: Pauses that would be most of the time of these tests.
+SHORTENED = (
+    "controller.features.rollouts.reconciler.POLL_INTERVAL_S",
+    "souverix.node.work.components.POLL_S",
+)
+
+_numbers = itertools.count(1)
+
+
+@pytest.fixture(scope="module")
+def federation(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalFederation]:
+    directory = tmp_path_factory.mktemp("rollouts")
+    with (
+        pytest.MonkeyPatch.context() as patch,
+        LocalFederation(directory, [TOP], lease_ttl_s=STEADY_LEASE_TTL_S) as running,
+    ):
+        for name in SHORTENED:
+            patch.setitem(CONSTANTS, name, 0.2)
+        running.start_all()
+        yield running
+
+
+@pytest.fixture
+def site(federation: LocalFederation) -> Iterator[Site]:
+    with new_site(federation, f"site{next(_numbers)}") as found:
+        yield found
+
+
+def set_door(site: Site, node: Node, door: str) -> None:
+    site.ctl("set", "node", node.id, "--label", f"door={door}")
+
+
+def apply_desired(site: Site, node: Node) -> int:
+    """Returns the exit code, when the node has answered."""
+    return site.ctl.run("command", "apply-desired", node.id, "--wait").code
+
+
+# Counts and verdicts.
+
+
+def test_a_canary_that_fails_after_its_soak_time_stops_the_next_nodes(site: Site) -> None:
+    canary, other = site.add_node(), site.add_node()
+    site.offer("2.0")
+    site.await_reports()
+    set_door(site, other, "shut")
+    rollout = site.roll_out("two", *TO_2, "--wave", f"canary: id = {canary.id}", *IF_OPEN)
+    rollout.reaches("TAIL", succeeded=1, deferred=1)
+
+    canary.file("bad").touch()
+    rollout.reaches("PAUSED", stuck=1, deferred=1)
+    set_door(site, other, "open")
+    rollout.reaches("PAUSED", stuck=1, ready=1)
+    rollout.explains("UNSAFE", {canary.id: "stuck", other.id: "ready"})
+    assert (canary.runs(), other.starts()) == ("app 2.0", [])
+
+
+def test_an_absent_node_gets_the_rollouts_of_both_components_when_it_returns(site: Site) -> None:
+    present, absent = site.add_node("app", "modem"), site.add_node("app", "modem")
+    site.offer("2.0")
+    site.offer("3.1", "modem")
+    site.await_reports()
+    site.take_away(absent)
+    app = site.roll_out("app", *TO_2)
+    app.reaches("TAIL", succeeded=1, deferred=1)
+    modem = site.roll_out("modem", target={"components": {"modem": {"targetVersion": "3.1"}}})
+    for rollout in (modem, app):
+        rollout.reaches("TAIL", succeeded=1, deferred=1)
+        assert absent.id in rollout.do("explain")
+
+    absent.start()
+    for rollout in (modem, app):
+        rollout.reaches("COMPLETED", succeeded=2)
+        rollout.explains("SAFE")
+    for node in (present, absent):
+        assert (node.runs(), node.runs("modem")) == ("app 2.0", "modem 3.1")
+
+
+def test_a_node_that_failed_is_named_and_tried_again_when_asked(site: Site) -> None:
+    lucky = site.add_node()
+    unlucky = site.add_node(check="test ! -e ../outage || grep -q 1.0 current/what")
+    (unlucky.directory / "outage").touch()
+    site.offer("2.0")
+    site.await_reports()
+    rollout = site.roll_out("two", *TO_2)
+    rollout.reaches("COMPLETED", succeeded=1, failed=1)
+    rollout.explains("SAFE", {unlucky.id: "failed"})
+    assert (lucky.runs(), unlucky.runs()) == ("app 2.0", "app 1.0")
+
+    again = site.roll_out("again", *TO_2)
+    again.reaches("COMPLETED", succeeded=1, failed=1)
+    assert unlucky.starts() == ["app 2.0", "app 1.0"] * 2
+
+    (unlucky.directory / "outage").unlink()
+    again.do("retry")
+    again.reaches("COMPLETED", succeeded=2)
+    again.explains("SAFE")
+    assert (lucky.starts(), unlucky.starts()[4:]) == (["app 2.0"], ["app 2.0"])
+
+
+def test_a_version_without_content_is_warned_of_and_explained(site: Site) -> None:
+    node = site.add_node()
+    site.offer("2.0")
+    site.await_reports()
+    plan = ("rollout", "plan", f"{site.domain}/typo", "-o", "json", "--target-version")
+    assert "2.0 of app has no artifact" not in str(site.ctl(*plan, "2.0").json.get("warnings"))
+    assert "2.0.0 of app has no artifact" in str(site.ctl(*plan, "2.0.0").json.get("warnings"))
+
+    rollout = site.roll_out("typo", "--target-version", "2.0.0")
+    wait_until(lambda: "there is no archive" in rollout.do("explain"), "the node's reason")
+    rollout.explains("WAIT", {node.id: "updating"})
+    assert (node.runs(), node.starts()) == ("app 1.0", [])
+
+
+def test_an_abort_is_final(site: Site) -> None:
+    node = site.add_node()
+    site.offer("2.0")
+    site.await_reports()
+    set_door(site, node, "shut")
+    rollout = site.roll_out("two", *TO_2, *IF_OPEN)
+    rollout.do("abort")
+    for verb in ("resume", "retry"):
+        refusal = site.ctl.run("rollout", verb, rollout.name)
+        assert refusal.code
+        assert "abort" in refusal.err
+
+    set_door(site, node, "open")
+    site.roll_out("restart", "--action", "restart app").reaches("COMPLETED", succeeded=1)
+    assert rollout.status()[0] == "ABORTED"
+    assert node.starts() == ["app 1.0"]
+
+
+def test_a_node_that_moves_does_not_run_a_script_again(site: Site, tmp_path: Path) -> None:
+    runs, settings = tmp_path / "runs", "[scripts]\n"
+    for name in ("first", "second"):
+        (tmp_path / name).write_text(f"#!/bin/sh\necho {name} >> {runs}\n")
+        (tmp_path / name).chmod(0o755)
+        settings += f'{name} = "{tmp_path / name}"\n'
+    node, shop = site.add_node(settings=settings), f"{site.domain}-shop"
+    site.ctl("create", "domain", shop, "--parent", site.domain)
+    site.await_reports()
+    first = site.roll_out("first", "--action", "run-script first")
+    first.reaches("COMPLETED", succeeded=1)
+
+    site.ctl("set", "placement", node.id, "--domain", shop)
+    site.roll_out("second", "--action", "run-script second").reaches("COMPLETED", succeeded=1)
+    first.reaches("COMPLETED", succeeded=1)
+    assert runs.read_text().split() == ["first", "second"]
+
+
+# Layers.
+
+
+def test_a_rollout_of_one_value_keeps_the_own_values_and_secrets_of_a_node(
+    site: Site, tmp_path: Path
+) -> None:
+    node = site.add_node()
+    site.await_reports()
+    (tmp_path / "password").write_text("open sesame")
+    values = ("--config", "town=lisbon", "--config", "level=notice")
+    site.ctl("set", "desired-state", node.id, *values, f"--secret=password={tmp_path}/password")
+    assert apply_desired(site, node) == 0
+    own = {"town": "lisbon", "level": "notice", "password": "open sesame"}
+    assert node.configuration() == own
+    declared = site.ctl("get", "node", node.id, "-o", "json").json["node"]["desiredState"]
+
+    rollout = site.roll_out("quiet", target={"configuration": {"level": "warning"}})
+    rollout.reaches("COMPLETED", succeeded=1)
+    assert node.configuration() == own | {"level": "warning"}
+    assert site.ctl("get", "node", node.id, "-o", "json").json["node"]["desiredState"] == declared
+
+    rollout.undo().reaches("COMPLETED", succeeded=1)
+    assert node.configuration() == own
+
+
+def test_a_fix_in_a_policy_reaches_a_node_after_a_rollout(site: Site) -> None:
+    node, policy = site.add_node(), f"{site.domain}/base"
+    site.offer("2.0")
+    site.offer("2.1")
+    site.ctl("set", "domain", site.domain, "--drift-correction", "correct")
+    site.ctl("create", "policy", policy, "--target-version", "1.0")
+    site.await_reports()
+    rollout = site.roll_out("two", *TO_2)
+    rollout.reaches("COMPLETED", succeeded=1)
+    assert node.runs() == "app 2.0"
+
+    site.ctl("set", "policy", policy, "--target-version", "2.1")
+    node.comes_to("2.1")
+    rollout.reaches("COMPLETED", superseded=1)
+    why = site.ctl("describe", "node", node.id, "--why", "target_version").out
+    assert all(source in why for source in ("base", "two")), why
+
+
+# The way back.
+
+
+def test_after_an_undo_neither_an_absent_nor_a_new_node_gets_the_undone_version(site: Site) -> None:
+    present, absent = site.add_node(), site.add_node()
+    site.offer("2.0")
+    site.await_reports()
+    site.take_away(absent)
+    rollout = site.roll_out("two", *TO_2)
+    rollout.reaches("TAIL", succeeded=1, deferred=1)
+    assert present.runs() == "app 2.0"
+    undo = rollout.undo()
+    undo.reaches("COMPLETED", succeeded=1)
+    assert present.runs() == "app 1.0"
+
+    absent.start()
+    new = site.add_node()
+    site.await_reports()
+    # Each node has then been at the turn of every rollout.
+    site.roll_out("restart", "--action", "restart app").reaches("COMPLETED", succeeded=3)
+    assert absent.starts() == new.starts() == ["app 1.0"]
+    assert rollout.status()[0] == "ABORTED"
+    undo.explains("SAFE")
+
+
+def test_an_undo_leads_to_the_start_whatever_targets_and_rollouts_came_since(site: Site) -> None:
+    node = site.add_node()
+    for version in ("1.0", "2.0", "3.0"):
+        site.offer(version)
+    site.await_reports()
+    rollout = site.roll_out("newer", *TO_2)
+    rollout.reaches("COMPLETED", succeeded=1)
+    site.ctl("set", "rollout", rollout.name, "--target-version", "3.0")
+    node.comes_to("3.0")
+    rollout.reaches("COMPLETED", succeeded=1)
+    site.roll_out("restart", "--action", "restart app").reaches("COMPLETED", succeeded=1)
+
+    undo = rollout.undo()
+    undo.reaches("COMPLETED", succeeded=1)
+    undo.explains("SAFE")
+    assert node.starts() == ["app 2.0", "app 3.0", "app 3.0", "app 1.0"]
+
+
+def test_a_failure_in_the_soak_time_leads_back_to_the_release_that_came_with_the_machine(
+    site: Site,
+) -> None:
+    node = site.add_node()
+    site.offer("2.0")
+    site.await_reports()
+    rollout = site.roll_out("two", *TO_2, "--soak-time", "10m")
+    rollout.reaches("RUNNING", soaking=1)
+    assert node.runs() == "app 2.0"
+
+    node.file("bad").touch()
+    rollout.reaches("PAUSED", failed=1)
+    rollout.explains("UNSAFE", {node.id: "failed"})
+    assert node.starts() == ["app 2.0", "app 1.0"]
+
+
+def test_components_change_in_their_order_and_fall_back_together(site: Site) -> None:
+    node = site.add_node("app", "db")
+    site.offer("2.0", bad="")
+    site.offer("2.1", "db")
+    site.await_reports()
+    both = {"targetVersion": "2.0", "components": {"db": {"targetVersion": "2.1"}}}
+    rollout = site.roll_out("both", target=both, componentOrder=["db", "app"])
+    rollout.reaches("PAUSED", failed=1)
+    assert node.starts() == ["db 2.1", "app 2.0", "app 1.0", "db 1.0"]
+    assert "app" in rollout.explains("UNSAFE", {node.id: "failed"})[node.id]
+
+
+def test_a_command_during_a_failing_update_does_not_install_the_bad_version_again(
+    site: Site,
+) -> None:
+    # The update stays open until the agent has the command.
+    log = f"../../agent-{site.domain}-1.log"
+    waiting = f"until {CHECK} || grep -q command_accepted {log}; do sleep 0.1; done"
+    node = site.add_node(check=f"{waiting}; {CHECK}")
+    site.offer("2.0", bad="")
+    site.await_reports()
+    rollout = site.roll_out("two", *TO_2)
+    node.comes_to("2.0")
+    apply_desired(site, node)
+    rollout.reaches("PAUSED", failed=1)
+    apply_desired(site, node)
+    assert node.starts() == ["app 2.0", "app 1.0"]
+
+
+def test_a_component_that_was_degraded_before_takes_a_good_version(site: Site) -> None:
+    node = site.add_node(check="echo one of three peers is down; exit 75")
+    site.offer("2.0")
+    site.await_nodes("health = DEGRADED AND version = 1.0", node)
+    rollout = site.roll_out("two", *TO_2)
+    rollout.reaches("COMPLETED", succeeded=1)
+    assert node.starts() == ["app 2.0"]
+    site.await_nodes("health = DEGRADED AND version = 2.0", node)
+
+
+def test_phase_timeline_and_last_good_state_follow_real_updates(site: Site) -> None:
+    node = site.add_node("app", "modem")
+    site.offer("2.0")
+    site.offer("3.0")
+    site.await_nodes("phase = ACTIVE AND health = OK", node)
+
+    def good() -> tuple[list[str], bool]:
+        found = site.ctl("get", "node", node.id, "-o", "json").json["node"]["lastKnownGood"]
+        return [each["version"] for each in found["components"]], found.get("isLastReport", False)
+
+    def states(kind: str) -> list[str]:
+        reply = site.ctl("get", "events", "--domain", site.domain, "--kind", kind, "-o", "json")
+        return [each["state"] for each in reversed(reply.json["events"])]
+
+    site.roll_out("two", *TO_2).reaches("COMPLETED", succeeded=1)
+    wait_until(lambda: good() == (["2.0", "1.0"], True), "2.0 to be good")
+    assert states("drift")[-2:] == ["DRIFTING", "IN_SPEC"]
+
+    active = ("--filter", "phase = ACTIVE")
+    rollout = site.roll_out("three", "--target-version", "3.0", *active, soakTime="600s")
+    rollout.reaches("RUNNING", soaking=1)
+    site.await_nodes("phase = UPDATING AND version = 3.0", node)
+    site.take_away(node)
+    node.start()
+    site.await_nodes("phase = UPDATING AND mode = LIVE AND health = OK", node)
+    assert good() == (["2.0", "1.0"], False)
+
+    node.file("bad").touch()
+    site.await_nodes("phase = DEGRADED AND version = 2.0", node)
+    described = site.ctl("describe", "node", node.id, "--summary").out
+    assert "last known good: app 2.0, modem 1.0" in described
+    assert "app from 1.0 to 2.0" in described
+    site.ctl("set", "lifecycle", node.id, "recover")
+    assert states("update") == ["BEGAN", "SUCCEEDED", "BEGAN", "ROLLED_BACK"]
+    assert states("phase")[-4:] == ["ACTIVE", "UPDATING", "DEGRADED", "ACTIVE"]
+
+
+# Content and approval.
+
+
+def test_later_nodes_get_only_the_content_that_the_canary_tested(site: Site) -> None:
+    canary, other = site.add_node(), site.add_node()
+    site.offer("2.0")
+    site.await_reports()
+    set_door(site, other, "shut")
+    rollout = site.roll_out("two", *TO_2, "--wave", f"canary: id = {canary.id}", *IF_OPEN)
+    rollout.reaches("TAIL", succeeded=1, deferred=1)
+
+    site.ctl("delete", "artifact", f"{site.domain}/app-2-0", "--force")
+    with pytest.raises(AssertionError, match="one release for ever"):
+        site.offer("2.0", what="untested")
+    site.offer("2.0")
+    set_door(site, other, "open")
+    rollout.reaches("COMPLETED", succeeded=2)
+    assert canary.starts() == other.starts() == ["app 2.0"]
+
+
+def test_a_node_gets_the_content_of_its_own_component_and_damage_is_repaired(site: Site) -> None:
+    node = site.add_node("till", settings="")
+    for component in ("printer", "till", "weighing"):
+        site.offer("2.0", component)
+    site.ctl("set", "domain", site.domain, "--drift-correction", "correct")
+    site.await_reports()
+    rollout = site.roll_out("two", *TO_2)
+    rollout.reaches("COMPLETED", succeeded=1)
+    assert node.runs("till") == "till 2.0"
+
+    node.file("what", "till").write_text("changed by hand")
+    node.comes_to("2.0", "till")
+    rollout.reaches("COMPLETED", succeeded=1)
+
+
+def test_no_command_brings_unsigned_content_past_the_gate(site: Site, tmp_path: Path) -> None:
+    node, build = site.add_node(), Signer("build")
+    signer = {"name": "build", "uses": ["SIGNER_USE_PAYLOAD"], "publicKeyPem": build.public_pem}
+    policy = {"enforcement": "ENFORCEMENT_MODE_ENFORCE", "signers": [signer]}
+    (tmp_path / "policy").write_text(json.dumps(policy))
+    site.ctl("set", "supply-policy", site.domain, "-f", str(tmp_path / "policy"))
+    signed = sha256_digest(Path(site.pack("2.0")).read_bytes())
+    (tmp_path / "signature").write_bytes(build.raw_signature(signed))
+    site.offer("2.0", "app", "--payload-signature", str(tmp_path / "signature"))
+    unsigned = Path(site.pack("6.6"))
+    site.ctl("create", "payload", str(unsigned))
+    site.await_reports()
+
+    request = command_pb2.IssueCommandRequest(targets=command_pb2.Targets(nodes=[node.id]))
+    app = request.action.apply_config.components["app"]
+    app.target_version, app.payload_digest = "2.0", sha256_digest(unsigned.read_bytes())
+    with Clients(site.federation.address(TOP.domain)) as controller:
+        with pytest.raises(grpc.RpcError, match="another content"):
+            controller.stub.IssueCommand(request, timeout=DEADLINE_S, metadata=PRINCIPAL)
+        app.payload_digest = signed
+        controller.stub.IssueCommand(request, timeout=DEADLINE_S, metadata=PRINCIPAL)
+    assert wait_until(node.starts, "the signed content") == ["app 2.0"]
+
+
+def test_an_approval_is_for_the_nodes_that_the_rollout_had(site: Site) -> None:
+    first, second = site.add_node(), site.add_node()
+    site.offer("2.0")
+    site.await_reports()
+    rollout = site.roll_out("two", *TO_2, "--filter", f"id = {first.id}", "--needs-approval")
+    at_bob = Rollout(Ctl(site.ctl.server, SOUVERIX_PRINCIPAL="user:bob"), rollout.name)
+    at_bob.do("approve")
+    rollout.reaches("COMPLETED", succeeded=1)
+
+    site.ctl("set", "rollout", rollout.name, "--filter", f"id = {site.domain}-*")
+    assert site.ctl.run("rollout", "approve", rollout.name).code
+    rollout.reaches("WAITING", succeeded=1, ready=1)
+    assert (first.starts(), second.starts()) == (["app 2.0"], [])
+    at_bob.do("approve")
+    rollout.reaches("COMPLETED", succeeded=2)
+    assert first.starts() == second.starts() == ["app 2.0"]
+
+
+# Archives and packages.
+
+
+def test_odd_modes_in_archives_neither_block_updates_nor_give_rights(site: Site) -> None:
+    without_root = ("unshare", "--map-user=65534", "--map-group=65534") * (os.geteuid() == 0)
+    node = site.add_node(updater=updater_behind(site, "files", *without_root))
+    site.await_reports()
+    modes = {"./": 0o700, "lib/": 0o555, "lib/helper": 0o4755, "open": 0o666}
+    for major in "234":
+        with tarfile.open(archive := site.pack(f"{major}.0"), "a") as packed:
+            for name, mode in modes.items():
+                entry = tarfile.TarInfo(name)
+                entry.mode, entry.type = mode, tarfile.DIRTYPE if name[-1] == "/" else entry.type
+                packed.addfile(entry)
+        site.publish(archive, f"{major}.0")
+        site.roll_out(major, "--target-version", f"{major}.0").reaches("COMPLETED", succeeded=1)
+    assert node.runs() == "app 4.0"
+    assert [stat.S_IMODE(node.file(name).stat().st_mode) for name in modes] == [0o755] * 3 + [0o644]
+    wait_until(lambda: not (node.directory / "app/releases/2.0").exists(), "2.0 is removed")
+
+
+def test_packages_that_belong_together_fall_back_and_are_undone_together(site: Site) -> None:
+    if not may_mount(site.federation.directory):
+        pytest.skip("needs the permission to mount")
+    with Machine(site.federation.directory) as machine:
+
+        def installed() -> list[str]:
+            return machine.run("dpkg-query", "--show", "app", "app-common").split()[1::2]
+
+        machine.run("sh", "-ec", PACKAGES)
+        updater = updater_behind(site, "apt", *machine.enter, "env", "DIRECTORY=", "PACKAGE=app")
+        node = site.add_node(updater=updater, check="dpkg-query --show app | grep -v 3.0")
+        site.await_reports()
+        good = site.roll_out("good", *TO_2)
+        good.reaches("COMPLETED", succeeded=1)
+        assert installed() == ["2.0", "2.0"]
+        site.roll_out("bad", "--target-version", "3.0").reaches("PAUSED", failed=1)
+        assert installed() == ["2.0", "2.0"]
+        good.undo().reaches("COMPLETED", succeeded=1)
+        assert installed() == ["1.0", "1.0"]
+        node.stop()

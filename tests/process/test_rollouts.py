@@ -1,0 +1,124 @@
+"""A rollout from the top reaches the nodes of two zones. A bad version stops at the canary. A zone that is cut off
+finishes alone, and a node that comes late gets the newest version.
+"""
+
+from __future__ import annotations
+
+import io
+import tarfile
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.process.ctl import Ctl
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
+from tools.lab.link_proxy import LinkProxy
+from tools.lab.waiting import wait_until
+
+TOP, NEAR, FAR = "global", "zone-near", "zone-far"
+CANARY, LATE = "canary", "late"
+NODES = {CANARY: NEAR, "near-1": NEAR, "far-1": FAR, "far-2": FAR, "far-3": FAR}
+
+ROLLOUT = f"{TOP}/gateway"
+
+
+@dataclass
+class Running:
+    federation: LocalFederation
+    #: The link of the far zone to the top.
+    link: LinkProxy
+
+    def at(self, domain: str) -> Ctl:
+        return Ctl(self.federation.server(domain))
+
+    def start_agent(self, node: str, domain: str) -> None:
+        directory = self.federation.directory / node
+        directory.mkdir()
+        (directory / "node.toml").write_text(
+            f"""\
+[components.gateway]
+updater = "files"
+environment = {{ DIRECTORY = "{directory}", CHECK = "test ! -e current/bad" }}
+inspect_interval_s = 0.5
+start_timeout_s = 1
+healthy_s = 0.1
+"""
+        )
+        self.federation.start_agent(domain, node, "--config", str(directory / "node.toml"))
+
+    def offer(self, version: str, file: str) -> None:
+        """Uploads a version that consists of one file."""
+        archive = self.federation.directory / f"{version}.tar"
+        with tarfile.open(archive, "w") as packed:
+            entry = tarfile.TarInfo(file)
+            entry.size = len(version)
+            packed.addfile(entry, io.BytesIO(version.encode()))
+        top, name = self.at(TOP), f"{TOP}/gateway-{version.replace('.', '-')}"
+        top("create", "payload", str(archive))
+        kind = ("--kind", "package", "--component", "gateway", "--component-version", version)
+        top("create", "artifact", name, *kind, "--payload", str(archive))
+
+    def versions(self, domain: str) -> dict[str, str]:
+        """The versions of all nodes, as a controller knows them."""
+        found = self.at(domain)("get", "nodes", "--subtree", "-o", "json").json.get("nodes", [])
+        return {n["id"]: n.get("actualState", {}).get("reportedVersion", "") for n in found}
+
+    def shown(self) -> Any:
+        return self.at(TOP)("get", "rollout", ROLLOUT, "-o", "json").json["rollout"]
+
+    def is_in(self, state: str) -> bool:
+        return bool(self.shown().get("state") == f"ROLLOUT_STATE_{state}")
+
+
+@pytest.fixture
+def running(tmp_path: Path) -> Iterator[Running]:
+    plans = [
+        DomainPlan(TOP, kind="global", level="global", log="sqlite"),
+        DomainPlan(NEAR, TOP, log="sqlite"),
+        DomainPlan(FAR, TOP, log="sqlite"),
+    ]
+    federation = LocalFederation(tmp_path, plans)
+    with LinkProxy(federation.address(TOP)) as link:
+        federation.parent_addresses[federation.plan(FAR).controller] = [link.endpoint]
+        with federation:
+            federation.start_all()
+            found = Running(federation, link)
+            for node, domain in NODES.items():
+                found.start_agent(node, domain)
+            wait_until(lambda: set(found.versions(TOP)) == set(NODES), "all nodes at the top")
+            yield found
+
+
+@pytest.mark.system
+@pytest.mark.timeout(400)
+def test_a_rollout_goes_on_where_links_are_down_and_stops_at_bad_versions(running: Running) -> None:
+    top = running.at(TOP)
+    running.offer("1.0", "good")
+    waves = ("--wave", f"canary: id = {CANARY}", "--max-failures", "1", "--max-unavailable", "4")
+    top("create", "rollout", ROLLOUT, "--target-version", "1.0", "--soak-time", "100ms", *waves)
+    wait_until(lambda: set(running.versions(TOP).values()) == {"1.0"}, "version 1.0 everywhere")
+    wait_until(partial(running.is_in, "COMPLETED"), "the first rollout to be completed")
+
+    running.offer("2.0", "bad")
+    top("set", "rollout", ROLLOUT, "--target-version", "2.0")
+    wait_until(partial(running.is_in, "PAUSED"), "a pause after the failure of the canary")
+    assert "the update of 1 node failed" in running.shown()["reason"]
+    assert set(running.versions(TOP).values()) == {"1.0"}
+
+    running.offer("3.0", "good")
+    # One place is in use far away, and may stay so.
+    top("set", "rollout", ROLLOUT, "--target-version", "3.0", "--max-failures", "4")
+    far = [node for node, domain in NODES.items() if domain == FAR]
+    wait_until(lambda: "3.0" in map(running.versions(FAR).get, far), "the first node far away")
+    running.link.cut()
+    wait_until(lambda: set(running.versions(FAR).values()) == {"3.0"}, "the others far away")
+    running.start_agent(LATE, NEAR)
+    wait_until(lambda: running.versions(NEAR).get(LATE) == "3.0", "the late node")
+    running.link.heal()
+    wait_until(lambda: set(running.versions(TOP).values()) == {"3.0"}, "version 3.0 everywhere")
+    wait_until(partial(running.is_in, "COMPLETED"), "the end of the rollout")

@@ -1,0 +1,382 @@
+"""`souverixctl logs` and `port-forward`, through global, region, zone and relay, with TLS and roles."""
+
+from __future__ import annotations
+
+import getpass
+import os
+import shlex
+import socket
+import socketserver
+import subprocess
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
+from itertools import chain
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from controller.features.tunnels.api import MAX_TUNNELS_EACH_TO_NODE
+from souverix.cli.exit_codes import ExitCode
+from souverix.client.errors import ClientError
+from souverix.payloads.limited_link import read_usage
+from souverix.v1 import audit_pb2
+from souverix.v1.tunnel_pb2 import ReadLogsRequest
+from tests import forked_programs
+from tests.process.ctl import Ctl, Printed
+from tools.lab.federation import LocalFederation
+from tools.lab.link_proxy import LinkProxy
+from tools.lab.processes import free_port
+from tools.lab.tunnels import (
+    ADMINS,
+    REGION,
+    RELAY,
+    ROOT,
+    TREE,
+    ZONE,
+    allow,
+    client_of,
+    command_of,
+    start_node,
+    wait_for_node,
+)
+from tools.lab.waiting import DEADLINE_S, wait_until
+
+MIB = 1024 * 1024
+
+#: Three missed heartbeats end a node's link, and its tunnels. A loaded machine can pause an agent for seconds.
+HEARTBEAT_S = 5.0
+
+
+class Echo(socketserver.BaseRequestHandler):
+    def handle(self) -> None:
+        with suppress(OSError):
+            while data := self.request.recv(MIB):
+                self.request.sendall(data)
+            self.request.sendall(b"bye")
+
+
+@dataclass
+class Site:
+    federation: LocalFederation
+    settings: dict[str, Any]
+    log: Path
+
+    def ctl(self, line: str, code: int = 0, user: str = "alice", **where: str) -> Printed:
+        return Ctl("")(*command_of(self.federation, user, **where)[4:], *line.split(), code=code)
+
+    def admin(self, line: str, at: str = ZONE) -> None:
+        self.ctl(line, user="operator", at=at)
+
+    def add(self, node: str, server: str = "", **more: object) -> None:
+        start_node(self.federation, node, self.settings | more, server)
+        wait_for_node(self.federation, node)
+
+    @contextmanager
+    def running(self, line: str, user: str = "alice") -> Iterator[Any]:
+        command = [*command_of(self.federation, user), *line.split()]
+        program = forked_programs.start_process(
+            self.federation.directory, os.urandom(4).hex(), command
+        )
+        try:
+            yield program
+        finally:
+            program.stop()
+
+    @contextmanager
+    def echo(self, node: str, user: str = "alice") -> Iterator[tuple[socket.socket, Any]]:
+        """Yields a connection that has carried a byte, and the program that forwards it."""
+        port = free_port(())
+        with self.running(f"port-forward {node} echo --local-port {port}", user) as program:
+            wait_for_text(program, f"127.0.0.1:{port}")
+            with socket.create_connection(("127.0.0.1", port), DEADLINE_S) as connection:
+                connection.sendall(b"?")
+                assert connection.recv(1) == b"?"
+                yield connection, program
+
+    @contextmanager
+    def following(self, node: str, user: str, *frames: Any) -> Iterator[Iterator[Any]]:
+        """Yields the replies to a client of a log that sends only these frames."""
+        first = ReadLogsRequest(node=node, logs={"component": "app", "follow": True})
+        requests = [first, *(ReadLogsRequest(frame=each) for each in frames)]
+        done: Any = threading.Event()
+        with client_of(self.federation, user=user) as client:
+            try:
+                # A call ends when nothing refers to it.
+                replies = client.stream(lambda: chain(requests, iter(done.wait, True)))
+                yield replies
+            finally:
+                done.set()
+
+    def ends(self, at: str, user: str) -> list[audit_pb2.AuditRecord]:
+        request = audit_pb2.ListAuditEntriesRequest(
+            domain=ZONE, principal=f"user:{user}", reason="TUNNEL_ENDED"
+        )
+        with client_of(self.federation, at) as client:
+            return [
+                each.record
+                for each in client.call(request).entries
+                if each.controller.startswith(at)
+            ]
+
+
+def wait_for_text(program: Any, text: str) -> None:
+    with suppress(AssertionError):
+        wait_until(lambda: text in program.log_path.read_text() or program.process.poll(), text)
+    assert text in program.log_path.read_text()
+
+
+def assert_is_reset(connection: socket.socket) -> None:
+    with pytest.raises(ConnectionResetError):
+        connection.recv(1)
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    directory = tmp_path_factory.mktemp("tunnels")
+    with (
+        socketserver.ThreadingTCPServer(("127.0.0.1", 0), Echo) as echo,
+        LocalFederation(
+            directory / "federation",
+            TREE,
+            secured=True,
+            admins=ADMINS,
+            heartbeat_interval_s=HEARTBEAT_S,
+        ) as federation,
+    ):
+        settings = {
+            "tunnels.ports.echo": echo.server_address[1],
+            "tunnels.ports.ssh": free_port(()),
+            "tunnels.ports.closed": free_port(()),
+            "tunnels.logs.app": str(directory / "app.log"),
+            "tunnels.logs.gone": str(directory / "gone.log"),
+        }
+        made = Site(federation, settings, directory / "app.log")
+        made.log.touch()
+        federation.start_all()
+        federation.start_relay(ZONE, RELAY)
+        allow(federation, "alice")
+        made.add("n1")
+        threading.Thread(target=echo.serve_forever).start()
+        yield made
+        echo.shutdown()
+        for each in federation.processes.values():
+            assert "Traceback" not in each.log_path.read_text(), each.log_path
+
+
+@pytest.mark.system
+def test_ssh_from_global_reaches_sshd_behind_a_relay(site: Site, tmp_path: Path) -> None:
+    key, known = tmp_path / "key", tmp_path / "known_hosts"
+    subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", key], check=True)
+    known.write_text(f"n1 {key.with_suffix('.pub').read_text()}")
+    if os.geteuid() == 0:
+        Path("/run/sshd").mkdir(mode=0o755, exist_ok=True)
+    server = f"""/usr/sbin/sshd -D -e -f /dev/null -h {key} -oAuthorizedKeysFile={key}.pub -oStrictModes=no
+        -oListenAddress=127.0.0.1:{site.settings["tunnels.ports.ssh"]}
+        -oPidFile=none -oAuthenticationMethods=publickey"""
+    sshd = site.federation.start_program("sshd", server.split())
+    proxy = shlex.join(
+        [*command_of(site.federation, "alice"), "port-forward", "%h", "ssh", "--stdio"]
+    )
+    client = f"ssh -F /dev/null -i {key} -oBatchMode=yes -oUserKnownHostsFile={known} -l {getpass.getuser()}"
+    content = os.urandom(3 * MIB)
+    try:
+        wait_for_text(sshd, "Server listening")
+        command = [*client.split(), f"-oProxyCommand={proxy}", "n1", "cat; exit 7"]
+        done = subprocess.run(command, input=content, capture_output=True, timeout=60, check=False)
+    finally:
+        sshd.stop()
+    assert (done.returncode, done.stdout == content) == (7, True), done.stderr
+    wait_until(lambda: site.ends(ROOT, "alice") and site.ends(ZONE, "alice"), "the ends")
+    for at in (ROOT, ZONE):
+        assert site.ends(at, "alice")[0].message.endswith(": complete")
+
+
+def test_a_port_answers_after_a_half_close_and_both_ends_audit_it(site: Site) -> None:
+    content = b"not for the log " * (MIB // 3)
+    command = [
+        *command_of(site.federation, "alice"),
+        "port-forward",
+        "n1",
+        "echo",
+        "--stdio",
+        "--reason=ticket 7",
+    ]
+    done = subprocess.run(command, input=content, capture_output=True, timeout=60, check=False)
+    assert (done.returncode, done.stdout == content + b"bye", done.stderr) == (0, True, b"")
+    for at in (ROOT, ZONE):
+        (end,) = [each for each in site.ends(at, "alice") if each.justification == "ticket 7"]
+        assert (end.verb, end.resource, end.details["port"]) == ("port-forward", "nodes/n1", "echo")
+        assert end.message.endswith(f"to the node, {len(content) + 3} from it: complete")
+        assert float(end.details["duration_s"]) > 0
+        assert (
+            int(end.details["to_node_bytes"])
+            == int(end.details["from_node_bytes"]) - 3
+            == len(content)
+        )
+    assert subprocess.run(
+        ["grep", "-rqs", "not for the log", site.federation.directory], check=False
+    ).returncode
+
+
+@pytest.mark.parametrize("at", [ROOT, REGION, ZONE])
+def test_a_log_is_read_at_any_level_and_cannot_control_the_terminal(site: Site, at: str) -> None:
+    site.log.write_bytes("old\nschön\tand\n\x1b[2J\r\x9b".encode() + b"\xff\n")
+    assert site.ctl("logs n1 app --tail 2", at=at).out == "schön\tand\n\\x1b[2J\\r\\x9b\\xff\n"
+
+
+@pytest.mark.parametrize(
+    ("line", "code", "cause"),
+    [
+        ("logs n1 /etc/hostname", "NOT_FOUND", "it has: app, gone, souverix"),
+        ("logs n1 gone", "UNAVAILABLE", "No such file"),
+        ("logs n1 app --since 1h", "USAGE", "is a file"),
+        ("port-forward n1 22", "NOT_FOUND", "it has: closed, echo, ssh"),
+        ("port-forward relay-1 ssh", "NOT_FOUND", "it has: none"),
+        ("port-forward n1 closed", "UNAVAILABLE", "port closed of n1: Connection refused"),
+        ("logs nobody", "DENIED", "not yours to see"),
+    ],
+)
+def test_a_refusal_names_its_cause(site: Site, line: str, code: str, cause: str) -> None:
+    wait_for_node(site.federation, RELAY)
+    assert cause in site.ctl(line, ExitCode[code]).err
+
+
+def test_no_other_role_includes_these_and_they_include_none(site: Site) -> None:
+    assert "log-reader" in site.ctl("logs n1 app", ExitCode.DENIED, "operator").err
+    assert "port-forwarder" in site.ctl("port-forward n1 echo", ExitCode.DENIED, "operator").err
+    site.ctl("get node n1", ExitCode.DENIED)
+
+
+def test_silent_tunnels_end_with_their_role_and_with_the_certificate(site: Site) -> None:
+    allow(site.federation, "bob")
+    site.log.write_text("first\n")
+    with (
+        site.running("logs n1 app -f", "bob") as follower,
+        site.echo("n1", "bob") as (connection, forwarder),
+    ):
+        wait_for_text(follower, "first")
+        site.admin(f"delete role-binding {ZONE}/bob-ports")
+        assert_is_reset(connection)
+        wait_for_text(forwarder, "needs the role port-forwarder")
+        with site.log.open("a") as log:
+            log.write("second\n")
+        wait_for_text(follower, "second")
+        site.admin(f"pki revoke user:bob --domain {ROOT} --reason left", ROOT)
+        assert follower.process.wait(DEADLINE_S) == ExitCode.DENIED
+    wait_until(
+        lambda: len(site.ends(ZONE, "bob")) == len(site.ends(ROOT, "bob")) == 3, "the entries"
+    )
+    wait_until(
+        lambda: subprocess.run(["pgrep", "-f", site.log], check=False).returncode,
+        "the reader's end",
+    )
+
+
+def test_one_caller_cannot_take_all_tunnels_of_a_node(site: Site) -> None:
+    allow(site.federation, "dave")
+    with ExitStack() as tunnels:
+        for _ in range(MAX_TUNNELS_EACH_TO_NODE):
+            next(tunnels.enter_context(site.following("n1", "dave")))
+        assert "close one" in site.ctl("logs n1 app", ExitCode.UNAVAILABLE, "dave", at=REGION).err
+        site.ctl("logs n1 app")
+    wait_until(
+        lambda: (
+            len(site.ends(ZONE, "dave")) == len(site.ends(ROOT, "dave")) == MAX_TUNNELS_EACH_TO_NODE
+        ),
+        "the ends",
+    )
+    assert all(each.message.endswith("the caller has left") for each in site.ends(ROOT, "dave"))
+    site.ctl("logs n1 app", user="dave")
+
+
+def test_a_data_policy_ends_tunnels_that_leave_the_domain(site: Site) -> None:
+    with site.echo("n1") as (connection, _):
+        site.admin(f"set domain {ZONE} --keep-data observations")
+        assert_is_reset(connection)
+    assert "data policy" in site.ctl("logs n1 app", ExitCode.DENIED, at=ZONE).err
+    site.ctl("logs n1 app", at=ZONE, of=ZONE)
+    site.admin(f"set domain {ZONE} --keep-data none --wait-durable {ROOT}")
+
+
+def test_a_quarantine_closes_ports_and_leaves_logs(site: Site) -> None:
+    site.add("suspect")
+    with site.echo("suspect") as (connection, _):
+        site.admin("set lifecycle suspect quarantine --reason seal --exit-condition checked")
+        assert_is_reset(connection)
+    assert "only its logs" in site.ctl("port-forward suspect echo", ExitCode.CONFLICT).err
+    site.ctl("logs suspect app")
+
+
+def test_a_tunnel_ends_when_its_node_is_revoked(site: Site) -> None:
+    site.add("stolen")
+    with site.echo("stolen") as (connection, _):
+        site.admin(f"pki revoke node:stolen --domain {ZONE} --reason stolen")
+        assert_is_reset(connection)
+    assert (
+        f"stolen is not connected to {ZONE}-control"
+        in site.ctl("logs stolen", ExitCode.UNAVAILABLE).err
+    )
+
+
+def test_a_tunnel_counts_against_the_volume_of_the_day(site: Site) -> None:
+    site.add("metered", site.federation.server(ZONE), **{"uplink.max_mib_per_day": 0.1})
+    site.log.write_text("a line of the log\n" * 100_000)
+    printed = site.ctl("logs metered app --tail 100000", ExitCode.UNAVAILABLE)
+    assert "metered keeps to the limits of its uplink" in printed.err
+    # The agent writes it down after the caller has got the error.
+    state_dir = site.federation.directory / "agent-metered"
+    assert 0.1 * MIB <= wait_until(lambda: read_usage(state_dir).carried_bytes, "the usage") < MIB
+
+
+def test_frames_without_data_count_against_the_volume(site: Site) -> None:
+    site.add("padded", site.federation.server(ZONE), **{"uplink.max_mib_per_day": 0.1})
+    padding, not_granted = [{"end": {"message": "x" * 100_000}}] * 3, {"data": bytes(MIB // 2)}
+    with (
+        site.following("padded", "alice", *padding, not_granted) as replies,
+        pytest.raises(ClientError, match="keeps to the limits"),
+    ):
+        list(replies)
+
+
+def test_a_reader_that_stalls_loses_its_tunnel_with_its_certificate(site: Site) -> None:
+    allow(site.federation, "carol")
+    site.log.write_text("a line of the log\n" * 1_000_000)
+    grant = {"grant": {"total_bytes": 2**60, "piece_bytes": MIB}}
+    with site.following("n1", "carol", grant) as replies:
+        next(each for each in replies if each.frame.data)
+        site.admin(f"pki revoke user:carol --domain {ROOT} --reason left", ROOT)
+        wait_until(lambda: site.ends(ROOT, "carol") and site.ends(ZONE, "carol"), "the ends")
+        wait_until(
+            lambda: subprocess.run(["pgrep", "-f", site.log], check=False).returncode,
+            "the reader's end",
+        )
+
+
+def test_a_large_log_does_not_fill_the_queue_of_a_thin_link(site: Site) -> None:
+    bytes_per_s = 50_000
+    site.log.write_text("a line of the log\n" * 500_000)
+    with LinkProxy(site.federation.address(ZONE)) as link:
+        site.add("far", link.endpoint, **{"uplink.max_mib_per_day": 100})
+        link.slow(bytes_per_s)
+        with site.running("logs far app --tail 500000") as reader:
+            wait_until(lambda: reader.log_path.stat().st_size > 2 * bytes_per_s, "some lines")
+        state_dir = site.federation.directory / "agent-far"
+        sent_bytes = wait_until(lambda: read_usage(state_dir).carried_bytes, "the tunnel's end")
+        site.federation.processes["agent/far"].stop()
+    # Without pacing, the node would be ahead by gRPC's window: 80 s of this link.
+    assert sent_bytes - reader.log_path.stat().st_size < 10 * bytes_per_s
+
+
+def test_a_crash_on_the_way_is_an_error_that_names_the_hop(site: Site) -> None:
+    with site.echo("n1") as (connection, forwarder):
+        site.federation.processes[f"{ZONE}/r1"].kill()
+        assert_is_reset(connection)
+        wait_for_text(forwarder, f"{ZONE}-control")
+    printed = site.ctl("logs n1 app", ExitCode.UNAVAILABLE)
+    assert f"{REGION}-control has no standing link to {ZONE}-control" in printed.err
+    site.federation.start_controller(ZONE)
+    again = [*command_of(site.federation, "alice")[4:], "logs", "n1", "app"]
+    wait_until(lambda: Ctl("").run(*again).code == 0, "a new tunnel", 60)

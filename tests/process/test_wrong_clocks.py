@@ -1,0 +1,125 @@
+"""Clocks that are wrong for a while, as users met them: real processes, of which some are told another date, by mutual
+TLS. When a clock is right again, so is everything that was decided by it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+from souverix.trust.files import TrustFiles
+from souverix.trust.identity import Kind
+from souverix.v1 import command_pb2, connectivity_pb2, node_pb2
+from tests.process.dated_federation import DatedFederation
+from tools.lab.clients import Clients
+from tools.lab.layout import DomainPlan
+from tools.lab.waiting import DEADLINE_S, wait_until
+
+ROOT, ZONE, NODE = "global", "edge-zone-a1", "n1"
+TREE = [
+    DomainPlan(ROOT, kind="global", level="global", log="sqlite"),
+    DomainPlan(ZONE, ROOT, log="sqlite"),
+]
+DAY_S = 86_400
+
+
+@dataclass
+class Dated:
+    """The running federation, and its operators."""
+
+    federation: DatedFederation
+    top: Clients
+    zone: Clients
+
+    def is_live(self) -> bool:
+        request = node_pb2.ListNodesRequest(domain=ZONE)
+        nodes = self.zone.stub.ListNodes(request, timeout=DEADLINE_S).nodes
+        return [n.connectivity.link.mode for n in nodes] == [
+            connectivity_pb2.CONNECTIVITY_MODE_LIVE
+        ]
+
+
+@pytest.fixture(scope="module")
+def dated(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Dated]:
+    federation = DatedFederation(
+        tmp_path_factory.mktemp("federation"),
+        TREE,
+        secured=True,
+        admins=["user:operator"],
+        enrolling=[ZONE],
+    )
+    with federation, contextlib.ExitStack() as stack:
+        federation.start_all()
+        top, zone = (
+            stack.enter_context(Clients(federation.address(domain), federation.client_tls(domain)))
+            for domain in (ROOT, ZONE)
+        )
+        federation.start_agent(ZONE, NODE, "--report-interval", "0.5")
+        running = Dated(federation, top, zone)
+        wait_until(running.is_live, "the node live")
+        yield running
+
+
+def test_a_command_from_above_is_delivered_by_a_zone_whose_clock_is_an_hour_ahead(
+    dated: Dated,
+) -> None:
+    """It would be over long ago, by that clock."""
+    dated.federation.set_ahead(ZONE, 3_600)
+    try:
+        command = dated.top.stub.IssueCommand(
+            command_pb2.IssueCommandRequest(
+                targets=command_pb2.Targets(nodes=[NODE]),
+                action=command_pb2.Action(ping=command_pb2.Ping()),
+            ),
+            timeout=DEADLINE_S,
+        ).command
+        request = command_pb2.GetCommandRequest(name=command.name)
+
+        def done() -> command_pb2.Command | None:
+            found = dated.top.stub.GetCommand(request, timeout=DEADLINE_S).command
+            return found if found.done else None
+
+        ended = wait_until(done, "the end of the command")
+        assert ended is not None
+        [delivery] = dated.top.deliveries(command.name)
+        assert delivery.state == command_pb2.DELIVERY_STATE_SUCCEEDED, delivery
+    finally:
+        dated.federation.set_ahead(ZONE, 0)
+
+
+def test_what_a_zone_writes_after_its_clock_was_a_day_ahead_is_dated_now(dated: Dated) -> None:
+    dated.federation.set_ahead(ZONE, DAY_S)
+    dated.zone.create_policy(ZONE, "ahead", "1")
+    dated.federation.set_ahead(ZONE, 0)
+    dated.zone.create_policy(ZONE, "right", "1")
+    right = dated.zone.policy(ZONE, "right")
+    assert right is not None
+    assert right.update_time.ToDatetime(UTC) < datetime.now(UTC) + timedelta(seconds=1)
+
+    def corrected() -> bool:
+        ahead = dated.zone.policy(ZONE, "ahead")
+        return ahead is not None and ahead.update_time.ToDatetime(UTC) < datetime.now(UTC)
+
+    wait_until(corrected, "the time of what was written ahead")
+
+
+def test_a_certificate_renewed_by_a_clock_days_ahead_is_good_when_the_clock_is_right(
+    dated: Dated,
+) -> None:
+    federation = dated.federation
+    issued = federation.certificates.leaf(ZONE, Kind.CONTROLLER, federation.plan(ZONE).controller)
+    renewed = federation.data_dir(ZONE) / "keys" / "identity.pem"
+    files = TrustFiles(renewed, renewed, issued / "roots.pem")
+    assert not renewed.exists()
+    federation.set_ahead(ZONE, 6 * DAY_S)
+    wait_until(renewed.exists, "a renewal, as if days had passed")
+    federation.set_ahead(ZONE, 0)
+    files.read().verified(datetime.now(UTC))
+    with Clients(federation.address(ZONE), federation.client_tls(ZONE)) as newcomer:
+        newcomer.create_policy(ZONE, "after", "1")
+    dated.top.wait_for_policy(ZONE, "after", "1")
+    wait_until(dated.is_live, "the node live again")
