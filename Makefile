@@ -95,10 +95,9 @@ test: setup $(TOOLS) ## run all tests except those of test-system
 	$(PYTEST) -n $(TEST_WORKERS) -m "not system"
 
 system-tools: setup $(TOOLS)
-	$(BIN)/python -m tests.earlier_release
 	$(PYTHON) tools/install.py --system
 
-test-system: system-tools ## run the tests that need clusters, earlier releases, the host's tools, or minutes
+test-system: system-tools ## run the tests that need clusters, the host's tools, or minutes
 	$(PYTEST) -n $(SYSTEM_TEST_WORKERS) -m system
 
 sim: setup ## run simulated fleets: make sim SEEDS=10000 START=0
