@@ -17,7 +17,6 @@ from souverix.v1 import node_pb2
 BATCH_ITEMS = 500
 
 SET_DESIRED_STATE = "/souverix.v1.NodeService/UpdateNode"
-BATCH_SET_DESIRED_STATES = "/souverix.v1.NodeService/BatchUpdateNodes"
 BATCH_CREATE_NODES = "/souverix.v1.NodeService/BatchCreateNodes"
 
 Call = grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]
@@ -49,17 +48,6 @@ def declaration(node_id: str, version: str) -> bytes:
     return node_pb2.UpdateNodeRequest(
         node=node_pb2.Node(name=f"nodes/{node_id}", desired_state=desired_state(version))
     ).SerializeToString()
-
-
-def batch_of_declarations(ids: Iterable[str], version: str) -> bytes:
-    """Returns a request of `BatchUpdateNodes`."""
-    items = [
-        node_pb2.UpdateNodeRequest(
-            node=node_pb2.Node(name=f"nodes/{node_id}", desired_state=desired_state(version))
-        )
-        for node_id in ids
-    ]
-    return node_pb2.BatchUpdateNodesRequest(items=items).SerializeToString()
 
 
 async def create_nodes(address: str, ids: Sequence[str]) -> None:

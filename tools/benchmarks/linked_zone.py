@@ -79,8 +79,7 @@ class LinkedZone:
 
     def shown_live(self) -> int:
         """Returns how many nodes of the load generator the controller lists as LIVE."""
-        matching = "mode = LIVE AND kind != RELAY"
-        request = node_pb2.ListNodesRequest(domain=self.domain, filter=matching, page_size=1)
+        request = node_pb2.ListNodesRequest(domain=self.domain, filter="mode = LIVE", page_size=1)
         return int(self.deployment.call(self.domain, request, self.master).total_size)
 
     def check_reports(self, nodes: Sequence[int], at: str = "") -> None:

@@ -51,24 +51,6 @@ async def put_rate(endpoint: str, values: Sequence[bytes], in_flight: int) -> fl
         return len(values) / (time.perf_counter() - began_s)
 
 
-async def sequential_put_ms(endpoints: Sequence[str], values: Sequence[bytes]) -> list[float]:
-    """For each value, returns the milliseconds to write it to several etcds, one after the other."""
-    etcds = [Etcd(Access([endpoint])) for endpoint in endpoints]
-    try:
-        for etcd in etcds:
-            await etcd.open()
-        took_ms = []
-        for number, value in enumerate(values):
-            began_s = time.perf_counter()
-            for etcd in etcds:
-                await etcd.put(_key("put", number), value)
-            took_ms.append((time.perf_counter() - began_s) * 1000)
-        return took_ms
-    finally:
-        for etcd in etcds:
-            await etcd.close()
-
-
 async def fill(endpoint: str, values: Sequence[bytes]) -> None:
     """Writes the values for a mirror."""
     async with Etcd(Access([endpoint])) as etcd:

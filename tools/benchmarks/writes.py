@@ -1,20 +1,58 @@
-"""Benchmark: writes per second at one controller, one per call (`UpdateNode`), by 64 clients."""
+"""Benchmark: `UpdateNode` calls per second at one controller, from 64 clients."""
 
 from __future__ import annotations
 
+import tempfile
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any
 
-from tools.benchmarks.client import SET_DESIRED_STATE, declaration
-from tools.benchmarks.one_controller import IN_FLIGHT, run_writes
+import uvloop
 
+from tools.benchmarks.client import SET_DESIRED_STATE, call_all, create_nodes, declaration, node_ids
+from tools.benchmarks.raw_etcd import BareEtcds, put_rate
+from tools.benchmarks.report import RUNS, report, say
+from tools.benchmarks.workload import values
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
+
+NODES = 2_000
 WRITES = 8_000
+
+#: Number of puts in one run of the baseline, which takes two or three seconds.
+PUTS = 10_000
+
+#: Number of concurrent clients.
+IN_FLIGHT = 64
+
+_DOMAIN = "global"
 
 
 def run() -> dict[str, Any]:
-    """Returns writes per second. Status OK means that the write is durable in etcd."""
-    return run_writes(
-        "writes", SET_DESIRED_STATE, _requests, 1, callers=IN_FLIGHT, check=lambda replies: None
+    """Returns durable writes per second. The baseline is raw puts into etcd."""
+    with tempfile.TemporaryDirectory(prefix="souverix-writes-") as path:
+        rates, puts = [], []
+        with (
+            LocalFederation(Path(path) / "federation", [DomainPlan(_DOMAIN)]) as federation,
+            BareEtcds(Path(path) / "bare", ["bare"]) as bare,
+        ):
+            federation.start_all()
+            ids = node_ids(NODES)
+            uvloop.run(create_nodes(federation.address(_DOMAIN), ids))
+            for number in range(RUNS):
+                made = _requests(number, ids)
+                answered = uvloop.run(
+                    call_all(federation.address(_DOMAIN), SET_DESIRED_STATE, made, IN_FLIGHT)
+                )
+                rates.append(len(made) / answered.took_s)
+                puts.append(uvloop.run(put_rate(bare.endpoint("bare"), values(PUTS), IN_FLIGHT)))
+                say(f"writes: {rates[-1]:,.0f} writes/s, raw puts {puts[-1]:,.0f}")
+    return report(
+        "writes",
+        "writes/s",
+        rates,
+        {f"raw etcd puts, {IN_FLIGHT} in flight": puts},
+        callers=IN_FLIGHT,
     )
 
 

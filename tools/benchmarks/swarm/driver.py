@@ -42,8 +42,6 @@ class Counters(NamedTuple):
     #: Commands that arrived, and those among them that had arrived before.
     commands: int = 0
     repeated_commands: int = 0
-    #: Secrets of domains that came with them, encrypted for the node.
-    secrets: int = 0
     acknowledged_results: int = 0
 
 

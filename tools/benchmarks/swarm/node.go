@@ -116,9 +116,6 @@ func (n *node) acknowledge(sequence uint64) {
 // resultOf answers a ping, which runs only once.
 func (n *node) resultOf(command *agent.CommandFrame) *agent.CommandResult {
 	count("commands", 1)
-	for range command.GetAction().GetApplyConfig().GetSecrets() {
-		count("secrets", 1)
-	}
 	result, isKnown := n.results[command.CommandId]
 	if isKnown {
 		count("repeated_commands", 1)

@@ -21,7 +21,9 @@ from controller.fleet.attestation.policy import expected_in
 from controller.fleet.attestation.quotes import known_boot, read_answer
 from controller.fleet.attestation.record import decide, format_findings, quarantine
 from controller.fleet.attestation.statement import StatementRefused
-from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.admission_policy import AdmissionPolicy, spec_digest
+from controller.fleet.supply.trust import effective_policy, trust_digest
+from federation.state.state import State
 from souverix.agent.v1.nodelink_pb2 import AttestationStatement
 from souverix.internal.v1.facts_pb2 import Existence
 from souverix.node.work.attestation import Attestations
@@ -47,8 +49,7 @@ from tests.unit.controller.nodelink.attestation_steps import (
 from tests.unit.controller.nodelink.drift_steps import write
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
 from tests.unit.node.made_up import NODE, running_agent
-from tools.benchmarks import quotes as benchmark
-from tools.lab.boot import EV_IPL, KERNEL, Event, boot, boot_events, log_of, started
+from tools.lab.boot import EV_IPL, KERNEL, LOADERS, Event, boot, boot_events, log_of, started
 from tools.lab.swtpm import Swtpm
 from tools.lab.waiting import until
 
@@ -137,8 +138,23 @@ def machine(new_tpm: Callable[..., Swtpm], tmp_path: Path) -> Machine:
     return Machine(new_tpm(), tmp_path)
 
 
+def released_kernel(state: State, domain: str, kernel: str) -> dict[str, Any]:
+    """Returns, by aspect, the facts of a verified artifact that states an invented kernel and the boot loaders."""
+    digest, *loaders = (f"sha256:{started(each).digest.hex()}" for each in (kernel, *LOADERS))
+    spec = artifact_pb2.ArtifactSpec(component="linux", version=kernel, digest=digest)
+    spec.measurements.kernels.add(digest=digest)
+    spec.measurements.boot_loaders.extend(attestation_pb2.MeasuredPart(digest=e) for e in loaders)
+    verdict = artifact_pb2.ArtifactVerdict(
+        state=artifact_pb2.VERIFICATION_STATE_VERIFIED,
+        fulfilled=effective_policy(state, domain).requirements,
+        spec_digest=spec_digest(spec),
+        trust_digest=trust_digest(effective_policy(state, domain)),
+    )
+    return {"existence": Existence(exists=True), "artifact": spec, "artifact_verdict": verdict}
+
+
 async def release(controller: Controller, kernel: str, **verdict: Any) -> None:
-    facts = benchmark.released_kernel(controller.state, ROOT, kernel)
+    facts = released_kernel(controller.state, ROOT, kernel)
     facts["artifact_verdict"].MergeFrom(artifact_pb2.ArtifactVerdict(**verdict))
     await write(controller, f"artifacts/{kernel}", **facts)
 
@@ -383,20 +399,11 @@ async def test_a_clock_behind_that_of_an_unrecorded_quote_is_found(
     assert machine.decision(earlier).reason == "TPM_STEPPED_BACK"
 
 
-@pytest.mark.usefixtures("new_tpm")
-def test_the_benchmark_measures_quotes_with_and_without_a_log() -> None:
-    sizes = benchmark.run(batches=1)["size_bytes"]
-    assert sizes["first"] - sizes["later"] > len(log_of(boot_events()))
-    assert sizes["later"] - sizes["software"] < 256
-
-
 async def test_a_lower_domain_cannot_release_a_kernel_for_a_rule_above(served: Controller) -> None:
     await served.declare("site", ROOT)
     policy = attestation_pb2.AttestationPolicySpec(rules=RULES)
     await write(served, "domains/site", "site", attestation_policy=policy)
-    await write(
-        served, "artifacts/own", "site", **benchmark.released_kernel(served.state, "site", KERNEL)
-    )
+    await write(served, "artifacts/own", "site", **released_kernel(served.state, "site", KERNEL))
     released = ReleasedPrograms(AdmissionPolicy(served.state, 0))
     assert released.of("site", expected_in(served.state, "site").boot_rules["tpm.kernel"])
     await expect(served, rules=RULES)
