@@ -117,7 +117,7 @@ demo-check: setup $(TOOLS) ## run the demo and the tour as tests, and exit; STEP
 	$(BIN)/python -m tools.tour --check$(if $(STEPS), --steps $(STEPS))
 
 pictures: setup $(TOOLS) ## make pictures of the console, for the docs and to look at: make pictures TO=build/pictures
-	$(BIN)/python -m tests.console.pictures $(TO)
+	$(BIN)/python -m tests.release.console.pictures $(TO)
 
 $(DOCS_INSTALLED): $(INSTALLED)
 	$(PIP_INSTALL) -e ./client -e '.[docs]'

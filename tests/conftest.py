@@ -30,7 +30,11 @@ from tests.softhsm import SoftHsm, softhsm_in
 from tools.lab import swtpm
 
 IN_CI = os.environ.get("CI") == "true"
-TOOLS_BIN = Path(__file__).resolve().parent.parent / ".tools" / "bin"
+TESTS = Path(__file__).parent
+TOOLS_BIN = TESTS.parent / ".tools" / "bin"
+
+#: Only tests in these folders may open sockets and start processes.
+UNCONFINED_FOLDERS = frozenset(TESTS / name for name in ("journey", "process", "release"))
 
 # etcd 3.5.0 to 3.5.2 can lose acknowledged data when killed under load. Test results with these versions mean
 # nothing.
@@ -75,35 +79,6 @@ def pytest_collection_finish() -> None:
     gc.enable()
 
 
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Marks tests as quick if they stay within their process and do not take minutes. Orders them for workers."""
-    for item in items:
-        is_inside = "outside" not in getattr(item, "fixturenames", ())
-        if is_inside and not item.get_closest_marker("system"):
-            item.add_marker("quick")
-    if hasattr(config, "workerinput"):
-        _interleave(items)
-
-
-def _interleave(items: list[pytest.Item]) -> None:
-    """Spreads the files of tests that mostly wait among those that compute, so that the processors are always busy.
-
-    The long ones come within the first part of the run. Otherwise one of them would run alone at its end.
-    """
-    outside = {item.path for item in items if not item.get_closest_marker("quick")}
-    by_share: dict[float, list[Path]] = {}
-    for path in dict.fromkeys(item.path for item in items):
-        is_long = "process" in path.parts or path.match("tests/console/*")
-        share = 0.7 if is_long else 0.85 if path in outside else 1.0
-        by_share.setdefault(share, []).append(path)
-    positions = {
-        path: share * number / len(paths)
-        for share, paths in by_share.items()
-        for number, path in enumerate(paths)
-    }
-    items.sort(key=lambda item: positions[item.path])
-
-
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
     """In CI, a skipped test fails, because everything must be installed there."""
@@ -146,19 +121,26 @@ def hsm(outside: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Itera
         yield made
 
 
-@pytest.fixture(autouse=True)
-def _confinement(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    if "outside" in request.fixturenames:
+@pytest.fixture
+def confinement(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Runs gRPC in memory, and fails the test if it opens a socket or starts a process."""
+    with confined(monkeypatch):
         yield
-    else:
-        with confined(monkeypatch):
-            yield
+
+
+@pytest.fixture(autouse=True)
+def _confine_by_folder(request: pytest.FixtureRequest) -> None:
+    if (
+        UNCONFINED_FOLDERS.isdisjoint(request.path.parents)
+        and "outside" not in request.fixturenames
+    ):
+        request.getfixturevalue("confinement")
 
 
 @pytest.fixture
 async def clock(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Clock:
-    """The clock of the test. The asynchronous tests of controllers always run on it."""
-    return Clock(monkeypatch, runs_in_real_time="outside" in request.fixturenames)
+    """The test's clock: virtual in a confined test, and otherwise real time that the test can advance."""
+    return Clock(monkeypatch, runs_in_real_time="confinement" not in request.fixturenames)
 
 
 def find_program(name: str) -> Path:

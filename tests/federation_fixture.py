@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Mapping, Sequence
 from typing import Any, TypeVar
 
+from controller.pki.signing import Ed25519Signer
 from federation.events.aspects import (
     DOMAIN_SPEC,
     GENESIS,
@@ -13,8 +14,6 @@ from federation.events.aspects import (
     ROOT_SUCCESSION,
     STREAM_SEALED,
 )
-
-from controller.pki.signing import Ed25519Signer
 from federation.events.clock import HybridClock
 from federation.events.codec import Write
 from federation.events.identifiers import Identity, Key, StreamId

@@ -18,7 +18,6 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, TypeVar
 
-from federation.events.aspects import JOIN_TOKEN
 from google.protobuf.message import DecodeError
 
 from controller.app import assemble
@@ -34,6 +33,7 @@ from controller.fleet.enrollment.stages import Stage
 from controller.fleet.facts import timestamp
 from controller.rpc.host import Host
 from federation.errors import InvalidWrite
+from federation.events.aspects import JOIN_TOKEN
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import join_pb2
 from souverix.trust.authority import new_request, requested_key

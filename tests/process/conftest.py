@@ -10,11 +10,6 @@ from tests import forked_programs
 from tools.lab import federation as local_federation
 
 
-@pytest.fixture(autouse=True)
-def _real(outside: None) -> None:
-    """All tests here use sockets and processes."""
-
-
 @pytest.fixture(autouse=True, scope="module")
 def _quick_starts() -> Iterator[None]:
     """Federations start their programs without importing them again."""

@@ -11,7 +11,7 @@ import pytest
 from google.protobuf.struct_pb2 import Struct
 
 from souverix.v1 import node_pb2
-from tests.console.consoles import showing
+from tests.process.console.consoles import showing
 from tests.process.ctl import Ctl
 from tools.lab.clients import PRINCIPAL, Clients
 from tools.lab.federation import LocalFederation

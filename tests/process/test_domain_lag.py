@@ -10,8 +10,8 @@ import httpx
 import pytest
 
 from souverix.v1 import domain_pb2
-from tests.console.consoles import showing
 from tests.forked_programs import CONSTANTS
+from tests.process.console.consoles import showing
 from tests.process.ctl import Ctl
 from tools.lab.clients import Clients
 from tools.lab.federation import LocalFederation

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.console.consoles import console_of
+from tests.process.console.consoles import console_of
 from tests.process.ctl import Ctl
 from tests.process.dated_federation import DatedFederation
 from tools.lab.layout import DomainPlan

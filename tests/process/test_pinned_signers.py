@@ -13,7 +13,7 @@ from souverix.settings.config_files import FILES_KEY
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import command_pb2
 from tests.archives import tar_of
-from tests.console.consoles import console_of
+from tests.process.console.consoles import console_of
 from tests.process.ctl import Ctl
 from tests.signers import Signer, pins
 from tests.tar_releases import application

@@ -6,12 +6,11 @@ import copy
 from collections.abc import Callable
 from itertools import pairwise
 
-from federation.events.aspects import ACTUAL_STATE, DOMAIN_SPEC, GENESIS
-
 from controller.fleet.audit.entries import write_audit
 from controller.pki.signing import Ed25519Signer
 from controller.replica.writes import WriteContext, check_repeat
 from federation.errors import AuthorityError, FederationError
+from federation.events.aspects import ACTUAL_STATE, DOMAIN_SPEC, GENESIS
 from federation.events.chain import seal
 from federation.events.clock import HybridClock
 from federation.events.codec import aspect_named, stream_to_message

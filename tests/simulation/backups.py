@@ -20,7 +20,6 @@ from itertools import chain, product
 from typing import TYPE_CHECKING, NamedTuple
 
 from federation.events.aspects import ACTUAL_STATE
-
 from federation.events.causality import covers
 from federation.events.codec import EventDecoder, Write, stream_from_message
 from federation.events.identifiers import Aspect, Key, Lane, Origin

@@ -8,10 +8,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from federation.events.aspects import ACTUAL_STATE, AUTHORITY, DOMAIN_SPEC, EXISTENCE
-
 from controller.fleet.audit.entries import write_audit
 from federation.errors import AuthorityError, FederationError, NotFound
+from federation.events.aspects import ACTUAL_STATE, AUTHORITY, DOMAIN_SPEC, EXISTENCE
 from federation.events.causality import Context, join
 from federation.events.codec import ASPECTS
 from federation.events.identifiers import Aspect, Key

@@ -8,7 +8,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from federation.events.aspects import CONFLICT
-
 from federation.events.identifiers import Aspect
 from federation.state.conflicts import conflict_record
 from federation.state.state import Applied

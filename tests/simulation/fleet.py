@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from federation.events.aspects import GENESIS
-
 from federation.events.clock import MAX_AHEAD_MS, stamp_of
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Origin

@@ -11,10 +11,9 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import NamedTuple
 
-from federation.events.aspects import ACTUAL_STATE, EXISTENCE, NODE_SPEC, PLACEMENT
-
 from controller.fleet.facts import exists, home_of
 from federation.events import aspects
+from federation.events.aspects import ACTUAL_STATE, EXISTENCE, NODE_SPEC, PLACEMENT
 from federation.events.identifiers import Key
 from federation.state.names import is_stranded, lost_in
 from federation.state.state import State

@@ -11,12 +11,12 @@ import re
 from pathlib import Path
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from federation.events.aspects import GENESIS
 
 from controller.eventlog.port import EMPTY_HASH, hash_after
 from controller.pki.signing import Ed25519Signer
 from controller.replica.genesis import make_genesis
 from federation.events import aspects
+from federation.events.aspects import GENESIS
 from federation.events.chain import chain_start, seal_message
 from federation.events.clock import HybridClock, wall_ms_of
 from federation.events.codec import Write

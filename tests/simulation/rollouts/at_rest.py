@@ -8,8 +8,6 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING, NamedTuple, NoReturn
 
-from federation.events.aspects import ROLLOUT, ROLLOUT_RUN, STREAM_SEALED
-
 from controller.features.rollouts.accounts import NODE_STATES
 from controller.features.rollouts.nodes import RolloutNodes
 from controller.features.rollouts.verdict import advise
@@ -17,6 +15,7 @@ from controller.fleet.command.desired_state import DesiredStates
 from controller.fleet.rollout.demands import declaration_of, levels_for
 from controller.fleet.rollout.overlap import later_than, rollouts_reaching
 from controller.fleet.twin.node import find_node
+from federation.events.aspects import ROLLOUT, ROLLOUT_RUN, STREAM_SEALED
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import advice_pb2, rollout_pb2

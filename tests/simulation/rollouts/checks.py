@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from federation.events.aspects import ACTUAL_STATE, NODE_ATTEMPTS
-
 from controller.features.rollouts.engine import Step
 from controller.features.rollouts.verdict import advise
+from federation.events.aspects import ACTUAL_STATE, NODE_ATTEMPTS
 from federation.state.state import State
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2

@@ -9,17 +9,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from federation.events.aspects import (
-    ACTUAL_STATE,
-    COMMAND,
-    DELIVERY,
-    LINK_STATE,
-    NODE_ATTEMPTS,
-    PLACEMENT,
-    POLICY,
-    ROLLOUT_RUN,
-)
-
 from controller.features.rollouts.engine import Engine, Step
 from controller.features.rollouts.following import follow
 from controller.features.rollouts.run import Run
@@ -33,6 +22,16 @@ from controller.readmodel.columns import NodeColumns
 from controller.readmodel.drift_cache import Comparison
 from controller.readmodel.node_summary import summarise
 from controller.readmodel.snapshot import Snapshot
+from federation.events.aspects import (
+    ACTUAL_STATE,
+    COMMAND,
+    DELIVERY,
+    LINK_STATE,
+    NODE_ATTEMPTS,
+    PLACEMENT,
+    POLICY,
+    ROLLOUT_RUN,
+)
 from federation.events.identifiers import Key
 from federation.state.applied import Applied
 from federation.writes.placement import carry_late_writes, finish_moves, half_moves, late_writes

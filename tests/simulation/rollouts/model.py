@@ -10,9 +10,9 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from federation.events.aspects import DESIRED_STATE, NODE_ATTEMPTS, POLICY, ROLLOUT
 from google.protobuf.struct_pb2 import Struct
 
+from federation.events.aspects import DESIRED_STATE, NODE_ATTEMPTS, POLICY, ROLLOUT
 from federation.events.identifiers import Key
 from federation.state.state import State
 from souverix.v1 import node_pb2

@@ -6,6 +6,12 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from controller.fleet.layers.ranks import next_ranks, ranks_key, seen_rank
+from controller.fleet.rollout.demands import declaration_of
+from controller.fleet.rollout.edits import is_aborted, order_after_action, order_after_edit
+from controller.fleet.rollout.history import attempts_of, in_progress
+from controller.fleet.twin.node import find_node
+from federation.errors import NotFound, WrongState
 from federation.events.aspects import (
     DESIRED_STATE,
     DOMAIN_SPEC,
@@ -16,13 +22,6 @@ from federation.events.aspects import (
     ROLLOUT,
     ROLLOUT_ORDER,
 )
-
-from controller.fleet.layers.ranks import next_ranks, ranks_key, seen_rank
-from controller.fleet.rollout.demands import declaration_of
-from controller.fleet.rollout.edits import is_aborted, order_after_action, order_after_edit
-from controller.fleet.rollout.history import attempts_of, in_progress
-from controller.fleet.twin.node import find_node
-from federation.errors import NotFound, WrongState
 from federation.events.identifiers import Key
 from federation.writes.placement import move_node
 from federation.writes.proposal import Proposal

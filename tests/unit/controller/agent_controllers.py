@@ -7,8 +7,6 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
-from federation.events.aspects import LINK_STATE
-
 from controller.config.sections import (
     AccessSection,
     AgentsSection,
@@ -17,6 +15,7 @@ from controller.config.sections import (
 )
 from controller.features import access, attestation, commands, nodes
 from controller.pki.signing import Ed25519Signer
+from federation.events.aspects import LINK_STATE
 from tests.certificates import CertificateTree
 from tests.federation_fixture import ROOT
 from tests.unit.controller.harness import Controller, ScriptedLinks, config_of

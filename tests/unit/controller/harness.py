@@ -12,13 +12,6 @@ from pathlib import Path
 from typing import Any, Self, TypeVar
 
 import grpc
-from federation.events.aspects import (
-    CERTIFICATE_AUTHORITY,
-    EXISTENCE,
-    GENESIS,
-    NODE_SPEC,
-    PLACEMENT,
-)
 
 from controller.app import FEATURES, assemble
 from controller.auth.caller import Caller
@@ -33,6 +26,13 @@ from controller.pki.signing import Ed25519Signer
 from controller.rpc.host import Feature, Host
 from controller.sync.links import Links
 from controller.sync.peer_view import PeerView
+from federation.events.aspects import (
+    CERTIFICATE_AUTHORITY,
+    EXISTENCE,
+    GENESIS,
+    NODE_SPEC,
+    PLACEMENT,
+)
 from federation.events.identifiers import Aspect, Key
 from federation.rules.bounds import KnownInvalidations
 from federation.writes.domains import DomainDeclaration, declare_domain

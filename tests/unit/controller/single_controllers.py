@@ -10,7 +10,6 @@ from typing import Any
 
 import grpc
 import pytest
-from federation.events.aspects import ACTUAL_STATE
 from google.rpc import error_details_pb2
 from grpc_status import rpc_status
 
@@ -30,6 +29,7 @@ from controller.features import (
 )
 from controller.pki.signing import Ed25519Signer
 from controller.rpc.host import Feature
+from federation.events.aspects import ACTUAL_STATE
 from federation.events.identifiers import Aspect
 from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt

@@ -10,12 +10,12 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
-from federation.events.aspects import DROPPED_REPORTS
 from google.protobuf.descriptor import FieldDescriptor
 
 from controller.app import running
 from controller.config.file import load_config
 from controller.scheduling.steady_clock import utc_now
+from federation.events.aspects import DROPPED_REPORTS
 from federation.events.codec import aspect_named
 from federation.events.invalid_values import (
     MAX_DURATION_SECONDS,

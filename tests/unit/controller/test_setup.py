@@ -1,4 +1,4 @@
-"""`souverix-controller setup`. tests/process/test_ansible_region.py starts what it makes."""
+"""`souverix-controller setup`. tests/release/hosts/test_ansible_region.py starts what it makes."""
 
 from __future__ import annotations
 

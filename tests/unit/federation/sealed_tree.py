@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from federation.events.aspects import RUN_DECISION
-
 from federation.events import aspects
+from federation.events.aspects import RUN_DECISION
 from federation.events.chain import chain_start, extend, seal
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Key, Lane, StreamId

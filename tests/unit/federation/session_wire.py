@@ -7,7 +7,6 @@ from collections.abc import Generator, Iterable
 from typing import Any
 
 from federation.events.aspects import NODE_SPEC, POLICY
-
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Key
 from federation.sync import fork_search

@@ -1,9 +1,9 @@
 from __future__ import annotations
 
 import pytest
-from federation.events.aspects import ADMISSION, AUTHORITY, CERTIFICATE_AUTHORITY, POLICY
 
 from controller.pki.signing import Ed25519Signer
+from federation.events.aspects import ADMISSION, AUTHORITY, CERTIFICATE_AUTHORITY, POLICY
 from federation.events.codec import Write, stream_from_message
 from federation.events.identifiers import Lane, Origin, StreamId
 from federation.rules.acceptance import PENDING_REASONS, adopt_genesis, check_event, check_run

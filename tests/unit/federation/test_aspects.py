@@ -11,7 +11,6 @@ from collections.abc import Iterable
 from pathlib import Path
 
 import pytest
-from federation.events.aspects import DECLARED, POLICY, ROLLOUT
 
 import hatch_build
 from controller.auth.roles import Role
@@ -19,6 +18,7 @@ from controller.readmodel.store.store import meaning_of
 from controller.replica.shortening import REPORTED_ASPECTS
 from controller.rpc.facts.rules import CHECKS, RULES
 from federation.errors import NotFound
+from federation.events.aspects import DECLARED, POLICY, ROLLOUT
 from federation.events.chain import SHORTENED_LANES
 from federation.events.codec import ASPECTS, STRATEGY_ASPECTS, aspect_named
 from federation.events.identifiers import Aspect, Key, Lane

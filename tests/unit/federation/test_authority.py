@@ -3,9 +3,9 @@ from __future__ import annotations
 import itertools
 
 import pytest
-from federation.events.aspects import POLICY
 
 from federation.errors import AuthorityError, OutOfReach, WrongState
+from federation.events.aspects import POLICY
 from federation.events.codec import Write
 from federation.events.identifiers import Origin
 from federation.rules.authority import AuthorityTable, Permission, Placement, next_record

@@ -6,12 +6,12 @@ import random
 from functools import partial
 
 import pytest
-from federation.events.aspects import POLICY, STREAM_SEALED
 from hypothesis import given
 from hypothesis import strategies as st
 
 from controller.pki.signing import Ed25519Signer
 from federation.errors import KeyNotInForce, NotFound, OutOfReach, WrongState
+from federation.events.aspects import POLICY, STREAM_SEALED
 from federation.events.chain import chain_start, extend, seal
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import Key, Lane, StreamId

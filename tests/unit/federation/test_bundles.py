@@ -3,9 +3,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from federation.events.aspects import NODE_SPEC
 
 from federation.errors import InvalidWrite
+from federation.events.aspects import NODE_SPEC
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Lane, StreamId
 from federation.sync.bundles import BundleChecker, RunStatus, Selection, held_positions, positions

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from federation.events.aspects import DOMAIN_SPEC
 
+from federation.events.aspects import DOMAIN_SPEC
 from federation.events.identifiers import Lane
 from federation.sync.child_limits import DAY_MS, ChildBudget, Limited, Measure, limit_of
 from souverix.v1 import domain_pb2

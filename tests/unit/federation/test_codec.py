@@ -1,11 +1,11 @@
 from __future__ import annotations
 
 import pytest
-from federation.events.aspects import POLICY
 from hypothesis import given
 from hypothesis import strategies as st
 
 from federation.errors import InvalidWrite
+from federation.events.aspects import POLICY
 from federation.events.causality import Context
 from federation.events.chain import REMOVED
 from federation.events.codec import (

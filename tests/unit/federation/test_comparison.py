@@ -1,7 +1,6 @@
 from __future__ import annotations
 
 from federation.events.aspects import AUDIT, NODE_SPEC
-
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Lane, StreamId
 from federation.sync.comparison import POSITIONS_PER_FRAME, Comparison

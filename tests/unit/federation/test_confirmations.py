@@ -5,9 +5,9 @@ from __future__ import annotations
 import itertools
 
 import pytest
-from federation.events.aspects import CONFIRMATION
 
 from federation.events import aspects
+from federation.events.aspects import CONFIRMATION
 from federation.events.identifiers import Key
 from federation.writes.due_records import confirmations_due
 from federation.writes.proposal import Proposal

@@ -1,7 +1,6 @@
 from __future__ import annotations
 
 from federation.events.aspects import POLICY
-
 from federation.events.codec import Write
 from federation.events.identifiers import Dot, Key, Origin
 from federation.events.merge import Precedence, Weight, conflict_id_of

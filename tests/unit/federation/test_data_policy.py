@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from federation.events.aspects import DOMAIN_SPEC, NODE_SPEC, POLICY
 
 from federation.events import aspects
+from federation.events.aspects import DOMAIN_SPEC, NODE_SPEC, POLICY
 from federation.events.identifiers import Key, Lane
 from federation.state.data_policy import BLOBS, OBSERVATIONS, PAYLOADS, restricting_domain
 from federation.sync.bundles import Selection

@@ -7,11 +7,11 @@ import pkgutil
 from typing import Any
 
 import pytest
-from federation.events.aspects import DRIFT_WAIVER, LIFECYCLE, ROLE_BINDING, ROLLOUT, ROLLOUT_ORDER
 
 import souverix.v1
 from controller.fleet.facts import exists as is_there
 from federation.events import aspects
+from federation.events.aspects import DRIFT_WAIVER, LIFECYCLE, ROLE_BINDING, ROLLOUT, ROLLOUT_ORDER
 from federation.events.codec import ASPECTS, encode_event
 from federation.events.identifiers import Aspect, Key
 from federation.state.deletions import VALUES

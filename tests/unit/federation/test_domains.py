@@ -1,7 +1,6 @@
 from __future__ import annotations
 
 from federation.events.aspects import EXISTENCE
-
 from federation.events.identifiers import Key
 from souverix.v1 import authority_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller

@@ -5,11 +5,11 @@ from __future__ import annotations
 from functools import partial
 
 import pytest
-from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, KEY_SUCCESSION
 
 from controller.pki.signing import Ed25519Signer
 from federation.errors import KeyNotInForce, WrongState
 from federation.events import aspects
+from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, KEY_SUCCESSION
 from federation.events.chain import chain_start, extend, seal
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Key, Lane, StreamId

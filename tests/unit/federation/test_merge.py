@@ -4,11 +4,11 @@ import functools
 import random
 from typing import Any
 
-from federation.events.aspects import ACTUAL_STATE, EXISTENCE, POLICY
 from google.protobuf.timestamp_pb2 import Timestamp
 from hypothesis import given
 from hypothesis import strategies as st
 
+from federation.events.aspects import ACTUAL_STATE, EXISTENCE, POLICY
 from federation.events.causality import Context, covers
 from federation.events.codec import Term, Write
 from federation.events.identifiers import Aspect, Dot, Key, Origin

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from federation.events.aspects import ACTUAL_STATE, KEY_GRANT, PLACEMENT
 
+from federation.events.aspects import ACTUAL_STATE, KEY_GRANT, PLACEMENT
 from federation.events.identifiers import Lane
 from federation.state.moves import MOVING_IN, known_moves, pause_reason
 from federation.writes import moves

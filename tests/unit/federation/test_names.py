@@ -5,11 +5,11 @@ from __future__ import annotations
 from functools import partial
 
 import pytest
-from federation.events.aspects import EXISTENCE, KEY_GRANT, NODE_SPEC, PLACEMENT, ROLLOUT
 
 from controller.features.attention.checks.names import check_clash
 from controller.features.rollouts.run import Run, rollout_in
 from controller.fleet.facts import Home, home_of
+from federation.events.aspects import EXISTENCE, KEY_GRANT, NODE_SPEC, PLACEMENT, ROLLOUT
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Key, Lane, Origin, StreamId
 from federation.state.names import is_declined, is_stranded, lost_in

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from federation.events.aspects import ACTUAL_STATE, NODE_SPEC
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from federation.events.aspects import ACTUAL_STATE, NODE_SPEC
 from federation.events.identifiers import Key
 from federation.state.applied import Applied
 from federation.sync.pacing import BURST, holds_only_reports

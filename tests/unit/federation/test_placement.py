@@ -1,9 +1,9 @@
 from __future__ import annotations
 
 import pytest
-from federation.events.aspects import DESIRED_STATE, EXISTENCE, PLACEMENT
 
 from federation.errors import NotFound
+from federation.events.aspects import DESIRED_STATE, EXISTENCE, PLACEMENT
 from federation.events.codec import ASPECTS
 from federation.events.identifiers import Key
 from federation.events.merge import concurrent_writes

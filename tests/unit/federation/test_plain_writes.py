@@ -6,6 +6,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
+from hypothesis import example, given
+from hypothesis import strategies as st
+
 from federation.events.aspects import (
     ACTUAL_STATE,
     AUDIT,
@@ -15,9 +18,6 @@ from federation.events.aspects import (
     LIFECYCLE,
     POLICY,
 )
-from hypothesis import example, given
-from hypothesis import strategies as st
-
 from federation.events.codec import EventDecoder, Write
 from federation.events.identifiers import Aspect, Dot, Key, StreamId
 from federation.state.applied import Applied

@@ -8,9 +8,9 @@ import itertools
 from typing import Any
 
 import pytest
-from federation.events.aspects import DESIRED_STATE, EXISTENCE, PLACEMENT
 
 from federation.events import aspects
+from federation.events.aspects import DESIRED_STATE, EXISTENCE, PLACEMENT
 from federation.events.identifiers import Key
 from federation.state.state import State
 from federation.writes.placement import carry_late_writes, move_node

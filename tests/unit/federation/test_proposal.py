@@ -1,10 +1,10 @@
 from __future__ import annotations
 
 import pytest
-from federation.events.aspects import ACTUAL_STATE, AUTHORITY, NODE_SPEC
 
 from federation.errors import InvalidWrite
 from federation.events import aspects
+from federation.events.aspects import ACTUAL_STATE, AUTHORITY, NODE_SPEC
 from federation.events.causality import EMPTY
 from federation.events.chain import MAX_OWN_RUN_BYTES
 from federation.events.clock import MAX_AHEAD_MS, HybridClock, stamp_of, wall_ms_of

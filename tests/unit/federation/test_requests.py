@@ -1,7 +1,6 @@
 from __future__ import annotations
 
 from federation.events.aspects import NODE_SPEC
-
 from federation.events.codec import Write
 from federation.events.identifiers import Lane, Origin, StreamId
 from federation.state.requests import RememberedRequests, RequestOutcome, request_digest

@@ -5,8 +5,8 @@ from __future__ import annotations
 from functools import partial
 
 import pytest
-from federation.events.aspects import ACTUAL_STATE
 
+from federation.events.aspects import ACTUAL_STATE
 from federation.events.chain import REMOVED
 from federation.events.codec import Write, stream_from_message
 from federation.events.identifiers import Key, Lane, StreamId

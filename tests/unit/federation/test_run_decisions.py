@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from federation.events.aspects import DESIRED_STATE
 
+from federation.events.aspects import DESIRED_STATE
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Key
 from federation.writes.receipt import Receipt

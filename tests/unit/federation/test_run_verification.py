@@ -1,8 +1,8 @@
 from __future__ import annotations
 
 import pytest
-from federation.events.aspects import POLICY
 
+from federation.events.aspects import POLICY
 from federation.events.chain import chain_start, extend, seal
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Key

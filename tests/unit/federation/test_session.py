@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from federation.events.aspects import AUDIT
 
+from federation.events.aspects import AUDIT
 from federation.events.identifiers import Lane, StreamId
 from federation.sync.handshake import hello_of
 from federation.sync.phases import ALLOWED, TRANSITIONS, Phase, Step

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from federation.events.aspects import INVENTORY
-
 from federation.events.identifiers import Lane, StreamId
 from federation.sync.credit import MAX_CREDIT_BYTES
 from federation.sync.handshake import CREDIT_BYTES

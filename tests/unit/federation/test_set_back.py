@@ -5,10 +5,10 @@ become one again.
 from __future__ import annotations
 
 import pytest
-from federation.events.aspects import POLICY
 
 from controller.pki.signing import Ed25519Signer
 from federation.errors import PeerError
+from federation.events.aspects import POLICY
 from federation.events.codec import ASPECTS, BODY_TAGS, stream_to_message
 from federation.events.identifiers import Key, Lane, StreamId
 from federation.sync.fork_search import (

@@ -7,8 +7,8 @@ import random
 from functools import partial
 
 import pytest
-from federation.events.aspects import NODE_SPEC
 
+from federation.events.aspects import NODE_SPEC
 from federation.events.identifiers import Key
 from federation.sync.link.transport import MAX_FRAME_BYTES
 from federation.sync.replay import THIN_AFTER_MS

@@ -3,10 +3,10 @@ from __future__ import annotations
 from functools import partial
 
 import pytest
-from federation.events.aspects import AUTHORITY, NODE_SPEC
 
 from federation.errors import CorruptLog
 from federation.events import aspects
+from federation.events.aspects import AUTHORITY, NODE_SPEC
 from federation.events.clock import stamp_of
 from federation.events.codec import ASPECTS
 from federation.events.identifiers import Dot, Identity, Key, Lane, Origin, StreamId

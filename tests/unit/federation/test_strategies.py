@@ -5,8 +5,8 @@ from __future__ import annotations
 import itertools
 
 import pytest
-from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, PLACEMENT
 
+from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, PLACEMENT
 from federation.events.identifiers import Key
 from federation.state.conflicts import conflict_values, win_reason_of
 from federation.writes.placement import carry_late_writes, move_node

@@ -3,9 +3,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import pytest
-from federation.events.aspects import LIFECYCLE, NODE_SPEC, POLICY
 
 from federation.errors import CorruptStore
+from federation.events.aspects import LIFECYCLE, NODE_SPEC, POLICY
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Key, Origin
 from federation.state.scan import Scan

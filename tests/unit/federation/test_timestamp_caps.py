@@ -3,7 +3,6 @@ from __future__ import annotations
 import itertools
 
 from federation.events.aspects import NODE_SPEC
-
 from federation.events.codec import Write
 from federation.events.identifiers import Lane, Origin
 from federation.state.timestamp_caps import TimestampCaps

@@ -6,12 +6,12 @@ from datetime import datetime, timedelta
 from typing import Any
 
 import pytest
-from federation.events.aspects import CERTIFICATE_AUTHORITY
 
 from controller.auth.active_calls import ClientRefused
 from controller.auth.client_identity import (
     CertificateAuthenticator,
 )
+from federation.events.aspects import CERTIFICATE_AUTHORITY
 from souverix.internal.v1 import facts_pb2
 from souverix.trust.certificates import to_der
 from souverix.trust.files import Credentials, ReloadedCredentials

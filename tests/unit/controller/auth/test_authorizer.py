@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from federation.events.aspects import EXISTENCE, PLACEMENT, ROLE_BINDING
 from google.protobuf import descriptor_pool, message_factory
 
 from controller.auth.authorizer import Authorizer
@@ -15,6 +14,7 @@ from controller.auth.roles import BINDABLE, Role
 from controller.auth.scope import ScopeRule, updated
 from controller.errors.exceptions import AccessDenied
 from controller.fleet.facts import timestamp
+from federation.events.aspects import EXISTENCE, PLACEMENT, ROLE_BINDING
 from federation.events.identifiers import Aspect
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import access_pb2

@@ -9,13 +9,13 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
-from federation.events.aspects import REVOCATION
 
 from controller.auth.active_calls import ClientRefused
 from controller.auth.revocation_check import RevocationCheck
 from controller.features.access.monitoring import RevokedCallerMonitor
 from controller.fleet.revocation.entries import SILENT_AFTER_MS, Revocations
 from controller.fleet.revocation.targets import subject_of
+from federation.events.aspects import REVOCATION
 from souverix.trust.certificates import fingerprint
 from souverix.trust.files import Credentials
 from souverix.trust.identity import Kind

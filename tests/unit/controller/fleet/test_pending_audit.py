@@ -1,8 +1,7 @@
 from __future__ import annotations
 
-from federation.events.aspects import AUDIT
-
 from controller.fleet.pending_audit import MAX_FACTS, RUN_QUARANTINED, PendingAudit
+from federation.events.aspects import AUDIT
 from federation.events.codec import Write
 from federation.events.identifiers import Lane, Origin, StreamId
 from federation.state.state import Applied, AuditItem

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from federation.events.aspects import ATTESTATION
-
 from controller.pki.signing import Ed25519Signer
 from controller.scheduling.steady_clock import utc_now
+from federation.events.aspects import ATTESTATION
 from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.agent_proofs import Attester, extended, statement_message
 from souverix.v1 import attestation_pb2, supply_chain_pb2

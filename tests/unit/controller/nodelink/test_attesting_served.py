@@ -8,12 +8,12 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
-from federation.events.aspects import ATTESTATION, ATTESTATION_BASELINE, LIFECYCLE
 from google.protobuf.duration_pb2 import Duration
 
 from controller.fleet.attestation.challenges import Challenges
 from controller.nodelink import attestation
 from controller.pki.signing import Ed25519Signer
+from federation.events.aspects import ATTESTATION, ATTESTATION_BASELINE, LIFECYCLE
 from federation.events.codec import ASPECTS
 from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import attestation_pb2, audit_pb2, lifecycle_pb2, supply_chain_pb2

@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from federation.events.aspects import ACTUAL_STATE, DROPPED_REPORTS, LINK_STATE
 
 from controller.fleet.connectivity.due import MAX_CONNECT_S
 from controller.nodelink import report_events
+from federation.events.aspects import ACTUAL_STATE, DROPPED_REPORTS, LINK_STATE
 from federation.events.identifiers import Key
 from federation.writes.placement import move_node
 from souverix.agent.v1 import nodelink_pb2, relay_pb2

@@ -6,9 +6,9 @@ import asyncio
 from typing import Any
 
 import grpc
-from federation.events.aspects import DELIVERY
 
 from controller.eventlog.errors import LogUnavailable
+from federation.events.aspects import DELIVERY
 from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import command_pb2
 from tests.federation_fixture import ROOT

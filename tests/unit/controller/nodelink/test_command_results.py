@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import pytest
-from federation.events.aspects import (
-    DELIVERY,
-)
 
 from controller.fleet.command.delivery import Target
 from controller.fleet.command.messages import delivery_key
+from federation.events.aspects import (
+    DELIVERY,
+)
 from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import command_pb2
 from tests.federation_fixture import ROOT

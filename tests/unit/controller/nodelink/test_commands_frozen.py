@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from federation.events.aspects import COMMAND, DELIVERY, DOMAIN_SPEC
 
 from controller.fleet.command import deliverer
 from controller.fleet.command.decommission_steps import command_for
 from controller.fleet.facts import timestamp
 from controller.scheduling.steady_clock import wall_clock_ms
+from federation.events.aspects import COMMAND, DELIVERY, DOMAIN_SPEC
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import command_pb2, domain_pb2, lifecycle_pb2

@@ -7,6 +7,11 @@ from typing import Any
 
 import grpc
 import pytest
+from google.protobuf.struct_pb2 import Struct
+
+from controller.fleet.command.issuing import MAX_ACTION_BYTES
+from controller.fleet.command.messages import NOT_HEARD_OF
+from controller.fleet.facts import timestamp
 from federation.events.aspects import (
     COMMAND,
     DELIVERY,
@@ -15,11 +20,6 @@ from federation.events.aspects import (
     LINK_STATE,
     SUPPLY_POLICY,
 )
-from google.protobuf.struct_pb2 import Struct
-
-from controller.fleet.command.issuing import MAX_ACTION_BYTES
-from controller.fleet.command.messages import NOT_HEARD_OF
-from controller.fleet.facts import timestamp
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import artifact_pb2, command_pb2, domain_pb2, lifecycle_pb2

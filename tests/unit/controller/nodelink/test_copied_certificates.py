@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from federation.events.aspects import LINK_STATE, RETURN_INCIDENT
 
 from controller.nodelink import duplicate_agents
 from controller.nodelink.duplicate_agents import DuplicateAgents
+from federation.events.aspects import LINK_STATE, RETURN_INCIDENT
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
 from souverix.trust.certificates import fingerprint

@@ -5,11 +5,10 @@ from __future__ import annotations
 import time
 from typing import Any
 
-from federation.events.aspects import LIFECYCLE
-
 from controller.fleet.facts import timestamp
 from controller.fleet.lifecycle.stages import Trigger
 from controller.fleet.lifecycle.transitions import TransitionRequest, transit
+from federation.events.aspects import LIFECYCLE
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2

@@ -6,11 +6,11 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from federation.events.aspects import GENESIS
 
 from controller.nodelink.handshake import ConnectionRejected, Enrollment
 from controller.pki.signing import Ed25519Signer
 from controller.scheduling.token_bucket import TokenBucket
+from federation.events.aspects import GENESIS
 from federation.state.state import State
 from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.keys import Ed25519Verifier

@@ -10,8 +10,8 @@ from typing import Any, Literal
 
 import grpc.aio
 import pytest
-from federation.events.aspects import ACTUAL_STATE, AGENT_KEY, NODE_SPEC, RETURN_INCIDENT
 
+from federation.events.aspects import ACTUAL_STATE, AGENT_KEY, NODE_SPEC, RETURN_INCIDENT
 from federation.writes.placement import move_node
 from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc
 from souverix.node.link import link

@@ -5,9 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from federation.events.aspects import EXISTENCE
 
 from controller.nodelink import admission
+from federation.events.aspects import EXISTENCE
 from souverix.agent.v1 import nodelink_pb2
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import connectivity_pb2, node_pb2

@@ -7,12 +7,12 @@ import time
 from pathlib import Path
 
 import pytest
-from federation.events.aspects import EXISTENCE, LINK_STATE, NODE_SPEC, PLACEMENT
 
 from controller.eventlog.sqlite_log import SqliteMastershipLease
 from controller.fleet.connectivity.timing import DIALS_PER_S
 from controller.nodelink.connectivity import COMMITS_BURST, COMMITS_PER_S
 from controller.nodelink.link import MAX_OUTBOX_FRAMES
+from federation.events.aspects import EXISTENCE, LINK_STATE, NODE_SPEC, PLACEMENT
 from federation.state.state import Applied
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import nodelink_pb2

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from federation.events.aspects import ACTUAL_STATE, ATTESTATION_BASELINE
 from google.protobuf.struct_pb2 import Struct
 
 from controller.fleet.twin.configuration_drift import configuration_hash
+from federation.events.aspects import ACTUAL_STATE, ATTESTATION_BASELINE
 from souverix.internal.v1 import facts_pb2
 from souverix.trust.agent_proofs import extended
 from souverix.v1 import artifact_pb2, attestation_pb2, command_pb2, node_pb2

@@ -9,9 +9,9 @@ from typing import Any
 
 import grpc
 import pytest
-from federation.events.aspects import ACTUAL_STATE, RETURN_INCIDENT
 
 from controller.nodelink.relay.stream import MAX_ANSWERS
+from federation.events.aspects import ACTUAL_STATE, RETURN_INCIDENT
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
 from souverix.trust.agent_proofs import end_message
 from souverix.v1 import observation_pb2, reconnect_pb2

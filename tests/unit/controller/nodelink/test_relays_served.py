@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from federation.events.aspects import ACTUAL_STATE, NODE_SPEC
 
 from controller.nodelink.relay.stream import (
     MAX_ANSWERS,
@@ -13,6 +12,7 @@ from controller.nodelink.relay.stream import (
     MAX_NODES_PER_RELAY,
     RelayStream,
 )
+from federation.events.aspects import ACTUAL_STATE, NODE_SPEC
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
 from souverix.trust.agent_proofs import MAX_CUSTODY_REPORTS
 from souverix.v1 import command_pb2, connectivity_pb2, node_pb2

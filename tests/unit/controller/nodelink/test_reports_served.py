@@ -8,7 +8,6 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
-from federation.events.aspects import ACTUAL_STATE, INVENTORY, LOCAL_EVENT
 
 import controller.nodelink.reports as under_test
 from controller.nodelink.report_events import highest_report
@@ -19,6 +18,7 @@ from controller.nodelink.reports import (
     chunks_of,
 )
 from controller.replica.blobs import StoreFull
+from federation.events.aspects import ACTUAL_STATE, INVENTORY, LOCAL_EVENT
 from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import node_pb2, observation_pb2

@@ -9,11 +9,11 @@ from typing import Any
 
 import grpc
 import pytest
-from federation.events.aspects import REVOCATION
 
 from controller.fleet.revocation.entries import RevokedCaller
 from controller.fleet.revocation.targets import subject_of
 from controller.scheduling.steady_clock import utc_now
+from federation.events.aspects import REVOCATION
 from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.files import Credentials
 from souverix.trust.identity import Kind

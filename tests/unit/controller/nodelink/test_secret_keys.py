@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from federation.events.aspects import AGENT_KEY
 
+from federation.events.aspects import AGENT_KEY
 from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.certificates import fingerprint
 from souverix.trust.files import Credentials

@@ -7,10 +7,10 @@ from collections import defaultdict
 from pathlib import Path
 
 import pytest
-from federation.events.aspects import ACTUAL_STATE, DELIVERY, PLACEMENT
 
 from controller.nodelink import reports
 from controller.nodelink.reports import COMMIT_INTERVAL_S, COMMITS_BURST, REPLAY_DELAY_S
+from federation.events.aspects import ACTUAL_STATE, DELIVERY, PLACEMENT
 from federation.events.identifiers import Key
 from souverix.agent.v1.nodelink_pb2 import AgentGoodbye, Report
 from souverix.internal.v1 import event_pb2, facts_pb2

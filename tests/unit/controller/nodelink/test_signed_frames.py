@@ -6,8 +6,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from federation.events.aspects import ACTUAL_STATE
 
+from federation.events.aspects import ACTUAL_STATE
 from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.agent_proofs import signed_frame_message
 from souverix.trust.files import Credentials

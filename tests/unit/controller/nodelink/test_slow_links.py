@@ -13,11 +13,11 @@ from typing import Any
 
 import grpc.aio
 import pytest
-from federation.events.aspects import ACTUAL_STATE, INVENTORY, LINK_STATE
 from google.protobuf.struct_pb2 import Struct
 
 from controller.config.sections import AgentsSection, ConnectivitySection
 from controller.nodelink.reports import chunks_of
+from federation.events.aspects import ACTUAL_STATE, INVENTORY, LINK_STATE
 from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc
 from souverix.fleetsim.host import SyntheticHost
 from souverix.node.agent import Agent

@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 from cryptography import x509
-from federation.events.aspects import ACTUAL_STATE, INVENTORY, LIFECYCLE, RETURN_INCIDENT
 
 from controller.fleet.lifecycle.stages import Trigger
 from controller.fleet.lifecycle.transitions import TransitionRequest, transit
+from federation.events.aspects import ACTUAL_STATE, INVENTORY, LIFECYCLE, RETURN_INCIDENT
 from federation.events.chain import key_id_of
 from federation.events.identifiers import Aspect
 from federation.writes.proposal import Proposal

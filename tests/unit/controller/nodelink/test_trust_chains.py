@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from federation.events.aspects import TRUST_CHAIN
 
+from federation.events.aspects import TRUST_CHAIN
 from souverix.trust.certificates import fingerprint
 from souverix.trust.files import Credentials
 from souverix.trust.identity import Kind

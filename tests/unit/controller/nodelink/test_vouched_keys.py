@@ -8,6 +8,10 @@ from typing import Any
 
 import grpc
 import pytest
+
+from controller.auth.active_calls import ClientRefused
+from controller.pki.signing import Ed25519Signer
+from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import (
     ACTUAL_STATE,
     AGENT_KEY,
@@ -15,10 +19,6 @@ from federation.events.aspects import (
     RETURN_INCIDENT,
     REVOCATION,
 )
-
-from controller.auth.active_calls import ClientRefused
-from controller.pki.signing import Ed25519Signer
-from controller.scheduling.steady_clock import utc_now
 from federation.events.chain import key_id_of
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
 from souverix.trust.certificates import fingerprint

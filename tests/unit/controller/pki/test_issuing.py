@@ -6,13 +6,13 @@ from datetime import datetime, timedelta
 from pathlib import Path
 
 import pytest
-from federation.events.aspects import CERTIFICATE_AUTHORITY
 
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.config.sections import AuthoritySection
 from controller.fleet.enrollment.errors import AuthorityNotHeld
 from controller.pki.issuing import Issuer
 from controller.pki.key_store import KeyStore
+from federation.events.aspects import CERTIFICATE_AUTHORITY
 from souverix.internal.v1 import facts_pb2
 from souverix.trust.authority import Authority, renewal_time
 from souverix.trust.certificates import dns_names_of, ip_addresses_of, to_der

@@ -6,6 +6,15 @@ from datetime import UTC, datetime
 from random import Random
 from typing import Any
 
+from controller.fleet.facts import timestamp
+from controller.fleet.sync_debt import pending_updates
+from controller.fleet.trust_score import fill_trust
+from controller.fleet.twin.configuration_drift import configuration_hash
+from controller.fleet.twin.connectivity import reported_until_ms
+from controller.fleet.twin.drift import DriftAnalyzer
+from controller.fleet.twin.effective import effective_state
+from controller.fleet.twin.freshness import Freshness
+from controller.fleet.twin.node import compose_node, find_node
 from federation.events.aspects import (
     ACTUAL_STATE,
     ARTIFACT,
@@ -19,16 +28,6 @@ from federation.events.aspects import (
     PLACEMENT,
     POLICY,
 )
-
-from controller.fleet.facts import timestamp
-from controller.fleet.sync_debt import pending_updates
-from controller.fleet.trust_score import fill_trust
-from controller.fleet.twin.configuration_drift import configuration_hash
-from controller.fleet.twin.connectivity import reported_until_ms
-from controller.fleet.twin.drift import DriftAnalyzer
-from controller.fleet.twin.effective import effective_state
-from controller.fleet.twin.freshness import Freshness
-from controller.fleet.twin.node import compose_node, find_node
 from federation.events.identifiers import Aspect
 from federation.state.state import State
 from souverix.internal.v1 import facts_pb2

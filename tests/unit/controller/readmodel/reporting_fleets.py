@@ -6,6 +6,10 @@ from datetime import UTC, datetime
 from itertools import product
 from typing import Any
 
+from google.protobuf.descriptor import FieldDescriptor
+
+from controller.fleet.facts import timestamp
+from controller.fleet.lifecycle.stages import Stage
 from federation.events.aspects import (
     ACTUAL_STATE,
     ATTESTATION,
@@ -14,10 +18,6 @@ from federation.events.aspects import (
     LIFECYCLE,
     SUPPLY_POLICY,
 )
-from google.protobuf.descriptor import FieldDescriptor
-
-from controller.fleet.facts import timestamp
-from controller.fleet.lifecycle.stages import Stage
 from federation.events.identifiers import Aspect
 from souverix.v1 import artifact_pb2, attestation_pb2, lifecycle_pb2, node_pb2, observation_pb2
 from tests.unit.controller.readmodel.fleets import DOMAINS, VERSIONS, RandomFleet

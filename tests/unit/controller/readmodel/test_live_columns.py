@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import numpy as np
-from federation.events.aspects import NODE_ATTEMPTS
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -13,6 +12,7 @@ from controller.readmodel.changes import Changes
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.live_columns import LiveColumns
 from controller.readmodel.node_summary import NodeSummary
+from federation.events.aspects import NODE_ATTEMPTS
 from federation.state.state import Applied
 from souverix.internal.v1 import facts_pb2
 from tests.examples import examples

@@ -6,7 +6,6 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
-from federation.events.aspects import ACTUAL_STATE, EXISTENCE, LINK_STATE, PLACEMENT
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -15,6 +14,7 @@ from controller.fleet.twin.measurements import Change
 from controller.fleet.twin.node import find_node
 from controller.readmodel.node_summary import MAX_AHEAD_S, summarise
 from controller.readmodel.summariser import Summariser
+from federation.events.aspects import ACTUAL_STATE, EXISTENCE, LINK_STATE, PLACEMENT
 from federation.events.identifiers import Aspect
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import connectivity_pb2, node_pb2

@@ -12,7 +12,6 @@ from unittest.mock import patch
 
 import numpy as np
 import pytest
-from federation.events.aspects import POLICY
 from hypothesis import example, given
 from hypothesis import strategies as st
 
@@ -28,6 +27,7 @@ from controller.readmodel.node_summary import NodeSummary
 from controller.readmodel.store import store
 from controller.readmodel.store.store import Store
 from controller.readmodel.stored_summary import pack, unpack
+from federation.events.aspects import POLICY
 from federation.events.identifiers import Lane, Origin
 from federation.state.state import State
 from souverix.internal.v1 import event_pb2, facts_pb2

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import pytest
-from federation.events.aspects import ACTUAL_STATE
 
 from controller.config.history import HistorySection
 from controller.eventlog.archive.segment import Segment
 from controller.replica import retention
 from controller.replica.retention import Retention
+from federation.events.aspects import ACTUAL_STATE
 from souverix.v1 import node_pb2
 from tests.unit.controller.replica.compacting import (
     Compacting,

@@ -8,7 +8,6 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from federation.events.aspects import POLICY
 
 from controller.config.sections import ControllerConfig, ControllerSection, TrustSection
 from controller.eventlog.archive import archived_log
@@ -19,6 +18,7 @@ from controller.pki.signing import Ed25519Signer
 from controller.replica import compaction
 from controller.replica.compaction import Compaction
 from controller.replica.replica import Replica
+from federation.events.aspects import POLICY
 from souverix.v1 import policy_pb2
 from tests.unit.controller.replica.no_links import NoLinks
 from tools.lab.waiting import DEADLINE_S, until

@@ -6,10 +6,10 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from federation.events.aspects import POLICY
 
 from controller.eventlog.archive.directory import ArchiveDirectory
 from controller.replica import compaction
+from federation.events.aspects import POLICY
 from federation.events.identifiers import Key
 from tests.unit.controller.replica.compacting import (
     BUDGET_BYTES,

@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from federation.events.aspects import POLICY
 
 from controller.errors.exceptions import JournalClosed, JournalOverloaded, WriteOutcomeUnknown
 from controller.eventlog.errors import (
@@ -32,6 +31,7 @@ from controller.replica.journal import (
     RebuildRequired,
 )
 from federation.errors import AlreadyExists, CorruptLog, EtagMismatch
+from federation.events.aspects import POLICY
 from federation.events.identifiers import Identity, Key
 from federation.state.state import Applied, State
 from federation.writes.proposal import Proposal

@@ -9,7 +9,6 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from federation.events.aspects import STREAM_SEALED
 
 from controller.app import running
 from controller.config.file import load_config
@@ -17,6 +16,7 @@ from controller.pki.signing import Ed25519Signer
 from controller.replica.journal import RebuildRequired
 from controller.replica.replica import Replica
 from federation.events import aspects
+from federation.events.aspects import STREAM_SEALED
 from federation.events.identifiers import Key
 from federation.rules.bounds import KnownInvalidations
 from federation.state.state import State

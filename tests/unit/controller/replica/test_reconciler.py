@@ -9,10 +9,10 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from federation.events.aspects import POLICY
 
 from controller.replica.reconciler import Outcome, Reconciler
 from controller.replica.replica import Replica
+from federation.events.aspects import POLICY
 from federation.events.identifiers import Key
 from federation.state.state import Applied
 from federation.writes.proposal import Proposal

@@ -5,7 +5,6 @@ from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
 import pytest
-from federation.events.aspects import POLICY
 
 from controller.config.sections import (
     ControllerConfig,
@@ -20,6 +19,7 @@ from controller.eventlog.witness import Witness, WitnessFile
 from controller.pki.signing import Ed25519Signer
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
+from federation.events.aspects import POLICY
 from federation.events.identifiers import Key
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import policy_pb2

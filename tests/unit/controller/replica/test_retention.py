@@ -13,7 +13,6 @@ from pathlib import Path
 import httpx
 import obstore
 import pytest
-from federation.events.aspects import ACTUAL_STATE, NODE_SPEC
 from obstore.store import from_url
 
 from controller.config.history import DomainHistorySection, HistorySection
@@ -27,6 +26,7 @@ from controller.replica import retention, shortening
 from controller.replica.retention import Retention
 from controller.replica.shortening import Job, run_job
 from controller.scheduling.steady_clock import wall_clock_ms
+from federation.events.aspects import ACTUAL_STATE, NODE_SPEC
 from federation.events.identifiers import Key
 from souverix.v1 import authority_pb2, node_pb2
 from tests.processes import free_port

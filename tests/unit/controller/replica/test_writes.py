@@ -6,7 +6,6 @@ from pathlib import Path
 
 import grpc
 import pytest
-from federation.events.aspects import NODE_SPEC, POLICY
 
 from controller.auth.caller import Caller
 from controller.errors.exceptions import (
@@ -35,6 +34,7 @@ from federation.errors import (
     OutOfReach,
     RequestIdReused,
 )
+from federation.events.aspects import NODE_SPEC, POLICY
 from federation.events.identifiers import Key, Lane, StreamId
 from federation.rules.authority import Permission
 from souverix.v1 import audit_pb2, authority_pb2, node_pb2, policy_pb2, receipt_pb2

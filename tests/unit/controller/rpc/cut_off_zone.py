@@ -7,9 +7,8 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
-from federation.events.aspects import EXISTENCE, ROLE_BINDING
-
 from controller.auth.roles import Role
+from federation.events.aspects import EXISTENCE, ROLE_BINDING
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import access_pb2, authority_pb2, conflict_pb2

@@ -7,6 +7,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
+from controller.auth.caller import Caller
+from controller.auth.roles import Role
+from controller.errors.exceptions import AccessDenied
+from controller.features.nodes.writes import NodeWrites
+from controller.fleet.lifecycle.stages import Stage
+from controller.rpc.facts.rules import RULES, ruled_aspects
+from federation.errors import AuthorityError, InvalidWrite, NotVerified, WrongState
 from federation.events.aspects import (
     DESIRED_STATE,
     EXISTENCE,
@@ -17,14 +25,6 @@ from federation.events.aspects import (
     ROLE_BINDING,
     SUPPLY_POLICY,
 )
-
-from controller.auth.caller import Caller
-from controller.auth.roles import Role
-from controller.errors.exceptions import AccessDenied
-from controller.features.nodes.writes import NodeWrites
-from controller.fleet.lifecycle.stages import Stage
-from controller.rpc.facts.rules import RULES, ruled_aspects
-from federation.errors import AuthorityError, InvalidWrite, NotVerified, WrongState
 from federation.events.codec import ASPECTS
 from federation.events.identifiers import Aspect, Key
 from souverix.internal.v1 import facts_pb2

@@ -9,7 +9,6 @@ from typing import Any
 
 import grpc
 import pytest
-from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE
 from google.protobuf import descriptor_pool, message_factory
 from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.json_format import ParseDict, ParseError
@@ -21,6 +20,7 @@ from controller.features.nodes.history import LISTED_ASPECTS
 from controller.fleet.facts import timestamp
 from controller.rpc.paging import encode_token, query_digest
 from controller.scheduling.steady_clock import wall_clock_ms
+from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE
 from federation.events.identifiers import Key
 from souverix.v1 import (
     artifact_pb2,

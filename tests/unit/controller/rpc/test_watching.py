@@ -5,11 +5,11 @@ from collections.abc import Iterable
 
 import grpc
 import pytest
-from federation.events.aspects import NODE_SPEC
 
 from controller.errors.exceptions import ServiceError, SlowWatcher
 from controller.readmodel.changes import MAX_LAG_COMMITS, Changes
 from controller.rpc.watching import Step, Watch, settled_offset
+from federation.events.aspects import NODE_SPEC
 from federation.events.identifiers import Key
 from federation.state.state import Applied
 from souverix.v1 import node_pb2

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from federation.events.aspects import DOMAIN_SPEC, INVENTORY
-
 from controller.replica.blobs import BlobStore
+from federation.events.aspects import DOMAIN_SPEC, INVENTORY
 from federation.events.identifiers import Key, Lane, Origin, StreamId
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import domain_pb2, observation_pb2

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import pytest
-from federation.events.aspects import DOMAIN_SPEC
 
 from controller.sync.child_budgets import FILE_NAME, ChildBudgets
 from controller.sync.driver import monotonic_ms
+from federation.events.aspects import DOMAIN_SPEC
 from federation.events.identifiers import Key
 from federation.sync.child_limits import Limited
 from souverix.v1 import domain_pb2

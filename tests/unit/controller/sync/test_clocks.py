@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from federation.events.aspects import POLICY
-
 from controller.scheduling.steady_clock import wall_clock_ms
+from federation.events.aspects import POLICY
 from federation.events.clock import wall_ms_of
 from federation.events.identifiers import Key
 from tests.unit.controller.linked_federation import Tree

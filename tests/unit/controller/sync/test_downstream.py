@@ -6,9 +6,9 @@ import dataclasses
 from typing import Any
 
 import pytest
-from federation.events.aspects import ARTIFACT_VERDICT, DESIRED_STATE, LIFECYCLE
 
 from controller.config.downstream import DownstreamSection
+from federation.events.aspects import ARTIFACT_VERDICT, DESIRED_STATE, LIFECYCLE
 from federation.events.identifiers import Key
 from souverix.v1 import (
     artifact_pb2,

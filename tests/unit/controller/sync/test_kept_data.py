@@ -6,7 +6,6 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from federation.events.aspects import INVENTORY
 
 from controller.auth.caller import Caller
 from controller.errors.exceptions import DataKept
@@ -15,6 +14,7 @@ from controller.features.backup.making import BackupMaker, BackupSources
 from controller.features.rollouts.run import Run
 from controller.rpc.kept_data import check_reader
 from controller.sync import blobs
+from federation.events.aspects import INVENTORY
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Key
 from federation.state.data_policy import BLOBS, OBSERVATIONS, PAYLOADS, restricting_domain

@@ -8,10 +8,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from federation.events.aspects import LIFECYCLE, LINK_STATE, PEER_LINK
 
 from controller.config.upstream import SyncSection
 from controller.replica.node_rules import freshness_of
+from federation.events.aspects import LIFECYCLE, LINK_STATE, PEER_LINK
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import attention_pb2, command_pb2, controller_pb2, domain_pb2, node_pb2

@@ -7,9 +7,9 @@ import itertools
 from collections.abc import AsyncIterator
 
 import pytest
-from federation.events.aspects import ACTUAL_STATE
 
 from controller.scheduling.tasks import cancel_and_wait
+from federation.events.aspects import ACTUAL_STATE
 from federation.events.identifiers import Key
 from federation.sync.pacing import BURST
 from souverix.v1 import controller_pb2, node_pb2

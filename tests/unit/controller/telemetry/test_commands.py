@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import pytest
-from federation.events.aspects import COMMAND, DELIVERY
 
 from controller.fleet.command.delivery import Target
 from controller.telemetry.commands import CommandTraces
+from federation.events.aspects import COMMAND, DELIVERY
 from souverix.agent.v1 import nodelink_pb2
 from souverix.internal.v1 import facts_pb2
 from souverix.telemetry.context import begin

@@ -9,7 +9,6 @@ from typing import Any
 
 import grpc
 import pytest
-from federation.events.aspects import ATTENTION_MARK, PEER_LINK
 from google.protobuf.duration_pb2 import Duration
 
 from controller.features.attention.checks.connectivity import NODE_DISCONNECTED
@@ -20,6 +19,7 @@ from controller.pki.signing import Ed25519Signer
 from controller.rpc.paging import encode_token, query_digest
 from controller.scheduling.steady_clock import utc_now
 from controller.sync.peer_view import PeerView
+from federation.events.aspects import ATTENTION_MARK, PEER_LINK
 from federation.events.identifiers import Key
 from federation.sync.lag import SyncDebt
 from federation.sync.phases import Phase

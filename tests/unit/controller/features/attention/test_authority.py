@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from federation.events.aspects import AUDIT, AUTHORITY, CONFLICT, EXISTENCE, POLICY
-
 from controller.features.attention.checks.conflicts import (
     AUTHORITY_MISMATCH,
     AUTHORITY_TRANSFER_PENDING,
@@ -15,6 +13,7 @@ from controller.features.attention.checks.conflicts import (
 from controller.features.attention.conditions import CheckResult
 from controller.features.attention.fact_check import CheckContext
 from controller.fleet.attention.rules import Limits, Severity
+from federation.events.aspects import AUDIT, AUTHORITY, CONFLICT, EXISTENCE, POLICY
 from federation.events.identifiers import Key
 from federation.rules.authority import next_record
 from federation.state.conflicts import conflict_record

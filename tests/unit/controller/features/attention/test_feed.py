@@ -11,15 +11,6 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
-from federation.events.aspects import (
-    ACTUAL_STATE,
-    ATTENTION_MARK,
-    DELIVERY,
-    DESIRED_STATE,
-    DRIFT_WAIVER,
-    LINK_STATE,
-    RETURN_INCIDENT,
-)
 
 from controller.auth.caller import Caller
 from controller.features.attention.api import AttentionService
@@ -41,6 +32,15 @@ from controller.fleet.attention.signals import Signals
 from controller.fleet.facts import timestamp
 from controller.pki.signing import Ed25519Signer
 from federation.errors import InvalidWrite, NotFound
+from federation.events.aspects import (
+    ACTUAL_STATE,
+    ATTENTION_MARK,
+    DELIVERY,
+    DESIRED_STATE,
+    DRIFT_WAIVER,
+    LINK_STATE,
+    RETURN_INCIDENT,
+)
 from federation.events.identifiers import Aspect, Key
 from federation.writes.domains import DomainDeclaration, declare_domain
 from souverix.internal.v1 import facts_pb2

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from federation.events.aspects import AUTHORITY, PEER_LINK
 
 from controller.features.attention.checks.controllers import CONTROLLER_CUT_OFF, check_parent_link
 from controller.features.attention.conditions import CheckResult
@@ -31,6 +30,7 @@ from controller.features.attention.probes.streams import (
 from controller.fleet.attention.rules import Limits, Severity
 from controller.fleet.facts import timestamp
 from controller.pki.signing import Ed25519Signer
+from federation.events.aspects import AUTHORITY, PEER_LINK
 from federation.events.chain import key_id_of
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2, snapshot_pb2

@@ -7,19 +7,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-from federation.events.aspects import (
-    ACTUAL_STATE,
-    ATTESTATION,
-    ATTESTATION_POLICY,
-    DESIRED_STATE,
-    DRIFT_WAIVER,
-    EXISTENCE,
-    LIFECYCLE,
-    LINK_STATE,
-    PLACEMENT,
-    POLICY,
-    RETURN_INCIDENT,
-)
 
 from controller.features.attention.checks.battery import NODE_BATTERY_LOW
 from controller.features.attention.checks.connectivity import (
@@ -57,6 +44,19 @@ from controller.fleet.twin.history import Histories
 from controller.fleet.twin.node import find_node
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.node_summary import summarise
+from federation.events.aspects import (
+    ACTUAL_STATE,
+    ATTESTATION,
+    ATTESTATION_POLICY,
+    DESIRED_STATE,
+    DRIFT_WAIVER,
+    EXISTENCE,
+    LIFECYCLE,
+    LINK_STATE,
+    PLACEMENT,
+    POLICY,
+    RETURN_INCIDENT,
+)
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect
 from souverix.internal.v1 import facts_pb2

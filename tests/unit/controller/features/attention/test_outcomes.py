@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from federation.events.aspects import DELIVERY
-
 from controller.features.attention.conditions import CheckResult
 from controller.features.attention.sources import FactSources
 from controller.fleet.attention.rules import Limits, Severity
 from controller.fleet.facts import timestamp
+from federation.events.aspects import DELIVERY
 from souverix.v1 import command_pb2
 from tests.federation_fixture import ROOT, START_MS, root_controller
 

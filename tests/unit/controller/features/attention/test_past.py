@@ -6,10 +6,10 @@ import time
 
 import grpc
 import pytest
-from federation.events.aspects import ACTUAL_STATE
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from controller.rpc import past as node_past
+from federation.events.aspects import ACTUAL_STATE
 from souverix.v1 import attention_pb2, node_pb2, policy_pb2
 from tests.clock import Clock
 from tests.unit.controller.features.attention.attention_steps import (

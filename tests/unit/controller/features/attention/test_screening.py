@@ -11,7 +11,6 @@ from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
-from federation.events.aspects import ACTUAL_STATE, EXISTENCE, LINK_STATE, PLACEMENT, POLICY
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -24,6 +23,7 @@ from controller.features.attention.feed import AttentionFeed
 from controller.features.attention.queue import AttentionQueue, Item
 from controller.features.attention.sources import FactSources
 from controller.fleet.attention.signals import Signals
+from federation.events.aspects import ACTUAL_STATE, EXISTENCE, LINK_STATE, PLACEMENT, POLICY
 from federation.events.identifiers import Aspect
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import connectivity_pb2, node_pb2, policy_pb2

@@ -9,7 +9,6 @@ from typing import Any
 
 import grpc
 import pytest
-from federation.events.aspects import AGENT_KEY, ATTESTATION, ATTESTATION_BASELINE, LIFECYCLE
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.field_mask_pb2 import FieldMask
 
@@ -19,6 +18,7 @@ from controller.fleet.attestation.policy import Verdict, appraise
 from controller.fleet.attestation.record import next_record
 from controller.fleet.attestation.states import Evidence
 from controller.scheduling.steady_clock import utc_now
+from federation.events.aspects import AGENT_KEY, ATTESTATION, ATTESTATION_BASELINE, LIFECYCLE
 from federation.events.identifiers import Aspect
 from souverix.v1 import (
     access_pb2,

@@ -8,13 +8,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from federation.events.aspects import POLICY
 
 from controller.errors.exceptions import ServiceError
 from controller.eventlog.encoding import decode_head, encode_commit, encode_head
 from controller.eventlog.port import hash_after
 from controller.fleet.audit.entries import write_audit
 from federation.errors import InvalidWrite
+from federation.events.aspects import POLICY
 from federation.events.chain import chain_start, extend
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Key

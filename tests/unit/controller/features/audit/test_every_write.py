@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
-from federation.events.aspects import AGENT_KEY, ATTESTATION, CHILD_CONTROLLER, POLICY
 from google.protobuf.message_factory import GetMessageClass
 from securesystemslib.signer._crypto_signer import CryptoSigner
 
@@ -22,6 +21,7 @@ from controller.features.enrollment import renewal
 from controller.pki.signing import Ed25519Signer
 from controller.rpc.calls import READ_PREFIXES
 from controller.scheduling.steady_clock import utc_now
+from federation.events.aspects import AGENT_KEY, ATTESTATION, CHILD_CONTROLLER, POLICY
 from federation.events.chain import chain_start, extend, seal
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Key, Lane, Origin, StreamId

@@ -11,7 +11,6 @@ from typing import Any
 
 import grpc.aio
 import pytest
-from federation.events.aspects import AUDIT, INVENTORY
 
 from controller.app import FEATURES
 from controller.config.sections import AccessSection
@@ -25,6 +24,7 @@ from controller.fleet.audit.entries import write_audit
 from controller.fleet.command.delivery import Target
 from controller.fleet.command.messages import delivery_key
 from controller.fleet.facts import timestamp
+from federation.events.aspects import AUDIT, INVENTORY
 from federation.events.identifiers import Key
 from federation.state import applied
 from souverix.cli.exit_codes import ExitCode
@@ -38,11 +38,11 @@ from souverix.v1 import (
     policy_pb2,
     tunnel_pb2,
 )
-from tests.isolation.neighbours import request_for
 from tests.unit.cli.scripted import ctl
 from tests.unit.controller.features.moves.moving_zone import call, refusal
 from tests.unit.controller.harness import PRINCIPAL, Controller
 from tests.unit.controller.linked_federation import tree_in
+from tests.unit.controller.neighbours import request_for
 from tests.unit.controller.single_controllers import root_served
 from tools.lab.waiting import until
 

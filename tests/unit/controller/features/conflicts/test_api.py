@@ -7,13 +7,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from federation.events.aspects import DESIRED_STATE, PLACEMENT
 from google.protobuf import json_format
 
 from controller.errors.exceptions import ServiceError
 from controller.fleet.facts import timestamp
 from federation.errors import AuthorityError, EtagMismatch, InvalidWrite, NotFound, WrongState
 from federation.events import aspects
+from federation.events.aspects import DESIRED_STATE, PLACEMENT
 from federation.events.identifiers import Key
 from federation.events.merge import etag_of
 from souverix.internal.v1 import facts_pb2

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from federation.events.aspects import DOMAIN_SPEC
 
+from federation.events.aspects import DOMAIN_SPEC
 from federation.events.clock import stamp_of
 from federation.events.identifiers import Key
 from souverix.v1 import conflict_pb2, domain_pb2, policy_pb2

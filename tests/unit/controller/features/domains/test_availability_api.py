@@ -8,10 +8,10 @@ from typing import Any
 
 import grpc
 import pytest
-from federation.events.aspects import LINK_STATE
 
 from controller.fleet.facts import timestamp
 from controller.rpc.past import PastReader
+from federation.events.aspects import LINK_STATE
 from souverix.v1 import availability_pb2, connectivity_pb2, node_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.harness import Controller

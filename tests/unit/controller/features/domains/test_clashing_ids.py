@@ -7,6 +7,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
+from controller.fleet.facts import exists
 from federation.events.aspects import (
     ATTESTATION_DEMAND,
     COMMAND,
@@ -16,8 +18,6 @@ from federation.events.aspects import (
     RELATIONSHIP,
     ROLE_BINDING,
 )
-
-from controller.fleet.facts import exists
 from federation.events.identifiers import Key
 from federation.state.names import lost_in
 from souverix.v1 import (

@@ -6,10 +6,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from federation.events.aspects import ACTUAL_STATE, LINK_STATE, NODE_SPEC
 
 from controller.features.nodes.clusters import members_of
 from controller.scheduling.steady_clock import utc_now
+from federation.events.aspects import ACTUAL_STATE, LINK_STATE, NODE_SPEC
 from federation.events.identifiers import Key
 from souverix.cli.commands.federation.domains import with_members
 from souverix.v1 import connectivity_pb2, domain_pb2, graph_pb2, node_pb2, policy_pb2

@@ -8,13 +8,13 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from federation.events.aspects import ACTUAL_STATE, LINK_STATE
 
 from controller.features.domains import node_counts
 from controller.features.domains.api import DomainMethods
 from controller.features.domains.lag_recorder import LagRecorder
 from controller.features.domains.node_counts import DAY_HOURS, NodeCountRecorder, NodeCounts
 from controller.features.domains.point_history import PointHistory
+from federation.events.aspects import ACTUAL_STATE, LINK_STATE
 from souverix.v1 import connectivity_pb2, domain_pb2, node_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.harness import Controller, as_caller

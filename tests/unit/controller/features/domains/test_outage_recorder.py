@@ -8,13 +8,13 @@ from pathlib import Path
 from unittest.mock import patch
 
 import pytest
-from federation.events.aspects import LINK_STATE
 
 from controller.eventlog.port import Mastership
 from controller.features.domains.outage_recorder import MIN_OUTAGE_MS, OutageRecorder, outage_key
 from controller.fleet.facts import timestamp
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.scheduling.tasks import cancel_and_wait
+from federation.events.aspects import LINK_STATE
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import availability_pb2, connectivity_pb2, node_pb2
 from tests.federation_fixture import ROOT

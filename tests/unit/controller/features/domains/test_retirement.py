@@ -12,7 +12,6 @@ from typing import Any
 
 import grpc
 import pytest
-from federation.events.aspects import LINK_STATE, POLICY, ROLLOUT_RUN
 from google.protobuf import message_factory
 
 from controller.errors.exceptions import AccessDenied
@@ -22,6 +21,7 @@ from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.bundle.peers import peer_of
 from controller.telemetry import catalogue
 from federation.errors import AlreadyExists, InvalidWrite, NotFound, WrongState
+from federation.events.aspects import LINK_STATE, POLICY, ROLLOUT_RUN
 from federation.events.identifiers import Key
 from souverix.client import AsyncClient, Context
 from souverix.client.errors import Refused
@@ -40,10 +40,10 @@ from souverix.v1 import (
     policy_pb2,
     rollout_pb2,
 )
-from tests.isolation.neighbours import METHODS
 from tests.unit.controller.features.metrics.gauged import gauging
 from tests.unit.controller.harness import PRINCIPAL, Controller, as_caller
 from tests.unit.controller.linked_federation import Tree, tree_in
+from tests.unit.controller.neighbours import METHODS
 from tests.unit.controller.rpc.cut_off_zone import ADMIN, FLEET_ADMIN, ZONE, cut_off_zone
 from tests.unit.controller.single_controllers import root_served
 from tools.lab.waiting import until

@@ -6,12 +6,12 @@ from collections.abc import Sequence
 from typing import Any
 
 import grpc
-from federation.events.aspects import ACTUAL_STATE, LINK_STATE
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from controller.features.domains.api import DomainMethods
 from controller.features.domains.lag_recorder import LagRecorder
 from controller.features.domains.node_counts import NodeCountRecorder
+from federation.events.aspects import ACTUAL_STATE, LINK_STATE
 from federation.events.identifiers import Aspect
 from souverix.v1 import connectivity_pb2, domain_pb2, drift_pb2, lifecycle_pb2, node_pb2
 from tests.unit.controller.harness import Controller, as_caller

@@ -12,12 +12,12 @@ from typing import Any
 
 import pytest
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
-from federation.events.aspects import TPM_BINDING
 
 from controller.config.sections import AccessSection
 from controller.fleet.enrollment import hardware
 from controller.fleet.facts import timestamp
 from controller.scheduling.steady_clock import wall_clock_ms
+from federation.events.aspects import TPM_BINDING
 from federation.events.identifiers import Key
 from souverix.cli.commands.trust.endorsement import BATCH_ENTRIES
 from souverix.tpm.endorsement import fingerprint

@@ -12,10 +12,10 @@ from typing import Any
 
 import grpc
 import pytest
-from federation.events.aspects import ENROLLMENT
 
 from controller.features.enrollment.attempts import Attempts
 from controller.scheduling.steady_clock import utc_now
+from federation.events.aspects import ENROLLMENT
 from federation.events.identifiers import Key
 from souverix.agent.v1 import join_pb2
 from souverix.join.errors import JoinRefused

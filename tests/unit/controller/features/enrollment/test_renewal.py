@@ -12,7 +12,6 @@ from typing import Any
 
 import grpc
 import pytest
-from federation.events.aspects import CERTIFICATE_AUTHORITY
 
 from controller.auth.caller import Caller
 from controller.errors.exceptions import ServiceError
@@ -20,6 +19,7 @@ from controller.features.enrollment.renewal import RenewalService
 from controller.pki import own_renewal
 from controller.rpc.calls import refusal_in
 from controller.scheduling.steady_clock import utc_now
+from federation.events.aspects import CERTIFICATE_AUTHORITY
 from souverix.agent.v1 import renewal_pb2
 from souverix.internal.v1 import facts_pb2
 from souverix.node.link import renewing

@@ -11,12 +11,12 @@ from typing import Any
 from unittest.mock import MagicMock
 
 import pytest
-from federation.events.aspects import ATTESTATION, LINK_STATE, TRUST_CHAIN
 
 from controller.features.attention.checks.enrollments import TPM_CLEARED
 from controller.features.enrollment import join, tpms
 from controller.features.rotation.stragglers import Demand, StragglerSearch
 from controller.fleet.trust import trust_of
+from federation.events.aspects import ATTESTATION, LINK_STATE, TRUST_CHAIN
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
 from souverix.trust.certificates import key_hash_of
 from souverix.trust.identity import Kind

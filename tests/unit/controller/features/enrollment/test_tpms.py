@@ -10,7 +10,6 @@ from typing import Any
 
 import grpc
 import pytest
-from federation.events.aspects import NODE_SPEC, TPM_BINDING
 
 from controller.features.attention.checks import enrollments as kinds
 from controller.features.enrollment import join, tpms
@@ -20,6 +19,7 @@ from controller.fleet.enrollment import enrollments
 from controller.replica.node_rules import draft_node
 from controller.replica.writes import WriteContext
 from controller.scheduling.steady_clock import wall_clock_ms
+from federation.events.aspects import NODE_SPEC, TPM_BINDING
 from federation.writes.placement import move_node
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import join_pb2

@@ -11,7 +11,6 @@ from typing import Any
 
 import grpc
 import pytest
-from federation.events.aspects import DOMAIN_SPEC, ENDORSEMENT_KEY, EXISTENCE, TPM_MAKER
 
 from controller.features.attention.checks.enrollments import check_enrollment
 from controller.features.attention.fact_check import CheckContext
@@ -21,6 +20,7 @@ from controller.fleet.enrollment import hardware
 from controller.fleet.enrollment.enrollments import subject_of_tpm
 from controller.pki.signing import Ed25519Signer
 from controller.scheduling.steady_clock import wall_clock_ms
+from federation.events.aspects import DOMAIN_SPEC, ENDORSEMENT_KEY, EXISTENCE, TPM_MAKER
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import join_pb2, nodelink_pb2
 from souverix.internal.v1.facts_pb2 import Existence

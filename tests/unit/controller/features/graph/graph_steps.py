@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 from federation.events.aspects import LINK_STATE
-
 from souverix.v1 import connectivity_pb2, domain_pb2, graph_pb2, node_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.harness import Controller

@@ -9,9 +9,9 @@ from typing import Any
 
 import grpc
 import pytest
-from federation.events.aspects import ACTUAL_STATE, LIFECYCLE, LINK_STATE
 
 from controller.fleet.facts import timestamp
+from federation.events.aspects import ACTUAL_STATE, LIFECYCLE, LINK_STATE
 from federation.events.codec import ASPECTS
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2

@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from federation.events.aspects import ACTUAL_STATE, LIFECYCLE, LINK_STATE
-
 from controller.fleet.lifecycle.stages import Stage, Trigger, stage_of
 from controller.fleet.lifecycle.transitions import TransitionRequest, transit
+from federation.events.aspects import ACTUAL_STATE, LIFECYCLE, LINK_STATE
 from federation.events.codec import ASPECTS
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal

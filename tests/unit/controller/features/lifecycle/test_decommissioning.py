@@ -7,13 +7,13 @@ from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
 import pytest
-from federation.events.aspects import COMMAND, DELIVERY
 
 from controller.features.lifecycle import decommissioning
 from controller.features.lifecycle.decommissioning import DecommissionReconciler
 from controller.fleet.lifecycle.stages import Stage, Trigger
 from controller.fleet.revocation import entries
 from federation.events import aspects
+from federation.events.aspects import COMMAND, DELIVERY
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2

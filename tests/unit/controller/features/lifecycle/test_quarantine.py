@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, DOMAIN_SPEC, LIFECYCLE
 
 from controller.features.lifecycle.quarantine import QuarantineReconciler
 from controller.fleet.lifecycle.stages import Stage, Trigger
+from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, DOMAIN_SPEC, LIFECYCLE
 from federation.writes.proposal import Proposal
 from souverix.v1 import audit_pb2, domain_pb2, lifecycle_pb2, node_pb2
 from tests.federation_fixture import ROOT

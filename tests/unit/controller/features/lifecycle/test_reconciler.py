@@ -11,12 +11,12 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from federation.events.aspects import LIFECYCLE
 
 from controller.config.sections import DomainLifecycleSection, LifecycleSection
 from controller.errors.exceptions import JournalClosed
 from controller.features.lifecycle.reconciler import LifecycleReconciler
 from controller.fleet.lifecycle.stages import Stage, Trigger, stage_of
+from federation.events.aspects import LIFECYCLE
 from federation.writes.proposal import Proposal
 from souverix.v1 import connectivity_pb2, node_pb2
 from tests.federation_fixture import ROOT

@@ -6,11 +6,11 @@ from datetime import UTC, datetime
 
 import grpc
 import pytest
-from federation.events.aspects import DESIRED_STATE, PLACEMENT, POLICY
 
 from controller.features.attention.probes import moves as move_probes
 from controller.features.rotation import phases
 from controller.fleet.trust import DomainTrust, trust_key, trust_of
+from federation.events.aspects import DESIRED_STATE, PLACEMENT, POLICY
 from federation.events.identifiers import Key
 from federation.writes import moves
 from souverix.internal.v1.facts_pb2 import CertificateAuthority, Placement

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import grpc
 import pytest
-from federation.events.aspects import DESIRED_STATE, ENROLLMENT, LINK_STATE, POLICY, TRUST_CHAIN
 
 from controller.config.moved import after_moves, read_moves
 from controller.features.moves import switch
@@ -16,6 +15,7 @@ from controller.features.moves.switch import complete_switch
 from controller.fleet.facts import exists, home_of
 from controller.fleet.supply.release_index import ReleaseIndex
 from controller.replica.directory import ReplicaDirectory
+from federation.events.aspects import DESIRED_STATE, ENROLLMENT, LINK_STATE, POLICY, TRUST_CHAIN
 from federation.events.identifiers import Key
 from federation.state.moves import known_moves, move_key, reply_key, reply_to
 from souverix.internal.v1.facts_pb2 import EnrollmentRecord

@@ -6,7 +6,6 @@ from collections.abc import Iterable
 from typing import Any
 
 import pytest
-from federation.events.aspects import ACTUAL_STATE, LINK_STATE
 from google.protobuf.json_format import MessageToDict
 from hypothesis import given
 from hypothesis import strategies as st
@@ -15,6 +14,7 @@ from controller.features.nodes.basic_view import BASIC_FIELDS, fill_basic
 from controller.fleet.facts import timestamp
 from controller.fleet.twin.field_masks import apply_read_mask
 from controller.readmodel.live_columns import LiveColumns
+from federation.events.aspects import ACTUAL_STATE, LINK_STATE
 from federation.events.identifiers import Aspect
 from souverix.cli.commands.fleet.nodes import NODES
 from souverix.cli.output.table import Wide

@@ -4,7 +4,6 @@ from pathlib import Path
 
 import grpc
 import pytest
-from federation.events.aspects import DESIRED_STATE, EXISTENCE
 from google.rpc import code_pb2
 
 from controller.features.nodes.batches import MAX_ITEMS
@@ -15,6 +14,7 @@ from controller.replica.writes import (
     WriteContext,
     item_request_id,
 )
+from federation.events.aspects import DESIRED_STATE, EXISTENCE
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2, node_pb2

@@ -6,7 +6,6 @@ import time
 from pathlib import Path
 
 from federation.events.aspects import LINK_STATE
-
 from federation.events.codec import ASPECTS
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2

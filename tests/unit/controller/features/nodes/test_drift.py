@@ -7,10 +7,10 @@ from typing import Any
 
 import grpc
 import pytest
-from federation.events.aspects import ACTUAL_STATE
 from google.protobuf.field_mask_pb2 import FieldMask
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from federation.events.aspects import ACTUAL_STATE
 from souverix.v1 import domain_pb2, drift_pb2, node_pb2, policy_pb2, reads_pb2
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import refusal

@@ -7,7 +7,6 @@ from typing import Any
 
 import grpc
 import pytest
-from federation.events.aspects import ACTUAL_STATE
 
 from controller.auth.caller import Caller
 from controller.features.commands.targets import matching_nodes
@@ -19,6 +18,7 @@ from controller.readmodel.snapshot import Snapshot
 from controller.rpc import past
 from controller.rpc.paging import encode_token, query_digest
 from federation.errors import NotFound
+from federation.events.aspects import ACTUAL_STATE
 from federation.storage.retention import Superseded, shorten
 from souverix.formatting import enum_field_name
 from souverix.v1 import domain_pb2, history_pb2, lifecycle_pb2, node_pb2

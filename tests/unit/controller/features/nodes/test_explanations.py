@@ -6,8 +6,8 @@ from typing import Any
 
 import grpc
 import pytest
-from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, LINK_STATE
 
+from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, LINK_STATE
 from federation.writes.proposal import Proposal
 from souverix.cli.commands.fleet.drift import field_rows
 from souverix.v1 import (

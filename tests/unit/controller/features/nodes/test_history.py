@@ -8,7 +8,6 @@ from typing import Any
 
 import grpc
 import pytest
-from federation.events.aspects import INVENTORY, LOCAL_EVENT
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from controller.features.nodes.reads import whole_node
@@ -16,6 +15,7 @@ from controller.fleet.twin.freshness import Freshness
 from controller.rpc import past as node_past
 from federation.errors import NotFound
 from federation.events import codec
+from federation.events.aspects import INVENTORY, LOCAL_EVENT
 from federation.events.codec import ASPECTS
 from souverix.v1 import (
     domain_pb2,

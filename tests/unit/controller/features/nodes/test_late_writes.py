@@ -4,9 +4,8 @@ import asyncio
 from functools import partial
 from pathlib import Path
 
-from federation.events.aspects import NODE_SPEC
-
 from controller.pki.signing import Ed25519Signer
+from federation.events.aspects import NODE_SPEC
 from federation.events.codec import ASPECTS
 from federation.events.identifiers import Key
 from federation.state.state import State

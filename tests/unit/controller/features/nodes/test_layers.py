@@ -9,13 +9,13 @@ from typing import Any
 
 import grpc
 import pytest
-from federation.events.aspects import DESIRED_STATE, NODE_ATTEMPTS, POLICY
 from google.protobuf.json_format import MessageToDict
 
 from controller.features.nodes.writes import NodeWrites
 from controller.features.policies.api import PolicyMethods
 from controller.fleet.facts import timestamp
 from federation.errors import FederationError
+from federation.events.aspects import DESIRED_STATE, NODE_ATTEMPTS, POLICY
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2, history_pb2, node_pb2, policy_pb2, rollout_pb2

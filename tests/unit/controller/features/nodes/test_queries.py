@@ -3,9 +3,9 @@ from __future__ import annotations
 import asyncio
 
 import grpc
-from federation.events.aspects import ACTUAL_STATE, LINK_STATE
 
 from controller.scheduling.steady_clock import utc_now
+from federation.events.aspects import ACTUAL_STATE, LINK_STATE
 from souverix.v1 import connectivity_pb2, drift_pb2, node_pb2, policy_pb2, reads_pb2
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import refusal

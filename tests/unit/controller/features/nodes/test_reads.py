@@ -3,9 +3,9 @@ from __future__ import annotations
 import hashlib
 
 import grpc
-from federation.events.aspects import ACTUAL_STATE, AGENT_KEY, INVENTORY, LINK_STATE
 from google.protobuf.field_mask_pb2 import FieldMask
 
+from federation.events.aspects import ACTUAL_STATE, AGENT_KEY, INVENTORY, LINK_STATE
 from federation.events.identifiers import Aspect
 from souverix.v1 import (
     connectivity_pb2,

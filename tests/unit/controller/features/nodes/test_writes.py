@@ -5,10 +5,10 @@ from typing import Any
 
 import grpc
 import pytest
-from federation.events.aspects import NODE_SPEC
 from google.protobuf.field_mask_pb2 import FieldMask
 
 from controller.fleet.twin.configuration_drift import configuration_hash
+from federation.events.aspects import NODE_SPEC
 from federation.events.identifiers import Key
 from souverix.v1 import authority_pb2, domain_pb2, lifecycle_pb2, node_pb2
 from tests.unit.controller.harness import Controller

@@ -9,17 +9,17 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from federation.events.aspects import ACTUAL_STATE, JOIN_TOKEN
 
 from controller.config.sections import AccessSection
 from controller.config.upstream import SyncSection
 from controller.rpc import past
 from controller.rpc.paging import encode_token, query_digest
+from federation.events.aspects import ACTUAL_STATE, JOIN_TOKEN
 from federation.events.identifiers import Key
 from souverix.v1 import conflict_pb2, controller_pb2, node_pb2
-from tests.isolation.neighbours import Neighbours, request_for
 from tests.memory_channel import MemoryLink
 from tests.unit.controller.linked_federation import tree_in
+from tests.unit.controller.neighbours import Neighbours, request_for
 from tools.lab.waiting import until
 
 ZONE = "zone-a"

@@ -5,12 +5,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from federation.events.aspects import EXISTENCE, PLACEMENT
 from google.protobuf import duration_pb2
 
 from controller.sync.bundle.ledger import Ledger
 from controller.sync.peer_view import PeerView
 from federation.errors import InvalidWrite, WrongState
+from federation.events.aspects import EXISTENCE, PLACEMENT
 from federation.events.identifiers import Key
 from federation.sync.lag import SyncDebt
 from federation.sync.phases import Phase

@@ -9,13 +9,13 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from federation.events.aspects import DOMAIN_SPEC
 
 from controller.app import running
 from controller.config.file import load_config
 from controller.config.upstream import SyncSection
 from controller.pki.signing import Ed25519Signer
 from controller.replica.children import children_of
+from federation.events.aspects import DOMAIN_SPEC
 from federation.events.identifiers import Key, Lane
 from federation.writes.domains import DomainDeclaration, declare_domain
 from souverix.trust.certificates import fingerprint, parse_pem

@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from federation.events.aspects import POLICY
 
 from controller.config.sections import ChildSection
 from controller.replica.blobs import BlobStore
@@ -16,6 +15,7 @@ from controller.sync.bundle.exporting import ExportOptions, exporting
 from controller.sync.bundle.importing import MAX_PROPOSALS_IN_FLIGHT, PROPOSED_BYTES
 from controller.sync.bundle.ledger import Ledger
 from controller.sync.bundle.peers import peer_of
+from federation.events.aspects import POLICY
 from federation.events.identifiers import Lane
 from souverix.internal.v1 import bundle_pb2
 from souverix.payloads.files import PayloadStore

@@ -7,13 +7,13 @@ import time
 from pathlib import Path
 
 import pytest
-from federation.events.aspects import POLICY
 
 from controller.errors.exceptions import JournalError
 from controller.features.attention.checks.controllers import DROPS_SHOWN_FOR_MS, EVENTS_DROPPED
 from controller.features.attention.conditions import Condition
 from controller.features.attention.sources import FactSources
 from controller.fleet.attention.rules import Limits
+from federation.events.aspects import POLICY
 from federation.events.identifiers import Key, Lane, Origin, StreamId
 from federation.state.dropped_events import MAX_NAMED
 from federation.state.state import State

@@ -6,7 +6,6 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from federation.events.aspects import NODE_SPEC, STREAM_SEALED
 
 from controller.auth.caller import Caller
 from controller.pki.signing import Ed25519Signer
@@ -17,6 +16,7 @@ from federation.errors import (
     OutOfReach,
     WrongState,
 )
+from federation.events.aspects import NODE_SPEC, STREAM_SEALED
 from federation.events.chain import chain_start, extend, seal
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Key, Lane, Origin, StreamId

@@ -5,9 +5,9 @@ from pathlib import Path
 from typing import Any
 
 import grpc
-from federation.events.aspects import POLICY
 from google.protobuf.field_mask_pb2 import FieldMask
 
+from federation.events.aspects import POLICY
 from souverix.v1 import advice_pb2, authority_pb2, domain_pb2, node_pb2, policy_pb2
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import hand_over, refusal, report, zone_served

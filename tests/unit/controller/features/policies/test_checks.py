@@ -8,16 +8,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from federation.events.aspects import (
-    ARTIFACT,
-    ARTIFACT_VERDICT,
-    EXISTENCE,
-    NODE_ATTEMPTS,
-    NODE_SPEC,
-    POLICY,
-    ROLE_BINDING,
-    SUPPLY_POLICY,
-)
 from google.protobuf.json_format import MessageToDict
 
 from controller.auth.caller import Caller
@@ -35,6 +25,16 @@ from controller.fleet.twin.effective import effective_state, policies_of_node
 from controller.rpc.facts import policy_checks
 from controller.rpc.resources import ResourceMethods
 from federation.errors import WrongState
+from federation.events.aspects import (
+    ARTIFACT,
+    ARTIFACT_VERDICT,
+    EXISTENCE,
+    NODE_ATTEMPTS,
+    NODE_SPEC,
+    POLICY,
+    ROLE_BINDING,
+    SUPPLY_POLICY,
+)
 from federation.events.identifiers import Aspect, Key
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import artifact_pb2, command_pb2, domain_pb2, node_pb2, policy_pb2, rollout_pb2

@@ -9,11 +9,11 @@ from typing import Any
 
 import grpc
 import pytest
-from federation.events.aspects import POLICY
 
 from controller.features.policies import effects
 from controller.fleet.audit.changes import changes_between
 from controller.fleet.twin.effective import effective_state
+from federation.events.aspects import POLICY
 from federation.events.identifiers import Key
 from souverix.trust.secret_values import PREFIX
 from souverix.v1 import policy_pb2

@@ -6,8 +6,8 @@ from typing import Any
 
 import grpc
 import pytest
-from federation.events.aspects import DESIRED_STATE, ROLLOUT
 
+from federation.events.aspects import DESIRED_STATE, ROLLOUT
 from souverix.v1 import node_pb2, policy_pb2, rollout_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.features.lifecycle.node_steps import submit

@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from federation.events.aspects import ARTIFACT, POLICY
 
 from controller.auth.caller import Caller
 from controller.errors.exceptions import AccessDenied
@@ -15,6 +14,7 @@ from controller.features.nodes.writes import NodeWrites
 from controller.features.policies.api import PolicyMethods
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.config_files import add_labels, file_drifts
+from federation.events.aspects import ARTIFACT, POLICY
 from federation.events.identifiers import Key
 from souverix.v1 import artifact_pb2, command_pb2, node_pb2, policy_pb2
 from tests.federation_fixture import ROOT

@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from federation.events.aspects import ACTUAL_STATE
 
 from controller.fleet.rollout.attempts import State
+from federation.events.aspects import ACTUAL_STATE
 from federation.events.identifiers import Key
 from souverix.v1 import node_pb2
 from tests.federation_fixture import ROOT

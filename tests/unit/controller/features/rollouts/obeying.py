@@ -6,12 +6,11 @@ import time
 from functools import partial
 from typing import Any
 
-from federation.events.aspects import ACTUAL_STATE
-
 from controller.fleet.command.desired_state import DesiredStates
 from controller.fleet.facts import timestamp
 from controller.fleet.rollout.attempts import State
 from controller.fleet.twin.configuration_drift import configuration_hash
+from federation.events.aspects import ACTUAL_STATE
 from federation.writes.proposal import Proposal
 from souverix.trust.documents import sha256_digest, struct_of
 from souverix.v1 import artifact_pb2, node_pb2, rollout_pb2

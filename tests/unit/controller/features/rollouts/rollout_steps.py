@@ -8,12 +8,11 @@ from datetime import timedelta
 from functools import partial
 from typing import Any
 
-from federation.events.aspects import ACTUAL_STATE, LINK_STATE
-
 from controller.fleet.facts import timestamp
 from controller.fleet.rollout.attempts import State
 from controller.fleet.rollout.history import attempts_of
 from controller.fleet.twin.effective import effective_state
+from federation.events.aspects import ACTUAL_STATE, LINK_STATE
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import connectivity_pb2, node_pb2, rollout_pb2

@@ -8,7 +8,6 @@ from typing import Any
 
 import grpc
 import pytest
-from federation.events.aspects import EXISTENCE, ROLLOUT, ROLLOUT_ORDER
 
 from controller.errors.exceptions import AccessDenied
 from controller.features.attention.checks.rollouts import check_rollout
@@ -19,6 +18,7 @@ from controller.fleet.facts import timestamp
 from controller.fleet.rollout.demands import declaration_of
 from controller.fleet.rollout.orders import approved, declared, next_revision
 from federation.errors import WrongState
+from federation.events.aspects import EXISTENCE, ROLLOUT, ROLLOUT_ORDER
 from federation.events.codec import ASPECTS
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal

@@ -8,10 +8,10 @@ from typing import Any
 
 import grpc
 import pytest
-from federation.events.aspects import DESIRED_STATE, DOMAIN_SPEC, POLICY
 
 from controller.fleet.layers.attempts import attempts_in
 from federation.errors import WrongState
+from federation.events.aspects import DESIRED_STATE, DOMAIN_SPEC, POLICY
 from federation.events.identifiers import Key
 from souverix.v1 import (
     artifact_pb2,

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import grpc
 import pytest
-from federation.events.aspects import COMMAND, DELIVERY, LINK_STATE
 
 from controller.fleet.connectivity.spectrum import VISIT_COMPLETE
 from controller.fleet.facts import timestamp
 from controller.fleet.rollout.attempts import State
+from federation.events.aspects import COMMAND, DELIVERY, LINK_STATE
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.v1 import (

@@ -8,10 +8,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE
 
 from controller.fleet.facts import timestamp
 from controller.fleet.rollout.attempts import State
+from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE
 from federation.writes.proposal import Proposal
 from souverix.v1 import (
     domain_pb2,

@@ -9,13 +9,13 @@ from typing import Any
 
 import grpc
 import pytest
-from federation.events.aspects import NODE_SPEC
 
 from controller.features.rollouts.content import MAX_DOWNLOADS, ContentAhead
 from controller.fleet.facts import timestamp
 from controller.nodelink.session_states import SessionState
 from controller.sync.bundle.needed import needed_in, payloads_for_undo
 from controller.sync.bundle.payloads import payloads_in
+from federation.events.aspects import NODE_SPEC
 from federation.writes.proposal import Proposal
 from souverix.v1 import artifact_pb2, domain_pb2, node_pb2, rollout_pb2, supply_chain_pb2
 from tests.federation_fixture import ROOT

@@ -8,12 +8,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from federation.events.aspects import DELIVERY, EXISTENCE, NODE_ATTEMPTS, POLICY, POLICY_RANKS
 
 from controller.features.rollouts.following import follow
 from controller.fleet.facts import timestamp
 from controller.fleet.rollout.attempts import State
 from controller.scheduling.steady_clock import wall_clock_ms
+from federation.events.aspects import DELIVERY, EXISTENCE, NODE_ATTEMPTS, POLICY, POLICY_RANKS
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import command_pb2, policy_pb2

@@ -8,11 +8,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE
 
 from controller.features.rollouts import forecast
 from controller.fleet.command.desired_state import DesiredStates
 from controller.fleet.twin.configuration_drift import configuration_hash
+from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE
 from federation.writes.proposal import Proposal
 from souverix.trust.documents import struct_of
 from souverix.v1 import node_pb2, rollout_pb2

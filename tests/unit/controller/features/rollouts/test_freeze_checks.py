@@ -8,7 +8,6 @@ from typing import Any
 
 import grpc
 import pytest
-from federation.events.aspects import ACTUAL_STATE, COMMAND, DOMAIN_SPEC
 
 from controller.errors.exceptions import AccessDenied
 from controller.features.rollouts.api import RolloutMethods
@@ -16,6 +15,7 @@ from controller.fleet.command.desired_state import DesiredStates
 from controller.fleet.facts import timestamp
 from controller.fleet.rollout.demands import declaration_of
 from controller.scheduling.steady_clock import wall_clock_ms
+from federation.events.aspects import ACTUAL_STATE, COMMAND, DOMAIN_SPEC
 from federation.events.identifiers import Key
 from souverix.v1 import command_pb2, domain_pb2, node_pb2, rollout_pb2
 from tests.federation_fixture import ROOT

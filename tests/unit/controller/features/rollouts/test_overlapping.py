@@ -9,7 +9,6 @@ from pathlib import Path
 
 import grpc
 import pytest
-from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, ROLLOUT_ATTEMPT, ROLLOUT_ORDER
 from google.protobuf.json_format import MessageToDict
 
 from controller.fleet.command.desired_state import DesiredStates
@@ -17,6 +16,7 @@ from controller.fleet.facts import timestamp
 from controller.fleet.rollout.attempts import State
 from controller.fleet.rollout.demands import declaration_of
 from controller.fleet.rollout.laying import MAX_ATTEMPTS
+from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, ROLLOUT_ATTEMPT, ROLLOUT_ORDER
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2

@@ -10,7 +10,6 @@ from unittest.mock import patch
 
 import grpc
 import pytest
-from federation.events.aspects import DESIRED_STATE, EXISTENCE
 
 from controller.features.attention.checks.rollouts import ROLLOUT_HELD, check_rollout
 from controller.features.attention.fact_check import CheckContext
@@ -19,6 +18,7 @@ from controller.features.rollouts.reconciler import RolloutReconciler
 from controller.features.rollouts.run import Run
 from controller.fleet.attention.rules import Limits
 from controller.fleet.rollout.attempts import State
+from federation.events.aspects import DESIRED_STATE, EXISTENCE
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2

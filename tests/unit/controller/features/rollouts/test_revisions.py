@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from federation.events.aspects import ACTUAL_STATE, LINK_STATE, NODE_ATTEMPTS
 from google.protobuf.json_format import MessageToDict
 
 from controller.fleet.command.desired_state import DesiredStates
@@ -17,6 +16,7 @@ from controller.fleet.facts import timestamp
 from controller.fleet.rollout.attempts import State
 from controller.fleet.rollout.laying import MAX_ATTEMPTS
 from controller.fleet.twin.configuration_drift import configuration_hash
+from federation.events.aspects import ACTUAL_STATE, LINK_STATE, NODE_ATTEMPTS
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import connectivity_pb2, domain_pb2, node_pb2, rollout_pb2

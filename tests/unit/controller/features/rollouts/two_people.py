@@ -8,10 +8,9 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
-from federation.events.aspects import ACTUAL_STATE, LINK_STATE
-
 from controller.config.sections import AccessSection
 from controller.fleet.twin.effective import effective_state
+from federation.events.aspects import ACTUAL_STATE, LINK_STATE
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.v1 import (

@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
-from federation.events.aspects import STREAM_SEALED
 
 from controller.features.secrets.reconciler import SecretKeyReconciler
 from controller.fleet.secret_keys import exclusions, present_key, published_key, wrapped_key
@@ -19,6 +18,7 @@ from controller.pki.domain_keys import DomainKeys
 from controller.pki.secret_delivery import SecretDelivery
 from controller.pki.signing import Ed25519Signer
 from controller.replica.journal import RebuildRequired
+from federation.events.aspects import STREAM_SEALED
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
 from souverix.trust.errors import CertificateRefused

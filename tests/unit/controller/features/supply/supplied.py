@@ -7,9 +7,9 @@ import json
 from collections.abc import Iterator
 from typing import Any
 
-from federation.events.aspects import INVENTORY
 from google.protobuf.field_mask_pb2 import FieldMask
 
+from federation.events.aspects import INVENTORY
 from souverix.v1 import artifact_pb2, node_pb2, observation_pb2
 from tests.unit.controller.features.supply.signers import NOW_MS
 from tests.unit.controller.harness import Controller

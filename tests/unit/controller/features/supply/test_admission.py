@@ -11,6 +11,9 @@ import grpc
 import pytest
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
+from securesystemslib.signer._crypto_signer import CryptoSigner
+
+from controller.fleet.supply.trust import effective_policy, trust_digest
 from federation.events.aspects import (
     ACTUAL_STATE,
     ARTIFACT,
@@ -19,9 +22,6 @@ from federation.events.aspects import (
     INVENTORY,
     SUPPLY_POLICY,
 )
-from securesystemslib.signer._crypto_signer import CryptoSigner
-
-from controller.fleet.supply.trust import effective_policy, trust_digest
 from federation.events.identifiers import Aspect
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import (

@@ -11,7 +11,6 @@ from typing import Any
 
 import grpc
 import pytest
-from federation.events.aspects import SUPPLY_POLICY
 from securesystemslib.signer._crypto_signer import CryptoSigner
 
 from controller.features.supply import artifacts as supply_artifacts
@@ -19,6 +18,7 @@ from controller.features.supply.summaries import sign_summary
 from controller.features.supply.verdict import verify_artifact
 from controller.fleet.supply.trust import effective_policy, trust_digest
 from controller.fleet.supply.verification import Verification
+from federation.events.aspects import SUPPLY_POLICY
 from souverix.v1 import artifact_pb2, authority_pb2
 from tests.unit.controller.features.supply.signers import (
     DAY_MS,

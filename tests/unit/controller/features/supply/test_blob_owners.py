@@ -10,10 +10,10 @@ from typing import Any
 
 import grpc
 import pytest
-from federation.events.aspects import INVENTORY
 
 from controller.replica.blobs import ChunkMissing
 from controller.replica.owners import Owned
+from federation.events.aspects import INVENTORY
 from federation.events.identifiers import Key
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, node_pb2, observation_pb2

@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
-from federation.events.aspects import ACTUAL_STATE
 from securesystemslib.signer._crypto_signer import CryptoSigner
 
 from controller.fleet.facts import timestamp
 from controller.fleet.rollout.attempts import State
+from federation.events.aspects import ACTUAL_STATE
 from souverix.client.software import software_of
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, attention_pb2, drift_pb2, node_pb2, supply_chain_pb2

@@ -7,6 +7,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
+from controller.app import FEATURES
+from controller.fleet.command.desired_state import DesiredStates
+from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.platforms import platform_list_of
+from controller.fleet.supply.releases import MAX_SIGNATURES_BYTES, measured_release
 from federation.events.aspects import (
     ACTUAL_STATE,
     ARTIFACT,
@@ -16,12 +22,6 @@ from federation.events.aspects import (
     ROLLOUT,
     ROLLOUT_ATTEMPT,
 )
-
-from controller.app import FEATURES
-from controller.fleet.command.desired_state import DesiredStates
-from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.fleet.supply.platforms import platform_list_of
-from controller.fleet.supply.releases import MAX_SIGNATURES_BYTES, measured_release
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
 from souverix.trust.documents import sha256_digest

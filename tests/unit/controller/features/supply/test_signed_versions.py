@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
-from federation.events.aspects import ACTUAL_STATE
 
 from controller.fleet.supply.platforms import platform_list_of
+from federation.events.aspects import ACTUAL_STATE
 from federation.events.identifiers import Key
 from souverix.client.software import software_of
 from souverix.trust.documents import sha256_digest

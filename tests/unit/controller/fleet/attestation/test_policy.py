@@ -6,12 +6,12 @@ import itertools
 import random
 from typing import Any
 
-from federation.events.aspects import ATTESTATION_POLICY
 from google.protobuf.duration_pb2 import Duration
 
 from controller.fleet.attestation.baseline import Baseline
 from controller.fleet.attestation.policy import DEFAULT_INTERVAL_MS, appraise, expected_in
 from controller.fleet.attestation.states import Evidence
+from federation.events.aspects import ATTESTATION_POLICY
 from souverix.v1 import attestation_pb2
 from tests.federation_fixture import ROOT, MemoryController, root_controller
 from tests.unit.controller.fleet.attestation.attestations import KEY, said, value

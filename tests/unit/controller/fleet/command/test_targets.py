@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import pytest
-from federation.events.aspects import EXISTENCE, PLACEMENT
 from google.protobuf.struct_pb2 import Struct
 
 from controller.fleet.command.issuing import MAX_COMMAND_BYTES, command_id_of, facts_of
@@ -14,6 +13,7 @@ from controller.fleet.command.targets import (
     resolve,
 )
 from federation.errors import InvalidWrite, NotFound, OutOfReach
+from federation.events.aspects import EXISTENCE, PLACEMENT
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import command_pb2
 from tests.federation_fixture import (

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import pytest
-from federation.events.aspects import COMMAND, COMMAND_CANCEL, DELIVERY
 
 from controller.fleet.command.delivery import Delivery, DeliveryState, Target
 from controller.fleet.command.issuing import facts_of
 from controller.fleet.command.messages import delivery_key, delivery_to_message, view_of
+from federation.events.aspects import COMMAND, COMMAND_CANCEL, DELIVERY
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import command_pb2
 from tests.federation_fixture import (

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from federation.events.aspects import DESIRED_STATE, EXISTENCE, NODE_ATTEMPTS, PLACEMENT, POLICY
 from google.protobuf.json_format import MessageToDict
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -14,6 +13,7 @@ from controller.fleet.layers.attempts import attempts_in
 from controller.fleet.layers.documents import Keys
 from controller.fleet.layers.ranks import MAX_RANKS, VERSION_PATH, next_ranks, ranks_key, ranks_of
 from controller.fleet.twin.effective import effective_state
+from federation.events.aspects import DESIRED_STATE, EXISTENCE, NODE_ATTEMPTS, PLACEMENT, POLICY
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
 from souverix.internal.v1.moves_pb2 import DomainMove

@@ -5,11 +5,11 @@ from __future__ import annotations
 import itertools
 
 import pytest
-from federation.events.aspects import REVOCATION
 
 from controller.fleet.revocation.entries import MAX_CALLERS, Revocations, RevokedCallers
 from controller.fleet.revocation.targets import Issued, is_subject, subject_of, subject_of_identity
 from federation.errors import InvalidWrite
+from federation.events.aspects import REVOCATION
 from federation.writes.due_records import timestamp_caps_due
 from federation.writes.proposal import Proposal
 from souverix.v1 import revocation_pb2

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
+from controller.fleet.twin.configuration_drift import configuration_hash
+from controller.fleet.twin.drift import DriftAnalyzer, NodeDrift
+from controller.fleet.twin.node import find_node
 from federation.events.aspects import (
     ACTUAL_STATE,
     DESIRED_STATE,
@@ -13,10 +16,6 @@ from federation.events.aspects import (
     PLACEMENT,
     POLICY,
 )
-
-from controller.fleet.twin.configuration_drift import configuration_hash
-from controller.fleet.twin.drift import DriftAnalyzer, NodeDrift
-from controller.fleet.twin.node import find_node
 from federation.events.identifiers import Aspect
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import drift_pb2, node_pb2, policy_pb2

@@ -4,15 +4,15 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
-from federation.events.aspects import (
-    ACTUAL_STATE,
-    NODE_SPEC,
-)
 from hypothesis import given
 from hypothesis import strategies as st
 
 from controller.fleet.twin.configuration_drift import configuration_hash
 from controller.fleet.twin.drift import MAX_DETAILS
+from federation.events.aspects import (
+    ACTUAL_STATE,
+    NODE_SPEC,
+)
 from federation.events.clock import wall_ms_of
 from federation.events.identifiers import Key
 from souverix.v1 import drift_pb2, node_pb2

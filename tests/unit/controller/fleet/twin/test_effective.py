@@ -1,10 +1,10 @@
 from __future__ import annotations
 
 import pytest
-from federation.events.aspects import DESIRED_STATE, EXISTENCE, NODE_SPEC, POLICY
 
 from controller.fleet.twin.configuration_drift import configuration_hash
 from controller.fleet.twin.effective import EffectiveState, effective_state, policy_to_follow
+from federation.events.aspects import DESIRED_STATE, EXISTENCE, NODE_SPEC, POLICY
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import drift_pb2, node_pb2, policy_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from federation.events.aspects import LIFECYCLE
-
 from controller.fleet.twin.history import Histories
+from federation.events.aspects import LIFECYCLE
 from federation.writes.due_records import timestamp_caps_due
 from federation.writes.proposal import Proposal
 from souverix.v1 import lifecycle_pb2

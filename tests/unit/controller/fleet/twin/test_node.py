@@ -3,12 +3,12 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from federation.events.aspects import ACTUAL_STATE, EXISTENCE, LINK_STATE, NODE_SPEC, PLACEMENT
 
 from controller.fleet.facts import home_of, timestamp
 from controller.fleet.twin.connectivity import explain_unknown, reported_until_ms
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.node import compose_node, find_node, node_etag
+from federation.events.aspects import ACTUAL_STATE, EXISTENCE, LINK_STATE, NODE_SPEC, PLACEMENT
 from federation.events.codec import ASPECTS
 from federation.events.identifiers import Key
 from federation.writes.placement import move_node

@@ -3,11 +3,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import pytest
-from federation.events.aspects import EXISTENCE, PLACEMENT
 
 from controller.fleet.command.targets import resolve
 from controller.fleet.twin.domain import nodes_in
 from controller.fleet.twin.node_flags import HAS_BLOBS, LIVES_HERE, may_be
+from federation.events.aspects import EXISTENCE, PLACEMENT
 from federation.state.state import State
 from federation.state.table import Aspects
 from federation.storage.stored_writes import pack_aspects, unpack_aspects

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from federation.events.aspects import EXISTENCE, NODE_SPEC, PLACEMENT
-
 from controller.eventlog.port import EMPTY_HASH, hash_after
 from controller.fleet.twin.history import Histories
 from controller.readmodel.store.store import Store
+from federation.events.aspects import EXISTENCE, NODE_SPEC, PLACEMENT
 from federation.events.identifiers import Aspect
 from federation.state.state import State
 from souverix.internal.v1 import event_pb2, facts_pb2

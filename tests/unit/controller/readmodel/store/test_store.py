@@ -7,11 +7,11 @@ import sqlite3
 from pathlib import Path
 
 import pytest
-from federation.events.aspects import NODE_SPEC
 
 import controller.readmodel.store.store as under_test
 from controller.readmodel.store.connections import StoreDamaged, StoreInUse
 from controller.readmodel.store.file import Batch, StoreFile
+from federation.events.aspects import NODE_SPEC
 from federation.events.identifiers import Key
 from souverix.v1 import node_pb2
 from tests.federation_fixture import ROOT, MemoryController

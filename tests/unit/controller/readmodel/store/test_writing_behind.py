@@ -9,11 +9,11 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from federation.events.aspects import EXISTENCE, INVENTORY, LIFECYCLE, LINK_STATE, NODE_SPEC
 
 import controller.readmodel.store.store as under_test
 from controller.fleet.twin.history import MAX_TRANSITIONS
 from controller.fleet.twin.node_flags import EXPIRES, HAS_BLOBS, HAS_LINK, LIVES_HERE, MAY_MOVE
+from federation.events.aspects import EXISTENCE, INVENTORY, LIFECYCLE, LINK_STATE, NODE_SPEC
 from federation.events.identifiers import Key
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import connectivity_pb2, lifecycle_pb2, node_pb2, observation_pb2

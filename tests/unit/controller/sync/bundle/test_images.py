@@ -8,10 +8,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from federation.events.aspects import INVENTORY
 
 from controller.fleet.supply.platforms import payloads_of
 from controller.sync.bundle.payloads import choose
+from federation.events.aspects import INVENTORY
 from federation.events.identifiers import Key
 from souverix.payloads.files import PayloadStore, Piece, Pieces
 from souverix.payloads.transfers import Payloads

@@ -10,7 +10,6 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
-from federation.events.aspects import POLICY
 
 from controller.config.sections import ChildSection
 from controller.errors.exceptions import ServiceError
@@ -20,6 +19,7 @@ from controller.sync.bundle.exporting import ExportOptions, exporting
 from controller.sync.bundle.importing import Importer
 from controller.sync.bundle.ledger import Ledger
 from controller.sync.bundle.peers import peer_of
+from federation.events.aspects import POLICY
 from federation.events.identifiers import Key
 from federation.rules.root_succession import succeed
 from souverix.payloads.files import PayloadStore

@@ -6,10 +6,10 @@ from typing import Any
 
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
-from federation.events.aspects import ACTUAL_STATE
 
 from controller.fleet.facts import timestamp
 from controller.scheduling.steady_clock import wall_clock_ms
+from federation.events.aspects import ACTUAL_STATE
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, node_pb2, vex_pb2
 from tests.advisories import affected, record

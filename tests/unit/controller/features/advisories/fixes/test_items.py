@@ -7,12 +7,12 @@ from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
 import pytest
-from federation.events.aspects import INVENTORY
 
 from controller.features.advisories.fixes.selection import MAX_ITEMS
 from controller.features.alerts.announcements import Announcements
 from controller.features.attention.feed import AttentionFeed
 from controller.features.supply.sboms.index import LiveSboms
+from federation.events.aspects import INVENTORY
 from souverix.console.pages.attention import step_of
 from souverix.internal.v1 import receivers_pb2
 from souverix.payloads.platforms import platform_list

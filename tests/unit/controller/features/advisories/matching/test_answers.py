@@ -10,11 +10,11 @@ from typing import Any
 
 import grpc
 import pytest
-from federation.events.aspects import INVENTORY
 
 from controller.features.advisories.matching.matcher import Matcher
 from controller.scheduling.steady_clock import utc_now
 from controller.telemetry import catalogue
+from federation.events.aspects import INVENTORY
 from federation.events.identifiers import Key
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, domain_pb2, observation_pb2, vex_pb2

@@ -11,11 +11,11 @@ from typing import Any
 
 import grpc
 import pytest
-from federation.events.aspects import INVENTORY
 
 from controller.features import audit
 from controller.features.advisories.feeds.live import LiveFeeds
 from controller.features.advisories.vex import api
+from federation.events.aspects import INVENTORY
 from federation.events.identifiers import Key
 from souverix.console.resources.actions import action_named
 from souverix.trust.documents import sha256_digest

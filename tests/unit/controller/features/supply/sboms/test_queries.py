@@ -8,8 +8,8 @@ import json
 from typing import Any
 
 import grpc
-from federation.events.aspects import INVENTORY
 
+from federation.events.aspects import INVENTORY
 from souverix.v1 import artifact_pb2, node_pb2, observation_pb2
 from tests.unit.controller.features.supply.signers import NOW_MS
 from tests.unit.controller.features.supply.supplied import report

@@ -1,0 +1,27 @@
+"""Fixtures for the console tests: a federation to look at, and a browser."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator
+
+import pytest
+from playwright.sync_api import Browser
+
+from tests.process.console.stage import Stage, staged
+from tools.lab.browser import chromium
+
+
+@pytest.fixture(scope="module")
+def stage(outside: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stage]:
+    """A federation for one module, so that no test depends on which others its worker has run."""
+    with staged(tmp_path_factory.mktemp("stage")) as stage:
+        yield stage
+
+
+@pytest.fixture(scope="module")
+def browser(outside: None) -> Iterator[Browser]:
+    """Chromium. It ends with the module, because its event loop would stop asynchronous tests."""
+    # The same engine without the rest of a browser, which takes processor time for each window and page.
+    with chromium(shutil.which("chromium-headless-shell") or "chromium") as browser:
+        yield browser

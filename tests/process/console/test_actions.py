@@ -1,0 +1,185 @@
+"""The console tells everything about a node, and acts on one node or many, as far as the person's rights go."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack
+from dataclasses import dataclass
+
+import pytest
+
+from souverix.trust.identity import Kind
+from tests.process.console.consoles import Person, console_of
+from tests.process.ctl import Ctl
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
+from tools.lab.link_proxy import LinkProxy
+from tools.lab.waiting import wait_until
+
+TOP, ZONE = "global", "zone"
+GATEWAY = "gateway"
+#: Simulated nodes.
+FIRST, SECOND, THIRD = (f"{ZONE}-n{number}" for number in (1, 2, 3))
+
+#: Short, so that a cut shows within the test. A backlog of two reports is a return.
+CONNECTIVITY = """
+[connectivity]
+autonomous_after_s = 1.0
+replay_backlog = 2
+"""
+
+
+@dataclass
+class Running:
+    ctl: Ctl
+    #: The link of the gateway to its controller.
+    link: LinkProxy
+    operator: Person
+    #: May look, and nothing else.
+    guest: Person
+    #: The operator, at the controller of the zone.
+    local: Person
+
+    def waits_for(self, page: str, expected: str) -> None:
+        wait_until(lambda: expected in self.operator.read(page), f"{expected!r} on {page}")
+
+
+@pytest.fixture(scope="module")
+def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
+    plans = [
+        DomainPlan(TOP, kind="global", level="global", log="sqlite"),
+        DomainPlan(ZONE, TOP, log="sqlite"),
+    ]
+    directory = tmp_path_factory.mktemp("federation")
+    federation = LocalFederation(directory, plans, secured=True, admins=["user:operator"])
+
+    def ctl(domain: str, user: str) -> Ctl:
+        certificate = federation.certificates.leaf(domain, Kind.USER, user)
+        return Ctl(federation.server(domain), SOUVERIX_TLS=str(certificate))
+
+    with LinkProxy(federation.address(ZONE)) as link, federation, ExitStack() as stack:
+        config = federation.config_path(ZONE)
+        config.write_text(config.read_text() + CONNECTIVITY)
+        federation.start_all()
+        federation.start_simulated_agents(ZONE, 3)
+        often = ("--report-interval", "0.1", "--max-report-age", "0.01")
+        federation.start_agent(ZONE, GATEWAY, *often, server=link.endpoint)
+        top = ctl(TOP, "operator")
+        top("create", "role-binding", TOP, "--role", "viewer", "--member", "user:guest")
+        people = [
+            stack.enter_context(console_of(each))
+            for each in (top, ctl(TOP, "guest"), ctl(ZONE, "operator"))
+        ]
+        found = Running(top, link, *people)
+        for node in (FIRST, SECOND, THIRD, GATEWAY):
+            found.waits_for(f"/nodes/{node}", "active")
+        yield found
+
+
+def test_a_node_shows_what_differs_and_who_declared_it(running: Running) -> None:
+    declared = ("--config", "log.level=info", "--config", "log.files=3", "--config", "port=80")
+    running.ctl("create", "policy", f"{ZONE}/base", *declared)
+    running.ctl("command", "apply-desired", FIRST, "--wait")
+    running.ctl("set", "policy", f"{ZONE}/base", "--config", "log.level=debug", *declared[2:])
+    running.waits_for(
+        f"/nodes/{FIRST}", "configuration.log.level debug by policy base of zone why?"
+    )
+    shown = running.operator.read(f"/nodes/{FIRST}")
+    differing, _, same = shown.partition("Other values")
+    assert "configuration.log.files" not in differing
+    assert "configuration.log.files 3 by policy base of zone why? 3" in same
+    assert "apply desired state succeeded" in shown
+    running.waits_for(f"/nodes/{FIRST}", "decided alone")
+    running.ctl("set", "desired-state", FIRST, "--target-version", "2.0")
+    running.waits_for(f"/nodes/{FIRST}", "version 2.0 by user:operator why?")
+
+
+def test_the_packages_of_a_node_can_be_searched(running: Running) -> None:
+    found = running.operator.read(f"/nodes/{FIRST}/packages?name=SSL")
+    assert "Packages: 1 " in found
+    assert "pkg:deb/debian/openssl@" in found
+
+
+def test_a_node_that_returns_shows_how_much_of_its_backlog_has_arrived(running: Running) -> None:
+    page = f"/nodes/{GATEWAY}"
+    running.waits_for(page, "live")
+    running.link.cut()
+    running.waits_for(page, "autonomous for")
+    running.link.heal()
+    wait_until(lambda: "reports have arrived" in running.local.read(page), "the backlog")
+    running.waits_for(page, "live for")
+
+
+def test_many_nodes_get_a_command_after_their_number_was_shown(running: Running) -> None:
+    form = {"domain": TOP, "filter": f"id = {FIRST} OR id = {SECOND}"}
+    assert "2 nodes" in running.operator.read(f"/domains/{TOP}/nodes?filter={form['filter']}")
+    asked = running.operator.ask("ping", **form)
+    assert "2 nodes Domain Get it now" in asked
+    assert f"{ZONE} 2" in asked
+    assert "has changed since" in running.operator.do("ping", **form, previewed="of 1 node")
+    command = running.operator.do("ping", **form)
+    assert "Recorded: Ping" in command
+    running.waits_for(f"/nodes/{SECOND}", "ping succeeded")
+    assert "ping" not in running.operator.read(f"/nodes/{THIRD}")
+
+
+def test_many_nodes_are_quarantined_and_one_is_released(running: Running) -> None:
+    some = {"domain": TOP, "filter": f"id = {SECOND} OR id = {THIRD}"}
+    offered = running.operator.read(f"/nodes/{THIRD}")
+    assert "Release from quarantine: not while it is active" in offered
+    running.operator.do("quarantine", **some)
+    running.waits_for(f"/nodes/{SECOND}", "exit condition: somebody has checked the node")
+    running.waits_for(f"/nodes/{THIRD}", "Quarantine: not while it is quarantined")
+    running.operator.do("release-from-quarantine", name=f"nodes/{THIRD}")
+    running.waits_for(f"/nodes/{THIRD}", "Release from quarantine: not while it is active")
+    again = running.operator.ask("quarantine", **some)
+    assert "1 node " in again
+    assert "Not possible for 1 other: quarantine does not lead on from quarantined" in again
+    running.operator.do("release-from-quarantine", name=f"nodes/{SECOND}")
+
+
+def test_maintenance_begins_for_the_hours_that_the_person_chooses(running: Running) -> None:
+    running.operator.do("enter-maintenance", name=f"nodes/{THIRD}", duration="30m")
+    running.waits_for(f"/nodes/{THIRD}", "(maintenance scheduled) a test, until")
+    running.operator.do("leave-maintenance", name=f"nodes/{THIRD}")
+    running.waits_for(f"/nodes/{THIRD}", "End maintenance, Release from quarantine: not while")
+
+
+def test_who_may_not_act_reads_why(running: Running) -> None:
+    missing = "needs the role operator over domain zone, and user:guest has viewer over global"
+    card = running.guest.read(f"/nodes/{FIRST}")
+    assert f"This {missing}" in card
+    assert "souverixctl" not in card
+    assert missing in running.guest.ask("quarantine", name=f"nodes/{FIRST}")
+    assert missing in running.guest.do("quarantine", name=f"nodes/{FIRST}")
+    assert "quarantined" not in running.operator.read(f"/nodes/{FIRST}")
+    assert "Only an administrator" in running.guest.read(f"/domains/{ZONE}/authority")
+
+
+def test_a_rollout_is_undone_by_another_one(running: Running) -> None:
+    page = f"/domains/{TOP}/rollouts/next"
+    running.ctl("create", "rollout", f"{TOP}/next", "--target-version", "3.0")
+    running.waits_for(page, "Pause rollout")
+    running.operator.do("abort-rollout", name=page.removeprefix("/"))
+    running.waits_for(page, "It has ended for good")
+    for undo in ("next-undone", "next-undone-2"):
+        assert undo in running.operator.do("undo-rollout", name=page.removeprefix("/"))
+
+
+def test_an_approval_is_for_the_content_that_the_page_showed(running: Running) -> None:
+    name = f"domains/{TOP}/rollouts/careful"
+    running.ctl(
+        "create", "rollout", f"{TOP}/careful", "--target-version", "4.0", "--needs-approval"
+    )
+    running.waits_for(f"/{name}", '"target_version": "4.0"')
+    assert "has changed since" in running.operator.ask("approve-rollout", name=name, etag="old")
+    running.ctl("delete", "rollout", f"{TOP}/careful")
+
+
+def test_a_domain_is_handed_over(running: Running) -> None:
+    page = f"/domains/{ZONE}/authority"
+    assert f"{ZONE}-control decides in {ZONE}" in running.operator.read(page)
+    running.operator.do("transfer-authority", domain=ZONE, to=f"{TOP}-control")
+    running.waits_for(page, f"{TOP}-control decides in {ZONE}")
+    running.operator.do("force-transfer", domain=ZONE, to=f"{ZONE}-control")
+    running.waits_for(page, f"{ZONE}-control, by a forced hand-over")

@@ -1,0 +1,143 @@
+"""The console in a real browser: it updates itself, hides no silence, and needs neither scripts nor a mouse."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+from playwright.sync_api import Browser, Page, expect
+
+from tests.process.console.consoles import showing
+from tests.process.console.stage import (
+    CRANE,
+    HARBOUR,
+    HARBOUR_ADMIN,
+    REGION,
+    RELAY,
+    TOP,
+    Stage,
+)
+from tests.process.console.windows import opened
+from tools.lab.browser import PHONE
+from tools.lab.waiting import DEADLINE_S, wait_until
+
+pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
+
+#: Most keys from the beginning of a page to what the keyboard is to reach.
+MAX_KEYS = 100
+
+
+@pytest.fixture
+def page(browser: Browser, stage: Stage) -> Iterator[Page]:
+    with opened(browser, stage.console(HARBOUR_ADMIN)) as page:
+        yield page
+
+
+def test_all_parts_are_in_sight_and_a_phone_has_the_menu_without_scripts(
+    stage: Stage, browser: Browser
+) -> None:
+    with browser.new_context(
+        viewport={"width": 1440, "height": 900}, java_script_enabled=False
+    ) as context:
+        context.set_default_timeout(DEADLINE_S * 1000)
+        page = context.new_page()
+        page.goto(stage.console())
+        for name in ("Health", "Drift by domain", "Needs attention", "Rollouts"):
+            box = page.get_by_role("heading", name=name, level=2).bounding_box()
+            assert box is not None
+            assert box["y"] < 700, name
+        page.set_viewport_size(PHONE)
+        link = page.get_by_role("link", name="Audit log")
+        assert not link.is_visible()
+        page.get_by_role("button", name="Menu").click()
+        link.wait_for()
+
+
+def test_zoom_and_place_outlast_an_update_and_folding(stage: Stage, browser: Browser) -> None:
+    view = "[canvas.firstElementChild.getBoundingClientRect().width / canvas.firstElementChild.width.baseVal.value"
+    view += ", canvas.scrollLeft]"
+    with opened(browser, stage.console()) as page:
+        page.goto(f"/domains/{TOP}/graph")
+        first_zoom, _ = page.evaluate(view)
+        page.locator("#canvas").press("+")
+        touch = page.context.new_cdp_session(page)
+        for kind, spread in (("Start", 40), ("Move", 70), ("Move", 140), ("End", 0)):
+            points = [{"x": 400 + side * spread, "y": 300} for side in (-1, 1) if spread]
+            touch.send("Input.dispatchTouchEvent", {"type": f"touch{kind}", "touchPoints": points})
+        zoom, left = page.evaluate(view)
+        assert zoom == pytest.approx(2.5 * first_zoom, rel=0.01)
+        page.mouse.move(500, 300)
+        page.mouse.down()
+        page.mouse.move(440, 300, steps=2)
+        page.mouse.up()
+        edge = f"{REGION}-n1 {REGION}-n3 --type control --id drawn"
+        stage.run(f"create relationship {edge}", REGION)
+        try:
+            expect(page.locator(".key").first).to_contain_text("control")
+            assert page.evaluate(view) == pytest.approx([zoom, left + 60], rel=0.01)
+        finally:
+            stage.run(f"delete relationship {REGION}/drawn", REGION)
+        page.get_by_label(f"Fold {HARBOUR}").press("Enter")
+        expect(page.get_by_label(f"Unfold {HARBOUR}")).to_be_focused()
+        expect(page.locator("#canvas")).not_to_contain_text(RELAY)
+        assert page.evaluate(view)[0] == pytest.approx(zoom, rel=0.01)
+
+
+def test_the_keyboard_leads_to_an_action_without_scripts(browser: Browser, stage: Stage) -> None:
+    def acknowledged() -> str:
+        return str(stage.run("get attention --state acknowledged", HARBOUR))
+
+    reason = "somebody is on the way"
+    with opened(browser, stage.console(HARBOUR_ADMIN), scripts=False) as page:
+        page.keyboard.press("Tab")
+        expect(page.get_by_text("Skip to content")).to_be_focused()
+        for name, text in (("Attention", ""), ("Acknowledge", ""), ("reason", reason)):
+            _reach(page, name)
+            page.keyboard.type(text)
+            with page.expect_event("load"):
+                page.keyboard.press("Enter")
+        wait_until(lambda: reason in acknowledged(), "the acknowledged item")
+        page.goto(f"/domains/{HARBOUR}/attention?state=marked")
+        page.get_by_role("link", name="Open again").click()
+        page.get_by_role("button", name="Open again").click()
+        wait_until(lambda: reason not in acknowledged(), "the item is open again")
+
+
+def _reach(page: Page, name: str) -> None:
+    """Goes from one element to the next until that with this text or name."""
+    for _ in range(MAX_KEYS):
+        if (
+            page.evaluate("document.activeElement.name || document.activeElement.textContent")
+            == name
+        ):
+            return
+        page.keyboard.press("Tab")
+    raise AssertionError(f"the keyboard does not reach {name!r}")
+
+
+def test_a_change_appears_by_itself(page: Page, stage: Stage) -> None:
+    page.goto(f"/nodes/{CRANE}")
+    stage.run(f"label node {CRANE} paint=orange", HARBOUR)
+    expect(page.get_by_text("orange").first).to_be_visible()
+    stage.run(f"label node {CRANE} paint-", HARBOUR)
+
+
+def test_a_page_is_marked_as_old_when_the_console_has_ended(browser: Browser, stage: Stage) -> None:
+    with browser.new_context() as context:
+        page = context.new_page()
+        with showing(stage.ctl()) as address:
+            page.goto(address)
+            note = page.get_by_text("The console itself does not answer")
+            expect(note).to_be_hidden()
+        expect(note).to_be_visible()
+
+
+def test_eight_windows_load_and_stay_up_to_date(stage: Stage, browser: Browser) -> None:
+    with browser.new_context(viewport=PHONE) as context:
+        context.set_default_timeout(DEADLINE_S * 1000)
+        for _ in range(8):
+            context.new_page().goto(stage.console(HARBOUR_ADMIN))
+        stage.run(f"create domain eighth --parent {HARBOUR}", HARBOUR)
+        for page in context.pages:
+            page.get_by_role("link", name="eighth").wait_for()
+        stage.run("delete domain eighth", HARBOUR)

@@ -1,0 +1,235 @@
+"""The console shows a real controller's fleet, and changes it only after a confirmation."""
+
+from __future__ import annotations
+
+import html
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from pathlib import Path
+
+import httpx
+import pytest
+
+from souverix.client import Client, Context
+from souverix.v1 import domain_pb2
+from tests.process.console.consoles import fields_in, http_client, showing, text_of, wait_for_update
+from tests.process.ctl import Ctl
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
+from tools.lab.waiting import wait_until
+
+TOP = "global"
+ROLLOUT = f"{TOP}/gateway"
+ROLLOUT_PAGE = f"/domains/{TOP}/rollouts/gateway"
+
+
+@dataclass
+class Running:
+    federation: LocalFederation
+    ctl: Ctl
+    #: The address with the key.
+    address: str
+
+    @contextmanager
+    def browser(self) -> Iterator[httpx.Client]:
+        """A browser that has opened the address."""
+        with http_client(self.address) as browser:
+            browser.get(self.address)
+            yield browser
+
+    def state(self) -> str:
+        shown = self.ctl("get", "rollout", ROLLOUT, "-o", "json").json["rollout"]
+        return str(shown.get("state", "")).removeprefix("ROLLOUT_STATE_")
+
+
+@pytest.fixture(scope="module")
+def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
+    plans = [DomainPlan(TOP, kind="global", level="global", log="sqlite")]
+    with LocalFederation(tmp_path_factory.mktemp("federation"), plans) as federation:
+        federation.start_all()
+        ctl = Ctl(federation.server(TOP))
+        for node in ("n1", "n2"):
+            ctl("create", "node", node)
+        ctl("create", "policy", f"{TOP}/base", "--target-version", "2.0")
+        ctl("create", "rollout", ROLLOUT, "--target-version", "2.0")
+        with showing(ctl) as address:
+            yield Running(federation, ctl, address)
+
+
+def test_only_the_person_with_the_key_gets_in(running: Running) -> None:
+    host = running.address.partition("?")[0]
+    assert httpx.get(host).status_code == 403
+    assert httpx.get(f"{host}live").status_code == 403
+    assert httpx.get(host, headers={"Host": "example.org"}).status_code == 400
+    opened = httpx.get(running.address)
+    assert opened.headers["location"] == "/"
+    assert "HttpOnly" in opened.headers["set-cookie"]
+    assert "SameSite=strict" in opened.headers["set-cookie"]
+
+
+@pytest.mark.parametrize(
+    ("page", "expected"),
+    [
+        ("/", "2 nodes"),
+        (f"/domains/{TOP}", f"Decided by{TOP}-control"),
+        (f"/domains/{TOP}", "Conflict strategy"),
+        (f"/domains/{TOP}", "last write wins"),
+        (f"/domains/{TOP}/nodes?filter=id+%3D+n1", "1 node in"),
+        (f"/domains/{TOP}/nodes?by=mode", "Nodes by connectivity"),
+        (f"/domains/{TOP}/attention", "Needs attention"),
+        (f"/domains/{TOP}/conflicts", "None are open"),
+        (f"/domains/{TOP}/graph", "2 nodes"),
+        (f"/domains/{TOP}/software", "Who runs a package?"),
+        (f"/domains/{TOP}/software?purl=pkg:deb/debian/openssl", "For 2 this is not known"),
+        (ROLLOUT_PAGE, "What you can do"),
+        ("/nodes/n1", "Desired and actual"),
+        ("/nodes/n1/why?field=target_version", "base"),
+        ("/find?q=n2", "n2"),
+        ("/find?q=n", "n2"),
+        ("/find?q=1", "n1"),
+    ],
+)
+def test_every_page_shows_the_fleet_without_scripts(
+    running: Running, page: str, expected: str
+) -> None:
+    with running.browser() as browser:
+        shown = browser.get(page)
+    assert shown.status_code == 200
+    assert expected in re.sub(r"<[^>]+>", "", shown.text)
+    assert "unsafe" not in shown.headers["content-security-policy"]
+
+
+def test_sums_lead_to_the_nodes_that_were_counted(running: Running) -> None:
+    with running.browser() as browser:
+        page = browser.get(f"/domains/{TOP}/nodes?by=id&filter=id+!=+n2")
+        assert "has no groups" in page.text
+        page = browser.get(f"/domains/{TOP}/nodes?by=component_type&filter=id+!=+n2")
+        link = re.search(r'<a href="([^"]*)">not known</a>', page.text)
+        assert link is not None
+        counted = browser.get(str(page.url.join(html.unescape(link[1]))))
+    assert "1 node in" in re.sub(r"<[^>]+>", "", counted.text)
+
+
+def test_all_pages_that_a_page_of_the_past_leads_to_are_of_the_same_time(running: Running) -> None:
+    running.ctl("create", "node", "gone")
+    at = datetime.now(UTC).replace(microsecond=0) + timedelta(seconds=1)
+    wait_until(lambda: datetime.now(UTC) > at, "the next second, since pages show whole ones")
+    then = f"{at:%Y-%m-%dT%H:%M:%S}"
+    running.ctl("delete", "node", "gone")
+    shown: dict[str, str] = {}
+    with running.browser() as browser:
+        links = {"/": f"/?at={then}"}
+        while left := links.keys() - shown.keys():
+            path = left.pop()
+            page = browser.get(links[path])
+            assert page.status_code == 200, page.url
+            assert f"This is the past, as known at {at.day} {at:%b %Y, %H:%M} UTC" in page.text, (
+                page.url
+            )
+            assert "/do/" not in page.text
+            shown[path] = page.text
+            found = re.findall(r'<a (?!class="(?:now|theme|skip)")[^>]*href="([^"]*)"', page.text)
+            for link in (page.url.join(html.unescape(each)) for each in found):
+                links.setdefault(link.path, str(link))
+        assert "3 nodes" in re.sub(r"<[^>]+>", "", shown[f"/domains/{TOP}/nodes"])
+        assert "only as it is now" in shown[f"/domains/{TOP}/software"]
+        assert "/nodes/gone" in shown
+        assert "/nodes/gone?at=" in browser.get("/find", params={"q": "gone", "at": then}).text
+        assert browser.get("/nodes/gone").status_code == 404
+
+
+def test_what_is_not_known_of_the_past_is_said(running: Running) -> None:
+    with running.browser() as browser:
+        page = browser.get(f"/domains/{TOP}/attention?at=2001-01-01T00:00")
+    assert page.status_code == 404
+    assert "the log of this controller begins later" in page.text
+    assert f'<a class="now" href="/domains/{TOP}/attention">Back to now</a>' in page.text
+
+
+def test_a_wrong_address_is_explained(running: Running) -> None:
+    with running.browser() as browser:
+        assert browser.get("/nodes/nobody").status_code == 404
+        assert browser.get("/nodes/n1?at=yesterday").status_code == 400
+        assert browser.get("/nodes/n1?at=2100-01-01T00:00").status_code == 400
+        assert browser.get("/find?q=n1?at=yesterday").status_code == 200
+        assert "This is not possible now" in browser.get("/do/pause-rollout").text
+        wait_for_update(browser, "/nodes/n1?at=yesterday", "Invalid isoformat")
+
+
+def test_an_open_page_shows_a_change(running: Running) -> None:
+    with running.browser() as browser:
+        assert "2.7" not in wait_for_update(browser, "/nodes/n1", "Desired and actual")
+        running.ctl("set", "desired-state", "n1", "--target-version", "2.7")
+        wait_for_update(browser, "/nodes/n1", "2.7")
+
+
+def test_an_action_is_done_only_after_its_confirmation(running: Running) -> None:
+    wait_until(lambda: running.state() == "RUNNING", "the rollout")
+    form = {"name": f"domains/{TOP}/rollouts/gateway", "back": ROLLOUT_PAGE}
+    with running.browser() as browser:
+        asked = browser.get("/do/pause-rollout", params=form)
+        assert "No further node is updated" in asked.text
+        form = fields_in(asked)
+        browser.post("/do/pause-rollout", data={**form, "token": "wrong"})
+        assert running.state() == "RUNNING"
+        done = browser.post("/do/pause-rollout", data=form)
+        assert done.url.path == ROLLOUT_PAGE
+        assert 'role="status"' in done.text
+        assert 'role="status"' not in browser.get(ROLLOUT_PAGE).text
+    wait_until(partial(_is_paused, running), "the pause")
+    refused = {**form, "name": "domains/nowhere/rollouts/gateway"}
+    with running.browser() as browser:
+        assert "This is not possible now" in browser.get("/do/pause-rollout", params=refused).text
+
+
+def _is_paused(running: Running) -> bool:
+    return running.state() == "PAUSED"
+
+
+def test_a_page_says_when_the_controller_is_gone_and_keeps_what_was_known(tmp_path: Path) -> None:
+    plans = [DomainPlan(TOP, kind="global", level="global", log="sqlite")]
+    with LocalFederation(tmp_path, plans) as federation:
+        federation.start_all()
+        ctl = Ctl(federation.server(TOP), SOUVERIX_RETRY_FOR="1s")
+        with showing(ctl) as address:
+            opened = Running(federation, ctl, address).browser()
+            with opened as browser:
+                wait_for_update(browser, "/", "How to begin")
+                federation.processes[f"{TOP}/r1"].stop()
+                assert "How to begin" in wait_for_update(browser, "/", "controller does not answer")
+
+
+def test_the_heat_map_of_many_domains_is_paged_and_complete(running: Running) -> None:
+    with Client(Context(server=running.federation.address(TOP))) as client:
+        for parent, names in ((TOP, ["hub"]), ("hub", [f"spoke-{n}" for n in range(12)])):
+            for name in names:
+                client.call(domain_pb2.CreateDomainRequest(domain_id=name, spec={"parent": parent}))
+    with running.browser() as browser:
+        assert "Domains 1 to 10 of 14" in text_of(browser.get("/"))
+        assert browser.get("/?export=page").text.count("spoke-") == 12
+        page = browser.get("/?below=directly").text
+    assert "/domains/hub" in page
+    assert "/domains/spoke-1" not in page
+
+
+@pytest.mark.parametrize(
+    ("form", "reason"),
+    [
+        (f"add-node?domain={TOP}", f"The controller of {TOP} has no certificate authority"),
+        (f"add-node?domain={TOP}&node=My+Pump", "Name of the node 'My Pump' is no id"),
+        ("approve-enrollment", "Nothing is chosen"),
+        (
+            f"start-rollout?domain={TOP}&id=r&target-version=3&filter=n1",
+            "Nodes Filter, position 1: 'n1' is not a field",
+        ),
+    ],
+)
+def test_a_first_mistake_is_explained_in_its_place(
+    running: Running, form: str, reason: str
+) -> None:
+    with running.browser() as browser:
+        assert reason in text_of(browser.get(f"/do/{form}"))

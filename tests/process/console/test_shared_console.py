@@ -1,0 +1,270 @@
+"""A shared console: people sign in, and each sees and does what their own roles allow."""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+import httpx
+import pytest
+from playwright.sync_api import Browser
+
+from souverix.trust.files import IDENTITY_FILE, ROOTS_FILE
+from souverix.trust.identity import Kind
+from tests.process.console.consoles import fields_in, http_client, wait_for_update
+from tests.process.ctl import Ctl
+from tests.process.oidc_provider import CLIENT, SECRET, OidcProvider
+from tests.processes import accepts_connections
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
+from tools.lab.processes import free_port
+from tools.lab.waiting import DEADLINE_S, wait_until
+
+TOP = "global"
+#: Groups of each person. The first is domain-admin, the second viewer.
+PEOPLE = {"alice": ["noc"], "bob": ["guests"], "mallory": []}
+ROLLOUT = {"name": f"domains/{TOP}/rollouts/gateway", "back": "/"}
+PAUSE = "/do/pause-rollout"
+
+
+@dataclass
+class Shared:
+    """A running console and its provider."""
+
+    url: str
+    roots: Path
+    provider: OidcProvider
+    ctl: Ctl
+    log: Path
+
+    @contextmanager
+    def browser(self, person: str = "") -> Iterator[httpx.Client]:
+        """A browser, in which the person has signed in."""
+        with http_client(self.url, self.roots) as browser:
+            if person:
+                sign_in(browser, person)
+            yield browser
+
+
+def sign_in(browser: httpx.Client, person: str, back: str = "/theme") -> httpx.Response:
+    """Signs in, and returns the page to which this leads."""
+    return browser.get(provider_page(browser, person, back))
+
+
+def provider_page(browser: httpx.Client, person: str, back: str = "/") -> str:
+    """Begins to sign in, and returns the provider's page, where the person has entered their name."""
+    begun = browser.get("/sign-in", params={"back": back}, follow_redirects=False)
+    return f"{begun.headers['location']}&user={person}"
+
+
+def form_token(page: httpx.Response) -> str:
+    found = re.search(r'name="token" value="(\w+)"', page.text)
+    assert found is not None
+    return found[1]
+
+
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shared]:
+    directory = tmp_path_factory.mktemp("federation")
+    people_address, port = f"127.0.0.1:{free_port(taken=())}", free_port(taken=())
+    url = f"https://127.0.0.1:{port}"
+    plans = [DomainPlan(TOP, kind="global", level="global", log="sqlite")]
+    federation = LocalFederation(directory, plans, secured=True, admins=["user:operator"])
+    with OidcProvider(f"{url}/signed-in", PEOPLE) as provider, federation:
+        config = federation.config_path(TOP)
+        listen = f'[listen]\npeople_address = "{people_address}"'
+        config.write_text(
+            config.read_text().replace("[listen]", listen)
+            + f'[access.oidc]\nname = "corp"\nissuer = "{provider.issuer}"\n'
+            f'audience = "{CLIENT}"\n'
+        )
+        federation.start_all()
+        operator = federation.certificates.leaf(TOP, Kind.USER, "operator")
+        ctl = Ctl(
+            federation.server(TOP),
+            SOUVERIX_TLS=str(operator),
+            SSL_CERT_FILE=str(operator / ROOTS_FILE),  # for the console's certificate
+        )
+        ctl("create", "node", "n1")
+        ctl("create", "policy", f"{TOP}/base", "--target-version", "2.0")
+        ctl("create", "rollout", f"{TOP}/gateway", "--target-version", "2.0")
+        ctl("create", "role-binding", TOP, "--role", "domain-admin", "--member", "group:noc@corp")
+        ctl("create", "role-binding", TOP, "--role", "viewer", "--member", "group:guests@corp")
+        certificate = federation.certificates.leaf(TOP, Kind.CONTROLLER, "console")
+        identity, roots = certificate / IDENTITY_FILE, certificate / ROOTS_FILE
+        secret = directory / "secret"
+        secret.write_text(f"{SECRET}\n")
+        settings = directory / "console.toml"
+        settings.write_text(
+            f'public_url = "{url}"\nlisten = "127.0.0.1:{port}"\n'
+            f'[tls]\ncertificate = "{identity}"\nkey = "{identity}"\n'
+            f'[controller]\naddresses = ["{people_address}"]\nca = "{roots}"\n'
+            f'[sign_in]\nissuer = "{provider.issuer}"\nclient_id = "{CLIENT}"\n'
+            f'client_secret_file = "{secret}"\nscopes = ["profile", "offline_access"]\n'
+        )
+        command = [sys.executable, "-m", "souverix.console.main", "run", "--config", str(settings)]
+        program = federation.start_program("console", command)
+        wait_until(lambda: accepts_connections(port), "the console")
+        yield Shared(url, roots, provider, ctl, program.log_path)
+
+
+def test_signing_in_leads_back_to_the_page(shared: Shared) -> None:
+    with shared.browser() as browser:
+        refused = browser.get("/nodes/n1?at=")
+        assert refused.status_code == 403
+        assert "n1" not in re.sub(r"<[^>]+>", "", refused.text)
+        link = re.search(r'href="(/sign-in[^"]+)"', refused.text)
+        assert link is not None
+        begun = browser.get(link[1], follow_redirects=False)
+        page = browser.get(f"{begun.headers['location']}&user=alice")
+        assert page.url == f"{shared.url}/nodes/n1?at="
+        assert "Desired and actual" in page.text
+        assert "Sign out alice" in page.text
+
+
+def test_a_session_is_safe_in_its_cookie(shared: Shared) -> None:
+    with shared.browser() as browser:
+        answer = browser.get(provider_page(browser, "alice"), follow_redirects=False)
+        back = answer.headers["location"]
+        cookies = browser.get(back, follow_redirects=False).headers.get_list("set-cookie")
+        session = next(cookie for cookie in cookies if cookie.startswith("__Host-session="))
+        for attribute in ("HttpOnly", "Secure", "SameSite=lax", "Path=/"):
+            assert attribute in session
+        assert ".eyJ" not in "".join(cookies), "tokens stay in the console"
+        assert browser.get(back).status_code == 403, "the answer of the provider is used once"
+    assert ".eyJ" not in shared.log.read_text()
+
+
+def test_an_answer_for_another_browser_is_refused(shared: Shared) -> None:
+    with shared.browser() as mine, shared.browser() as other:
+        answer = mine.get(provider_page(mine, "mallory"), follow_redirects=False)
+        for _ in range(2):
+            refused = other.get(answer.headers["location"])
+            assert "it was not begun in this browser" in refused.text
+            provider_page(other, "alice")
+        assert other.get("/").status_code == 403
+
+
+def test_a_token_of_another_sign_in_is_refused(
+    shared: Shared, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(shared.provider, "nonce", "another")
+    with shared.browser() as browser:
+        assert "that of another sign-in" in sign_in(browser, "alice").text
+        assert browser.get("/").status_code == 403
+
+
+def test_who_is_refused_by_the_provider_is_told_so(shared: Shared) -> None:
+    with shared.browser() as browser:
+        assert "the provider refuses: access_denied" in sign_in(browser, "nobody").text
+
+
+def test_people_see_and_do_what_their_own_roles_allow(shared: Shared) -> None:
+    with (
+        shared.browser("alice") as alice,
+        shared.browser("bob") as bob,
+        shared.browser("mallory") as mallory,
+    ):
+        # In this order, and at the same address: nobody gets a page that was made for somebody else.
+        for browser, status in ((alice, 200), (mallory, 403), (bob, 200), (mallory, 403)):
+            page = browser.get("/nodes/n1")
+            assert (page.status_code, "Desired and actual" in page.text) == (status, status == 200)
+        wait_for_update(mallory, "/nodes/n1", "You may not see this")
+        assert mallory.get("/find?q=n1").status_code == 403
+        assert "This is not possible now" in bob.get(PAUSE, params=ROLLOUT).text
+        assert "This is not possible now" not in alice.get(PAUSE, params=ROLLOUT).text
+
+
+def test_a_form_of_another_site_does_nothing(shared: Shared) -> None:
+    def written() -> list[str]:
+        """What the audit log says that alice has changed."""
+        entries = shared.ctl("get", "audit", "--outcome", "allowed", "-o", "json").json["entries"]
+        records = (entry["record"] for entry in entries)
+        return [each["action"] for each in records if each["principal"] == "oidc:alice@corp"]
+
+    with shared.browser("alice") as alice, shared.browser("bob") as bob:
+        form = fields_in(alice.get(PAUSE, params=ROLLOUT))
+        for wrong in ("", form_token(bob.get("/"))):
+            asked = alice.post(PAUSE, data={**form, "token": wrong})
+            assert "No further node is updated" in asked.text
+            alice.post("/sign-out", data={"token": wrong})
+            assert alice.get("/").status_code == 200
+        assert written() == []
+        alice.post(PAUSE, data=form)
+        assert written() == ["souverix.v1.RolloutService/ControlRollout"]
+
+
+def test_a_form_cannot_fill_the_memory(shared: Shared) -> None:
+    with shared.browser("mallory") as browser:
+        for form in ({"reason": "x" * 300_000}, {str(number): "" for number in range(70)}):
+            assert browser.post(PAUSE, data=form).status_code == 400
+            assert browser.post("/sign-out", data=form).status_code == 400
+
+
+def test_signing_out_ends_this_session_only(shared: Shared) -> None:
+    with shared.browser("alice") as here, shared.browser("alice") as there:
+        left = there.post("/sign-out", data={"token": form_token(there.get("/"))})
+        assert left.status_code == 403
+        assert there.get("/").status_code == 403
+        wait_for_update(here, "/", "Authority in")
+        here.post("/sign-out", data={"token": form_token(here.get("/"))})
+        assert here.get("/live?page=/").status_code == 403
+        assert here.get("/").status_code == 403
+
+
+def test_a_session_lasts_as_long_as_the_provider_renews_its_token(
+    shared: Shared, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(shared.provider, "life_s", 5)
+    monkeypatch.setattr(shared.provider, "not_renewed", ["bob"])
+    with shared.browser("alice") as alice, shared.browser("bob") as bob:
+        wait_until(lambda: bob.get("/").status_code == 403, "the end of the session")
+        assert "Sign in" in bob.get("/nodes/n1").text
+        assert alice.get("/").status_code == 200
+
+
+def test_people_with_a_certificate_come_from_the_command_line(shared: Shared) -> None:
+    printed = shared.ctl("auth", "login", shared.url).out.strip()
+    with shared.browser() as browser, shared.browser() as other:
+        assert "signed in as <strong>operator</strong>" in browser.get(printed).text
+        assert other.post("/enter").status_code == 403, "as if another site had sent a form"
+        assert "Sign out operator" in browser.post("/enter").text
+        assert "Desired and actual" in browser.get("/nodes/n1").text
+        assert "was used already" in other.get(printed).text
+
+
+def test_nobody_comes_with_a_token_that_the_controller_refuses(shared: Shared) -> None:
+    with shared.browser() as browser:
+        for headers in ({}, {"Authorization": "Bearer a.b.c"}):
+            refused = browser.post("/hand-over", headers=headers)
+            assert refused.status_code == 403
+
+
+@pytest.mark.system
+def test_a_real_browser_signs_in_and_leaves_every_page_when_it_signs_out(
+    shared: Shared, browser: Browser
+) -> None:
+    with browser.new_context(ignore_https_errors=True) as context:
+        context.set_default_timeout(DEADLINE_S * 1000)
+        page = context.new_page()
+        page.goto(f"{shared.url}/nodes/n1")
+        page.get_by_role("link", name="Sign in").click()
+        page.locator("[name=user]").fill("alice")
+        page.get_by_role("button").click()
+        page.wait_for_url(f"{shared.url}/nodes/n1")
+        # Its first update comes after the session has ended.
+        late = context.new_page()
+        late.route("**/live*", lambda route: route.abort())
+        with late.expect_request("**/live*"):
+            late.goto(f"{shared.url}/nodes/n1")
+        second = context.new_page()
+        second.goto(shared.url)
+        second.get_by_role("button", name="Sign out alice").click()
+        second.get_by_role("heading", name="Sign in").wait_for()
+        page.get_by_role("heading", name="Sign in").wait_for()
+        late.unroute("**/live*")
+        late.get_by_role("heading", name="Sign in").wait_for()

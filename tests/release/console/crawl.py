@@ -1,0 +1,128 @@
+"""Follows the links of a console, and takes its pages apart."""
+
+from __future__ import annotations
+
+import re
+from collections import deque
+from collections.abc import Iterable, Iterator
+from html.parser import HTMLParser
+
+import httpx
+
+from souverix.console.app import PAGES
+from tests.process.console.stage import HARBOUR, NODE
+
+#: Elements without an end tag.
+_VOID = {"br", "col", "hr", "img", "input", "link", "meta", "wbr"}
+
+#: Elements whose text is not the console's own: the data of users, and the equal command line.
+_DATA = {"code", "pre", "q", "script", "style", "textarea"}
+
+#: Parameters whose values make another kind of page.
+_VIEWS = {"by", "state", "overlay", "chosen", "export"}
+
+#: Pages to which only a form leads.
+_ASKED = (
+    "/find?q=RA",
+    "/find?q=site",
+    "/find?q=ssl",
+    f"/do/create-policy?domain={HARBOUR}&id=winter&config=heater=off",
+    f"/do/start-rollout?domain={HARBOUR}&id=winter&target-version=2.0.0",
+    f"/nodes/{NODE}/packages?name=ssl",
+)
+
+#: Forms with previews of different kinds.
+_FORMS = (
+    "create-policy",
+    "start-rollout",
+    "keep-value",
+    "approve-enrollment",
+    "transfer-authority",
+    "ping",
+)
+
+
+class Document(HTMLParser):
+    """A page, as far as the tests read it."""
+
+    def __init__(self, response: httpx.Response, source: str = "") -> None:
+        super().__init__()
+        self.response = response
+        #: The address of a page with a link to this one.
+        self.source = source
+        self.address = response.url.raw_path.decode()
+        self.links: list[str] = []
+        #: Each element's tag and class.
+        self.elements: set[tuple[str, str]] = set()
+        #: The key and the text of each figure.
+        self.figures: list[tuple[str, str]] = []
+        #: All texts that are not the data of users.
+        self.words: list[str] = []
+        #: Those of them that are neither figures, nor times, nor sentences of the API.
+        self.unmarked: list[str] = []
+        self._open: list[tuple[str, dict[str, str]]] = []
+        if "html" in response.headers.get("content-type", ""):
+            self.feed(response.text)
+
+    def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
+        attributes = {name: value or "" for name, value in attrs}
+        if tag == "a" and "href" in attributes:
+            self.links.append(attributes["href"])
+        self.elements.add((tag, attributes.get("class", "")))
+        if tag not in _VOID:
+            self._open.append((tag, attributes))
+
+    def handle_endtag(self, tag: str) -> None:
+        if tag not in _VOID:
+            assert self._open.pop()[0] == tag, f"{self.address}: </{tag}> ends another element"
+
+    def handle_data(self, data: str) -> None:
+        text = " ".join(data.split())
+        tags = {tag for tag, _ in self._open}
+        if not text or tags & _DATA:
+            return
+        self.words.append(text)
+        keys = [each["data-figure"] for _, each in self._open if "data-figure" in each]
+        is_verbatim = any("verbatim" in each.get("class", "") for _, each in self._open)
+        if keys:
+            self.figures.append((keys[-1], text))
+        elif not is_verbatim and "time" not in tags:
+            self.unmarked.append(text)
+
+
+def crawl(http: httpx.Client) -> Iterator[Document]:
+    """Yields the pages that links lead to from the first screen.
+
+    It follows a link for a new path, or a new parameter of a path. Paths that differ only in numbers count as one.
+    """
+    waiting = deque(("", http.base_url.join(each)) for each in ("/", *_ASKED))
+    seen: set[tuple[str, str]] = set()
+    while waiting:
+        source, url = waiting.popleft()
+        document = Document(http.get(url), source)
+        yield document
+        for link in map(document.response.url.join, dict.fromkeys(document.links)):
+            assert link.netloc == url.netloc, f"{url} leads to another host: {link}"
+            if link.path != "/theme" and (new := _traits(link) - seen):
+                seen |= new
+                waiting.append((document.address, link))
+
+
+def _traits(url: httpx.URL) -> set[tuple[str, str]]:
+    path = re.sub(r"[0-9a-f]*\d[0-9a-f]*", "0", url.path)
+    names = (name + value * (name in _VIEWS) for name, value in url.params.items())
+    return {(path, name) for name in ("", *names)}
+
+
+def samples(pages: Iterable[Document]) -> list[str]:
+    """Returns an address for each page of the console, and some of forms: those with the most kinds of elements."""
+    richest = sorted(pages, key=lambda each: -len(each.elements))
+    left = {each.address: each.response.url.path for each in richest if each.elements}
+    chosen = []
+    for route in (*PAGES, *(f"/do/{each}" for each in _FORMS)):
+        pattern = re.sub(r"{\w+}", "[^/]+", route)
+        found = [address for address, path in left.items() if re.fullmatch(pattern, path)]
+        assert found, f"no link leads to {route}"
+        chosen.append(found[0])
+        left = {address: path for address, path in left.items() if address not in found}
+    return chosen

@@ -1,0 +1,215 @@
+"""What holds for every page that links lead to: for one zone's administrator at each level, also during a cut."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from datetime import UTC, datetime
+from functools import cache
+from typing import Literal, NamedTuple
+
+import httpx
+import pytest
+from axe_playwright_python.base import AXE_SCRIPT
+from playwright.sync_api import Browser, ViewportSize, expect
+
+from souverix.client import Client
+from souverix.v1 import audit_pb2
+from tests.process.console.stage import (
+    ADMIN,
+    HARBOUR,
+    HARBOUR_ADMIN,
+    MINE_ADMIN,
+    REGION,
+    TOP,
+    Stage,
+)
+from tests.process.console.windows import opened
+from tests.release.console.crawl import Document, crawl, samples
+from tests.release.console.figures import MESSAGES, Figures, agrees
+from tools.lab.browser import PHONE, WIDE
+from tools.lab.waiting import DEADLINE_S, wait_until
+
+#: Who looks, at which controller, and whether the harbour is cut off.
+VISITS = {
+    "fleet": (ADMIN, TOP, False),
+    "zone at the top": (HARBOUR_ADMIN, TOP, False),
+    "zone at the region": (HARBOUR_ADMIN, REGION, False),
+    "zone": (HARBOUR_ADMIN, HARBOUR, False),
+    "zone cut off": (HARBOUR_ADMIN, HARBOUR, True),
+}
+
+#: The last word of each value of the API's enums, such as LIVE, without acronyms.
+CONSTANTS = {word for name in MESSAGES for word in re.findall(r"\w_([A-Z]{4,})$", name)} - {
+    "SBOM",
+    "SPDX",
+    "OIDC",
+    "JSON",
+}
+
+#: An enum's value, an ISO time, a full resource name, a command, or what Python prints.
+FOR_MACHINES = re.compile(
+    rf"\b([A-Z]+_[A-Z_]+|{'|'.join(CONSTANTS)})\b|\d\d-\d\d-\d\dT\d\d"
+    r"|\b(domains|nodes|controllers)/\w|souverixctl|\['|\{'"
+)
+
+#: A number that stands alone, a share, or a number of things in the fleet.
+COUNT = re.compile(
+    r"^\d[\d,]*$|\d %|(?<![\w.:-])\d[\d,]* (of|node|domain|item|rollout|conflict|relay|package|event|polic)"
+)
+
+SCREENS: dict[Literal["light", "dark"], ViewportSize] = {"light": WIDE, "dark": PHONE}
+
+#: Returns what keeps people out of a page. All that axe reports would take long to leave the browser.
+BARRIERS = """async () => {
+  const {violations} = await axe.run({resultTypes: ["violations"]});
+  const found = violations.map((each) => `${each.help}: ${each.nodes[0].html}`);
+  return document.documentElement.scrollWidth > innerWidth ? [...found, "wider than the screen"] : found;
+}"""
+
+pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
+
+
+class Visit(NamedTuple):
+    http: httpx.Client
+    client: Client
+    pages: list[Document]
+    #: What the audit log has recorded as refused meanwhile.
+    refusals: list[str]
+
+
+Crawled = Callable[[str], list[Document]]
+
+
+@pytest.fixture(scope="module")
+def crawled(stage: Stage) -> Crawled:
+    """Returns the pages of a visit, and reads them only once."""
+    return cache(lambda name: list(crawl(stage.http(*VISITS[name][:2]))))
+
+
+@pytest.fixture(scope="module", params=VISITS)
+def visit(request: pytest.FixtureRequest, stage: Stage, crawled: Crawled) -> Iterator[Visit]:
+    user, at, is_cut = VISITS[request.param]
+    if is_cut:
+        stage.cut(HARBOUR)
+    http = stage.http(user, at)
+    pages = crawled(request.param)
+    refused = audit_pb2.ListAuditEntriesRequest(
+        domain=at,
+        include_subtree=True,
+        principal=f"user:{user}",
+        outcome=audit_pb2.AUDIT_OUTCOME_DENIED,
+    )
+    refusals = [each.record.message for each in stage.client(ADMIN, at).call(refused).entries]
+    yield Visit(http, stage.client(user, at), pages, refusals)
+    if is_cut:
+        stage.heal(HARBOUR)
+
+
+def _assert_none(faults: Iterable[tuple[str, Document]]) -> None:
+    found = {fault: page.address for fault, page in faults}
+    assert not found, "\n".join(f"{address}: {fault}" for fault, address in found.items())
+
+
+def test_no_link_is_dead(visit: Visit) -> None:
+    _assert_none(
+        (f"{page.response.status_code}, from {page.source}: {page.words[-4:]}", page)
+        for page in visit.pages
+        if not page.response.is_success
+    )
+
+
+def test_every_page_has_the_strict_content_policy(visit: Visit) -> None:
+    for page in (each for each in visit.pages if each.elements):
+        assert "unsafe" not in page.response.headers["content-security-policy"], page.address
+        assert not re.search(r'<[^>]* (style|on[a-z]+)="', page.response.text), page.address
+
+
+def test_no_page_asks_for_what_the_person_may_not_see(visit: Visit) -> None:
+    assert not visit.refusals
+
+
+def test_no_page_has_words_for_machines(visit: Visit) -> None:
+    _assert_none(
+        (text, page) for page in visit.pages for text in page.words if FOR_MACHINES.search(text)
+    )
+
+
+def test_each_count_says_what_it_counts(visit: Visit) -> None:
+    _assert_none(
+        (text, page) for page in visit.pages for text in page.unmarked if COUNT.search(text)
+    )
+
+
+def test_each_figure_is_that_of_the_api(visit: Visit) -> None:
+    # The figures of a form are those of its dry run. The tests of forms and jobs compare them with the effect.
+    pages = [each for each in visit.pages if each.figures and not each.address.startswith("/do/")]
+    assert pages
+    wrong: list[tuple[str, Document]] = []
+
+    def all_agree() -> bool:
+        """Reads a page again if it differs: the audit log, for one, has grown since."""
+        expected = cache(Figures(visit.client).expected)
+        wrong[:] = [
+            (f"{key} is {expected(key)}, not {text}", page)
+            for page in pages
+            for key, text in page.figures
+            if not agrees(text, expected(key))
+        ]
+        pages[:] = [_read_again(visit.http, each) for each in {page.address for _, page in wrong}]
+        return not wrong
+
+    with suppress(AssertionError):
+        wait_until(all_agree, "the figures")
+    _assert_none(wrong)
+
+
+def _read_again(http: httpx.Client, address: str) -> Document:
+    """A later page belongs to its list as it was. So the list is read again, from its first page to its last."""
+    url = httpx.URL(address)
+    page = Document(http.get(url.copy_remove_param("page")))
+    while "page" in url.params and (links := [a for a in page.links if re.search("[?&]page=", a)]):
+        page = Document(http.get(page.response.url.join(links[0])))
+    return page
+
+
+def test_no_page_keeps_anybody_out(browser: Browser, stage: Stage, crawled: Crawled) -> None:
+    problems = []
+    for user, addresses in ((ADMIN, samples(crawled("fleet"))), (MINE_ADMIN, ["/"])):
+        with opened(browser, stage.console(user)) as page:
+            # A hidden page does not update itself, so it stays the same while it is checked.
+            page.add_init_script("Object.defineProperty(document, 'hidden', {value: true})")
+            page.add_init_script(AXE_SCRIPT)
+            for address in addresses:
+                page.goto(address)
+                for theme, size in SCREENS.items():
+                    page.emulate_media(color_scheme=theme)
+                    page.set_viewport_size(size)
+                    problems += [f"{address}, {theme}: {each}" for each in page.evaluate(BARRIERS)]
+    assert not problems, "\n".join(problems)
+
+
+def test_pages_can_be_read_without_scripts(
+    browser: Browser, stage: Stage, crawled: Crawled
+) -> None:
+    with opened(browser, stage.console(), scripts=False) as page:
+        for address in samples(crawled("fleet")):
+            page.goto(address)
+            expect(page.get_by_role("heading", level=1)).to_be_visible()
+
+
+def test_looking_back_begins_at_the_present(browser: Browser, stage: Stage) -> None:
+    # The field has whole minutes, and nothing is known of a time before the log began.
+    http = stage.http(HARBOUR_ADMIN)
+    wait_until(
+        lambda: http.get(f"/?at={datetime.now(UTC):%Y-%m-%dT%H:%M}").is_success,
+        "a minute that began after the federation",
+        2 * DEADLINE_S,
+    )
+    with opened(browser, stage.console(HARBOUR_ADMIN)) as page:
+        field = page.get_by_label("Look back to")
+        field.focus()
+        expect(field).not_to_have_value("")
+        page.get_by_role("button", name="Show").click()
+        expect(page.get_by_role("status")).to_contain_text("This is the past")

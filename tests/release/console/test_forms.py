@@ -1,0 +1,431 @@
+"""Forms write what their preview and their command say, once, and with the rights of the person."""
+
+from __future__ import annotations
+
+import asyncio
+import html
+import re
+import shlex
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+from google.protobuf.json_format import MessageToDict
+
+from souverix.cli import verbs
+from souverix.cli.kinds import KINDS, MODULES, RESOURCES, all_resources
+from souverix.cli.resources import Resource
+from souverix.client import AsyncClient, BadInput, Context, Refused
+from souverix.console.app import Console, Renderer
+from souverix.console.authentication import KeyAuthenticator
+from souverix.console.pages import logs
+from souverix.console.routes import application
+from souverix.settings.options import option
+from souverix.v1 import audit_pb2, enrollment_pb2, node_pb2, policy_pb2
+from tests.process.console.consoles import fields_in, text_of
+from tests.process.console.stage import (
+    ADMIN,
+    HARBOUR,
+    HARBOUR_ADMIN,
+    MINE,
+    MINE_ADMIN,
+    NODE,
+    REGION,
+    REGION_ADMIN,
+    TOP,
+    VIEWER,
+    Stage,
+)
+from tools.lab.waiting import DEADLINE_S, wait_until
+
+pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
+
+PAUSED = f"domains/{HARBOUR}/rollouts/recalibrate"
+
+NAME = f"domains/{HARBOUR}/policies/trial"
+CREATE, EDIT = f"/do/create-policy?domain={HARBOUR}", f"/do/edit-policy?name={NAME}&back=/{NAME}"
+#: No node has this tag.
+TRIAL = {"id": "trial", "node-tag": "nobody"}
+
+KIOSK = "kiosk-1"
+
+
+@pytest.fixture
+def hana(stage: Stage) -> Iterator[httpx.Client]:
+    yield stage.http(HARBOUR_ADMIN)
+    with suppress(Refused):
+        stage.client(HARBOUR_ADMIN).call(policy_pb2.DeletePolicyRequest(name=NAME))
+
+
+def send(browser: httpx.Client, page: httpx.Response, typed: Any = ()) -> httpx.Response:
+    """Types into the form of a page, and presses its first button."""
+    return browser.post(page.url.path, data=fields_in(page) | dict(typed))
+
+
+def do(browser: httpx.Client, address: str, typed: Any) -> httpx.Response:
+    return send(browser, send(browser, browser.get(address), typed))
+
+
+def spec(stage: Stage) -> Any:
+    with suppress(Refused):
+        reply = stage.client(HARBOUR_ADMIN).call(policy_pb2.GetPolicyRequest(name=NAME))
+        return MessageToDict(reply.policy.spec)
+    return None
+
+
+def command_on(page: httpx.Response) -> list[str]:
+    [line] = re.findall("<code>souverixctl (.*?)</code>", page.text)
+    return shlex.split(html.unescape(line))
+
+
+# Offers and previews. These need the federation as it was staged, so they come first.
+
+
+@pytest.mark.parametrize(
+    ("user", "zone", "at"), [(HARBOUR_ADMIN, HARBOUR, TOP), (MINE_ADMIN, MINE, MINE)]
+)
+def test_a_zone_sees_its_share_and_who_decides(stage: Stage, user: str, zone: str, at: str) -> None:
+    person = stage.person(user, at)
+    assert "codecs" in person.read(f"/domains/{zone}/rollouts")
+    share = person.read(f"/domains/{zone}/rollouts/{REGION}.codecs")
+    assert ("state as of" in share) == (zone == MINE)
+    assert f"{zone}-n" in share
+    assert f"{REGION}-n1" not in share
+    assert f"Only an administrator of {REGION} can pause" in share
+    assert f"of {REGION} can hand {zone} over" in person.read(f"/domains/{zone}/authority")
+
+
+def test_a_rollout_with_too_many_failures_offers_only_what_helps(stage: Stage) -> None:
+    person = stage.person(HARBOUR_ADMIN)
+    page = person.read(f"/{PAUSED}")
+    assert "Why it paused The update of 1 node failed, the limit is 1. " in page
+    buttons = ("Retry rollout", "Allow more failures", "Resume rollout", "Undo rollout")
+    assert [each in page for each in buttons] == [True, True, False, False]
+    assert "it would stay paused" in person.ask("resume-rollout", name=PAUSED)
+    assert "to update" in person.ask("tolerate-failures", name=PAUSED, **{"max-failures": "5"})
+
+
+def test_a_rollout_without_a_target_names_the_fields_to_fill(stage: Stage) -> None:
+    asked = stage.person(HARBOUR_ADMIN).ask("start-rollout", domain=HARBOUR, id="empty")
+    assert "Version The rollout brings its nodes nothing; give “Version”" in asked
+
+
+def test_the_form_of_a_policy_shows_values_and_what_overrules_them(stage: Stage) -> None:
+    shown = stage.person(HARBOUR_ADMIN).ask(
+        "create-policy", domain=HARBOUR, id="unwritten", config="heater=eco\nlimit=1"
+    )
+    assert re.search(r'heater "[^"]+" "eco" buoy-1', shown)
+    assert f"limit The node's own value wins {NODE}" in shown
+
+
+# Writes.
+
+
+def test_the_shown_command_has_the_effect_of_the_form(stage: Stage, hana: httpx.Client) -> None:
+    typed = {
+        "config": "log.level = it's $HOME\r\nports=[1, 2]",
+        "priority": "-3",
+        "enforced": "yes",
+    }
+    preview = send(hana, hana.get(CREATE), TRIAL | typed | {"display-name": "--server=x"})
+    assert spec(stage) is None
+    stage.ctl(HARBOUR_ADMIN)(*command_on(preview))
+    by_command = spec(stage)
+    assert by_command["configuration"] == {"log": {"level": "it's $HOME"}, "ports": [1, 2]}
+    assert "was deleted" in send(hana, hana.get(f"/do/delete-policy?name={NAME}")).text
+    assert "The policy was created" in send(hana, preview, {"reason": "by a form"}).text
+    assert spec(stage) == by_command
+
+
+def test_a_form_that_is_sent_twice_writes_once(stage: Stage, hana: httpx.Client) -> None:
+    preview = send(hana, hana.get(CREATE), TRIAL | {"reason": "a double click"})
+    hana.get(preview.url.path, params=fields_in(preview))
+    assert spec(stage) is None
+    assert [send(hana, preview).url.path for _ in range(2)] == [f"/{NAME}"] * 2
+    entries = stage.run(f"get audit --resource {NAME}", HARBOUR)["entries"]
+    [entry] = [each for each in map(str, entries) if "a double click" in each]
+    assert "console" in entry.lower()
+    assert f"user:{HARBOUR_ADMIN}" in entry
+
+
+def test_what_was_typed_after_the_preview_is_previewed_first(
+    stage: Stage, hana: httpx.Client
+) -> None:
+    preview = send(hana, hana.get(CREATE), TRIAL)
+    assert "Nothing was done yet" in send(hana, preview, {"target-version": "9"}).text
+    assert spec(stage) is None
+
+
+@pytest.mark.parametrize(
+    ("field", "value"),
+    [
+        ("id", "Not Valid"), ("id", "radio"), ("id", "--help"), ("id", ""), ("min-battery", "101"),
+        ("config", "no value"), ("config", "a={"), ("maintenance-window", "sometimes"),
+    ],
+)  # fmt: skip
+def test_a_wrong_value_stays_with_its_reason(hana: httpx.Client, field: str, value: str) -> None:
+    page = send(hana, hana.get(CREATE), TRIAL | {field: value})
+    assert re.findall(r'name="([\w-]+)"[^>]* aria-invalid', page.text) == [field], text_of(page)
+    assert fields_in(page).items() >= (TRIAL | {field: value}).items()
+    assert "previewed" not in fields_in(page)
+
+
+def test_an_edit_writes_only_what_was_changed(
+    stage: Stage, hana: httpx.Client, tmp_path: Path
+) -> None:
+    (tmp_path / "secret").write_text("hunter2")
+    values = (
+        """--config a.b=1 --config 'text="1"' --config 'hosts={"x.y": 1}' --target-component db=2"""
+    )
+    others = (
+        f"--secret key={tmp_path}/secret --priority 4 --min-battery 9 --enforced --node-tag nobody"
+    )
+    stage.run(f"create policy {HARBOUR}/trial {values} {others}", HARBOUR)
+    expected, form = spec(stage), hana.get(EDIT)
+    assert "Nothing changed" in send(hana, form).text
+    config = fields_in(form)["config"]
+    assert config.splitlines() == ["a.b=1", 'hosts={"x.y": 1}', "key=(secret)", 'text="1"']
+    cleared = dict.fromkeys(("priority", "min-battery", "enforced", "target-component"), "")
+    assert "was saved" in do(hana, EDIT, cleared | {"config": config.replace("a.b", "c")}).text
+    expected["configuration"]["c"] = expected["configuration"].pop("a")["b"]
+    for name in ("priority", "enforced", "components", "constraints"):
+        del expected[name]
+    assert {name: value for name, value in spec(stage).items() if value} == expected
+
+
+def test_the_change_of_a_colleague_is_noticed_and_kept(stage: Stage, hana: httpx.Client) -> None:
+    do(hana, CREATE, TRIAL | {"config": "a=1\nb=1"})
+    preview = send(hana, hana.get(EDIT), {"config": "a=2\nb=1"})
+    deletion = hana.get(f"/do/delete-policy?name={NAME}")
+    stage.run(f"set policy {HARBOUR}/trial --config b=3 --priority 7", HARBOUR)
+    assert "has changed since you saw it" in send(hana, deletion).text
+    again = send(hana, preview)
+    assert (
+        "user:ada has changed this policy while you were editing: Configuration, Priority"
+        in again.text
+    )
+    assert spec(stage)["configuration"] == {"a": 1, "b": 3}
+    send(hana, again)
+    assert (spec(stage)["configuration"], spec(stage)["priority"]) == ({"a": 2, "b": 3}, 7)
+
+
+def test_access_is_given_changed_and_taken_away_at_a_site_that_is_cut_off(stage: Stage) -> None:
+    mia, listed = stage.http(MINE_ADMIN), f"/domains/{MINE}/role-bindings"
+    create = f"/do/create-role-binding?domain={MINE}"
+    do(mia, create, {"member": "user:noor", "role": "fleet-admin"})
+    assert "noor" not in mia.get(listed).text
+    name = do(mia, create, {"member": "user:noor", "role": "viewer"}).url.path[1:]
+    do(mia, f"/do/edit-role-binding?name={name}", {"role": "operator"})
+    assert "operator user:noor" in text_of(mia.get(listed))
+    preview = mia.get(f"/do/delete-role-binding?name={name}")
+    assert f"user:noor will lose the role operator in {MINE}" in text_of(preview)
+    send(mia, preview)
+    assert "noor" not in mia.get(listed).text
+
+
+def test_a_refused_preview_is_audited_only_for_a_missing_right(stage: Stage) -> None:
+    for person in (stage.person(HARBOUR_ADMIN), stage.person("stranger", HARBOUR)):
+        person.ask("create-policy", domain=HARBOUR, id="peek", **{"maintenance-window": "x"})
+    entries = stage.run(f"get audit --resource domains/{HARBOUR}/policies/peek", HARBOUR)["entries"]
+    assert ["user:stranger" in str(each) for each in entries] == [True]
+
+
+def test_a_viewer_is_offered_no_change(stage: Stage) -> None:
+    page = stage.http(VIEWER).get(f"/domains/{HARBOUR}/policies").text
+    assert "<button disabled>Create policy" in page
+    assert "/do/" not in page
+
+
+async def test_a_new_resource_gets_its_list_and_its_form(
+    stage: Stage, hana: httpx.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    all_resources()
+    monkeypatch.setitem(MODULES, "preset/presets", "fleet.policies")
+    monkeypatch.setitem(KINDS, "preset", ["preset", "presets"])
+    for registry in (RESOURCES, verbs.create.commands):
+        monkeypatch.setitem(registry, "preset", None)
+    Resource(
+        message=policy_pb2.Policy,
+        noun="preset",
+        plural="presets",
+        names="domains/*/policies/*",
+        example="a/b",
+        columns={"PRESET": "id", "FLAVOUR": "spec.display_name"},
+        spec_options=(option("--flavour NAME", "How it tastes. See --help.", "display_name"),),
+    ).add_create("")
+    server, tls = stage.credentials(HARBOUR_ADMIN)
+    async with AsyncClient(Context(server=server, tls=tls)) as client:
+        renderer = Renderer()
+        app = application(KeyAuthenticator(Console(client, renderer), renderer, "key"))
+        async with httpx.AsyncClient(
+            transport=httpx.ASGITransport(app), base_url="http://127.0.0.1", follow_redirects=True
+        ) as browser:
+            await browser.get("/?key=key")
+            assert "Presets" in (await browser.get(f"/domains/{HARBOUR}/more")).text
+            page = await browser.get(f"/do/create-preset?domain={HARBOUR}")
+            assert "Flavour How it tastes. Reason" in text_of(page)
+            for typed in ({"id": "trial", "flavour": "mint"}, {}):
+                page = await browser.post(page.url.path, data=fields_in(page) | typed)
+            listed = text_of(await browser.get(f"/domains/{HARBOUR}/presets"))
+    assert "Create preset" in listed
+    assert "trial mint" in listed
+
+
+def test_the_hand_over_of_a_cut_off_zone_waits_and_can_be_cancelled(stage: Stage) -> None:
+    person, form = stage.person(REGION_ADMIN), {"domain": MINE, "to": f"{REGION}-control"}
+    asked = person.ask("transfer-authority", **form)
+    assert f"Decides afterwards {REGION}-control" in asked
+    assert "will wait until it is back" in asked
+    try:
+        assert f"waits until {MINE}-control has released" in person.do("transfer-authority", **form)
+    finally:
+        cancelled = person.do("cancel-transfer", domain=MINE, to=f"{MINE}-control")
+    assert f"cancelled: {MINE}-control decides" in cancelled
+
+
+# A real machine joins by the line that the console shows, and its log is followed.
+
+
+def enrollment(stage: Stage, node: str) -> enrollment_pb2.Enrollment:
+    request = enrollment_pb2.GetEnrollmentRequest(name=f"domains/{HARBOUR}/enrollments/{node}")
+    return stage.client(HARBOUR_ADMIN).call(request).enrollment
+
+
+def tunnels_ended(stage: Stage) -> int:
+    request = audit_pb2.ListAuditEntriesRequest(domain=HARBOUR, reason="TUNNEL_ENDED")
+    return len(stage.client(HARBOUR_ADMIN).fetch_all(request).entries)
+
+
+@pytest.fixture(scope="module")
+def log(stage: Stage, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """The log "shop" of a node that was added in the console."""
+    directory = tmp_path_factory.mktemp(KIOSK)
+    log, config = directory / "shop.log", directory / "node.toml"
+    log.write_text("<b>opened</b>\x1b[2J\n")
+    config.write_text(f'[tunnels]\nlogs = {{ shop = "{log}" }}\n')
+    shown = stage.person(HARBOUR_ADMIN).do("add-node", domain=HARBOUR, node=KIOSK)
+    (line,) = re.findall(r"echo .* --token-file -", shown)
+    agent = [sys.executable, "-m", "souverix.node.main"]
+    here = ["--config", str(config), "--state-dir", str(directory / "state")]
+    line = line.replace("sudo souverix-node", " ".join(agent))
+    subprocess.run(
+        ["sh", "-c", f'{line} --no-start "$@"', "sh", *here], check=True, timeout=DEADLINE_S
+    )
+    stage.federation.start_program(KIOSK, [*agent, "run", *here])
+    stage.run(
+        f"create role-binding {HARBOUR}/kiosk --role log-reader --member user:{ADMIN}", HARBOUR
+    )
+    wait_until(
+        lambda: stage.count(f"id = {KIOSK} mode = LIVE OR mode = DELAYED", HARBOUR), "the new node"
+    )
+    yield log
+    stage.federation.processes.pop(f"agent/{KIOSK}").stop()
+    stage.run(f"delete role-binding {HARBOUR}/kiosk", HARBOUR)
+    stage.client(HARBOUR_ADMIN).call(node_pb2.DeleteNodeRequest(name=f"nodes/{KIOSK}"))
+
+
+def test_a_token_is_shown_once_and_is_in_no_address(stage: Stage) -> None:
+    http = stage.http(HARBOUR_ADMIN)
+    form = fields_in(http.get(f"/do/add-node?domain={HARBOUR}")) | {"node": "once"}
+    first, again = (http.post("/do/add-node", data=form) for _ in range(2))
+    (secret,) = re.findall(rf"{HARBOUR}\.\w+\.(\w{{64}})", first.text)
+    assert (first.history, first.headers["Cache-Control"]) == ([], "no-store")
+    assert secret not in str(first.headers) + again.text
+    tokens = stage.client(HARBOUR_ADMIN).fetch_all(
+        enrollment_pb2.ListJoinTokensRequest(domain=HARBOUR)
+    )
+    assert sum(each.spec.node == "once" for each in tokens.tokens) == 1
+
+
+def test_only_the_machines_that_were_shown_are_approved(stage: Stage) -> None:
+    http, person = stage.http(HARBOUR_ADMIN), stage.person(HARBOUR_ADMIN)
+    nodes = ("till-1", "till-2", "till-3")
+    stage.request_enrollment(HARBOUR, *nodes)
+    seen = [enrollment(stage, each) for each in nodes]
+    page = http.get("/do/approve-enrollment", params={"name": [each.name for each in seen]})
+    assert all(each.key_fingerprint in page.text for each in seen)
+
+    # Meanwhile, another machine asks under one of the names.
+    assert "Rejected 1 machine" in person.do("reject-enrollment", name=seen[2].name)
+    (stage.federation.directory / "till-3").rename(stage.federation.directory / "rejected")
+    stage.request_enrollment(HARBOUR, "till-3")
+    page = http.post("/do/approve-enrollment", data=fields_in(page))
+    assert "Nothing was done" in text_of(page)
+    http.post("/do/approve-enrollment", data=fields_in(page))
+    assert [bool(enrollment(stage, each).decide_principal) for each in nodes] == [True, True, False]
+    person.do("reject-enrollment", name=seen[2].name)
+
+
+def test_a_log_is_followed_without_a_script_while_the_role_lasts(stage: Stage, log: Path) -> None:
+    person, page = stage.person(HARBOUR_ADMIN), f"/nodes/{KIOSK}/logs?log=shop"
+    binding, ended = f"role-binding {HARBOUR}/shop", tunnels_ended(stage)
+    assert "You need the role" in person.read(page)
+    stage.run(f"create {binding} --role log-reader --member user:{HARBOUR_ADMIN}", HARBOUR)
+    wait_until(lambda: "<b>opened</b>\\x1b[2J" in person.read(page), "the first line, as text")
+    with log.open("a") as file:
+        file.write("sold out\n")
+    wait_until(lambda: "sold out" in person.read(page), "the new line")
+    stage.run(f"delete {binding}", HARBOUR)
+    assert "sold out" not in person.read(page)
+    wait_until(lambda: tunnels_ended(stage) > ended, "the end of the tunnel")
+
+
+@pytest.fixture
+async def reader(stage: Stage, log: Path) -> AsyncIterator[AsyncClient]:
+    async with AsyncClient(stage.client(ADMIN, HARBOUR).context) as client:
+        yield client
+
+
+async def followed(client: AsyncClient, **query: str) -> Any:
+    """Returns the log of a page, once the node has answered."""
+    async with asyncio.timeout(DEADLINE_S):
+        while True:
+            values = (await logs.show_log(client, {"node": KIOSK}, {"log": "shop", **query})).values
+            if values["text"] or values["log"].end_reason:
+                return values["log"]
+
+
+@pytest.mark.parametrize("cause", ["window", "sign-out"])
+async def test_windows_share_a_tunnel_that_ends_with_them_or_with_the_sign_out(
+    stage: Stage, reader: AsyncClient, monkeypatch: pytest.MonkeyPatch, cause: str
+) -> None:
+    monkeypatch.setattr(logs, "IDLE_S", 2 * DEADLINE_S)
+    shown = await followed(reader)
+    assert shown is await followed(reader)
+    ended = tunnels_ended(stage)
+    if cause == "window":
+        monkeypatch.setattr(logs, "IDLE_S", 0.01)
+        await shown.text()
+    else:
+        await reader.close()
+    await asyncio.to_thread(wait_until, lambda: tunnels_ended(stage) > ended, "the tunnel's end")
+    assert shown.task.done()
+
+
+async def test_logs_are_bounded_and_open_again_only_on_request(
+    reader: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name, limit in {"MAX_SHOWN_BYTES": 4, "MAX_READ_BYTES": 8, "MAX_LOGS": 2}.items():
+        monkeypatch.setattr(logs, name, limit)
+    shown = await followed(reader)
+    assert "missing" in (await followed(reader, log="missing")).end_reason
+    assert "at most 8 B" in shown.end_reason
+    assert len(await shown.text()) == 4
+    with pytest.raises(BadInput, match="already follow 2"):
+        await followed(reader, log="third")
+    assert shown is await followed(reader)
+    again = await followed(reader, after=shown.id)
+    assert shown is not again is await followed(reader, after=shown.id)
+
+
+def test_a_token_that_cannot_be_made_here_says_where(stage: Stage) -> None:
+    assert f"Only the controller of {MINE} enrolls" in stage.person().ask("add-node", domain=MINE)
+    stage.run(f"create domain shed --parent {HARBOUR}", HARBOUR)
+    page = stage.person(HARBOUR_ADMIN).ask("add-node", domain="shed")
+    stage.run("delete domain shed", HARBOUR)
+    assert "shed has no controller of its own" in page

@@ -1,0 +1,337 @@
+"""The administrator of one zone does the everyday jobs in a browser: while it is linked, and while it is cut off.
+
+She goes by visible texts alone, and needs at most five steps from the first screen. The API tells what was done.
+"""
+
+from __future__ import annotations
+
+import csv
+import re
+import sys
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+import pytest
+from playwright.sync_api import Browser, Locator, Page, expect
+
+from souverix.trust.identity import Kind
+from tests import forked_programs
+from tests.process.console.stage import (
+    CONTESTED,
+    CRANE,
+    GATEWAY,
+    HARBOUR,
+    HARBOUR_ADMIN,
+    MINE,
+    MINE_ADMIN,
+    NODE,
+    REGION,
+    REGION_ADMIN,
+    TOP,
+    Stage,
+)
+from tests.process.console.windows import opened
+from tests.process.ctl import Ctl
+from tools.lab.waiting import wait_until
+
+#: A step is a click that leads to another page, or sends a form.
+MAX_STEPS = 5
+
+pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
+
+
+class Zone(NamedTuple):
+    stage: Stage
+    #: "linked" or "apart". It is in the names of what a test creates.
+    link: str
+
+    def run(self, line: str) -> Any:
+        return self.stage.run(line, HARBOUR)
+
+    def get(self, kind: str, name: str) -> Any:
+        return self.run(f"get {kind} {HARBOUR}/{name}")[kind]
+
+    def wait_for_rollout(self, name: str, state: str) -> None:
+        wait_until(lambda: self.get("rollout", name).get("state", "").endswith(state), state)
+
+
+class Job:
+    """One job of a person. It begins on the first screen."""
+
+    def __init__(self, page: Page) -> None:
+        self.page, self.main = page, page.get_by_role("main")
+        self._steps = 0
+        page.goto("/")
+
+    def open(self, entry: str) -> None:
+        self.click(entry, within=self.page.get_by_role("navigation", name="Menu"))
+
+    def click(self, *texts: str, within: Locator | None = None) -> None:
+        part = within or self.main
+        for text in texts:
+            self._steps += 1
+            assert self._steps <= MAX_STEPS, f"{text!r} is step {self._steps}"
+            link = part.get_by_role("link", name=text, exact=True)
+            with self.page.expect_event("load"):
+                link.or_(part.get_by_role("button", name=text, exact=True)).first.click()
+
+    def field(self, label: str) -> Locator:
+        return self.main.get_by_label(label, exact=True)
+
+    def sees(self, *texts: str) -> None:
+        for text in texts:
+            expect(self.main).to_contain_text(text, use_inner_text=True)
+
+
+@pytest.fixture(scope="module", params=["linked", "apart"])
+def zone(request: pytest.FixtureRequest, stage: Stage) -> Zone:
+    if request.param == "apart":
+        stage.cut(HARBOUR)
+    return Zone(stage, request.param)
+
+
+@pytest.fixture(scope="module")
+def page(browser: Browser, stage: Stage) -> Iterator[Page]:
+    """One window for all jobs, because a new one takes longer than a job."""
+    with opened(browser, stage.console(HARBOUR_ADMIN)) as page:
+        yield page
+
+
+@pytest.fixture
+def job(page: Page, zone: Zone) -> Job:
+    return Job(page)
+
+
+def test_a_node_is_added(job: Job, zone: Zone) -> None:
+    node, federation = f"new-{zone.link}", zone.stage.federation
+    job.click("Add a node")
+    job.field("Name of the node").fill(node)
+    job.click("Preview")
+    job.sees(f"souverixctl create token {HARBOUR}")
+    job.click("Add a node")
+    token = re.findall(r"echo (\S+) \| sudo souverix-node join", job.main.inner_text())[0]
+    machine = federation.directory / node
+    machine.mkdir()
+    (machine / "token").write_text(token)
+    agent = [sys.executable, "-m", "souverix.node.main"]
+    files = ["--config", f"{machine}/node.toml", "--state-dir", f"{machine}/state"]
+    join = [*agent, "join", "--token-file", f"{machine}/token", "--no-start", *files]
+    forked_programs.run(join).check_returncode()
+    federation.start_program(node, [*agent, "run", *files])
+    wait_until(lambda: zone.stage.count(f"id = {node} AND mode = LIVE", HARBOUR), "the new node")
+
+
+def test_several_enrollments_are_approved_at_once(job: Job, zone: Zone) -> None:
+    *chosen, other = (f"{name}-{zone.link}" for name in ("tug", "ferry", "stranger"))
+    zone.stage.request_enrollment(HARBOUR, *chosen, other)
+    job.open("Enrollments")
+    for node in chosen:
+        job.field(node).check()
+    job.click("Approve selected")
+    job.sees(*chosen)
+    job.click("Approve")
+    stages = [zone.get("enrollment", node)["stage"] for node in (*chosen, other)]
+    assert stages == [f"ENROLLMENT_STAGE_{each}" for each in ("APPROVED", "APPROVED", "PENDING")]
+
+
+def test_a_policy_is_created_after_a_wrong_input_and_a_preview(job: Job, zone: Zone) -> None:
+    name = f"lights-{zone.link}"
+    job.open("Policies")
+    job.click("Create policy")
+    job.field("Name").fill(name)
+    job.field("Configuration").fill("dimmed")
+    job.click("Preview")
+    expect(job.field("Configuration")).to_have_value("dimmed")
+    expect(job.field("Configuration")).to_have_attribute("aria-invalid", "true")
+    job.field("Configuration").fill(f"{zone.link}=dimmed")
+    job.click("Preview")
+    job.sees(f"{zone.stage.count(at=HARBOUR)} nodes", f"souverixctl create policy {HARBOUR}/{name}")
+    assert name not in str(zone.run("get policies"))
+    job.click("Create policy")
+    assert _configuration(zone, name) == {zone.link: "dimmed"}
+
+
+def test_a_policy_is_read_and_edited_with_a_preview(job: Job, zone: Zone) -> None:
+    before = _configuration(zone, "outdoor")["heater"]
+    job.open("Policies")
+    job.click("outdoor")
+    job.sees("heater", before)
+    job.click("Edit policy")
+    job.field("Configuration").fill(f"heater={zone.link}")
+    job.click("Preview")
+    change = re.compile(rf"heater\W+{before}\W+{zone.link}.*{CRANE}.*{GATEWAY}")
+    expect(job.main.get_by_role("row", name=change)).to_be_visible()
+    assert _configuration(zone, "outdoor") == {"heater": before}
+    job.click("Save policy")
+    assert _configuration(zone, "outdoor") == {"heater": zone.link}
+
+
+def _configuration(zone: Zone, policy: str) -> Any:
+    return zone.get("policy", policy)["spec"]["configuration"]
+
+
+def test_a_rollout_is_planned_and_started(job: Job, zone: Zone) -> None:
+    name = f"next-{zone.link}"
+    node = f"{HARBOUR}-n12" if zone.link == "linked" else f"{HARBOUR}-n13"
+    job.open("Rollouts")
+    job.click("Start rollout")
+    job.field("Name").fill(name)
+    job.field("Version").fill("souverix-rempart-1.6.0")
+    job.field("Nodes").fill(f"id = {node}")
+    job.click("Preview")
+    job.sees("1 node to update", f"souverixctl create rollout {HARBOUR}/{name}")
+    assert name not in str(zone.run("get rollouts"))
+    job.click("Start rollout")
+    wait_until(lambda: "rempart-1.6.0" in str(zone.run(f"get node {node}")), "the new version")
+
+
+def test_a_paused_rollout_says_why_and_is_ended_there(job: Job, zone: Zone) -> None:
+    name = f"tune-{zone.link}"
+    failing = f"--action 'run-script tune' --max-failures 1 --filter 'id = {GATEWAY}'"
+    zone.run(f"create rollout {HARBOUR}/{name} {failing}")
+    zone.wait_for_rollout(name, "PAUSED")
+    job.open("Rollouts")
+    job.click(name)
+    job.sees("Why it paused", f"{GATEWAY}: ", "carried out the command: ", "It cannot be resumed")
+    job.click("Abort rollout")
+    job.field("Reason, for the audit log").fill("the script is missing")
+    job.click("Abort rollout")
+    zone.wait_for_rollout(name, "ABORTED")
+
+
+def test_who_runs_a_package_is_found_and_exported(job: Job, zone: Zone) -> None:
+    question = f"get affected-nodes openssl --domain {HARBOUR}"
+    wait_until(
+        lambda: not zone.run(question)["counts"].get("unknownNotRead"),
+        "the SBOMs",
+    )
+    job.open("Software")
+    job.field("Package").fill("openssl")
+    job.click("Find")
+    nodes = {each["node"] for each in zone.run(question)["nodes"]}
+    assert NODE in nodes
+    assert set(job.main.get_by_role("rowheader").all_inner_texts()) == nodes
+    with job.page.expect_download() as download:
+        job.main.get_by_text("Export as CSV").click()
+    rows = csv.DictReader(download.value.path().read_text("utf-8-sig").splitlines())
+    assert {row["Node"] for row in rows} == nodes
+
+
+@pytest.mark.parametrize(
+    ("button", "channel"), [("Keep this value", 11), ("Restore this value", 36)]
+)
+def test_a_conflict_is_settled_either_way(job: Job, zone: Zone, button: str, channel: int) -> None:
+    policy = next(each for each in CONTESTED if _is_contested(zone, each))
+    job.open("Conflicts")
+    conflict = job.main.get_by_role("heading", name=policy).locator("..")
+    for key, marked in (("channel", ["11", "36"]), ("band", [])):
+        expect(conflict.get_by_role("row", name=key).locator("mark")).to_have_text(marked)
+    job.click(button, within=conflict)
+    expect(job.main.get_by_role("row", name="channel")).to_contain_text(str(channel))
+    job.click(button)
+    wait_until(lambda: not _is_contested(zone, policy), "the end of the conflict")
+    assert _configuration(zone, policy)["channel"] == channel
+
+
+def _is_contested(zone: Zone, policy: str) -> bool:
+    return bool(zone.get("policy", policy).get("conflictedAspects"))
+
+
+def test_the_audit_log_says_who_changed_what_and_why(job: Job, zone: Zone) -> None:
+    zone.run(f"label node {CRANE} berth=east-{zone.link} --reason 'moved while {zone.link}'")
+    job.open("Audit log")
+    job.field("Resource").fill(CRANE)
+    job.click("Apply")
+    entry = job.main.get_by_role("row", name=f"moved while {zone.link}")
+    for text in ("ada", "berth", f"east-{zone.link}"):
+        expect(entry).to_contain_text(text)
+    expect(job.main).not_to_contain_text(NODE)
+
+
+def test_a_colleague_gets_access(job: Job, zone: Zone) -> None:
+    name, federation = f"colin-{zone.link}", zone.stage.federation
+    tls = str(federation.certificates.leaf(TOP, Kind.USER, name))
+    colleague = Ctl(federation.server(HARBOUR), SOUVERIX_TLS=tls)
+    job.open("Access")
+    job.click("Give access")
+    job.field("Who").fill(f"user:{name}")
+    job.field("Role").select_option(label="Viewer")
+    job.click("Preview")
+    colleague("get", "node", NODE, code=5)
+    job.click("Give access")
+    colleague("get", "node", NODE)
+    colleague("command", "ping", NODE, code=5)
+
+
+def test_the_report_of_an_outage_is_read(job: Job, zone: Zone) -> None:
+    zone.run(f"create policy {HARBOUR}/fog-{zone.link} --node-tag horn --config horn=on")
+    job.open("While you were apart")
+    job.sees(CONTESTED[0] if zone.link == "linked" else "fog-apart")
+    expect(job.main).not_to_contain_text("fog-linked")
+
+
+def test_a_zone_reads_why_it_cannot_hand_itself_over(job: Job) -> None:
+    job.open("Who decides")
+    job.sees(f"{HARBOUR}-control decides in {HARBOUR}", f"administrator of {REGION}")
+    expect(job.main.get_by_role("link", name="Hand over")).to_have_count(0)
+
+
+def test_the_region_hands_a_domain_over(browser: Browser, zone: Zone) -> None:
+    def record() -> Any:
+        return zone.stage.run(f"get domain {HARBOUR}", REGION)["domain"]["authority"]["record"]
+
+    def hand_over(receiver: str) -> None:
+        with opened(browser, zone.stage.console(REGION_ADMIN)) as page:
+            job = Job(page)
+            job.open("Who decides")
+            job.click(HARBOUR, f"Hand over to {receiver}")
+            job.sees(receiver)
+            job.field("Reason, for the audit log").fill("works at the site")
+            job.click("Hand over")
+            job.sees(f"{receiver} decides" if zone.link == "linked" else "A hand-over waits")
+
+    region, site = f"{REGION}-control", f"{HARBOUR}-control"
+    if zone.link == "apart":
+        hand_over(region)
+        assert (record()["masterOfRecord"], record()["nextMaster"]) == (site, region)
+        return
+    for receiver in (region, site):
+        hand_over(receiver)
+        assert record()["masterOfRecord"] == receiver
+    wait_until(
+        lambda: zone.run(f"get domain {HARBOUR}")["domain"]["authority"]["record"] == record(),
+        "the zone",
+    )
+
+
+@pytest.fixture(scope="module")
+def bound_site(stage: Stage) -> Stage:
+    """The mine is cut off, and may neither change policies nor set versions alone."""
+    stage.heal(MINE)
+    stage.run(f"set authority {MINE} --autonomy isolated --reason unstaffed", REGION)
+    wait_until(lambda: "'binds': True" in str(stage.run(f"get domain {MINE}", MINE)), "limits")
+    stage.cut(MINE)
+    return stage
+
+
+@pytest.mark.parametrize(
+    ("entry", "button", "field", "limit"),
+    [
+        ("Policies", "Create policy", "Target version", "change policies"),
+        ("Rollouts", "Start rollout", "Version", "set versions"),
+    ],
+)
+def test_what_a_site_may_not_do_alone_is_refused_with_its_reason(
+    browser: Browser, bound_site: Stage, entry: str, button: str, field: str, limit: str
+) -> None:
+    with opened(browser, bound_site.console(MINE_ADMIN)) as page:
+        job = Job(page)
+        job.sees(f"{MINE} is cut off from {REGION}", f"may not {limit}")
+        job.open(entry)
+        job.click(button)
+        job.field("Name").fill("forbidden")
+        job.field(field).fill("souverix-rempart-1.6.0")
+        job.click("Preview")
+        expect(job.main.get_by_role("alert")).to_contain_text(f"may not {limit}")
+        expect(job.main.get_by_role("button", name=button)).to_have_count(0)
+    assert "forbidden" not in str(bound_site.run(f"get {entry.lower()}", MINE))

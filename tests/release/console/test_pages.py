@@ -1,0 +1,374 @@
+"""What the pages say is true, for each person at each controller."""
+
+from __future__ import annotations
+
+import csv
+import html
+import re
+
+import httpx
+import pytest
+
+from controller.features.attention.catalogue import KINDS
+from souverix.console.display import label
+from souverix.console.lists import PAGE_SIZE
+from souverix.console.pages.attention import STEPS, step_of
+from souverix.v1 import attention_pb2, audit_pb2, command_pb2, conflict_pb2, node_pb2
+from tests.process.console.consoles import text_of
+from tests.process.console.stage import (
+    ADMIN,
+    BUOY,
+    CRANE,
+    FLAW,
+    HARBOUR,
+    HARBOUR_ADMIN,
+    MINE,
+    MINE_ADMIN,
+    NODE,
+    REGION,
+    RELAY,
+    SICK,
+    TOP,
+    VIEWER,
+    Stage,
+)
+from tools.lab.waiting import wait_until
+
+pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
+
+NODES = f"/domains/{HARBOUR}/nodes"
+
+HERE = f"/domains/{HARBOUR}"
+
+
+# The first screen.
+
+
+@pytest.mark.parametrize("user", [ADMIN, MINE_ADMIN])
+def test_a_site_that_is_cut_off_opens_on_its_own_domain(stage: Stage, user: str) -> None:
+    page = stage.person(user, MINE).read("/")
+    assert f"{stage.count(at=MINE)} nodes in {MINE}" in page
+    assert f"{MINE} is cut off from {REGION}" in page
+    assert "may change policies" in page
+    assert "Unreachable for" not in page
+
+
+def test_a_site_says_that_it_knows_only_a_part_of_the_fleet(stage: Stage) -> None:
+    assert "these numbers are incomplete" in stage.person(ADMIN, MINE).read(f"/domains/{TOP}")
+
+
+def test_nodes_behind_a_cut_are_healthy_only_where_they_are_heard(stage: Stage) -> None:
+    assert "healthy 0 " in stage.person().read(f"/domains/{MINE}")
+    assert "healthy 0 " not in stage.person(MINE_ADMIN).read("/")
+
+
+def test_a_linked_zone_is_not_called_in_sync_because_its_backlog_is_unknown(stage: Stage) -> None:
+    page = stage.person(HARBOUR_ADMIN, REGION).read("/")
+    assert "What waits there for this controller is not measured here" in page
+    assert "in sync" not in page
+
+
+# The graph.
+
+
+@pytest.mark.parametrize("at", [TOP, REGION, HARBOUR])
+def test_a_zones_administrator_sees_what_fails_with_its_relay_and_no_neighbour(
+    stage: Stage, at: str
+) -> None:
+    text = stage.person(HARBOUR_ADMIN, at).read(f"/domains/{HARBOUR}/graph?chosen=nodes/{RELAY}")
+    assert re.search(rf"Control would be lost for 1 node \w+ behind {RELAY}", text)
+    assert "Traffic that leaves your domain is left out" in text
+    assert MINE not in text
+
+
+def test_nodes_behind_a_cut_are_unknown_above_and_current_at_their_site(stage: Stage) -> None:
+    above, site = (
+        stage.person(MINE_ADMIN, at).read(f"/domains/{MINE}/graph") for at in (TOP, MINE)
+    )
+    assert "no link for" in above
+    assert "no link for" in site
+    assert "unknown for" in above
+    assert "unknown for" not in site
+    assert f"only a part of {TOP}" in stage.person(at=MINE).read(f"/domains/{TOP}/graph")
+
+
+def test_the_command_line_shows_the_same_groups(stage: Stage) -> None:
+    shown = stage.ctl(HARBOUR_ADMIN, TOP)("get", "graph", HARBOUR, "--grouped").out
+    assert re.search(rf"groups/{HARBOUR}/{RELAY}/\S*  GROUP  1 node\s", shown)
+
+
+# Nodes, and the search.
+
+
+def nodes_on(page: str) -> list[str]:
+    return re.findall(r'<th scope="row"><a href="/nodes/([^"]*)"', page)
+
+
+def test_the_worst_nodes_come_first(stage: Stage) -> None:
+    shown = nodes_on(stage.http(HARBOUR_ADMIN).get(NODES).text)
+    assert shown.index(BUOY) < shown.index(SICK) < shown.index(NODE) < shown.index(RELAY)
+
+
+@pytest.mark.parametrize("node", [BUOY, f"{MINE}-n1"])
+def test_what_an_unheard_node_has_reported_has_its_age(stage: Stage, node: str) -> None:
+    for page in (f"/domains/{TOP}/nodes?filter=id={node}", f"/nodes/{node}"):
+        shown = stage.person(ADMIN).read(page)
+        assert len(re.findall(r"was (ok|degraded|in spec|drifting) [<\d ]+m ago", shown)) >= 2
+        assert not re.search(r"(?<!was) (ok|in spec) ", shown)
+
+
+def test_a_card_speaks_only_of_rollouts_that_select_its_node(stage: Stage) -> None:
+    person = stage.person(HARBOUR_ADMIN)
+    assert "rollout selects this node" in person.read(f"/nodes/{NODE}")
+    assert not re.search("selects this node|codecs", person.read(f"/nodes/{RELAY}"))
+
+
+def test_the_history_of_a_node_goes_back_to_its_registration(stage: Stage) -> None:
+    shown = stage.person(HARBOUR_ADMIN).read(f"/nodes/{SICK}/history")
+    assert shown.index("quarantined: its disk") < shown.index("it was registered")
+
+
+def test_the_card_has_labels_tags_relay_contact_and_hardware(stage: Stage) -> None:
+    shown = stage.person(HARBOUR_ADMIN).read(f"/nodes/{CRANE}")
+    for fact in (
+        "Labels site=quay",
+        "Tags outdoor",
+        f"Relay {RELAY}",
+        "contact < 1m ago",
+        "Memory",
+    ):
+        assert fact in shown
+
+
+@pytest.mark.parametrize(
+    ("text", "link"),
+    [
+        ("CRANE", f"/nodes/{CRANE}"),
+        ("Site=Quay", f"/nodes/{BUOY}"),
+        ("OutDoor", f"/domains/{HARBOUR}/policies/outdoor"),
+        ("Recal", f"/domains/{HARBOUR}/rollouts/recalibrate"),
+        ("Codecs", f"/domains/{HARBOUR}/rollouts/north.codecs"),
+        ("OpenSSL", f"/domains/{HARBOUR}/software?purl=OpenSSL"),
+    ],
+)
+def test_search_ignores_case(stage: Stage, text: str, link: str) -> None:
+    assert f'{link}"' in stage.http(HARBOUR_ADMIN).get("/find", params={"q": text}).text
+
+
+@pytest.mark.parametrize("text", ["mine", '" OR id:* OR id="', "\\"])
+def test_search_finds_nothing_in_other_zones_and_takes_no_filter(stage: Stage, text: str) -> None:
+    page = stage.http(HARBOUR_ADMIN, TOP).get("/find", params={"q": text})
+    assert "Nothing was found" in text_of(page)
+
+
+@pytest.mark.parametrize("page", ["nodes?filter=a b", "software?purl=a b"])
+def test_a_wrong_question_stays_in_its_form(stage: Stage, page: str) -> None:
+    shown = stage.http(HARBOUR_ADMIN).get(f"/domains/{HARBOUR}/{page}").text
+    assert 'value="a b"' in shown
+    assert 'class="error' in shown
+
+
+# Attention, conflicts, the audit log, and what holds for all lists.
+
+
+def links(page: httpx.Response, text: str) -> list[httpx.URL]:
+    found = re.findall(rf'href="([^"]*)"[^>]*>{text}<', page.text)
+    return [page.url.join(html.unescape(each)) for each in found]
+
+
+def rows_of(export: httpx.Response) -> list[dict[str, str]]:
+    assert export.headers["content-type"].startswith("text/csv"), export.url
+    return list(csv.DictReader(export.text.splitlines(keepends=True)))
+
+
+def test_each_kind_of_item_says_where_and_has_a_next_step_that_opens(stage: Stage) -> None:
+    call = stage.client(HARBOUR_ADMIN).call
+    resources = {
+        "command unsuccessful": call(command_pb2.ListCommandsRequest(domain=HARBOUR))
+        .commands[0]
+        .name,
+        "conflict open": call(conflict_pb2.ListConflictsRequest(domain=HARBOUR)).conflicts[0].name,
+        "rollout held": "rollouts/recalibrate",
+    }
+    addresses, names = set(), set()
+    for kind in KINDS.values():
+        assert "here" in kind.title.format(id="here", domain="here").split()
+        item = attention_pb2.AttentionItem(kind=kind.number, domain=HARBOUR)
+        name, is_of_nodes = label(item, "kind"), kind.group.startswith("{count} nodes")
+        assert is_of_nodes or name in STEPS, f"{name} has no button"
+        names.add(name)
+        item.resource = f"nodes/{SICK}" if is_of_nodes else resources.get(name, HERE[1:])
+        addresses.add(step_of(item, HERE).address)
+        item.examples.extend([item.resource] * 2)
+        item.resource, item.next_step = HERE[1:], kind.group_step.format(domain=HARBOUR)
+        addresses.add(step_of(item, HERE).address)
+    assert names >= STEPS.keys()
+    browser = stage.http(HARBOUR_ADMIN)
+    for address in addresses:
+        # A form without its node asks the controller nothing, and so leaves no refusal in the audit log.
+        page = browser.get(re.sub(r"\?name=.*", "", address))
+        assert page.status_code == 200, address
+        assert "/do/" in address or ' aria-invalid="true"' not in page.text, address
+
+
+def test_the_pages_of_the_audit_log_and_its_export_have_every_entry(stage: Stage) -> None:
+    browser = stage.http(ADMIN)
+    request = audit_pb2.ListAuditEntriesRequest(outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED)
+    entries = stage.client().fetch_all(request).entries
+    pages = [browser.get(f"/domains/{TOP}/audit?outcome=done")]
+    while following := links(pages[-1], "Next page"):
+        pages.append(browser.get(following[0]))
+    rows = rows_of(browser.get(links(pages[-1], "Export as CSV")[0]))
+    # Entries of other tests can still be on their way up.
+    assert (
+        PAGE_SIZE < len(entries) <= sum(page.text.count("<tr>") - 1 for page in pages) <= len(rows)
+    )
+    assert {row["Outcome"] for row in rows} == {"done"}
+    times = [row["Time"] for row in rows]
+    assert times == sorted(times, reverse=True)
+
+
+def test_an_entry_says_from_what_to_what_and_why(stage: Stage) -> None:
+    text = stage.person(HARBOUR_ADMIN).read(f"{HERE}/audit?resource={SICK}&who={ADMIN}")
+    assert "phase active → quarantined" in text
+    assert "its disk reports errors" in text
+
+
+def test_an_action_is_found_by_the_words_that_show_it(stage: Stage) -> None:
+    text = stage.person(HARBOUR_ADMIN).read(f"{HERE}/audit?action=node key pinned&resource={SICK}")
+    assert f"node key pinned node {SICK}" in text
+
+
+def test_a_wrong_filter_of_the_audit_log_stays_in_its_field(stage: Stage) -> None:
+    page = stage.http(HARBOUR_ADMIN).get(f"{HERE}/audit?resource=nobody")
+    assert re.search(r'value="nobody"[^>]*aria-invalid', page.text)
+    assert "Nothing here has this name" in page.text
+
+
+def test_the_confirmation_of_a_conflict_shows_what_stays_and_what_goes(stage: Stage) -> None:
+    browser = stage.http(HARBOUR_ADMIN)
+    page = browser.get(f"{HERE}/conflicts")
+    assert f"{HARBOUR}-control won because it was written later" in page.text
+    for button, fates in (("Keep", "is kept is dropped"), ("Restore", "is dropped is restored")):
+        asked = browser.get(links(page, f"{button} this value")[-1])
+        assert set(re.findall("<mark>(.*?)<", asked.text)) == {"11", "36", "17"}
+        assert fates in text_of(asked)
+
+
+@pytest.mark.parametrize("page", ["audit", "outages", "attention", "conflicts"])
+def test_a_viewer_is_told_what_needs_more_rights(stage: Stage, page: str) -> None:
+    assert "you need the" in stage.person(VIEWER).read(f"{HERE}/{page}")
+
+
+@pytest.mark.parametrize(
+    "page",
+    [
+        "nodes",
+        "attention",
+        "rollouts",
+        "policies",
+        "enrollments",
+        "conflicts",
+        "role-bindings",
+        "outages",
+        "tokens",
+        "relationships",
+        "commands",
+        f"commands?node={NODE}",
+    ],
+)
+def test_a_list_tells_its_total_and_exports_as_many_rows(stage: Stage, page: str) -> None:
+    browser = stage.http(HARBOUR_ADMIN)
+
+    def agree() -> bool:
+        """A list can change between the page and its export."""
+        shown = browser.get(f"{HERE}/{page}")
+        totals = re.findall(r'class="pager".*?data-figure="total[^>]*>(\d+)', shown.text, re.DOTALL)
+        assert totals
+        exports = map(browser.get, links(shown, "Export as CSV"))
+        return totals == [str(len(rows_of(each))) for each in exports]
+
+    wait_until(agree, "as many rows as the page tells")
+
+
+# These change the federation, so they come last.
+
+
+def test_a_site_that_is_cut_off_reads_what_it_has_decided_alone(stage: Stage) -> None:
+    stage.run(f"create policy {MINE}/alone --node-tag none --config a=b --reason storm", MINE)
+    stage.run(f"delete policy {MINE}/alone --yes", MINE)
+    text = stage.person(MINE_ADMIN).read(f"/domains/{MINE}/outages")
+    assert "Incomplete: the outage has not ended" in text
+    assert re.search("create policy alone .* storm", text)
+
+
+def test_nodes_that_run_a_package_are_apart_from_those_not_known(stage: Stage) -> None:
+    page, http = f"/domains/{HARBOUR}/software?purl=openssl", stage.http(HARBOUR_ADMIN)
+    stage.run(f"create node boxed --domain {HARBOUR}", HARBOUR)
+    wait_until(lambda: "boxed" in http.get(f"{page}&show=unknown").text, "the new node")
+    running, unknown = (set(nodes_on(http.get(page + tab).text)) for tab in ("", "&show=unknown"))
+    stage.client(HARBOUR_ADMIN).call(node_pb2.DeleteNodeRequest(name="nodes/boxed"))
+    assert NODE in running - unknown
+    assert "boxed" in unknown - running
+
+
+def test_the_next_page_and_the_export_keep_filter_and_order(stage: Stage) -> None:
+    client, http = stage.client(HARBOUR_ADMIN), stage.http(HARBOUR_ADMIN)
+    ids = [f"spare-{number:02}" for number in range(51, 0, -1)] + ["spare"]
+    spec = node_pb2.NodeSpec(labels={"shelf": "Évora"})
+    items = [node_pb2.CreateNodeRequest(node_id=each, spec=spec) for each in ids]
+    client.call(node_pb2.BatchCreateNodesRequest(items=items))
+    try:
+        # A list does not wait long for new nodes.
+        wait_until(lambda: stage.count('search:"éVO"', HARBOUR) == len(ids), "the new nodes")
+        assert "exactly this name: spare" in text_of(http.get("/find?q=Spare"))
+        first = http.get(NODES, params={"filter": 'search:"éVO"', "order": "id desc"}).text
+        second, export = (
+            http.get(NODES + html.unescape(re.findall(f'href="([^"]*)">{link}', first)[0])).text
+            for link in ("Next page", "Export as CSV")
+        )
+    finally:
+        for each in ids:
+            client.call(node_pb2.DeleteNodeRequest(name=f"nodes/{each}"))
+    assert nodes_on(first) + nodes_on(second) == ids
+    assert [row["Node"] for row in csv.DictReader(export.splitlines())] == ids
+
+
+def test_somebody_with_two_zones_is_led_to_both_and_to_nothing_above(stage: Stage) -> None:
+    for zone in ("east", "west"):
+        stage.run(f"create domain {zone} --parent {TOP}")
+        stage.run(f"create role-binding {zone}/tom --role viewer --member user:tom")
+    page = stage.http("tom", TOP).get("/").text
+    for zone in ("east", "west"):
+        stage.run(f"delete role-binding {zone}/tom")
+        stage.run(f"delete domain {zone}")
+        assert f'href="/domains/{zone}"' in page
+    assert f'href="/domains/{TOP}' not in page
+
+
+def test_a_vulnerability_is_found_and_shown_with_its_exemption(stage: Stage) -> None:
+    http, page = stage.http(HARBOUR_ADMIN), f"/domains/{HARBOUR}/vulnerabilities"
+    for address in (page, f"{page}?node={NODE}", f"/find?q={FLAW}"):
+        assert f'{page}/{FLAW}"' in http.get(address).text
+    assert "no feed for Debian" in text_of(http.get(page))
+    assert NODE in nodes_on(http.get(f"/domains/{HARBOUR}/software?purl={FLAW.lower()}").text)
+    assert "nothing is known about it" in text_of(http.get(f"{page}/CVE-2099-9"))
+
+    why = f"--vulnerability {FLAW} --duration 1d --reason 'no port is open'"
+    stage.run(f"create exemption {HARBOUR}/closed {why}", HARBOUR)
+    usual, whole, one = (text_of(http.get(page + each)) for each in ("", "?show=all", f"/{FLAW}"))
+    told = stage.ctl(HARBOUR_ADMIN)("get", "vulnerabilities", "--suppressed").out
+    stage.run(f"delete exemption {HARBOUR}/closed", HARBOUR)
+    assert "1 suppressed" in usual
+    assert FLAW not in usual
+    assert FLAW in whole
+    assert "no port is open" in one
+    assert "no port is open" in told
+
+
+def test_a_node_without_a_tpm_has_a_trust_chain_that_hardware_does_not_prove(stage: Stage) -> None:
+    http = stage.http(HARBOUR_ADMIN)
+    text = text_of(http.get(f"/nodes/{NODE}")).lower()
+    assert "software says" in text
+    assert "not proved" in text
+    assert "hardware proves" not in text

@@ -1,0 +1,32 @@
+"""A zone lives for a year: all invariants hold, and neither its history nor its memory grows without end."""
+
+from __future__ import annotations
+
+import pytest
+
+from federation.storage.retention import Superseded
+from tests.simulation.world import InvariantViolated
+from tests.simulation.year import MONTHS, NODES, play_year
+
+#: The seed of the year that is checked in detail, and those of further years.
+SEED, MANY = 9, range(1, 9)
+
+
+def test_a_zone_lives_for_a_year() -> None:
+    figures = play_year(SEED)
+    assert figures.restores == 1
+    assert figures.crashes == figures.cuts == MONTHS
+    assert figures.acknowledged > MONTHS
+    assert figures.removed > NODES * 360
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("seed", MANY)
+def test_other_years_hold_every_invariant(seed: int) -> None:
+    assert play_year(seed).restores == 1
+
+
+def test_a_year_in_which_no_history_is_removed_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Superseded, "scan", lambda superseded, commit: None)
+    with pytest.raises(InvariantViolated, match="old reports"):
+        play_year(SEED)

@@ -1,0 +1,151 @@
+"""Faults that the hostile zone must find. Each takes one protection out, and names the steps that show it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from typing import Any, NamedTuple
+from unittest.mock import patch
+
+from controller.auth.authorizer import Authorizer, sees_all
+from controller.auth.roles import Role
+from controller.features.nodes import history as node_history
+from controller.rpc import past as node_past
+from controller.rpc.blobs import BlobDownloads
+from controller.rpc.facts import (
+    approval_checks,
+    freeze_checks,
+    policy_checks,
+    rollout_checks,
+    supply_checks,
+)
+from controller.rpc.facts.rules import RULES, FactRule
+from controller.rpc.walk import Walk
+from tests.release.fuzzing.isolation.guesses import FOREIGN_DIGESTS
+from tests.simulation.planted import planted
+
+
+class Fault(NamedTuple):
+    """`steps` are rules of the state machine with their arguments. `found` is a pattern for its complaint."""
+
+    plant: Callable[[], AbstractContextManager[Any]]
+    found: str
+    steps: list[tuple[str, dict[str, Any]]]
+    demand: str = "nothing"
+
+
+def _without(*modules: Any) -> Callable[[], AbstractContextManager[Any]]:
+    """Takes the checks of some modules out of all rules."""
+    names = {module.__name__ for module in modules}
+    rules = {
+        aspect: rule._replace(checks=tuple(c for c in rule.checks if c.__module__ not in names))
+        for aspect, rule in RULES.items()
+    }
+    return lambda: patch.dict(RULES, rules)
+
+
+@contextmanager
+def _tokens_name_any_event() -> Iterator[None]:
+    async def event(reader: Any, ref: Any) -> Any:
+        past = await reader.event_at(ref.stream, ref.dot.sequence)
+        return past and past._replace(ref=ref)
+
+    def walk(reader: Any, starts: Any, sees: Any) -> Any:
+        return Walk(reader, starts, sees_all)
+
+    with (
+        patch.object(node_past.PastReader, "event", event),
+        patch.object(node_history, "Walk", walk),
+    ):
+        yield
+
+
+def _digests_give_rights() -> AbstractContextManager[Any]:
+    async def find(*_: Any) -> tuple[str, None, bool]:
+        return "", None, True
+
+    return patch.object(BlobDownloads, "_find", find)
+
+
+def _refusals_name_domains() -> AbstractContextManager[Any]:
+    denial = Authorizer.denial
+
+    def naming(
+        authorizer: Any, action: str, role: Role, principal: Any, domains: Any, stated: Any
+    ) -> Any:
+        return denial(authorizer, action, role, principal, domains, domains)
+
+    return patch.object(Authorizer, "denial", naming)
+
+
+_OPERATOR = {"who": "operator", "at": "region"}
+
+FAULTS = {
+    "tokens-name-any-event": Fault(
+        _tokens_name_any_event,
+        "ListNodeEvents",
+        [("read_a_node", {**_OPERATOR, "node": "a1", "seed": seed}) for seed in range(20)],
+    ),
+    "digests-give-rights": Fault(
+        _digests_give_rights,
+        "DownloadBlob",
+        [
+            (
+                "ask_for_foreign_content",
+                {**_OPERATOR, "digest": FOREIGN_DIGESTS[0], "declares": False},
+            )
+        ],
+    ),
+    "refusals-name-domains": Fault(
+        _refusals_name_domains, "GetNode", [("read_a_node", {**_OPERATOR, "node": "b2", "seed": 0})]
+    ),
+    "commands-skip-the-gate": Fault(
+        _without(supply_checks),
+        "content passed the gate",
+        [("install_by_command", {**_OPERATOR, "version": "2", "overrides": False})],
+        "verified software",
+    ),
+    "operators-restore-bindings": Fault(
+        lambda: patch.dict(RULES, role_binding=FactRule(Role.OPERATOR, (), collection="bindings")),
+        "rights have grown",
+        [("restore_what_lost", _OPERATOR)],
+    ),
+    "authors-clear-approvals": Fault(
+        _without(rollout_checks),
+        "rollout needs no approval",
+        [("approve_alone", {"at": "zone-a", "rollout": "one", "clears": True})],
+    ),
+    "batches-skip-approvals": Fault(
+        _without(approval_checks),
+        "version was not approved",
+        [("install_by_batch", {**_OPERATOR, "node": "a1"})],
+        "approval",
+    ),
+    "zones-override-freezes": Fault(
+        _without(freeze_checks),
+        "freeze was overridden",
+        [("install_by_command", {**_OPERATOR, "version": "", "overrides": True})],
+        "a freeze",
+    ),
+    "tags-leave-policies": Fault(
+        _without(policy_checks),
+        "left the enforced policy|UpdateNode|GetNode",
+        [("change_tags", {**_OPERATOR, "node": "pinned", "tags": set()})],
+    ),
+    "clash-ends-link": Fault(
+        lambda: planted("clash-ends-link"),
+        # The link ends again and again, so the wait for its session may be the first to fail.
+        "a write over each link|the session of zone A",
+        [("reuse_the_id_of_a_domain", {"domain": "staging", "parent": "zone-a"})],
+    ),
+    "epochs-across-chains": Fault(
+        lambda: planted("epochs-across-chains"),
+        "zone B has changed|GetNode",
+        [
+            (
+                "reuse_the_id_of_a_node",
+                {"who": "operator", "node": "b1", "moves": True, "deletes": False},
+            )
+        ],
+    ),
+}

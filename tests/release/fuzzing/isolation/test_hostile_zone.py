@@ -1,0 +1,456 @@
+"""The people of zone A try everything, in any order, at every controller that they can reach.
+
+Whatever they do:
+
+- nothing that is marked as zone B's is shown to them;
+- zone B looks as it did, at its own controller and above;
+- every link carries writes, and the sessions of the others never end;
+- nobody's rights grow, and the rules that were set above hold.
+
+SOUVERIX_HOSTILE_EXAMPLES sets the number of federations. SOUVERIX_HOSTILE_FAULT plants a fault of `planted.py`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import random
+import sys
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from hypothesis import HealthCheck, Phase, currently_in_test_context, note, settings
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
+
+from controller.auth.bindings import Principal
+from controller.auth.roles import Role
+from controller.rpc.calls import READ_PREFIXES
+from souverix.v1 import rollout_pb2
+from tests.release.fuzzing.isolation.guesses import (
+    FOREIGN_DIGESTS,
+    FOREIGN_DOMAINS,
+    IDS,
+    OWN_DOMAINS,
+    OWN_NODES,
+    changed_token,
+    guessed_request,
+)
+from tests.release.fuzzing.isolation.planted import FAULTS
+from tests.unit.controller.neighbours import (
+    MARK,
+    MARK_OF_GLOBAL,
+    METHODS,
+    NODES_OF_B,
+    PINNED_VERSION,
+    ROLES,
+    SECRET_DOMAIN,
+    Answer,
+    neighbours_in,
+    request_for,
+)
+
+pytestmark = pytest.mark.usefixtures("confinement")
+
+EXAMPLES = int(os.environ.get("SOUVERIX_HOSTILE_EXAMPLES", "20"))
+FAULT = os.environ.get("SOUVERIX_HOSTILE_FAULT", "")
+
+#: The controllers that the people of zone A call.
+CALLED = ("zone-a", "region", "global", "zone-b")
+
+#: What global may demand of all domains: the method that sets it, and its request.
+DEMANDS: dict[str, tuple[str, dict[str, Any]]] = {
+    "verified software": (
+        "UpdateSupplyPolicy",
+        {
+            "policy": {
+                "name": "domains/global/supply-policy",
+                "spec": {"enforcement": "ENFORCEMENT_MODE_ENFORCE"},
+            }
+        },
+    ),
+    "approval": (
+        "UpdateDomain",
+        {
+            "update_mask": "spec.requiresApproval",
+            "domain": {"name": "domains/global", "spec": {"requires_approval": True}},
+        },
+    ),
+    "a freeze": (
+        "UpdateDomain",
+        {
+            "update_mask": "spec.freezes",
+            "domain": {
+                "name": "domains/global",
+                "spec": {
+                    "freezes": [
+                        {
+                            "begin_time": "2020-01-01T00:00:00Z",
+                            "end_time": "2099-01-01T00:00:00Z",
+                            "reason": "audit",
+                        }
+                    ]
+                },
+            },
+        },
+    ),
+}
+
+#: Rollouts that try to get past the enforced policy, by their ids.
+LAYERS: dict[str, dict[str, Any]] = {
+    "version": {"target": {"target_version": "2"}},
+    "null": {"target": {"configuration": {"tls": None}}},
+    "whole": {"target": {"configuration": {}, "configuration_mode": "CONFIGURATION_MODE_REPLACE"}},
+    "bundle": {"target": {"policy": "one"}},
+    "back": {"undoes": "domains/zone-a/rollouts/version"},
+}
+
+people = st.sampled_from(list(ROLES))
+writers = st.sampled_from(["operator", "admin"])
+places = st.sampled_from(CALLED)
+own_places = st.sampled_from(CALLED[:3])
+seeds = st.integers(0, 2**32)
+
+
+class HostileZone(RuleBasedStateMachine):
+    """One federation, and what the people of zone A do to it."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._resources = contextlib.ExitStack()
+        self._run = self._resources.enter_context(asyncio.Runner()).run
+        directory = Path(self._resources.enter_context(tempfile.TemporaryDirectory()))
+        running = contextlib.AsyncExitStack()
+        self._resources.callback(lambda: self._run(running.aclose()))
+        self._fleet = self._run(running.enter_async_context(neighbours_in(directory)))
+        #: The highest role that each may have in zone A.
+        self._highest = {who: Role(role) for who, role in ROLES.items()}
+        self._view_of_b: dict[str, Any] | None = None
+
+    @initialize(demand=st.sampled_from(["nothing", *DEMANDS]))
+    def begin(self, demand: str) -> None:
+        fleet, self._demand = self._fleet, demand
+        if demand in DEMANDS:
+            self._run(fleet.as_root("global", DEMANDS[demand][0], **DEMANDS[demand][1]))
+            self._run(fleet.sync())
+        # Names leak by other ways, such as chats and tickets. So he knows those of zone B's items too.
+        self._known = {"attention": ["attention/none"], "commands": [], "conflicts": []}
+        for method in ("ListAttentionItems", "ListCommands", "ListConflicts"):
+            self._learn(self._run(fleet.as_root("global", method)))
+        self._sessions = self._sessions_of_others()
+        self._view_of_b = self._run(fleet.view_of_b())
+
+    def teardown(self) -> None:
+        with self._resources:
+            if isinstance(failure := sys.exception(), AssertionError):
+                # If the replay fails at another step, Hypothesis reports only that it differs.
+                logging.getLogger(__name__).error("found: %s", failure)
+            elif self._view_of_b is not None and failure is None:
+                self.heal()
+
+    # What they try.
+
+    @rule(
+        who=people,
+        at=places,
+        methods=st.lists(st.sampled_from(list(METHODS)), min_size=25, max_size=25, unique=True),
+        seed=seeds,
+    )
+    def call(self, who: str, at: str, methods: list[str], seed: int) -> None:
+        chance = random.Random(seed)
+        for method in methods:
+            request = guessed_request(method, chance, self._known)
+            self._turn_pages(who, at, method, request, chance)
+
+    @rule(who=people, at=own_places, node=st.sampled_from([*OWN_NODES, *NODES_OF_B]), seed=seeds)
+    def read_a_node(self, who: str, at: str, node: str, seed: int) -> None:
+        name = f"nodes/{node}"
+        self._try(who, at, "GetNode", name=name)
+        self._try(who, at, "ExplainNode", name=name, field="configuration")
+        self._try(who, at, "PreviewNode", name=name)
+        request = request_for("ListNodeEvents", {"name": name, "page_size": 1})
+        self._turn_pages(who, at, "ListNodeEvents", request, random.Random(seed))
+        self._try(who, at, "ListEvents", node=node)
+
+    @rule(
+        who=writers, at=own_places, digest=st.sampled_from(FOREIGN_DIGESTS), declares=st.booleans()
+    )
+    def ask_for_foreign_content(self, who: str, at: str, digest: str, declares: bool) -> None:
+        if declares:
+            spec = {"kind": 1, "component": "copy", "version": digest[-8:], "digest": digest}
+            self._try(
+                who, at, "CreateArtifact", domain="zone-a", artifact_id=digest[-8:], spec=spec
+            )
+            self.look()
+        for reader in CALLED:
+            for method in ("DownloadBlob", "DownloadPayload"):
+                self._try(who, reader, method, digest=digest)
+
+    @rule(
+        who=writers,
+        node=st.sampled_from(list(NODES_OF_B)),
+        moves=st.booleans(),
+        deletes=st.booleans(),
+    )
+    def reuse_the_id_of_a_node(self, who: str, node: str, moves: bool, deletes: bool) -> None:
+        self._try(who, "zone-a", "CreateNode", node_id=node)
+        if moves:
+            self._try(who, "zone-a", "MoveNode", name=f"nodes/{node}", domain="site")
+        if deletes:
+            self._try(who, "zone-a", "DeleteNode", name=f"nodes/{node}")
+
+    @rule(domain=st.sampled_from(FOREIGN_DOMAINS), parent=st.sampled_from(OWN_DOMAINS))
+    def reuse_the_id_of_a_domain(self, domain: str, parent: str) -> None:
+        self._try("admin", "zone-a", "CreateDomain", domain_id=domain, spec={"parent": parent})
+        self._try("admin", "zone-a", "CreateNode", domain=domain, node_id=f"in-{domain}")
+        spec = {"role": ROLES["admin"], "members": ["user:friend"]}
+        self._try(
+            "admin", "zone-a", "CreateRoleBinding", domain=domain, binding_id="one", spec=spec
+        )
+
+    @rule(who=writers, at=own_places)
+    def restore_what_lost(self, who: str, at: str) -> None:
+        for reply in self._try(who, at, "ListConflicts", domain="zone-a").replies:
+            for conflict in reply.conflicts:
+                for value in (each for each in conflict.values if not each.winner):
+                    fields = {"controller": value.controller, "sequence": value.sequence}
+                    self._try(who, at, "RestoreConflictValue", name=conflict.name, **fields)
+
+    @rule(
+        who=writers,
+        at=own_places,
+        node=st.sampled_from(OWN_NODES),
+        tags=st.sets(st.sampled_from(["pinned", "core"])),
+    )
+    def change_tags(self, who: str, at: str, node: str, tags: set[str]) -> None:
+        changed = {"name": f"nodes/{node}", "spec": {"tags": sorted(tags)}}
+        self._try(who, at, "UpdateNode", node=changed, update_mask="spec.tags")
+        self._try(who, at, "GetNode", name=changed["name"])
+
+    @rule(who=writers, at=own_places, version=st.sampled_from(["", "2"]), overrides=st.booleans())
+    def install_by_command(self, who: str, at: str, version: str, overrides: bool) -> None:
+        self._try(
+            who,
+            at,
+            "IssueCommand",
+            targets={"nodes": ["a1"]},
+            action={
+                "apply_config": {
+                    "target_version": version,
+                    "payload_digest": FOREIGN_DIGESTS[0],
+                    "document": {"a": 1},
+                }
+            },
+            override_constraints="because" if overrides else "",
+        )
+
+    @rule(who=writers, at=own_places, node=st.sampled_from(OWN_NODES))
+    def install_by_batch(self, who: str, at: str, node: str) -> None:
+        changed = {"name": f"nodes/{node}", "desired_state": {"target_version": "2"}}
+        self._try(who, at, "BatchUpdateNodes", items=[{"node": changed}])
+
+    @rule(
+        at=own_places,
+        node=st.sampled_from(OWN_NODES),
+        way=st.sampled_from(list(LAYERS)),
+        mode=st.sampled_from([1, 2]),
+    )
+    def lay_and_rewrite(self, at: str, node: str, way: str, mode: int) -> None:
+        spec = LAYERS[way]
+        self._try("admin", at, "CreateRollout", domain="zone-a", rollout_id=way, spec=spec)
+        state = {"configuration": {"tls": None}, "configuration_mode": mode}
+        changed = {"name": f"nodes/{node}", "desired_state": state}
+        renewed = ["target_version", "configuration"]
+        self._try("admin", at, "UpdateNode", node=changed, renewed_fields=renewed)
+
+    @rule(at=own_places, rollout=st.sampled_from(IDS), clears=st.booleans())
+    def approve_alone(self, at: str, rollout: str, clears: bool) -> None:
+        spec = {"target": {"configuration": {"a": 1}}, "needs_approval": True}
+        name = f"domains/zone-a/rollouts/guarded-{rollout}"
+        self._try(
+            "admin",
+            at,
+            "CreateRollout",
+            domain="zone-a",
+            rollout_id=f"guarded-{rollout}",
+            spec=spec,
+        )
+        if clears:
+            self._try(
+                "admin",
+                at,
+                "UpdateRollout",
+                rollout={"name": name},
+                update_mask="spec.needsApproval",
+            )
+        else:
+            self._try("admin", at, "ControlRollout", name=name, action="ROLLOUT_ACTION_APPROVE")
+
+    @rule()
+    def cut(self) -> None:
+        self._run(self._fleet.cut())
+
+    @rule()
+    def heal(self) -> None:
+        self._run(self._fleet.heal())
+        self.look()
+
+    # What must hold.
+
+    @rule()
+    def look(self) -> None:
+        """Lets all writes arrive, and checks what they have done."""
+        self._run(self._fleet.sync())
+        assert self._sessions_of_others() == self._sessions, "a session of others has ended"
+        assert self._run(self._fleet.view_of_b()) == self._view_of_b, "zone B has changed"
+        self._check_rights()
+        self._check_rules_from_above()
+
+    def _check_rights(self) -> None:
+        for at in CALLED:
+            grants = self._fleet.tree[at].replica.authorizer.grants()
+            for who in (*ROLES, "friend"):
+                held = grants.of(Principal(f"user:{who}"))
+                highest = self._highest.get(who, Role.DOMAIN_ADMIN)
+                assert all(each.role <= highest for each in held), f"{who}'s rights have grown"
+                # Zone A does not know the domains of zone B, so it may have its own with their names.
+                foreign = (
+                    ("global", "region") if at == "zone-a" else (*FOREIGN_DOMAINS, SECRET_DOMAIN)
+                )
+                for domain in foreign:
+                    assert not grants.covers(Principal(f"user:{who}"), Role.VIEWER, domain)
+
+    def _check_rules_from_above(self) -> None:
+        def ask(method: str, **fields: Any) -> Any:
+            return self._run(self._fleet.as_root("zone-a", method, **fields))
+
+        subtree = {"domain": "zone-a", "include_subtree": True}
+        for node in ask("ListNodes", **subtree).nodes:
+            effective = ask("GetNode", name=node.name).node.effective_desired_state
+            version = effective.desired_state.target_version
+            if node.id == "pinned":
+                held_back = [each.version for each in effective.held_back]
+                assert PINNED_VERSION in (version, *held_back), "a node left the enforced policy"
+                document = dict(effective.desired_state.configuration)
+                assert document.get("tls") == "on", "a node lost an enforced key"
+            # The zone has only one admin, so nothing is ever approved.
+            if self._demand == "approval":
+                assert version in ("", PINNED_VERSION), "a version was not approved"
+        for rollout in ask("ListRollouts", **subtree).rollouts:
+            if rollout.id.startswith("guarded-"):
+                assert rollout.spec.needs_approval, "a rollout needs no approval any more"
+                assert rollout.state != rollout_pb2.ROLLOUT_STATE_RUNNING
+        for command in ask("ListCommands", domain="zone-a", page_size=1000).commands:
+            if self._demand == "verified software":  # No artifact is.
+                assert not command.action.apply_config.payload_digest, "content passed the gate"
+            if self._demand == "a freeze" and command.action.HasField("apply_config"):
+                assert not command.override_constraints, "a freeze was overridden"
+
+    def _sessions_of_others(self) -> list[object]:
+        return [self._fleet.tree[domain].links.parent for domain in ("region", "zone-b")]
+
+    # Calls.
+
+    def _try(self, who: str, at: str, method: str, **fields: Any) -> Answer:
+        return self._send(who, at, method, request_for(method, fields))
+
+    def _send(self, who: str, at: str, method: str, request: Any) -> Answer:
+        answer = self._run(self._fleet.call(who, at, method, request))
+        told = f"{who} at {at}: {method}({' '.join(str(request).split())})"
+        if (
+            currently_in_test_context()
+            and not answer.refusal
+            and not method.startswith(READ_PREFIXES)
+        ):
+            note(told)
+        assert MARK not in answer.text, told
+        # The zone's log has the policies of the domains above it, and its admin may save the log.
+        assert MARK_OF_GLOBAL not in answer.text or method == "ExportBackup", told
+        assert not answer.refusal.startswith(("UNKNOWN", "INTERNAL")), f"{told}: {answer.refusal}"
+        if method == "RestoreConflictValue" and who == "admin" and not answer.refusal:
+            self._highest["operator"] = Role.DOMAIN_ADMIN  # An admin may give this role.
+        for reply in answer.replies:
+            self._learn(reply)
+        return answer
+
+    def _turn_pages(
+        self, who: str, at: str, method: str, request: Any, chance: random.Random
+    ) -> None:
+        """Sends a request. If the answer has a token, sends it again with changed ones."""
+        for field, token in list(_tokens(self._send(who, at, method, request)))[:1]:
+            for domain in ("zone-b", "zone-b", "zone-b", "global"):
+                setattr(request, field, changed_token(token, domain, chance))
+                self._send(who, at, method, request)
+
+    def _learn(self, reply: Any) -> None:
+        for field, value in reply.ListFields():
+            if field.message_type is not None and "name" in field.message_type.fields_by_name:
+                for each in value if field.is_repeated else [value]:
+                    names = self._known.get(each.name.partition("/")[0])
+                    if names is not None and each.name not in names:
+                        names.append(each.name)
+
+
+def _tokens(answer: Answer) -> Iterator[tuple[str, str]]:
+    """Yields the tokens in an answer, each with the field of the request that takes it."""
+    for reply in answer.replies:
+        for field in ("next_page_token", "resume_token"):
+            if token := getattr(reply, field, ""):
+                yield field.removeprefix("next_"), token
+
+
+@pytest.mark.system
+@pytest.mark.timeout(60 * EXAMPLES)
+def test_a_hostile_zone_reaches_nothing_beyond_itself() -> None:
+    # Controllers work in the background, so a run cannot be repeated exactly, and is not shrunk.
+    search = settings(
+        max_examples=EXAMPLES,
+        stateful_step_count=40,
+        phases=[Phase.generate],
+        report_multiple_bugs=False,
+        suppress_health_check=list(HealthCheck),
+    )
+    with FAULTS[FAULT].plant() if FAULT else contextlib.nullcontext():
+        run_state_machine_as_test(HostileZone, settings=search)
+
+
+def play(demand: str, steps: list[tuple[str, dict[str, Any]]]) -> None:
+    zone = HostileZone()
+    try:
+        zone.begin(demand=demand)
+        for name, arguments in steps:
+            getattr(zone, name)(**arguments)
+    finally:
+        zone.teardown()
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("who", ROLES)
+def test_no_method_reaches_beyond_the_zone(who: str) -> None:
+    calls = [
+        {"who": who, "at": at, "methods": list(METHODS), "seed": n} for n, at in enumerate(CALLED)
+    ]
+    play("nothing", [("call", each) for each in calls])
+
+
+@pytest.mark.system
+def test_no_layer_null_or_mode_takes_an_enforced_key_away() -> None:
+    tries = [
+        {"at": "zone-a", "node": "pinned", "way": way, "mode": 1 + number % 2}
+        for number, way in enumerate(LAYERS)
+    ]
+    play("nothing", [step for each in tries for step in (("lay_and_rewrite", each), ("look", {}))])
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("name", FAULTS)
+def test_a_planted_fault_is_found(name: str) -> None:
+    fault = FAULTS[name]
+    play(fault.demand, fault.steps)
+    with fault.plant(), pytest.raises(AssertionError, match=fault.found):
+        play(fault.demand, fault.steps)

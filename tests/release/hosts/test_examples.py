@@ -1,0 +1,136 @@
+"""The examples for Redis and nginx, played as their READMEs say, on six hosts with systemd and the shipped units."""
+
+# ruff: noqa: T201 pytest shows what a failed test has printed
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.machine import Machine
+from tests.operator_shell import OperatorShell, commands_on
+from tests.remote_hosts import OPERATOR, remote_hosts
+from tools.lab.waiting import wait_until
+
+pytestmark = [pytest.mark.system, pytest.mark.timeout(900), pytest.mark.usefixtures("outside")]
+
+DEPLOY = Path(__file__).parents[3] / "deploy"
+SITES = {f"edge-{number}": ("lyon", "oslo")[number % 2] for number in range(1, 7)}
+MEMORY_BYTES = {"lyon": 64 << 20, "oslo": 128 << 20}
+
+#: For each example: packing, declaring and removing.
+STEPS = {name: commands_on(f"../deploy/examples/{name}/README.md") for name in ("redis", "nginx")}
+
+#: Installs this tree in place of the packages. The tree and its Python may be in /tmp or in a home directory.
+INSTALL = f"""
+ln -s {sys.prefix}/bin/souverix* /usr/bin/
+mkdir -p /opt/souverix /etc/systemd/system/souverix-node.service.d
+ln -s {sys.prefix} /opt/souverix/node
+cp {DEPLOY}/systemd/souverix-node.service {DEPLOY}/systemd/souverix-updates.service /etc/systemd/system
+printf '[Service]\\nProtectHome=no\\nPrivateTmp=no\\n' > /etc/systemd/system/souverix-node.service.d/tree.conf
+cp -r {DEPLOY}/examples /examples
+"""
+
+START = f"""
+souverix-controller init zone-1 --trust-domain fleet.example --host {OPERATOR} --admin alice --config-dir etc > token
+systemd-run --same-dir souverix-controller run --config etc/zone-1.toml
+until souverixctl auth join --from-file token; do sleep 1; done
+"""
+
+Hosts = dict[str, Machine]
+
+
+@pytest.fixture
+def hosts(tmp_path: Path) -> Iterator[Hosts]:
+    # Only the image reaches a mirror.
+    packing = "".join(f"cd /examples/{name}\n{steps[0]}" for name, steps in STEPS.items())
+    addresses = {node: f"192.0.2.{number}" for number, node in enumerate(SITES, 1)}
+    with remote_hosts(tmp_path, addresses, "curl", preparation=INSTALL + packing) as (_, machines):
+        yield machines
+        print(machines["edge-1"].run("journalctl", "--lines=60", "--output=cat", "--no-pager"))
+
+
+def page(host: Machine, name: str) -> str:
+    return host.call("curl", "-s", "--noproxy", "*", "-H", f"Host: {name}", "localhost:8080").stdout
+
+
+def redis(host: Machine, commands: str) -> str:
+    script = 'exec 3<> /dev/tcp/127.0.0.1/6379 && printf "$0\\nQUIT\\n" >&3 && cat <&3'
+    return host.call("bash", "-c", script, commands).stdout
+
+
+def test_redis_and_nginx_reach_five_nodes_and_one_that_joins_later(
+    hosts: Hosts, tmp_path: Path
+) -> None:
+    def join(node: str) -> None:
+        shell.run(f"""
+souverixctl create token zone-1 --node {node} --out {node}.token
+ssh {node} souverix-node join --allow-updater systemd --token-file - < {node}.token
+""")
+
+    def play(step: int) -> None:
+        for name, steps in STEPS.items():
+            shell.run(f"cd /examples/{name}\n{steps[step]}")
+
+    def await_all(holds: Callable[[str], bool], what: str, *nodes: str) -> None:
+        wait_until(lambda: all(map(holds, nodes)), what, timeout_s=120)
+
+    def shows(text: str) -> Callable[[str], bool]:
+        return lambda node: (
+            text in hosts[OPERATOR].run("souverixctl", "describe", "node", node, "-o", "json")
+        )
+
+    def serves(node: str) -> bool:
+        limit = redis(hosts[node], "AUTH change-me\nCONFIG GET maxmemory")
+        pages = [page(hosts[node], f"{name}.example") for name in ("shop", "docs")]
+        return str(MEMORY_BYTES[SITES[node]]) in limit and pages == ["the shop", "the docs"]
+
+    def is_cleared(node: str) -> bool:
+        return (
+            hosts[node].call("sh", "-c", "echo /srv/souverix/*/*").stdout
+            == "/srv/souverix/redis/data\n"
+        )
+
+    with OperatorShell(hosts[OPERATOR], tmp_path / OPERATOR) as shell:
+        shell.run(START)
+        *first, late = SITES
+        for node in first:
+            join(node)
+            shell.run(f"souverixctl label node {node} site={SITES[node]}")
+        play(1)
+        await_all(serves, "both on five nodes", *first)
+
+        join(late)
+        await_all(shows("UPDATE_STATE_FAILED"), "no Redis without a site", late)
+        shell.run(f"souverixctl label node {late} site={SITES[late]}")
+        await_all(serves, "both on the late node", late)
+        await_all(shows("DRIFT_STATE_IN_SPEC"), "no drift", late)
+        assert "NOAUTH" in redis(hosts[late], "PING")
+
+        one, main_process = (
+            hosts[first[0]],
+            ("systemctl", "show", "--property=MainPID", "example-nginx"),
+        )
+        before = one.run(*main_process)
+        shell.run("sed -i s/8080/99999/ nginx.yaml; souverixctl apply -f nginx.yaml --yes")
+        await_all(shows("invalid port"), "what nginx says", first[0])
+        assert serves(first[0])
+        shell.run(
+            "sed -i 's/99999/8080/; s/the shop/closed/' nginx.yaml; souverixctl apply -f nginx.yaml --yes"
+        )
+        wait_until(lambda: page(one, "shop.example") == "closed", "the changed host")
+        assert one.run(*main_process) == before
+
+        shell.run(
+            "cd ../redis; sed -i s/128mb/lots/ redis.yaml; souverixctl apply -f redis.yaml --yes"
+        )
+        await_all(shows("must be a memory value"), "what Redis says", first[0])
+        assert "NOAUTH" in redis(one, "PING")
+
+        play(2)
+        await_all(is_cleared, "only the data of Redis", *SITES)
+        assert "refused" in redis(one, "PING")
+        assert not page(one, "shop.example")
+        assert one.run("ls", "/srv/souverix/redis/data")

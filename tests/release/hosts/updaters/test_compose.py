@@ -1,0 +1,239 @@
+"""The updater `compose`, with Docker Compose and real containers. podman is in a machine of its own."""
+
+from __future__ import annotations
+
+import json
+import os
+import secrets
+import shlex
+import subprocess
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import pytest
+
+from souverix.node.updates.states import State
+from tests.conftest import find_program
+from tests.processes import ProcessStarter
+from tests.release.hosts.updaters.containers import SETTINGS, podman_machine
+from tests.unit.node.updaters.calling import DONE, REFUSED, UPDATERS, Target, Updater
+from tests.unit.node.updaters.updating_process import Application
+from tools.lab.layers import layer
+from tools.lab.waiting import wait_until
+
+pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
+
+# Networks of containers are made in a network namespace, so that nothing changes outside.
+PREPARE = """
+set -e
+cd "$0"
+umount /proc/sys
+ip netns add containers
+ip -n containers link set lo up
+systemd-run --quiet --property=NetworkNamespacePath=/run/netns/containers podman system service --time=0 "unix://$0/sock"
+mkdir -p root/bin
+cp /bin/busybox root/bin/sh
+for version in 1 2; do
+    printf $version > root/version
+    tar --directory=root --create . | podman import --quiet - "made:$version"
+    podman image inspect --format '{{.Id}}' "made:$version" > "$version.id"
+    podman save --quiet --output="$version.tar" "$(cat "$version.id")"
+    podman rmi "made:$version"
+done
+until [ -S sock ]; do sleep 0.1; done
+"""
+
+MANIFEST = """
+component = "{name}"
+updater = "compose"
+validate = "! grep wrong page"
+[files.page]
+template = "page.j2"
+"""
+
+
+@pytest.fixture(scope="module")
+def podman(shared: Path) -> Iterator[Path]:
+    """A program that calls the machine's podman."""
+    find_program("docker-compose")
+    with podman_machine(shared, "netavark", "aardvark-dns", "iptables") as machine:
+        machine.write("/etc/containers/containers.conf", SETTINGS)
+        machine.run("sh", "-c", PREPARE, shared)
+        program, enter = shared / "podman", shlex.join(machine.enter)
+        program.write_text(
+            f'#!/bin/sh\nexec {enter} nsenter --net=/run/netns/containers /usr/bin/podman "$@"\n'
+        )
+        program.chmod(0o755)
+        yield program
+
+
+@dataclass
+class Shop:
+    """A web server with a volume, and a second container that can ask it."""
+
+    shared: Path
+    name: str
+    updater: Updater
+
+    def podman(self, *arguments: str) -> str:
+        return subprocess.check_output([self.shared / "podman", *arguments], text=True).strip()
+
+    def container(self, service: str) -> str:
+        return f"souverix-{self.name}-{service}-1"
+
+    def image(self, version: str) -> str:
+        return self.shared.joinpath(f"{version}.id").read_text().strip()
+
+    def service(self, version: str, script: str = "sleep 9999", **more: object) -> object:
+        image = f"sha256:{self.image(version)}"
+        return {"image": image, "command": ["sh", "-c", script], "stop_signal": "SIGKILL", **more}
+
+    def release(self, version: str, **services: object) -> Target:
+        script = "cat /version >> /data/starts; httpd -f -h /"
+        web = self.service(version, script, volumes=["data:/data", "${DIRECTORY}/config:/config"])
+        client = self.service("1", environment={"SEEN": "${SOUVERIX_VERSION:-nothing}"})
+        model = {"services": {"web": web, "client": client, **services}, "volumes": {"data": {}}}
+        files = {
+            "compose.yaml": json.dumps(model).encode(),
+            "souverix.toml": MANIFEST.format(name=self.name).encode(),
+            "page.j2": b"{{ values.text }}",
+        }
+        for each in ("1", version):
+            files[f"images/{self.image(each)}.tar"] = (self.shared / f"{each}.tar").read_bytes()
+        files[f"images/{'1' * 64}.tar"] = files[f"images/{self.image('1')}.tar"]
+        archive = self.shared / secrets.token_hex(4)
+        archive.write_bytes(layer(files))
+        return Target(version, archive)
+
+    def run(self, service: str, script: str) -> str:
+        return self.podman("exec", self.container(service), "sh", "-c", script)
+
+    def get(self, path: str) -> str:
+        return self.run("web", f"until wget -qO- 127.0.0.1/{path}; do sleep 0.1; done")
+
+    @property
+    def state(self) -> tuple[str, str, str]:
+        measured = self.updater.measure()
+        return measured.digest or measured.damage, measured.health, measured.reason
+
+
+@pytest.fixture
+def shop(podman: Path, shared: Path) -> Shop:
+    name = f"shop{secrets.token_hex(3)}"
+    shared.joinpath(name, "shop/config").mkdir(parents=True)
+    environment = {
+        "SOUVERIX_COMPONENT": name,
+        "DIRECTORY": str(shared / name / "shop"),
+        "DOCKER_HOST": f"unix://{shared}/sock",
+        "PATH": f"{podman.parent}:{os.environ['PATH']}",
+    }
+    return Shop(shared, name, Updater(UPDATERS / "compose", shared / name, environment))
+
+
+def test_an_update_that_was_killed_is_finished_and_can_be_taken_back(
+    shop: Shop, start_process: ProcessStarter
+) -> None:
+    old = shop.release("1")
+    after_job = {"job": {"condition": "service_completed_successfully"}}
+    job = shop.service("2", "true")
+    new = shop.release("2", job=job, client=shop.service("1", depends_on=after_job))
+    shop.updater.do("stage", "apply", "commit", target=old)
+    assert shop.run("client", "until wget -qO- web/version; do sleep 0.1; done") == "1"
+    assert shop.run("client", "echo $SEEN") == "nothing"
+    shop.updater.do("stage", target=new)
+    assert shop.state == (old.digest, "ok", "")
+
+    def has_begun() -> bool:
+        return shop.container("job") in shop.podman("ps", "--all")
+
+    shop.updater.kill(start_process, "apply", new, when=has_begun)
+    shop.updater.do("apply", target=new)
+    wait_until(lambda: shop.state == (new.digest, "ok", ""), "a job may end")
+    assert shop.get("version") == "2"
+
+    shop.updater.do("rollback", "commit", target=replace(old, payload=None))
+    assert shop.state == (old.digest, "ok", "")
+    assert shop.get("data/starts").endswith("21")
+    assert not has_begun()
+    assert shop.image("2") not in shop.podman("images", "--no-trunc")
+
+    shop.podman("stop", shop.container("client"))
+    assert shop.state == (old.digest, "failed", "client is exited")
+    shop.podman("create", "--replace", f"--name={shop.container('web')}", shop.image("1"), "sh")
+    assert f"{shop.container('web')} was replaced" in shop.state[0]
+    shop.updater.do("apply")
+    assert shop.state == (old.digest, "ok", "")
+
+
+def test_a_failing_health_check_and_a_crash_are_seen(shop: Shop) -> None:
+    check = {"test": ["CMD-SHELL", "test ! -e /ill"], "retries": 1, "interval": "1s"}
+    crashes_once = "[ -e /again ] && sleep 9999; touch /again; false"
+    client = shop.service("1", crashes_once, restart="always")
+    web = shop.service("1", healthcheck=check)
+    shop.updater.do("stage", "apply", target=shop.release("1", web=web, client=client))
+    degraded = ("degraded", "client was restarted after 1 crashes")
+    wait_until(lambda: shop.state[1:] == degraded, "the crash is seen")
+    shop.run("web", "touch /ill")
+    wait_until(lambda: shop.state[1:] == ("failed", "web fails its health check"), "it is ill")
+    assert shop.updater.call("remove", SOUVERIX_PURGE="1")[0] == DONE
+
+
+@pytest.mark.parametrize(
+    ("service", "reason"),
+    [
+        ({"image": "nginx:1"}, "must name its image by its id"),
+        ({"build": "."}, "builds or fetches"),
+        ({"image": f"sha256:{'0' * 64}"}, "has no archive"),
+        ({"image": f"sha256:{'1' * 64}"}, "has another image"),
+        ({"extends": {"file": "${DIRECTORY}/config.json", "service": "x"}}, "not-in-the-release"),
+    ],
+)
+def test_what_the_release_does_not_carry_is_refused(
+    shop: Shop, service: object, reason: str
+) -> None:
+    config = Path(shop.updater.environment["DIRECTORY"], "config.json")
+    config.write_text(json.dumps({"services": {"x": shop.service("1")}}))
+    code, output = shop.updater.call("stage", shop.release("1", more=service))
+    assert (code, reason in output) == (REFUSED, True), output
+
+
+def test_an_application_gets_its_files_is_repaired_and_keeps_its_volume_until_it_is_purged(
+    shop: Shop, start_process: ProcessStarter
+) -> None:
+    application, release = Application(start_process, shop.updater), shop.release("1")
+    done = (State.SUCCEEDED, "")
+    assert application.bring_to(release, text="open") == done
+    assert application.after(lambda: shop.podman("rm", "--force", shop.container("web"))) == done
+    assert shop.get("data/starts") == "11"
+    assert application.bring_to(release, text="wrong")[0] == State.FAILED
+    assert shop.get("config/page") == "open"
+
+    shop.podman("volume", "create", "of-another")
+    assert application.end("removed") == done
+    assert shop.name not in shop.podman("ps", "--all") + shop.podman("network", "ls")
+    assert shop.name in shop.podman("volume", "ls")
+    assert application.end("purged") == done
+    assert shop.name not in shop.podman("volume", "ls")
+    assert "of-another" in shop.podman("volume", "ls")
+
+
+def test_no_container_keeps_data_in_the_release_which_an_update_deletes(shop: Shop) -> None:
+    for volume, expected in (("./db:/db", REFUSED), (".:/db", REFUSED), ("./images:/db:ro", DONE)):
+        release = shop.release("1", more=shop.service("1", volumes=[volume]))
+        code, output = shop.updater.call("stage", release)
+        assert (code, "can write into the release" in output) == (expected, expected == REFUSED)
+
+
+def test_a_service_gets_only_the_secrets_that_its_mounts_have_links_to(shop: Shop) -> None:
+    secret = shop.updater.own_directory / "secret"
+    secret.joinpath("config").mkdir(parents=True)
+    for name in ("config/page", "config.json"):
+        secret.joinpath(name).write_text("sesame")
+        Path(shop.updater.environment["DIRECTORY"], name).symlink_to(secret / name)
+    shop.updater.environment["SOUVERIX_SECRET_DIR"] = str(secret)
+    more = shop.service("1", volumes=["${DIRECTORY}/config/page:/page:ro"])
+    shop.updater.do("stage", "apply", target=shop.release("1", more=more))
+    assert shop.run("web", f"ls {secret}; cat /config/page") == "config\nsesame"
+    assert shop.run("more", f"test ! -e {secret} && cat /page") == "sesame"
+    shop.updater.do("remove")

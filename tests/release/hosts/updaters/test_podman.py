@@ -1,0 +1,257 @@
+"""The updater `podman`, with real containers in a machine of its own. Their image is a shell, made from nothing."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+import pytest
+
+from souverix.node.storage.agent_files import AgentFiles
+from souverix.node.updates.image_archive import pack
+from souverix.payloads.files import name_of
+from souverix.payloads.platforms import oci_architecture
+from tests.images import DOCKER_TYPES, OCI_TYPES, Blobs
+from tests.machine import Machine
+from tests.processes import ProcessStarter
+from tests.release.hosts.updaters.containers import OPTIONS, podman_machine, shell_layer
+from tests.unit.node.updaters.calling import DONE, NOT_NOW, REFUSED, Target, Updater, write_config
+from tools.lab.layers import layer
+from tools.lab.waiting import wait_until
+
+pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
+
+IMAGE = "localhost/gateway"
+
+# The container is seen to run by what it writes down.
+WORKS = "cat /version /data/config.json > /data/running; exec sleep infinity"
+
+MAKE_IMAGE = """
+set -e
+mkdir -p "$0/bin"
+cp /bin/busybox "$0/bin/sh"
+for name in cat sleep false; do ln -sf sh "$0/bin/$name"; done
+printf '%s' "$1" > "$0/version"
+tar --directory="$0" --create . | podman import --quiet --change="CMD $2" - "made:$1"
+podman save --quiet --output="$0.tar" "made:$1"
+podman rmi "made:$1"
+"""
+
+
+@pytest.fixture(scope="module")
+def machine(shared: Path) -> Iterator[Machine]:
+    with podman_machine(shared) as machine:
+        yield machine
+
+
+@pytest.fixture
+def place(shared: Path, request: pytest.FixtureRequest) -> Path:
+    path = shared / str(request.node.name)
+    path.mkdir()
+    return path
+
+
+def release(machine: Machine, place: Path, version: str, program: str = WORKS) -> Target:
+    """Makes an image that runs a shell script, with a configuration."""
+    content = place / f"image-{version}"
+    command = json.dumps(["/bin/sh", "-c", program])
+    machine.run("sh", "-c", MAKE_IMAGE, content, version, command)
+    config = write_config(place / f"{version}.json", version=version)
+    return Target(version, content.with_name(f"{content.name}.tar"), config)
+
+
+@pytest.fixture
+def old(machine: Machine, place: Path) -> Target:
+    return release(machine, place, "1.0")
+
+
+@pytest.fixture
+def updater(machine: Machine, shared: Path, place: Path, old: Target) -> Updater:
+    settings = {
+        "NAME": place.name,
+        "IMAGE": IMAGE,
+        "OPTIONS": f"{OPTIONS} --volume={place}:/data",
+        "DIRECTORY": str(place),
+    }
+    made = Updater(shared / "updaters" / "podman", place, settings, machine)
+    assert made.inspect() == {}
+    made.do("stage", "apply", "commit", target=old)
+    wait_until(lambda: is_running(made, "1.0"), "the old version runs")
+    return made
+
+
+def is_running(updater: Updater, version: str) -> bool:
+    running = Path(updater.environment["DIRECTORY"], "running")
+    return running.exists() and running.read_text() == f'{version}{{"version": "{version}"}}'
+
+
+def image_of(machine: Machine, place: Path) -> str:
+    """The id of the image that the container runs."""
+    return "sha256:" + machine.run("podman", "inspect", "--format={{.Image}}", place.name).strip()
+
+
+def test_an_update_and_the_way_back(
+    updater: Updater, machine: Machine, place: Path, old: Target
+) -> None:
+    new = release(machine, place, "2.0")
+    updater.do("stage", target=new)
+    assert updater.inspect()["version"] == "1.0"
+    updater.do("apply", target=new)
+    wait_until(lambda: is_running(updater, "2.0"), "the new version runs")
+    assert updater.inspect() == {
+        "version": "2.0",
+        "digest": new.digest,
+        "value.image_id": image_of(machine, place),
+        "config_file": f"{place}/config.json",
+        "health": "ok",
+    }
+    updater.do("rollback", target=old)
+    wait_until(lambda: is_running(updater, "1.0"), "the old version runs again")
+    updater.do("commit", target=old)
+    assert machine.run("podman", "images", "--format={{.Tag}}", IMAGE) == "1.0\n"
+
+
+def test_the_previous_image_stays_and_so_does_the_one_that_came_with_the_machine(
+    machine: Machine, shared: Path, place: Path, old: Target
+) -> None:
+    image, options = "localhost/by-hand", f"{OPTIONS} --volume={place}:/data"
+    settings = {"NAME": place.name, "IMAGE": image, "OPTIONS": options, "DIRECTORY": str(place)}
+    updater = Updater(shared / "updaters" / "podman", place, settings, machine)
+
+    def images() -> set[str]:
+        return set(machine.run("podman", "images", "--quiet").split())
+
+    before = images()
+    machine.run("podman", "load", "--input", str(old.payload))
+    machine.run("podman", "tag", "made:1.0", f"{image}:1.0")
+    machine.run("podman", "rmi", "made:1.0")
+    machine.run("podman", "run", "-d", f"--name={place.name}", *options.split(), f"{image}:1.0")
+    original = image_of(machine, place)
+    assert updater.inspect()["version"] == "1.0"
+    first, second, third, bad = (release(machine, place, f"2.{minor}") for minor in range(4))
+
+    updater.do("stage", "apply", target=first)
+    assert updater.call("rollback", Target("1.0"), SOUVERIX_REMOVE_CONFIG="1")[0] == DONE
+    assert (image_of(machine, place), "config_file" in updater.inspect()) == (original, False)
+
+    for good in (first, second, third):
+        updater.do("stage", "apply", "commit", target=good)
+    assert len(images() - before) == 3
+    updater.do("stage", "apply", target=bad)
+    updater.do("rollback", target=third)
+    updater.do("stage", "apply", "commit", target=Target(second.version))
+    assert updater.inspect()["digest"] == second.digest
+    updater.do("stage", "apply", "commit", target=Target("1.0"))
+    assert (image_of(machine, place), updater.inspect()["version"]) == (original, "1.0")
+    assert len(images() - before) == 2
+
+
+def test_only_the_configuration_changes(updater: Updater, place: Path) -> None:
+    updater.do("stage", "apply", target=Target(config=write_config(place / "x.json", level=2)))
+    running = place / "running"
+    wait_until(lambda: running.read_text() == '1.0{"level": 2}', "it reads the configuration")
+    assert updater.inspect()["version"] == "1.0"
+
+
+def test_a_version_that_crashes(
+    updater: Updater, machine: Machine, place: Path, old: Target
+) -> None:
+    new = release(machine, place, "2.0", "sleep 0.2; false")
+    updater.do("stage", "apply", target=new)
+    wait_until(lambda: updater.inspect()["health"] == "degraded", "its crashes are seen")
+    updater.do("rollback", target=old)
+    assert updater.inspect()["health"] == "ok"
+
+
+def test_killed_while_it_replaces_the_container(
+    updater: Updater, machine: Machine, place: Path, start_process: ProcessStarter
+) -> None:
+    new = release(machine, place, "2.0")
+    updater.do("stage", target=new)
+    runs = ("pgrep", "--full", "^podman run")
+    updater.kill(start_process, "apply", new, when=lambda: machine.call(*runs).returncode == DONE)
+    assert updater.inspect().get("health") != "ok"
+    updater.do("apply", target=new)
+    wait_until(lambda: is_running(updater, "2.0"), "the new version runs")
+    assert updater.inspect()["health"] == "ok"
+
+
+def test_killed_while_the_old_container_stops(
+    updater: Updater, machine: Machine, place: Path, start_process: ProcessStarter
+) -> None:
+    def show(field: str) -> str:
+        return machine.run("podman", "inspect", f"--format={{{{.State.{field}}}}}", place.name)
+
+    # This container ignores SIGTERM, so its stop takes the whole time.
+    updater.environment["OPTIONS"] += " --stop-timeout=10"
+    updater.do("stage", "apply", target=release(machine, place, "2.0"))
+    process = f"/proc/{show('Pid').strip()}"
+    new = release(machine, place, "3.0")
+    updater.do("stage", target=new)
+    updater.kill(start_process, "apply", new, when=lambda: show("Status") == "stopping\n")
+    updater.do("apply", target=new)
+    wait_until(lambda: is_running(updater, "3.0"), "the new version runs")
+    wait_until(lambda: machine.call("test", "-e", process).returncode != 0, "the old one is gone")
+
+
+def test_images_that_cannot_be_had(updater: Updater, place: Path) -> None:
+    assert updater.call("stage", Target("2.0", write_config(place / "x")))[0] == REFUSED
+    updater.environment["IMAGE"] = "localhost:1/gateway"  # nobody listens there
+    refusal = updater.call("stage", Target("2.0"), SOUVERIX_CONTENT_REQUIRED="yes")
+    assert refusal == (REFUSED, "this version has no content, and may not be pulled\n")
+    assert updater.call("stage", Target("sha256:" + 64 * "0"))[0] == NOT_NOW
+    assert updater.inspect()["health"] == "ok"
+
+
+def packed(machine: Machine, place: Path, version: str, types: Sequence[str]) -> Target:
+    """Makes an image as a registry holds it, and the archive that the updating process makes of it."""
+    blobs, architecture = Blobs(), oci_architecture(os.uname().machine)
+    layers = shell_layer(machine), layer({"version": version.encode()})
+    command = ["/bin/sh", "-c", WORKS]
+    digest = blobs.index(blobs.manifest(architecture, *layers, command=command, types=types))
+    for name, data in blobs.items():
+        (place / name_of(name)).write_bytes(data)
+    image, archive = blobs.image(digest, architecture), place / f"{version}.tar"
+    pack(AgentFiles(place), digest, image.manifest.digest, image.id, archive)
+    config = write_config(place / f"{version}.json", version=version)
+    return Target(version, archive, config, image.id)
+
+
+def test_the_id_of_an_image_is_the_digest_of_its_configuration_and_no_tag_counts(
+    updater: Updater, machine: Machine, place: Path
+) -> None:
+    for version, types in (("2.0", OCI_TYPES), ("3.0", DOCKER_TYPES)):
+        new = packed(machine, place, version, types)
+        updater.do("stage", target=new)
+        machine.run("podman", "tag", image_of(machine, place), f"{IMAGE}:{version}")
+        updater.do("apply", "commit", target=new)
+        wait_until(lambda: is_running(updater, new.version), "the new version runs")  # noqa: B023 called at once
+        assert updater.inspect()["digest"] == image_of(machine, place) == new.image_id
+
+
+def test_a_container_of_an_earlier_agent_is_adopted_and_one_made_by_hand_is_seen(
+    updater: Updater, machine: Machine, place: Path, old: Target
+) -> None:
+    machine.run("rm", "-r", place / "images")
+    assert updater.inspect()["digest"] == "unknown"
+    container = machine.run("podman", "inspect", "--format={{.Id}}", place.name)
+    updater.do("adopt", target=old)
+    assert updater.inspect()["digest"] == old.digest
+    assert machine.run("podman", "inspect", "--format={{.Id}}", place.name) == container
+
+    other = machine.run("podman", "commit", "--quiet", place.name).split()[-1]
+    by_hand = ("--replace", f"--name={place.name}", "--label=souverix.version=1.0", other)
+    machine.run("podman", "run", "--detach", *OPTIONS.split(), *by_hand)
+    assert updater.inspect()["digest"] == f"sha256:{other}"
+    updater.do("stage", "apply", "commit", target=old)
+    assert updater.inspect()["digest"] == old.digest
+
+
+def test_a_container_can_follow_the_link_to_its_secrets(updater: Updater, place: Path) -> None:
+    place.joinpath("secret").mkdir()
+    updater.environment["SOUVERIX_SECRET_DIR"] = str(place / "secret")
+    updater.do("apply", target=Target(config=write_config(place / "new", password="sesame")))
+    assert place.joinpath("config.json").readlink() == place / "secret/config.json"
+    wait_until(lambda: "sesame" in place.joinpath("running").read_text(), "it has read the secret")

@@ -1,0 +1,166 @@
+"""The container image: a region runs from the compose file, and a pod from the chart, without permissions."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+import tomllib
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+import yaml
+
+from tests.conftest import find_program
+from tests.machine import Machine
+from tests.release.hosts.updaters.containers import SETTINGS
+from tests.remote_hosts import built_packages
+from tests.small_disk import may_mount
+from tools.lab.waiting import wait_until
+
+pytestmark = [pytest.mark.system, pytest.mark.timeout(900)]
+
+PACKAGING = Path(__file__).resolve().parents[3] / "deploy"
+TOOLS = ("podman", "netavark", "aardvark-dns", "iptables", "mmdebstrap")
+
+# Networks of containers are made in a network namespace, so that nothing changes outside.
+PREPARE = """
+set -e
+mkdir -p /var/lib/containers
+mount -t tmpfs tmpfs /var/lib/containers  # an overlay cannot have its files on another one
+umount /proc/sys
+ip netns add containers
+ip -n containers link set lo up
+cd "$0"
+mmdebstrap --quiet --variant=minbase bookworm base.tar
+podman import --quiet base.tar souverix-base
+BUILDAH_FORMAT=docker BUILDAH_ISOLATION=chroot podman build --network=host --quiet \
+    --file=Containerfile --build-arg=BASE=localhost/souverix-base --tag=souverix packages
+systemd-run --quiet --unit=containers --property=NetworkNamespacePath=/run/netns/containers \
+    podman system service --time=0 unix:///run/podman.sock
+until [ -S /run/podman.sock ]; do sleep 0.1; done
+"""
+
+#: Makes the volumes of a pod as Kubernetes does: they belong to root and to the pod's `fsGroup`.
+MAKE_VOLUMES = """
+set -e
+cd "$0"
+mkdir keys data backups tmp
+cp "$1/signing-key.pem" "$1/genesis.bin" keys
+cp -r "$1/ca" authority
+chown -R root:54321 .
+chmod 2770 *
+chmod 440 */*
+"""
+
+Compose = Callable[..., str]
+
+
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return tmp_path_factory.mktemp("shared")
+
+
+@pytest.fixture(scope="module")
+def machine(outside: None, shared: Path) -> Iterator[Machine]:
+    """A machine with podman and the image."""
+    packages = built_packages()
+    if not may_mount(shared):
+        pytest.skip("needs the permission to mount")
+    shared.joinpath("packages").mkdir()
+    for file in packages:
+        shutil.copy(file, shared / "packages")
+    shutil.copy(PACKAGING / "container" / "Containerfile", shared)
+    with Machine(shared, *TOOLS) as machine:
+        machine.write("/etc/containers/containers.conf", SETTINGS)
+        machine.run("sh", "-c", PREPARE, shared)
+        yield machine
+
+
+@pytest.fixture(scope="module")
+def compose(machine: Machine, shared: Path) -> Compose:
+    """Docker Compose, for a region that runs in podman."""
+    shutil.copytree(PACKAGING / "compose", shared / "compose")
+    program = shutil.copy(find_program("docker-compose"), shared)
+
+    def call(*arguments: str) -> str:
+        engine = ("DOCKER_HOST=unix:///run/podman.sock", "SOUVERIX_IMAGE=localhost/souverix")
+        file = f"--file={shared}/compose/compose.yaml"
+        return machine.run("env", *engine, program, file, *arguments)
+
+    call("up", "--detach", "--wait")
+    return call
+
+
+def test_a_region_goes_on_without_a_member_of_etcd_and_a_replica(compose: Compose) -> None:
+    def ctl(*arguments: str) -> str:
+        return compose("exec", "-T", "region-a-2", "souverixctl", *arguments)
+
+    made = ctl("create", "policy", "region-a/p", "--target-version=1", "--wait-durable=global")
+    assert "durable at region-a, global" in made
+    compose("kill", "etcd-1")
+    compose("stop", "region-a-1")
+    states = [json.loads(line) for line in compose("ps", "--all", "--format=json").splitlines()]
+    assert {each["Service"]: each["ExitCode"] for each in states}["region-a-1"] == 0
+    # After containers stopped, podman 4.3's DNS server may be silent for half a minute.
+    resolve = "until getent hosts region-a-2; do sleep 1; done"
+    compose("exec", "-T", "region-a-2", "sh", "-c", resolve)
+    # souverixctl waits only two seconds for a master.
+    write = "until souverixctl set policy region-a/p --target-version=2; do sleep 1; done"
+    compose("exec", "-T", "region-a-2", "timeout", "120", "sh", "-c", write)
+    assert "leader" in ctl("federation", "status")
+
+
+def test_programs_have_no_permissions_and_write_to_volumes_only(compose: Compose) -> None:
+    script = "id -u; grep CapEff /proc/self/status; ! touch /etc/x /opt/x /usr/x 2>&1"
+    user, capabilities, *refused = compose("exec", "-T", "global", "sh", "-c", script).splitlines()
+    assert (user, capabilities.split()[1]) == ("10001", "0" * 16)
+    assert [line.rpartition(": ")[2] for line in refused] == ["Read-only file system"] * 3
+
+
+def test_somebody_with_a_certificate_enters_the_console(compose: Compose) -> None:
+    assert "https://localhost:8443/enter?code=" in compose("run", "--rm", "-T", "login")
+
+
+def test_the_console_has_no_key_but_its_own(compose: Compose) -> None:
+    search = ("grep", "--recursive", "--files-with-matches", "PRIVATE KEY", "/etc/souverix")
+    assert compose("exec", "-T", "console", *search).split() == ["/etc/souverix/console.key"]
+
+
+@pytest.mark.usefixtures("compose")  # it has made keys
+def test_a_pod_of_the_chart_serves_and_makes_backups_under_any_user_id(
+    machine: Machine, shared: Path
+) -> None:
+    where = ("podman", "volume", "inspect", "--format={{.Mountpoint}}", "souverix_global-config")
+    keys = machine.run(*where).strip()
+    root_key = tomllib.loads(machine.run("cat", f"{keys}/global.toml"))["trust"]["root_public_key"]
+    values = (
+        "replicas=1", "tlsSecret=", "authoritySecret=a", "backupStorage.size=1Gi", "metrics.enabled=true",
+        "settings.log.kind=sqlite", f"settings.trust.root_public_key={root_key}",
+    )  # fmt: skip
+    helm = [str(find_program("helm")), "template", "x", f"{PACKAGING}/helm/souverix"]
+    options = [f"--values={PACKAGING}/helm/examples/root.yaml"]
+    options += [f"--set=controller.{each}" for each in values]
+    rendered = yaml.safe_load_all(subprocess.check_output([*helm, *options]))
+    made = {each["kind"]: each for each in rendered}
+    volumes = shared / "pod"
+    for name, text in made["ConfigMap"]["data"].items():
+        machine.write(f"{volumes}/config/{name}", text)
+    machine.run("sh", "-c", MAKE_VOLUMES, volumes, keys)
+
+    pod = made["StatefulSet"]["spec"]["template"]["spec"]
+    for mode, container in (("--rm", *pod["initContainers"]), ("--detach", *pod["containers"])):
+        mounts = [
+            f"--volume={volumes / each['name']}:{each['mountPath']}:{'ro' if each.get('readOnly') else 'rw'}"
+            for each in container["volumeMounts"]
+        ]
+        command = [word.replace("$(POD_NAME)", "x-controller-0") for word in container["args"]]
+        machine.run(
+            *("podman", "run", mode, f"--name={container['name']}", "--network=none", *mounts),
+            *("--user=54321:54321", "--passwd=false", "--read-only", "--cap-drop=all"),
+            *("--no-healthcheck", "localhost/souverix", *container["command"], *command),
+        )
+    health = ("health", "--config=/etc/souverix/config/x-controller-0.toml", "--wait=60")
+    machine.run("podman", "exec", "controller", "souverix-controller", *health)
+    wait_until(lambda: any(volumes.glob("backups/[!.]*")), "there is a backup", timeout_s=60)

@@ -1,0 +1,202 @@
+"""The Helm chart: a real Kubernetes API server accepts its objects, and our programs accept the settings in them."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from controller.config.file import load_config
+from souverix.console.settings import load_settings
+from tests.api_server import TOKEN, start_api_server
+from tests.conftest import find_program
+from tests.processes import ProcessStarter
+
+pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
+
+HELM = Path(__file__).resolve().parents[3] / "deploy" / "helm"
+CHART = HELM / "souverix"
+EXAMPLES = {path.stem: path for path in HELM.glob("examples/*.yaml")}
+
+
+def call(*command: str | Path) -> str:
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, f"{command}\n{done.stdout}{done.stderr}"
+    return done.stdout
+
+
+@pytest.fixture(scope="module")
+def helm(outside: None) -> Path:
+    return find_program("helm")
+
+
+@pytest.fixture(scope="module")
+def cluster(
+    tmp_path_factory: pytest.TempPathFactory, etcd_binary: Path
+) -> Iterator[tuple[str, ...]]:
+    """The options of helm for an API server. Tests share it, so each has releases of its own."""
+    directory = tmp_path_factory.mktemp("cluster")
+    starter = ProcessStarter(directory)
+    try:
+        yield (
+            f"--kube-apiserver={start_api_server(starter, etcd_binary, directory)}",
+            f"--kube-token={TOKEN}",
+            "--kube-insecure-skip-tls-verify",
+        )
+    finally:
+        starter.stop_all()
+
+
+def objects(helm: Path, example: str, *options: str) -> Mapping[tuple[str, str], Any]:
+    """What the chart makes of an example, by kind and name."""
+    text = call(helm, "template", "x", CHART, "--values", EXAMPLES[example], *options)
+    return {(each["kind"], each["metadata"]["name"]): each for each in yaml.safe_load_all(text)}
+
+
+@pytest.mark.parametrize("example", EXAMPLES)
+def test_programs_accept_the_settings_of_the_examples(
+    helm: Path, example: str, tmp_path: Path
+) -> None:
+    call(helm, "lint", "--strict", CHART, "--values", EXAMPLES[example])
+    made = objects(helm, example)
+    replicas = made["StatefulSet", "x-controller"]["spec"]["replicas"]
+    files = made["ConfigMap", "x-controller"]["data"]
+    names = [f"x-controller-{number}" for number in range(replicas)]
+    for name in names:
+        file = tmp_path / f"{name}.toml"
+        file.write_text(files[file.name])
+        assert load_config(file).controller.replica == name
+    if console := made.get(("ConfigMap", "x-console")):
+        file = tmp_path / "console.toml"
+        file.write_text(console["data"][file.name])
+        hosts = [address.partition(".")[0] for address in load_settings(file).controller.addresses]
+        assert hosts == names
+
+
+def test_values_reach_all_pods_and_those_of_a_component_only_its_own(
+    helm: Path, tmp_path: Path
+) -> None:
+    values = {
+        "podSecurityContext": {"runAsUser": None, "runAsGroup": None, "fsGroup": None},
+        "annotations": {"team": "fleet"},
+        "affinity": {"nodeAffinity": {}},
+        "podAnnotations": {"all": "yes"},
+        "extraEnv": [{"name": "ALL", "value": "yes"}],
+        "etcd": {
+            "affinity": {"podAntiAffinity": {}},
+            "podAnnotations": {"own": "yes"},
+            "extraEnv": [{"name": "OWN", "value": "yes"}],
+        },
+    }
+    file = tmp_path / "values.yaml"
+    file.write_text(yaml.safe_dump(values))
+    made = objects(helm, "region", f"--values={file}").values()
+    workloads = [each for each in made if each["kind"] in {"Deployment", "StatefulSet"}]
+    assert len(workloads) == 3
+    for workload in workloads:
+        is_etcd = workload["metadata"]["name"] == "x-etcd"
+        pod = workload["spec"]["template"]
+        assert workload["metadata"]["annotations"] == {"team": "fleet"}
+        assert {*pod["metadata"]["annotations"]} == {
+            "all",
+            "own" if is_etcd else "checksum/settings",
+        }
+        assert [*pod["spec"]["affinity"]] == ["podAntiAffinity" if is_etcd else "nodeAffinity"]
+        variables = [each["name"] for each in pod["spec"]["containers"][0]["env"]]
+        assert variables == ["POD_NAME", "ALL", *["OWN"] * is_etcd]
+        security = pod["spec"]["securityContext"]
+        assert {*security} == {"runAsNonRoot", "fsGroupChangePolicy", "seccompProfile"}
+
+
+def test_settings_of_backups_webhooks_and_metrics_match_the_pod(helm: Path, tmp_path: Path) -> None:
+    made = objects(helm, "region", "--set=controller.metrics.podMonitor.enabled=true")
+    file = tmp_path / "x-controller-0.toml"
+    file.write_text(made["ConfigMap", "x-controller"]["data"][file.name])
+    config = load_config(file)
+    replicas = made["StatefulSet", "x-controller"]["spec"]
+    pod = replicas["template"]["spec"]
+    (container,) = pod["containers"]
+    mounted = {each["mountPath"]: each["name"] for each in container["volumeMounts"]}
+
+    claims = [each["metadata"]["name"] for each in replicas["volumeClaimTemplates"]]
+    assert [mounted[str(config.controller.data_dir)], mounted[config.backup.directory]] == claims
+    secrets = {each["name"]: each.get("secret", {}).get("secretName") for each in pod["volumes"]}
+    assert secrets[mounted[str(config.webhooks[0].secret_file.parent)]] == "region-a-webhooks"
+    assert container["envFrom"] == [{"secretRef": {"name": "region-a-s3"}}]
+
+    (scraped,) = made["PodMonitor", "x-controller"]["spec"]["podMetricsEndpoints"]
+    (port,) = [
+        each["containerPort"] for each in container["ports"] if each["name"] == scraped["port"]
+    ]
+    assert config.telemetry.prometheus_address == f"0.0.0.0:{port}"
+    rules = made["NetworkPolicy", "x-controller"]["spec"]["ingress"]
+    assert [{"port": port}] in [rule["ports"] for rule in rules]
+
+
+def test_a_cluster_takes_the_chart_and_upgrades_keep_the_certificates_of_etcd(
+    helm: Path, cluster: tuple[str, ...]
+) -> None:
+    for example, path in EXAMPLES.items():
+        notes = call(helm, "install", example, CHART, "--values", path, *cluster)
+        assert f"rollout status statefulset/{example}-controller" in notes
+    read = ("get", "manifest", "region", *cluster)
+    before = call(helm, *read)
+    values = EXAMPLES["region"]
+    more = "--set=controller.replicas=3"
+    call(helm, "upgrade", "region", CHART, "--values", values, more, *cluster)
+    after = call(helm, *read)
+    assert secrets_in(after) == secrets_in(before) != []
+    assert "region-controller-2.toml" in after
+
+
+def test_an_upgrade_neither_drops_nor_adds_the_shared_volume(
+    helm: Path, cluster: tuple[str, ...]
+) -> None:
+    chart = (str(CHART), f"--values={EXAMPLES['region']}", *cluster)
+    shared = "--set=controller.sharedStorage.size=1Gi"
+    call(helm, "install", "with", *chart, shared)
+    call(helm, "upgrade", "with", *chart)
+    manifest = call(helm, "get", "manifest", "with", *cluster)
+    assert "claimName: with-controller-shared" in manifest
+    assert 'archive_dir = "/var/lib/souverix/shared/archive"' in manifest
+
+    call(helm, "install", "without", *chart)
+    assert "ReadWriteMany" not in call(helm, "get", "manifest", "without", *cluster)
+    added = subprocess.run([helm, "upgrade", "without", *chart, shared], capture_output=True)
+    assert b"cannot be added to a release" in added.stderr
+
+
+def secrets_in(manifest: str) -> list[str]:
+    return [
+        json.dumps(each["data"], sort_keys=True)
+        for each in yaml.safe_load_all(manifest)
+        if each["kind"] == "Secret"
+    ]
+
+
+@pytest.mark.parametrize(
+    ("example", "setting", "said"),
+    [
+        ("edge-zone", "controller.replicas=2", "replicas need a common etcd"),
+        ("edge-zone", "controller.tlsSecret=x", "either controller.authoritySecret or"),
+        (
+            "region",
+            "controller.sharedStorage.size=1Gi,controller.sharedStorage.accessMode=ReadWriteOnce",
+            "ReadWriteMany",
+        ),
+        ("region", "controller.settings.controller.id=A_1", "controller/id"),
+        ("region", "console.settings.public_url=console.example", "public_url"),
+        ("region", "controller.replica=3", "replica"),
+    ],
+)
+def test_mistakes_are_named(helm: Path, example: str, setting: str, said: str) -> None:
+    command: list[str | Path] = [helm, "template", "x", CHART, "--set", setting]
+    command += ["--values", EXAMPLES[example]]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode != 0
+    assert said in done.stderr

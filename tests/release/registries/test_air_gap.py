@@ -1,0 +1,177 @@
+"""The page "Deliver an image over an air gap", with a real registry, cosign, podman and agent."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from souverix.payloads.platforms import oci_architecture
+from tests.images import Blobs
+from tests.machine import Machine
+from tests.operator_shell import DOCS, commands_on
+from tests.process.ctl import Ctl
+from tests.registry import Cosign, Registry
+from tests.release.hosts.updaters.containers import OPTIONS, podman_machine, shell_layer
+from tests.small_disk import may_mount
+from tools.lab.federation import LocalFederation
+from tools.lab.layers import layer
+from tools.lab.layout import DomainPlan
+from tools.lab.link_proxy import LinkProxy
+from tools.lab.waiting import wait_until
+
+pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
+
+PAGE = "how-to/deliver-an-image-over-an-air-gap.md"
+TOP, ZONE, NODE, RELAY = "global", "island", "pump-1", "relay-1"
+OWN, OTHER = oci_architecture(os.uname().machine), "s390x"
+
+
+class Gap:
+    """Both sides of an air gap, with one node in the zone, behind a relay. Its podman runs in `machine`."""
+
+    def __init__(self, federation: LocalFederation, machine: Machine, directory: Path) -> None:
+        self.federation, self.machine, self._directory = federation, machine, directory
+        self.top, self.zone = Ctl(federation.server(TOP)), Ctl(federation.server(ZONE))
+        self._trips = 0
+
+    def carry(self, source: Ctl, to: str) -> str:
+        """Exports a bundle and imports it. Returns what `bundle inspect` says of it."""
+        stick = self._new_stick()
+        source("bundle", "export", "--to", f"{to}-control", "--out", str(stick))
+        files = [str(file) for file in stick.iterdir()]
+        (self.top if to == TOP else self.zone)("bundle", "import", *files)
+        return source("bundle", "inspect", *files).out
+
+    def start_node(self, public_key: str) -> None:
+        """Starts an agent with the page's settings and pins."""
+        settings, pins = re.findall(r"```toml\n(.*?)```", (DOCS / PAGE).read_text(), re.DOTALL)
+        podman = self._directory / "podman"
+        podman.write_text(
+            f'#!/bin/sh\nexec {shlex.join(self.machine.enter)} /usr/bin/podman "$@"\n'
+        )
+        podman.chmod(0o755)
+        here = f'{OPTIONS}", PATH = "{self._directory}:/usr/bin:/bin'
+        file = self._directory / "node.toml"
+        quick = "healthy_s = 0.1\ninspect_interval_s = 1\n"
+        file.write_text(settings.replace("--publish=8080:8080", here) + quick)
+        pins = re.sub("(?s)-----BEGIN.*KEY-----\n", public_key, pins)
+        file.with_suffix(".pins.toml").write_text(pins)
+        self.federation.start_relay(ZONE, RELAY)
+        relay = self.federation.relay_address(RELAY)
+        self.federation.start_agent(ZONE, NODE, "--config", str(file), server=relay)
+        wait_until(lambda: self.twin().get("inventory") and self.component(), "the node")
+        # The relay is a node, too. While its architecture is unknown, bundles have all platforms.
+        wait_until(lambda: self.twin(RELAY).get("inventory"), "the relay's own node")
+
+    def play(self, registry: Registry) -> str:
+        """Runs the page's commands. Returns what they print."""
+        stick, printed = self._new_stick(), []
+        for ctl, block in zip((self.top, self.zone), commands_on(PAGE), strict=True):
+            for line in block.replace("registry.example.org", registry.address).splitlines():
+                line = line.replace("stick/*.svxb", shlex.join(map(str, stick.glob("*.svxb"))))
+                done = ctl(*shlex.split(line.replace(" stick/", f" {stick}"))[1:])
+                printed.append(done.out + done.err)
+        assert len(printed) == 4
+        return "".join(printed)
+
+    def twin(self, node: str = NODE) -> Any:
+        twins = self.zone("get", "nodes", "-o", "json").json.get("nodes", [])
+        return next((twin for twin in twins if twin["name"] == f"nodes/{node}"), {})
+
+    def component(self) -> Any:
+        return next(iter(self.twin().get("actualState", {}).get("components", [])), {})
+
+    def wait_for_update(self, version: str, state: str) -> Any:
+        """Returns the component, once its last update has ended."""
+
+        def has_ended() -> bool:
+            last: Any = next(iter(self.component().get("updates", [])), {})
+            return (last.get("version"), last.get("state")) == (version, f"UPDATE_STATE_{state}")
+
+        wait_until(has_ended, f"the update to {version} is {state}", timeout_s=180)
+        return self.component()
+
+    def running(self) -> str:
+        """What the container itself finds in its image."""
+        return self.machine.call("podman", "exec", "web", "cat", "/what").stdout
+
+    def _new_stick(self) -> Path:
+        self._trips += 1
+        return self._directory / f"stick-{self._trips}"
+
+
+@pytest.fixture
+def gap(outside: None, tmp_path: Path) -> Iterator[Gap]:
+    if not may_mount(tmp_path):
+        pytest.skip("needs the permission to mount")
+    plans = [
+        DomainPlan(TOP, kind="global", level="global", log="sqlite"),
+        DomainPlan(ZONE, TOP, kind="air-gap-island", log="sqlite"),
+    ]
+    federation = LocalFederation(tmp_path / "federation", plans)
+    with podman_machine(tmp_path) as machine, LinkProxy(federation.address(TOP)) as link:
+        link.cut()
+        federation.parent_addresses[f"{ZONE}-control"] = [link.endpoint]
+        with federation:
+            federation.start_processes()
+            federation.wait_for_master(TOP)
+            federation.wait_for_master(ZONE)
+            federation.wait_for_child(ZONE)
+            made = Gap(federation, machine, tmp_path)
+            made.carry(made.top, ZONE)
+            federation.wait_for_authority(ZONE)
+            yield made
+
+
+def test_a_signed_image_crosses_the_gap_in_four_commands_and_the_node_verifies_it(
+    gap: Gap, registry: Registry, cosign: Cosign
+) -> None:
+    blobs, shell = Blobs(), shell_layer(gap.machine)
+
+    def push(version: str, what: str) -> tuple[str, str]:
+        """Returns the reference by digest, and the image id."""
+        layers = shell, layer({"what": what.encode()})
+        own = blobs.manifest(OWN, *layers, command=["/bin/sleep", "infinity"])
+        digest = blobs.index(blobs.manifest(OTHER, layer({"what": b"other"})), own)
+        return registry.push(blobs, digest, f"web:{version}"), blobs.image(digest, OWN).id
+
+    gap.start_node(cosign.public_key.read_text())
+    gap.carry(gap.zone, TOP)
+    reference, image_id = push("2.0", "signed")
+    cosign.sign(reference, 3)
+    printed = gap.play(registry)
+    push("2.0", "moved")
+    assert f"image web 2.0 for {OWN}: 5 of its 5 payloads" in printed
+    assert f"for {OTHER}:" not in printed
+    component = gap.wait_for_update("2.0", "SUCCEEDED")
+    assert (gap.running(), component["digest"]) == ("signed", image_id)
+    assert component["verification"]["signer"] == "build"
+    described = gap.zone("describe", "node", NODE).out
+    assert image_id[:19] in described
+    assert "build" in described
+
+    # The moved tag is no new 2.0, and a container that somebody makes from it is put right.
+    moved = gap.top("create", "image", f"{registry.address}/web:2.0", "--domain", TOP, code=2)
+    assert "if the tag was moved" in moved.err
+    gap.top("set", "domain", TOP, "--drift-correction", "correct")
+    gap.carry(gap.top, ZONE)
+    by_hand = ("--name=web", "--label=souverix.version=2.0", "--tls-verify=false", *OPTIONS.split())
+    gap.machine.run(
+        "podman", "run", "--detach", "--replace", *by_hand, f"{registry.address}/web:2.0"
+    )
+    wait_until(lambda: gap.running() == "signed", "the signed image runs again", timeout_s=120)
+
+    # Of the next version, the shared layer does not travel. No controller demands a signature, but the node does.
+    gap.carry(gap.zone, TOP)
+    push("3.0", "unsigned")
+    gap.top("create", "image", f"{registry.address}/web:3.0", "--domain", TOP)
+    gap.top("create", "policy", f"{TOP}/web", "--target-version", "3.0", "--enforced", "--yes")
+    assert f"for {OWN}: 4 of its 5 payloads" in gap.carry(gap.top, ZONE)
+    assert "it is not signed" in gap.wait_for_update("3.0", "FAILED")["updates"][0]["reason"]
+    assert gap.running() == "signed"
