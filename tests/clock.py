@@ -2,23 +2,28 @@
 
 In a test that stays within its process, the clock stands still while there is work, also in threads. When all tasks
 wait, it jumps to the next timer. So waiting takes no real time, and a slow machine makes nothing time out.
-A thread must not wait for time to pass there.
+A thread can wait for time to pass only inside `Clock.run`.
 
 In a test with sockets or processes (the fixture `outside`), nobody knows what is on its way. The clock runs in real
 time there, and jumps only within `Clock.advance`.
 
-`datetime.now` and the times of files do not follow. Use `controller.scheduling.steady_clock.utc_now`.
+`datetime.now` follows the clock too. File timestamps do not.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
+import threading
 import time
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager
+from typing import Any, ClassVar, TypeVar
 
 import pytest
+import time_machine
+
+T = TypeVar("T")
 
 #: An event loop that has not waited for this many turns runs code that polls. Each further turn takes `TURN_NS`.
 FREE_TURNS, TURN_NS = 1_000, 100_000
@@ -26,24 +31,38 @@ FREE_TURNS, TURN_NS = 1_000, 100_000
 _real_ns = time.monotonic_ns
 
 
-class Clock:
-    """Controls time for the running event loop and the whole process, until `patch` is undone."""
+@contextmanager
+def virtual_clock(
+    loop: asyncio.AbstractEventLoop, *, runs_in_real_time: bool = False
+) -> Iterator[Clock]:
+    """Puts an event loop and the whole process on a virtual clock for the duration of the block."""
+    with time_machine.travel(time.time()) as traveller, pytest.MonkeyPatch.context() as patch:
+        clock = Clock(loop, patch, runs_in_real_time=runs_in_real_time)
+        # time-machine reaches what monkeypatching cannot, such as `datetime.now`.
+        patch.setattr(traveller, "time_ns", time.time_ns)
+        patch.setattr(Clock, "installed", clock)
+        yield clock
 
-    def __init__(self, patch: pytest.MonkeyPatch, *, runs_in_real_time: bool) -> None:
-        loop: Any = asyncio.get_running_loop()
+
+class Clock:
+    """Controls time for an event loop and the whole process. Use `virtual_clock` to create one."""
+
+    installed: ClassVar[Clock | None] = None
+
+    def __init__(self, loop: Any, patch: pytest.MonkeyPatch, *, runs_in_real_time: bool) -> None:
         self._loop = loop
         self._runs_in_real_time = runs_in_real_time
         self._began_ns = _real_ns()
         self._skipped_ns = self._wall_ahead_ns = self._turns = 0
         self._advances_until_s = 0.0 if runs_in_real_time else math.inf
         self._in_threads: set[asyncio.Future[Any]] = set()
+        self._waiting_threads = 0
         self._idle_waiters: list[asyncio.Future[None]] = []
         selector = loop._selector  # noqa: SLF001 asyncio has no hook for a loop that waits
         self._select = selector.select
         self._run_in_executor = self._loop.run_in_executor
         patch.setattr(selector, "select", self._wait_for_events)
         patch.setattr(self._loop, "run_in_executor", self._run_in_thread)
-        patch.setattr(self._loop, "clock", self, raising=False)
         # Since Python 3.12 a loop that closes waits for its threads with a timeout, to which the clock would jump.
         join_threads = loop.shutdown_default_executor
         patch.setattr(loop, "shutdown_default_executor", lambda _timeout_s=None: join_threads())
@@ -62,9 +81,26 @@ class Clock:
     @staticmethod
     def running() -> Clock:
         """Returns the clock of the running event loop."""
-        loop: Any = asyncio.get_running_loop()
-        clock: Clock = loop.clock
-        return clock
+        assert Clock.installed is not None, "this test does not run on the virtual clock"
+        return Clock.installed
+
+    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Runs a coroutine on the clock's loop for synchronous code, and lets time pass while that code waits.
+
+        The caller is either a synchronous test or a thread that the loop has started with `asyncio.to_thread`.
+        """
+
+        async def on_behalf_of_thread() -> T:
+            self._waiting_threads += 1
+            try:
+                return await coroutine
+            finally:
+                self._waiting_threads -= 1
+
+        loop: asyncio.AbstractEventLoop = self._loop
+        if threading.current_thread() is threading.main_thread():
+            return loop.run_until_complete(coroutine)
+        return asyncio.run_coroutine_threadsafe(on_behalf_of_thread(), loop).result()
 
     def set_wall_clock(self, *, ahead_s: float) -> None:
         """Makes the wall clock wrong, or right again with 0. The monotonic clocks and timers do not change."""
@@ -108,7 +144,7 @@ class Clock:
         self._turns = 0
         if events := self._select(0):
             return events
-        if self._in_threads:
+        if len(self._in_threads) > self._waiting_threads:
             return self._select(timeout_s if self._runs_in_real_time else None)
         if self._idle_waiters:
             if not (waiter := self._idle_waiters.pop()).cancelled():

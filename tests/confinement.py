@@ -6,13 +6,15 @@ import os
 import socket
 import subprocess
 from collections.abc import Callable, Collection, Iterator
+from concurrent.futures import Future
 from contextlib import contextmanager
 from typing import Any, NoReturn
 
 import grpc
 import pytest
 
-from tests import memory_channel
+from souverix.dial import attempts
+from tests import memory_channel, memory_tls
 from tools.lab import layout as local_layout
 from tools.lab import processes as local_processes
 
@@ -40,9 +42,38 @@ def _free_port(taken: Collection[int]) -> int:
     return next(memory_channel.PORTS)
 
 
-def _no_tls(*_: Any, **__: Any) -> Any:
-    _refused.append("TLS")
-    raise PermissionError(f"gRPC in memory has no TLS: {RULE}")
+def _run_inline(work: Callable[[], Any]) -> Future[Any]:
+    """Replaces the dialer's threads, which the virtual clock would not wait for."""
+    future: Future[Any] = Future()
+    try:
+        future.set_result(work())
+    except OSError as error:
+        future.set_exception(error)
+    return future
+
+
+def _secure(channel: Callable[..., Any]) -> Callable[..., Any]:
+    return lambda target, credentials, options=(): channel(target, options, credentials)
+
+
+def use_memory_grpc(patch: pytest.MonkeyPatch) -> None:
+    """Replaces gRPC's servers, channels and credentials with their in-memory equivalents."""
+    patch.setattr(grpc.aio, "server", memory_channel.MemoryServer)
+    for api, channel in (
+        (grpc.aio, memory_channel.MemoryChannel),
+        (grpc, memory_channel.BlockingChannel),
+    ):
+        patch.setattr(api, "insecure_channel", channel)
+        patch.setattr(api, "secure_channel", _secure(channel))
+    patch.setattr(grpc, "ssl_channel_credentials", memory_tls.Credentials)
+    patch.setattr(grpc, "ssl_server_certificate_configuration", memory_tls.server_configuration)
+    patch.setattr(grpc, "dynamic_ssl_server_credentials", memory_tls.ServerCredentials)
+    patch.setattr(attempts, "_in_thread", _run_inline)
+    patch.setattr(
+        attempts,
+        "_fetch_certificate",
+        lambda route, _: memory_channel.served_certificate(route.target),
+    )
 
 
 @contextmanager
@@ -50,12 +81,7 @@ def confined(patch: pytest.MonkeyPatch) -> Iterator[None]:
     """Runs the block without access to sockets and processes. Fails if the block tried to use them, even if it
     handled the error.
     """
-    patch.setattr(grpc.aio, "server", memory_channel.MemoryServer)
-    patch.setattr(grpc.aio, "insecure_channel", memory_channel.MemoryChannel)
-    patch.setattr(grpc, "insecure_channel", memory_channel.BlockingChannel)
-    for place in (grpc.aio, grpc):
-        patch.setattr(place, "secure_channel", _no_tls)
-    patch.setattr(memory_channel.MemoryServer, "add_secure_port", _no_tls)
+    use_memory_grpc(patch)
     for module in (local_processes, local_layout):
         patch.setattr(module, "free_port", _free_port)
     _refused.clear()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import logging
 import os
@@ -11,7 +12,7 @@ import signal
 import sqlite3
 import subprocess
 import tempfile
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import AsyncIterator, Callable, Generator, Iterator
 from contextlib import ExitStack
 from functools import lru_cache, partial
 from pathlib import Path
@@ -21,7 +22,7 @@ import pytest
 
 from souverix.trust.keys import Ed25519Verifier
 from tests.certificates import CertificateTree
-from tests.clock import Clock
+from tests.clock import Clock, virtual_clock
 from tests.confinement import confined
 from tests.leftovers import OwnedConnection, delete_large_files
 from tests.processes import ProcessStarter
@@ -138,9 +139,11 @@ def _confine_by_folder(request: pytest.FixtureRequest) -> None:
 
 
 @pytest.fixture
-async def clock(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Clock:
+async def clock(request: pytest.FixtureRequest) -> AsyncIterator[Clock]:
     """The test's clock: virtual in a confined test, and otherwise real time that the test can advance."""
-    return Clock(monkeypatch, runs_in_real_time="confinement" not in request.fixturenames)
+    in_real_time = "confinement" not in request.fixturenames
+    with virtual_clock(asyncio.get_running_loop(), runs_in_real_time=in_real_time) as clock:
+        yield clock
 
 
 def find_program(name: str) -> Path:

@@ -1,26 +1,68 @@
 """gRPC in memory: a server and its channels in one event loop, without sockets, for tests of handlers.
 
 As with real gRPC, messages are serialised, interceptors run, and a call has metadata, a deadline, cancellation and a
-status with details. There is no flow control and no TLS: tests of these need real gRPC.
+status with details. `memory_tls` verifies certificates. There is no flow control and no keepalive: tests of these need
+real gRPC.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import contextvars
 import itertools
 import weakref
-from collections.abc import AsyncIterable, AsyncIterator, Callable, Generator, Iterable, Sequence
+from collections.abc import (
+    AsyncIterable,
+    AsyncIterator,
+    Callable,
+    Coroutine,
+    Generator,
+    Iterable,
+    Sequence,
+)
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple, NoReturn
 
 import grpc
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from tests.clock import Clock
+from tests.memory_tls import AuthContext, Credentials, ServerCredentials, handshake
 
 Pairs = Sequence[tuple[str, str | bytes]]
 Code = grpc.StatusCode
 
 #: Address of the callers.
 PEER = "ipv4:127.0.0.1:50000"
+
+
+@dataclass(eq=False)
+class Machine:
+    """A network host. Servers and channels belong to the machine that is current when they are created."""
+
+    unreachable: set[Machine] = field(default_factory=set, init=False, repr=False)
+    #: The open calls that this machine has made, with the machine that serves each.
+    calls: dict[Context, Machine] = field(default_factory=dict, init=False, repr=False)
+
+    def disconnect(self, other: Machine) -> None:
+        """Resets the calls between two machines, and rejects new connections in both directions."""
+        for client, server in ((self, other), (other, self)):
+            client.unreachable.add(server)
+            for call in [call for call, peer in client.calls.items() if peer is server]:
+                call.give_up(Status(Code.UNAVAILABLE, "the network is partitioned"))
+
+    def reconnect(self, other: Machine) -> None:
+        """Reverts `disconnect`."""
+        self.unreachable.discard(other)
+        other.unreachable.discard(self)
+
+
+#: The machine on which the current task runs. None: the test itself, which reaches every machine.
+current_machine: contextvars.ContextVar[Machine | None] = contextvars.ContextVar(
+    "machine", default=None
+)
 
 
 class Status(NamedTuple):
@@ -41,7 +83,8 @@ class CallDetails(NamedTuple):
 class Context:
     """The server's side of one call: `grpc.aio.ServicerContext` for handlers."""
 
-    def __init__(self, metadata: Pairs, timeout_s: float | None) -> None:
+    def __init__(self, metadata: Pairs, timeout_s: float | None, auth: AuthContext) -> None:
+        self._auth = auth
         self._loop = asyncio.get_running_loop()
         self._metadata = metadata
         self._deadline_s = None if timeout_s is None else self._loop.time() + timeout_s
@@ -72,8 +115,8 @@ class Context:
     def peer(self) -> str:
         return PEER
 
-    def auth_context(self) -> dict[str, Iterable[bytes]]:
-        return {}
+    def auth_context(self) -> AuthContext:
+        return self._auth
 
     def invocation_metadata(self) -> Pairs:
         return self._metadata
@@ -119,7 +162,7 @@ class Context:
     def done(self) -> bool:
         return self.ended.done()
 
-    def add_done_callback(self, callback: Callable[[Any], None]) -> None:
+    def add_done_callback(self, callback: Callable[[Any], object]) -> None:
         self.ended.add_done_callback(lambda _: callback(self))
 
 
@@ -139,7 +182,9 @@ class MemoryServer(grpc.aio.Server):
         maximum_concurrent_rpcs: int | None = None,
     ) -> None:
         self._interceptors = interceptors
-        self._addresses: list[str] = []
+        self.machine = current_machine.get()
+        #: The credentials of each address; None for plaintext.
+        self.listeners: dict[str, ServerCredentials | None] = {}
         self._handlers: list[Any] = []
         self._calls: dict[asyncio.Task[None], Context] = {}
 
@@ -150,23 +195,23 @@ class MemoryServer(grpc.aio.Server):
         """Does nothing: generated code also adds the same handlers as generic ones."""
 
     def add_insecure_port(self, address: str) -> int:
-        host, _, port = address.rpartition(":")
-        chosen = int(port) or next(PORTS)
-        self._addresses.append(f"{host}:{chosen}")
-        return chosen
+        return self.add_secure_port(address, None)
 
     def add_secure_port(self, address: str, server_credentials: Any) -> int:
-        raise NotImplementedError("there is no TLS in memory: use real gRPC")
+        host, _, port = address.rpartition(":")
+        chosen = int(port) or next(PORTS)
+        self.listeners[f"{host}:{chosen}"] = server_credentials
+        return chosen
 
     async def start(self) -> None:
-        _servers.update(dict.fromkeys(self._addresses, self))
+        _servers.update(dict.fromkeys(self.listeners, self))
 
     async def wait_for_termination(self, timeout: float | None = None) -> bool:  # noqa: ASYNC109
         raise NotImplementedError("tests stop their servers")
 
     async def stop(self, grace: float | None) -> None:
         """Ends all calls, and waits for their handlers."""
-        for address in self._addresses:
+        for address in self.listeners:
             _servers.pop(address, None)
         for context in self._calls.values():
             context.give_up(Status(Code.UNAVAILABLE, "the server has stopped"))
@@ -174,9 +219,11 @@ class MemoryServer(grpc.aio.Server):
 
     def begin(self, method: str, context: Context) -> None:
         """Serves a call in its own context, as calls from another process."""
+        variables = contextvars.Context()
+        variables.run(current_machine.set, self.machine)
         context.task = asyncio.get_running_loop().create_task(
             self._serve(CallDetails(method, context.invocation_metadata()), context),
-            context=contextvars.Context(),
+            context=variables,
         )
         self._calls[context.task] = context
         context.task.add_done_callback(self._calls.pop)
@@ -209,7 +256,7 @@ class MemoryLink:
 
     def __init__(self, target: str) -> None:
         self.address = f"127.0.0.1:{next(PORTS)}"
-        self._target = target
+        self.target = target
         self._calls: list[Context] = []
         self.heal()
 
@@ -225,8 +272,29 @@ class MemoryLink:
 
     def begin(self, method: str, context: Context) -> None:
         """Passes a call on to the server, which must run."""
-        _servers[self._target].begin(method, context)
+        _servers[self.target].begin(method, context)
         self._calls.append(context)
+
+
+def _listener_at(
+    address: str, caller: Machine | None
+) -> tuple[MemoryServer, ServerCredentials | None]:
+    """Returns the server behind an address, and its credentials. Raises `ConnectionError`."""
+    while isinstance(server := _servers.get(address), MemoryLink):
+        address = server.target
+    if server is None:
+        raise ConnectionError(f"nothing listens on {address}")
+    if caller is not None and server.machine in caller.unreachable:
+        raise ConnectionError("No route to host")
+    return server, server.listeners[address]
+
+
+def served_certificate(address: str) -> bytes:
+    """Returns a listener's leaf certificate in DER, without verifying it. Raises `ConnectionError`."""
+    _, credentials = _listener_at(address, current_machine.get())
+    if credentials is None:
+        raise ConnectionError("it does not use TLS")
+    return credentials.current().chain[0].public_bytes(Encoding.DER)
 
 
 async def _answer(handler: Any, context: Context) -> None:
@@ -256,8 +324,18 @@ class MemoryChannel:
     begins.
     """
 
-    def __init__(self, address: str, options: Sequence[tuple[str, Any]] = ()) -> None:
-        self._address = address
+    def __init__(
+        self,
+        address: str,
+        options: Sequence[tuple[str, Any]] = (),
+        credentials: Credentials | None = None,
+    ) -> None:
+        self._address = address.removeprefix("dns:///")
+        self._credentials = credentials
+        host = self._address.rpartition(":")[0]
+        self._server_name = dict(options).get("grpc.ssl_target_name_override", host)
+        self._machine = current_machine.get()
+        self._connection: tuple[MemoryServer, AuthContext] | None = None
         self._calls: weakref.WeakSet[Call] = weakref.WeakSet()
 
     async def __aenter__(self) -> MemoryChannel:
@@ -267,8 +345,37 @@ class MemoryChannel:
         await self.close()
 
     def get_state(self, try_to_connect: bool = False) -> grpc.ChannelConnectivity:
-        state = grpc.ChannelConnectivity
-        return state.READY if self._address in _servers else state.TRANSIENT_FAILURE
+        with contextlib.suppress(ConnectionError):
+            self._connect()
+            return grpc.ChannelConnectivity.READY
+        return grpc.ChannelConnectivity.TRANSIENT_FAILURE
+
+    async def channel_ready(self) -> None:
+        while self.get_state() is not grpc.ChannelConnectivity.READY:  # noqa: ASYNC110 gRPC also retries
+            await asyncio.sleep(0.1)
+
+    def _connect(self) -> tuple[MemoryServer, AuthContext]:
+        """Returns the connection. As with real TLS, only a new one verifies certificates. Raises `ConnectionError`."""
+        connection, self._connection = self._connection, None
+        server, credentials = _listener_at(self._address, self._machine)
+        if connection is None or connection[0] is not server:
+            connection = server, handshake(self._credentials, credentials, self._server_name)
+        self._connection = connection
+        return connection
+
+    def _open_call(self, method: str, metadata: Pairs, timeout_s: float | None) -> Context:
+        try:
+            server, auth = self._connect()
+        except ConnectionError as error:
+            context = Context(metadata, timeout_s, {})
+            context.end(Status(Code.UNAVAILABLE, str(error)))
+            return context
+        context = Context(metadata, timeout_s, auth)
+        _servers[self._address].begin(method, context)
+        if self._machine is not None and server.machine is not None:
+            self._machine.calls[context] = server.machine
+            context.add_done_callback(self._machine.calls.pop)
+        return context
 
     def check_connectivity_state(self, try_to_connect: bool) -> int:
         return self.get_state().value[0]
@@ -309,14 +416,11 @@ class MemoryChannel:
             metadata: Pairs | None = None,
             wait_for_ready: bool | None = None,
         ) -> Call:
-            context = Context(tuple(metadata or ()), timeout)
+            context = self._open_call(method, tuple(metadata or ()), timeout)
             made = Call(context, request_serializer or bytes, response_deserializer or bytes)
             self._calls.add(made)
-            if server := _servers.get(self._address):
-                server.begin(method, context)
+            if not context.done():
                 made.begin(requests, timeout)
-            else:
-                context.end(Status(Code.UNAVAILABLE, f"nothing listens on {self._address}"))
             return made
 
         return call
@@ -429,23 +533,43 @@ class Call:
 
 
 class BlockingChannel:
-    """The part of `grpc.Channel` that programs without an event loop need. Handlers run while the program waits."""
+    """The part of `grpc.Channel` that programs without an event loop need.
 
-    def __init__(self, address: str, options: Sequence[tuple[str, Any]] = ()) -> None:
-        self._channel = MemoryChannel(address)
+    Handlers run while the program waits: on the loop of the virtual clock if there is one, or else on a private loop.
+    """
+
+    def __init__(
+        self,
+        address: str,
+        options: Sequence[tuple[str, Any]] = (),
+        credentials: Credentials | None = None,
+    ) -> None:
+        self._channel = MemoryChannel(address, options, credentials)
         self._runner = asyncio.Runner()
+        self._clock = Clock.installed
+
+    def __enter__(self) -> BlockingChannel:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
 
     def close(self) -> None:
         """Cancels the channel's calls."""
+        if self._clock is not None:
+            self._clock.run(self._channel.close())
         self._runner.close()
+
+    def _run(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
+        return (self._clock or self._runner).run(coroutine)
 
     def unary_stream(self, *method: Any, **codecs: Any) -> Callable[..., BlockingCall]:
         """Returns a function that makes calls with one request."""
-        return partial(BlockingCall, self._runner, self._channel.unary_stream(*method, **codecs))
+        return partial(BlockingCall, self._run, self._channel.unary_stream(*method, **codecs))
 
     def stream_stream(self, *method: Any, **codecs: Any) -> Callable[..., BlockingCall]:
         """Returns a function that makes calls with the requests of an iterator."""
-        return partial(BlockingCall, self._runner, self._channel.stream_stream(*method, **codecs))
+        return partial(BlockingCall, self._run, self._channel.stream_stream(*method, **codecs))
 
     def unary_unary(self, *method: Any, **codecs: Any) -> BlockingMethod:
         """Returns a function that makes a call with one request."""
@@ -460,28 +584,28 @@ class BlockingCall:
     """Iterates over the responses of a call."""
 
     def __init__(
-        self, runner: asyncio.Runner, method: Callable[..., Call], request: Any, **options: Any
+        self, run: Callable[..., Any], method: Callable[..., Call], request: Any, **options: Any
     ) -> None:
-        async def begin() -> Call:
-            return method(request, **options)
+        async def begin() -> tuple[Call, asyncio.AbstractEventLoop]:
+            return method(request, **options), asyncio.get_running_loop()
 
-        self._runner = runner
-        self._call = runner.run(begin())
+        self._run = run
+        self._call, self._loop = run(begin())
 
     def __iter__(self) -> BlockingCall:
         return self
 
     def __next__(self) -> Any:
-        response = self._runner.run(self._call.read())
+        response = self._run(self._call.read())
         if response is grpc.aio.EOF:
             raise StopIteration
         return response
 
-    def initial_metadata(self) -> grpc.aio.Metadata:
-        return self._runner.run(self._call.initial_metadata())
+    def initial_metadata(self) -> Any:
+        return self._run(self._call.initial_metadata())
 
     def cancel(self) -> None:
-        self._runner.get_loop().call_soon_threadsafe(self._call.cancel)
+        self._loop.call_soon_threadsafe(self._call.cancel)
 
 
 class BlockingMethod:

@@ -58,7 +58,7 @@ class SlowMemoryLink(MemoryLink):
         await asyncio.sleep(
             done_s - time.monotonic() + (CONNECT_ROUND_TRIPS - 0.5) * self.round_trip_s
         )
-        far = Context(near.invocation_metadata(), None)
+        far = Context(near.invocation_metadata(), None, near.auth_context())
         super().begin(method, far)
         upward = asyncio.create_task(self._forward(self._up, near.requests, far.requests))
         try:

@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
+from datetime import UTC, datetime
 
 import pytest
 
 from controller.scheduling.steady_clock import boot_clock_ms, utc_now, wall_clock_ms
-from tests.clock import Clock
+from tests.clock import Clock, virtual_clock
 
 DAY_S = 86_400
 
@@ -48,19 +49,30 @@ async def test_idle_waits_for_threads_and_not_for_timers(clock: Clock) -> None:
 
 @pytest.mark.parametrize("runs_in_real_time", [False, True])
 async def test_what_a_timer_starts_is_done_before_the_next_one_fires(
-    monkeypatch: pytest.MonkeyPatch, runs_in_real_time: bool
+    runs_in_real_time: bool,
 ) -> None:
-    clock, done = Clock(monkeypatch, runs_in_real_time=runs_in_real_time), list[int]()
+    done = list[int]()
 
     async def daily() -> None:
         while True:
             await asyncio.sleep(DAY_S)
             await asyncio.to_thread(done.append, len(done))
 
-    task = asyncio.create_task(daily())
-    await clock.advance(seconds=3.5 * DAY_S)
+    with virtual_clock(asyncio.get_running_loop(), runs_in_real_time=runs_in_real_time) as clock:
+        task = asyncio.create_task(daily())
+        await clock.advance(seconds=3.5 * DAY_S)
     assert done == [0, 1, 2]
     task.cancel()
+
+
+async def test_datetime_follows_the_clock(clock: Clock) -> None:
+    before = datetime.now(UTC)
+    await clock.advance(seconds=DAY_S)
+    assert round((datetime.now(UTC) - before).total_seconds()) == DAY_S
+
+
+async def test_time_passes_while_a_thread_waits_for_the_loop(clock: Clock) -> None:
+    assert await asyncio.to_thread(clock.run, asyncio.sleep(DAY_S, "tomorrow")) == "tomorrow"
 
 
 async def test_a_wrong_wall_clock_moves_no_other(clock: Clock) -> None:

@@ -8,7 +8,6 @@ import subprocess
 import sys
 from collections.abc import Callable
 
-import grpc
 import pytest
 
 from tests.confinement import confined
@@ -21,9 +20,8 @@ pytestmark = pytest.mark.usefixtures("outside")
     [
         lambda: socket.create_connection(("127.0.0.1", 1)),
         lambda: subprocess.run([sys.executable, "--version"], check=True),
-        lambda: grpc.secure_channel("127.0.0.1:1", grpc.ssl_channel_credentials()),
     ],
-    ids=["socket", "process", "tls"],
+    ids=["socket", "process"],
 )
 def test_who_leaves_the_process_fails_though_the_error_was_handled(
     leave: Callable[[], object], monkeypatch: pytest.MonkeyPatch

@@ -1,0 +1,292 @@
+"""A federation in one process, installed the way users install one: `init`, join tokens, mTLS, RBAC, default timers.
+
+zone = fleet.add_controller("zone")
+fleet.partition(zone)
+zone.ctl("create", "policy", "zone/sip", "--config", "port=5060", "--yes")
+fleet.heal(zone)
+fleet.advance(seconds=30)
+assert "sip" in fleet.root.ctl("get", "policies", "zone").out
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any, Self
+
+import click
+import grpc
+
+from controller import app
+from controller.config.file import load_config
+from controller.main import main as souverix_controller
+from souverix.cli import main as cli
+from souverix.node.main import main as souverix_node
+from souverix.node.process import run_node
+from souverix.node.relay.process import run_relay
+from souverix.node.settings import AGENT_REQUIRES, RELAY_REQUIRES, load_settings
+from souverix.trust.channels import ClientTls
+from souverix.trust.files import TrustFiles
+from tests.clock import Clock
+from tests.fleet.runtime import Host, Output, run_command
+from tests.memory_channel import PORTS
+from tools.lab.channels import open_blocking_channel
+from tools.lab.stubs import Stub
+
+ROOT, TRUST_DOMAIN, ADMIN = "global", "fleet.example", "alice"
+LOOPBACK = "127.0.0.1"
+
+#: Time for a new controller or node to connect, and for every level to learn about it.
+JOIN_TIME_S = 3.0
+
+Settings = Mapping[str, Any]
+
+
+class _Souverixctl(click.Command):
+    """Adapts the entry point of `souverixctl`, which handles its own errors, to click's test runner."""
+
+    def main(self, args: Any = None, *_: Any, **__: Any) -> Any:
+        sys.exit(cli.run(args))
+
+
+async def _serve_controller(settings_file: Path) -> None:
+    await app.serve(load_config(settings_file), settings_file)
+
+
+async def _serve_agent(settings_file: Path) -> None:
+    await run_node(load_settings(settings_file, {}, *AGENT_REQUIRES), settings_file)
+
+
+async def _serve_relay(settings_file: Path) -> None:
+    await run_relay(load_settings(settings_file, {}, *RELAY_REQUIRES, kind="relay"))
+
+
+class Controller(Host):
+    """The host of one domain's controller. Its `name` is the domain ID. Users reach it even during a partition."""
+
+    def __init__(self, fleet: Fleet, domain: str, parent: Controller | None) -> None:
+        self._fleet = fleet
+        self._port, self._enrollment_port = next(PORTS), next(PORTS)
+        super().__init__(
+            domain, fleet.directory / domain, _serve_controller, parent, f"{LOOPBACK}:{self._port}"
+        )
+        self.id = f"{domain}-control"
+        self.enrollment_address = f"{LOOPBACK}:{self._enrollment_port}"
+        self.server_name: str = f"{domain}.{parent.server_name if parent else TRUST_DOMAIN}"
+        #: The user on whose behalf `ctl` and `api` act by default.
+        self.admin = ADMIN
+
+    def run(self, *arguments: object, code: int | None = 0) -> Output:
+        """Runs `souverix-controller`."""
+        return run_command(souverix_controller, arguments, code)
+
+    def install(self, *arguments: object, code: int | None = 0) -> Output:
+        """Runs `souverix-controller init` or `join` with this host's ports and directories."""
+        output = self.run(
+            *arguments,
+            f"--host={LOOPBACK}",
+            f"--port={self._port}",
+            f"--enrollment-port={self._enrollment_port}",
+            f"--config-dir={self.directory}",
+            f"--data-root={self.data_dir.parent}",
+            f"--backup-dir={self.directory / 'backups'}",
+            code=code,
+        )
+        if self.settings_file.exists():
+            # A scheduled backup is verified by a child process.
+            self.configure({"backup.directory": ""})
+        return output
+
+    def ctl(
+        self,
+        *arguments: object,
+        user: str = "",
+        code: int | None = 0,
+        stdin: str | bytes | None = None,
+    ) -> Output:
+        """Runs `souverixctl` against this controller, and asserts its exit code unless `code` is None."""
+        return self._fleet.ctl(
+            f"--server={self.address}",
+            f"--server-name={self.server_name}",
+            f"--tls={self._fleet.credentials_of(user or self.admin)}",
+            *arguments,
+            code=code,
+            stdin=stdin,
+        )
+
+    def channel(self, user: str = "") -> grpc.Channel:
+        """Returns a blocking channel that presents a user's current certificate."""
+        files = TrustFiles.in_directory(self._fleet.credentials_of(user or self.admin))
+        return open_blocking_channel(self.address, (), ClientTls.of(files.read(), self.server_name))
+
+    @property
+    def api(self) -> Stub:
+        """A blocking stub for all services, authenticated as the administrator."""
+        return Stub(self.channel())
+
+    def create_token(self, *options: object) -> str:
+        """Returns a new join token for this domain. `options` are those of `souverixctl create token`."""
+        return str(self.ctl("create", "token", self.name, *options, "-o", "json").json["fullToken"])
+
+
+class Fleet:
+    """The hosts and users of one federation. Leaving its context stops all daemons."""
+
+    def __init__(self, directory: Path, clock: Clock) -> None:
+        self.directory = directory
+        self.clock = clock
+        #: The root keys and the backup key, as `init` writes them.
+        self.offline_dir = directory / "offline"
+        self.hosts: list[Host] = []
+        self.root = Controller(self, ROOT, None)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        with ExitStack() as stack:
+            for host in self.hosts:
+                stack.callback(host.stop)
+
+    def init(self) -> None:
+        """Creates the federation, starts its root controller, and enrolls the first administrator."""
+        token = self.root.install(
+            "init",
+            ROOT,
+            f"--trust-domain={TRUST_DOMAIN}",
+            f"--admin={ADMIN}",
+            f"--offline-dir={self.offline_dir}",
+        ).out.strip()
+        self.launch(self.root)
+        self.ctl("--context", ADMIN, "auth", "join", token)
+
+    def add_controller(
+        self,
+        domain: str,
+        parent: Controller | None = None,
+        *,
+        level: str = "local",
+        settings: Settings | None = None,
+    ) -> Controller:
+        """Joins a new domain to `parent`, or to the root, and starts its controller."""
+        parent = parent or self.root
+        controller = Controller(self, domain, parent)
+        controller.install("join", parent.create_token("--child", domain, "--level", level))
+        self.launch(controller, settings)
+        return controller
+
+    def add_air_gapped_controller(
+        self, domain: str, parent: Controller | None = None
+    ) -> Controller:
+        """Joins an autonomous zone by files. It has a local administrator, and has not imported any bundle yet."""
+        parent = parent or self.root
+        zone = Controller(self, domain, parent)
+        zone.admin = f"{domain}-admin"
+        token = parent.create_token("--child", domain, "--level", "autonomous")
+        request, answer = (
+            self.directory / f"{domain}.{suffix}" for suffix in ("request", "answer")
+        )
+        zone.install("join", token, "--request-out", request)
+        parent.ctl("pki", "admit", request, "--out", answer)
+        zone.install("join", token, "--answer", answer, "--admin", zone.admin)
+        zone.run(
+            "issue-user",
+            zone.admin,
+            "--config",
+            zone.settings_file,
+            "--out",
+            self.credentials_of(zone.admin),
+        )
+        self.partition(zone)
+        self.launch(zone)
+        return zone
+
+    def add_node(
+        self,
+        name: str,
+        controller: Controller | None = None,
+        *token_options: object,
+        relay: Host | None = None,
+        settings: Settings | None = None,
+    ) -> Host:
+        """Enrolls a node at `controller`, or at the root, and starts its agent, which dials `relay` if given."""
+        controller = controller or self.root
+        upstream = relay or controller
+        node = Host(name, self.directory / name, _serve_agent, upstream)
+        token = controller.create_token("--node", name, *token_options)
+        files = ("--config", node.settings_file, "--state-dir", node.data_dir)
+        run_command(souverix_node, ("join", token, *files, "--controller", upstream.address))
+        self.launch(node, settings)
+        return node
+
+    def add_relay(self, name: str, controller: Controller | None = None) -> Host:
+        """Enrolls a relay at `controller`, or at the root, and starts it."""
+        controller = controller or self.root
+        relay = Host(
+            name, self.directory / name, _serve_relay, controller, f"{LOOPBACK}:{next(PORTS)}"
+        )
+        relay.directory.mkdir()
+        relay.settings_file.touch()
+        settings = {
+            "node": name,
+            "listen": relay.address,
+            "controllers": [controller.address],
+            "enrollment": [controller.enrollment_address],
+            "state_dir": str(relay.data_dir),
+            "tls": str(relay.directory / "tls"),
+        }
+        relay.configure(settings)
+        token = controller.create_token("--node", name, "--relay")
+        run_command(souverix_node, ("enroll", "--config", relay.settings_file, "--token", token))
+        self.launch(relay)
+        return relay
+
+    def add_user(self, name: str, role: str = "", domain: str = ROOT) -> str:
+        """Enrolls a user at the root, optionally with a role in a domain. Returns the name."""
+        self.ctl("--context", name, "auth", "join", self.root.create_token("--user", name))
+        if role:
+            self.root.ctl(
+                "create", "role-binding", domain, "--role", role, "--member", f"user:{name}"
+            )
+            self.advance(seconds=JOIN_TIME_S)
+        return name
+
+    def launch(self, host: Host, settings: Settings | None = None) -> None:
+        """Adds an installed host to the fleet, starts it, and gives it time to connect."""
+        if settings:
+            host.configure(settings)
+        self.hosts.append(host)
+        host.start()
+        self.advance(seconds=JOIN_TIME_S)
+
+    def credentials_of(self, user: str) -> Path:
+        """Returns the directory with a user's certificate and key."""
+        return self.directory / "users" / user
+
+    def ctl(
+        self, *arguments: object, code: int | None = 0, stdin: str | bytes | None = None
+    ) -> Output:
+        """Runs `souverixctl`. Each user has a context of the same name; the administrator's is the default."""
+        environment = {
+            "SOUVERIX_CONTEXTS": str(self.directory / "users" / "contexts.toml"),
+            "COLUMNS": "200",
+        }
+        return run_command(_Souverixctl("souverixctl"), arguments, code, environment, stdin)
+
+    def advance(self, *, seconds: float) -> None:
+        """Runs the fleet for a period of virtual time. Raises the exception of any daemon that has crashed."""
+        self.clock.run(self.clock.advance(seconds=seconds))
+        for host in self.hosts:
+            host.raise_if_crashed()
+
+    def partition(self, host: Host) -> None:
+        """Disconnects a host from its upstream."""
+        assert host.upstream is not None
+        host.disconnect(host.upstream)
+
+    def heal(self, host: Host) -> None:
+        """Ends a partition. The host reconnects at its next attempt."""
+        assert host.upstream is not None
+        host.reconnect(host.upstream)

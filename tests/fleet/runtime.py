@@ -1,0 +1,175 @@
+"""Runs the product's programs in the test's process, as if each had a host of its own.
+
+Daemons are tasks on one event loop. Command lines run in the test's thread. The loop runs only while the test waits:
+in a gRPC call, in `time.sleep`, in `asyncio.run` or in `Fleet.advance`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import logging
+import time
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import click
+import pytest
+import tomlkit
+from click.testing import CliRunner
+
+from souverix.fleetsim.host import SyntheticHost
+from souverix.node.logs import EventLines
+from tests.clock import Clock, virtual_clock
+from tests.memory_channel import Machine, current_machine
+
+#: A daemon that takes longer than this to handle SIGTERM fails the test. It is systemd's default.
+STOP_TIMEOUT_S = 90.0
+
+
+@dataclass(frozen=True)
+class Output:
+    """The exit code, standard output and standard error of a command."""
+
+    code: int
+    out: str
+    err: str
+
+    @property
+    def json(self) -> Any:
+        """The standard output, parsed as one JSON document."""
+        return json.loads(self.out)
+
+
+def run_command(
+    program: click.Command,
+    arguments: Sequence[object],
+    code: int | None = 0,
+    environment: Mapping[str, str] | None = None,
+    stdin: str | bytes | None = None,
+) -> Output:
+    """Runs a command line to its end, and asserts its exit code unless `code` is None."""
+    words = [str(argument) for argument in arguments]
+    result = CliRunner().invoke(program, words, stdin, environment, catch_exceptions=False)
+    output = Output(result.exit_code, result.stdout, result.stderr)
+    assert code in (None, output.code), (
+        f"{' '.join(words)}: exit code {output.code}\n{result.output}"
+    )
+    return output
+
+
+@dataclass(eq=False)
+class Host(Machine):
+    """A machine with one daemon, which `serve` runs from its settings file."""
+
+    name: str
+    directory: Path
+    serve: Callable[[Path], Coroutine[Any, Any, None]] = field(repr=False)
+    #: The host that the daemon dials: its parent controller, its controller or its relay.
+    upstream: Host | None = field(default=None, repr=False)
+    #: Where the daemon listens, if it does.
+    address: str = ""
+
+    def __post_init__(self) -> None:
+        self.settings_file = self.directory / f"{self.name}.toml"
+        self.data_dir = self.directory / "data" / self.name
+        #: What an agent on this host observes. Tests may change it.
+        self.hardware = SyntheticHost(self.name, seed=1)
+        #: Everything that the daemon has logged, across restarts.
+        self.log = ""
+        self.on_sigterm: Callable[[], object] = lambda: None
+        self._daemon: asyncio.Task[None] | None = None
+
+    def configure(self, settings: Mapping[str, Any]) -> None:
+        """Edits the settings file for the next start. Keys are dotted paths, such as `log.budget_mib`."""
+        document = tomlkit.parse(self.settings_file.read_text()).unwrap()
+        for path, value in settings.items():
+            *sections, key = path.split(".")
+            table = document
+            for section in sections:
+                table = table.setdefault(section, {})
+            table[key] = value
+        self.settings_file.write_text(tomlkit.dumps(document))
+
+    def start(self) -> None:
+        """Starts the daemon, and runs it until it waits. Raises the error that prevents its start."""
+
+        async def launch() -> None:
+            current_machine.set(self)
+            self._daemon = asyncio.create_task(self.serve(self.settings_file))
+            await Clock.running().idle()
+
+        assert self._daemon is None, f"{self.name} is already running"
+        Clock.running().run(launch())
+        self.raise_if_crashed()
+
+    def stop(self) -> None:
+        """Sends SIGTERM to the daemon if it is running, and waits for its exit."""
+
+        async def terminate(daemon: asyncio.Task[None]) -> None:
+            self.on_sigterm()
+            await asyncio.wait_for(daemon, STOP_TIMEOUT_S)
+
+        daemon, self._daemon = self._daemon, None
+        if daemon is not None:
+            Clock.running().run(terminate(daemon))
+
+    def restart(self) -> None:
+        """Stops the daemon and starts it again."""
+        self.stop()
+        self.start()
+
+    def raise_if_crashed(self) -> None:
+        """Raises the exception that has ended the daemon, if there is one."""
+        if self._daemon is not None and self._daemon.done():
+            daemon, self._daemon = self._daemon, None
+            daemon.result()
+
+
+class _HostLogs(logging.Handler):
+    """Appends each record to the log of the host that wrote it."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if isinstance(host := current_machine.get(), Host):
+            host.log += EventLines().format(record) + "\n"
+
+
+def _current_host() -> Host:
+    host = current_machine.get()
+    assert isinstance(host, Host)
+    return host
+
+
+def _add_signal_handler(_signal: int, handler: Callable[[], object]) -> None:
+    _current_host().on_sigterm = handler
+
+
+@contextlib.contextmanager
+def simulated_hosts(patch: pytest.MonkeyPatch) -> Iterator[Clock]:
+    """Replaces the operating system's time, signals, hardware and logging with per-host equivalents."""
+    with contextlib.ExitStack() as stack:
+        loop = stack.enter_context(asyncio.Runner()).get_loop()
+        clock = stack.enter_context(virtual_clock(loop))
+
+        def sleep(seconds: float) -> None:
+            clock.run(clock.advance(seconds=seconds))
+
+        patch.setattr(time, "sleep", sleep)
+        patch.setattr("souverix.client.blocking._BlockingCalls._sleep", staticmethod(sleep))
+        patch.setattr(asyncio, "run", clock.run)
+        patch.setattr(loop, "add_signal_handler", _add_signal_handler)
+        patch.setattr("souverix.node.process.LinuxHost", lambda: _current_host().hardware)
+        for module in ("souverix.node.process", "souverix.node.relay.process"):
+            patch.setattr(f"{module}.CHANCE", lambda: 0.5)
+            # `souverix-node status` talks to the agent over a real socket.
+            patch.setattr(f"{module}.telling_status", lambda *_: contextlib.nullcontext())
+
+        logger, handler = logging.getLogger(), _HostLogs()
+        stack.callback(logger.setLevel, logger.level)
+        stack.callback(logger.removeHandler, handler)
+        logger.setLevel(logging.INFO)
+        logger.addHandler(handler)
+        yield clock
