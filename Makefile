@@ -109,7 +109,7 @@ bench: setup $(TOOLS) ## run all benchmarks, or one: make bench BENCH=zone; AGAI
 demo: $(RUNNABLE) $(BROWSER_FILES) ## start a federation with a console and lines to try; needs only Python
 	@$(BIN)/python -m tools.demo
 
-tour: setup $(TOOLS) ## play a story of outages, conflicts, fail-over and attacks, and keep its controllers running
+tour: setup $(TOOLS) ## show a partition, a failover, a rollout and an air gap, and keep the controllers running
 	$(BIN)/python -m tools.tour
 
 demo-check: setup $(TOOLS) ## run the demo and the tour as tests, and exit; STEPS=1 only starts the tour

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -14,6 +15,7 @@ import grpc
 import pytest
 from google.protobuf.json_format import MessageToDict, ParseDict
 
+from souverix.node.storage.statedir import open_to_read
 from souverix.v1 import connectivity_pb2, domain_pb2, lifecycle_pb2, node_pb2
 from tests.process.proxied_agents import CONNECTIVITY, ZONE, AgentsByProxy
 from tools.lab.clients import PRINCIPAL, STEADY_LEASE_TTL_S, Clients, reason_of
@@ -21,7 +23,6 @@ from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.link_proxy import LinkProxy
 from tools.lab.waiting import DEADLINE_S, wait_until
-from tools.tour.agent_disk import backlog_of
 
 NODE = "a1-gw-1"
 LIVE = connectivity_pb2.CONNECTIVITY_MODE_LIVE
@@ -119,7 +120,9 @@ def test_a_node_that_was_cut_off_returns_and_replays_what_it_recorded(running: R
         assert re.search(r"no link for [\d.]+ s, limit \d s", away.connectivity.link.evidence)
         assert away.connectivity.sync_debt.HasField("behind")
         state_dir = federation.directory / f"agent-{NODE}"
-        wait_until(lambda: backlog_of(state_dir, NODE).kept_back >= 2, "a backlog at the node")
+        unsent = "SELECT (SELECT COUNT(*) FROM report) - (numbered - acknowledged) FROM node"
+        with closing(open_to_read(state_dir)) as database:
+            wait_until(lambda: database.number(unsent) >= 2, "a backlog at the node")
         running.agent_link.heal()
         wait_until(lambda: mode_at(zone) == LIVE, "the node is live again")
         went = modes_through(zone)

@@ -1,4 +1,4 @@
-"""Makes the layers of container images, for tests and the tour."""
+"""Makes the layers of container images, for tests."""
 
 from __future__ import annotations
 

@@ -7,7 +7,6 @@ from pathlib import Path
 
 from souverix.client import AsyncClient
 from souverix.v1 import command_pb2, controller_pb2, node_pb2
-from tools.tour.attestation import SOUND
 from tools.tour.questions import deliveries_of, issue, node_at, peers_of
 from tools.tour.shell import play_line, program, shown, souverixctl
 from tools.tour.stage import (
@@ -18,7 +17,6 @@ from tools.tour.stage import (
     Seen,
     Stage,
     expect,
-    measured_file,
     new_request_id,
 )
 
@@ -32,9 +30,7 @@ async def cross_the_gap(stage: Stage) -> str:
     """Introduces the island by a first exchange of files. Then sends a command, and gets its result back."""
     top, island = stage.client(GLOBAL), stage.client(ISLAND)
     stick = Stick(stage)
-    measured = measured_file(stage)
-    measured.write_text(SOUND)
-    stage.federation.start_agent(ISLAND, ISLAND_NODE, "--measure", str(measured))
+    stage.federation.start_agent(ISLAND, ISLAND_NODE)
     stage.remember_processes()
     stage.display.say("A first exchange: the island learns its place, the region of its node.")
     await stick.carry(REGION_B, ISLAND, quiet=True)

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from tools.lab.processes import find_program
 from tools.tour.shell import certificate, program, run, shown, souverixctl
-from tools.tour.stage import FIELD_NODE, GLOBAL, REAL_NODE, REGION_A, ZONE_A1, ZONE_A2, Stage
+from tools.tour.stage import GLOBAL, REAL_NODE, REGION_A, ZONE_A1, Stage
 
 #: Number of lines checked at the same time.
 TRIED_AT_ONCE = 3
@@ -73,21 +73,14 @@ async def try_all(stage: Stage, lines: Sequence[Line]) -> bool:
 
 
 def _souverixctl(stage: Stage) -> list[Line]:
-    above, region, zone, below = (
-        souverixctl(stage, domain) for domain in (GLOBAL, REGION_A, ZONE_A1, ZONE_A2)
-    )
+    above, region, zone = (souverixctl(stage, domain) for domain in (GLOBAL, REGION_A, ZONE_A1))
     return [
         Line("the tree: authority, terms, links", f"{above} federation status"),
         Line("the fleet at a glance", f"{above} get overview"),
         Line("what to look at first", f"{above} get attention"),
         Line("what hangs together, with its health", f"{above} get graph --depth 2"),
-        Line("how nodes differ from what is desired", f"{above} get drift {ZONE_A2}"),
-        Line("what a node went through", f"{above} get history {FIELD_NODE}"),
-        Line(
-            "its return, as the zone measured it",
-            f"{below} get reconnects {FIELD_NODE} --domain {ZONE_A2} --subtree",
-        ),
-        Line("what it was like a while ago", f"{below} describe node {FIELD_NODE} --as-of 10s"),
+        Line("how nodes differ from what is desired", f"{above} get drift {ZONE_A1}"),
+        Line("what a node went through", f"{above} get history {REAL_NODE}"),
         Line("links of the region: two replicas are named", f"{region} get peers"),
         Line("what is known of this host at global", f"{above} describe node {REAL_NODE}"),
         Line("nodes of a zone", f"{above} get nodes --domain {ZONE_A1} --limit 5"),
@@ -102,8 +95,6 @@ def _souverixctl(stage: Stage) -> list[Line]:
         ),
         Line("policies as the zone knows them", f"{zone} get policies"),
         Line("who you are, and what you may", f"{zone} auth whoami"),
-        Line("who enrolled", f"{zone} get enrollments"),
-        Line("what was revoked", f"{below} get revocations --domain {ZONE_A2}"),
         Line("who did what", f"{above} get audit --domain {ZONE_A1} --limit 10"),
         Line("chains and seals recomputed", f"{above} audit verify --all-lanes"),
     ]

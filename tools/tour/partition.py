@@ -1,4 +1,4 @@
-"""Steps: the link of zone a1 is cut, and both sides write the same policy."""
+"""Partition step, first half: the link of zone a1 is cut, and both sides write the same policy."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from souverix.client import AsyncClient, Refused
 from souverix.v1 import command_pb2, controller_pb2, node_pb2, policy_pb2, receipt_pb2, stream_pb2
-from tools.lab.display import duration
 from tools.tour.command import run_command
 from tools.tour.questions import (
     as_of,
@@ -41,7 +40,7 @@ POLICY = f"domains/{ZONE_A1}/policies/radio"
 DOCUMENT = {"radio": {"channel": 11, "power_dbm": 17}}
 
 
-async def cut_off(stage: Stage) -> str:
+async def cut_off(stage: Stage) -> None:
     """Cuts off zone a1, and shows what each side knows of the other."""
     zone, region = stage.client(ZONE_A1), stage.client(REGION_A)
     await _create_policy(zone)
@@ -86,10 +85,9 @@ async def cut_off(stage: Stage) -> str:
         lacking[REGION_A] > len(refreshed),
         f"{ZONE_A1} worked on, and {REGION_A} lacks {lacking[REGION_A]} events of it only",
     )
-    return f"noticed after {duration(noticed_s)}; the zone's command took {duration(command_s)}"
 
 
-async def write_on_both_sides(stage: Stage) -> str:
+async def write_on_both_sides(stage: Stage) -> None:
     """The zone, then its region, change the zone's policy. Another zone is refused."""
     zone, region, sister = (stage.client(d) for d in (ZONE_A1, REGION_A, ZONE_A2))
     receipt = await _change(zone, channel=11, version="2-zone")
@@ -118,7 +116,6 @@ async def write_on_both_sides(stage: Stage) -> str:
     lacking = await show_debt(stage)
     for domain, events in lacking.items():
         expect(events > 0, f"both sides have written, and {domain} lacks nothing of the other's")
-    return "two values of one policy, each side knowing its own"
 
 
 async def _create_policy(zone: AsyncClient) -> None:

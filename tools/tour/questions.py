@@ -12,7 +12,6 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from souverix.client import AsyncClient
 from souverix.v1 import (
-    attention_pb2,
     audit_pb2,
     command_pb2,
     conflict_pb2,
@@ -61,14 +60,6 @@ async def received_of(client: AsyncClient, domain: str) -> dict[tuple[str, int],
     """Number of events in a domain's streams that a controller has, by (controller, lane)."""
     reply = await client.call(controller_pb2.ListStreamsRequest(domain=domain))
     return {(each.stream.controller, each.stream.lane): each.received for each in reply.streams}
-
-
-async def domain_at(client: AsyncClient, domain: str) -> domain_pb2.Domain:
-    """A domain, as a controller knows it."""
-    request = domain_pb2.GetDomainRequest(
-        name=f"domains/{domain}", view=domain_pb2.DOMAIN_VIEW_SUMMARY
-    )
-    return (await client.call(request)).domain
 
 
 async def node_at(client: AsyncClient, node: str) -> node_pb2.Node:
@@ -125,22 +116,10 @@ async def deliveries_of(client: AsyncClient, name: str) -> list[command_pb2.Deli
     return list(reply.deliveries)
 
 
-async def attention_of(client: AsyncClient, domain: str) -> list[attention_pb2.AttentionItem]:
-    """The attention items of a domain and its subtree, the highest score first."""
+async def conflicts_at(client: AsyncClient, domain: str) -> list[conflict_pb2.Conflict]:
+    """Open conflicts of a domain, newest first."""
     reply = await client.call(
-        attention_pb2.ListAttentionItemsRequest(domain=domain, include_subtree=True)
-    )
-    return list(reply.items)
-
-
-async def conflicts_at(
-    client: AsyncClient, domain: str, *, only_open: bool
-) -> list[conflict_pb2.Conflict]:
-    """Recorded conflicts of a domain, newest first."""
-    reply = await client.call(
-        conflict_pb2.ListConflictsRequest(
-            domain=domain, states=[conflict_pb2.CONFLICT_STATE_OPEN] if only_open else []
-        )
+        conflict_pb2.ListConflictsRequest(domain=domain, states=[conflict_pb2.CONFLICT_STATE_OPEN])
     )
     return list(reply.conflicts)
 

@@ -56,8 +56,8 @@ async def run(text: str) -> tuple[int, str]:
     return process.returncode or 0, output.decode(errors="replace").strip()
 
 
-async def play_line(stage: Stage, text: str, *, quiet: bool = False, code: int = 0) -> str:
-    """Runs a command line and returns its output. Raises `StepFailed` unless it ends with `code`.
+async def play_line(stage: Stage, text: str, *, quiet: bool = False) -> str:
+    """Runs a command line and returns its output. Raises `StepFailed` if it fails.
 
     Shows the line and its output, unless `quiet` is set.
     """
@@ -65,7 +65,7 @@ async def play_line(stage: Stage, text: str, *, quiet: bool = False, code: int =
         stage.display.command(text)
     with stage.display.waiting(text.partition(" --tls ")[0]):
         ended, output = await run(text)
-    expect(ended == code, f"{text}\nexit code {ended}, not {code}: {output[-600:]}")
+    expect(ended == 0, f"{text}\nexit code {ended}: {output[-600:]}")
     if not quiet:
-        stage.display.say(output, style="yellow" if code else "dim")
+        stage.display.say(output, style="dim")
     return output

@@ -27,25 +27,8 @@ T = TypeVar("T")
 #: The node that is this host. Its agent reports the real inventory of this machine.
 REAL_NODE = "this-host"
 
-#: A second node on this host, in zone a2, with its own link.
-FIELD_NODE = "field-unit"
 
-#: Another one in zone a2. Its certificate is misused.
-LENT_NODE = "lent-unit"
-
-#: Another one in zone a2. Somebody alters its disk.
-SHED_NODE = "shed-unit"
-
-#: Another one in zone a1. It gets its certificate by enrollment.
-NEW_NODE = "new-unit"
-
-#: Another one in zone a1, if swtpm is installed. Its keys are in a TPM.
-TPM_NODE = "cabinet-unit"
-
-#: Another one in zone a1. The fleet updates the program that runs on it.
-WEB_NODE = "web-unit"
-
-#: Another one, behind the air gap.
+#: A second node on this host, behind the air gap.
 ISLAND_NODE = "well-pump"
 
 GLOBAL = "global"
@@ -53,17 +36,15 @@ REGION_A = "region-a"
 REGION_B = "region-b"
 ZONE_A1 = "edge-zone-a1"
 ZONE_A2 = "edge-zone-a2"
-ZONE_B1 = "edge-zone-b1"
 ISLAND = "island-b9"
 
-#: Parents before children. Zone b1 syncs on request, or every quarter of an hour. The island syncs by files only.
+#: Parents before children. The island syncs by files only.
 TREE = (
     DomainPlan(GLOBAL),
     DomainPlan(REGION_A, parent=GLOBAL, kind="region", level="regional", replicas=2),
     DomainPlan(REGION_B, parent=GLOBAL, kind="region", level="regional"),
     DomainPlan(ZONE_A1, parent=REGION_A),
     DomainPlan(ZONE_A2, parent=REGION_A),
-    DomainPlan(ZONE_B1, parent=REGION_B, level="autonomous", sync_mode="periodic"),
     DomainPlan(
         ISLAND,
         parent=REGION_B,
@@ -79,7 +60,7 @@ TREE = (
 LINKED = tuple(plan for plan in TREE if plan.parent and not plan.air_gapped)
 
 #: Number of simulated agents in each zone.
-SIMULATED = {ZONE_A1: 20, ZONE_A2: 20, ZONE_B1: 20}
+SIMULATED = {ZONE_A1: 20, ZONE_A2: 20}
 
 #: Number of all nodes: the simulated ones and this host.
 NODES = sum(SIMULATED.values()) + 1
@@ -88,16 +69,6 @@ NODES = sum(SIMULATED.values()) + 1
 #: their leases then, and agents their links.
 LEASE_TTL_S = 6.0
 
-#: Seconds between heartbeats in zone a2, whose nodes must not lose a link by such a pause. Three missed ones end it.
-FIELD_HEARTBEAT_S = 2.0
-
-#: When zone a2 reports that a node is cut off, and how many waiting reports make a replay. Both are small, to save
-#: time.
-FIELD_CONNECTIVITY = """
-[connectivity]
-autonomous_after_s = 1.0
-replay_backlog = 2
-"""
 
 #: How long a call is repeated at the replicas: longer than a fail-over takes on a slow machine.
 CALL_TIMEOUT_S = 45.0
@@ -154,10 +125,6 @@ class Stage:
     federation: LocalFederation
     #: The links of zone a1 to the replicas of region a, each through a proxy that can cut it.
     links: list[TcpProxy]
-    #: The link of the field nodes to zone a2's controller, also through such a proxy.
-    field_link: TcpProxy
-    #: What is undone at the end, after all processes have stopped.
-    cleanups: contextlib.ExitStack
     #: The clients, which steps share.
     clients: dict[Context, AsyncClient] = field(default_factory=dict)
     #: What the clients said, for example when they asked another replica.
@@ -271,32 +238,19 @@ async def stage(directory: Path, display: Display) -> AsyncIterator[Stage]:
         secured=True,
         # Before the first file arrives, the island knows only its own administrator.
         admins=[administrator(GLOBAL), administrator(ISLAND)],
-        enrolling=[ZONE_A1],
     )
     async with contextlib.AsyncExitStack() as stack:
         links = []
         for address in federation.addresses(REGION_A):
             host, _, port = address.rpartition(":")
             links.append(await stack.enter_async_context(TcpProxy(host, int(port))))
-        host, _, port = federation.address(ZONE_A2).rpartition(":")
-        field_link = await stack.enter_async_context(TcpProxy(host, int(port)))
         zone = federation.plan(ZONE_A1).controller
         federation.parent_addresses[zone] = [link.endpoint for link in links]
         federation.lay_out()
-        path = federation.config_path(ZONE_A2)
-        heartbeat = f"heartbeat_interval_s = {FIELD_HEARTBEAT_S}"
-        config = re.sub(r"(?m)^heartbeat_interval_s = .*", heartbeat, path.read_text())
-        path.write_text(config + FIELD_CONNECTIVITY)
-        cleanups = stack.enter_context(contextlib.ExitStack())
         stack.callback(federation.stop)
-        set_up = Stage(display, federation, links, field_link, cleanups)
+        set_up = Stage(display, federation, links)
         stack.push_async_callback(set_up.close_clients)
         yield set_up
-
-
-def measured_file(stage: Stage) -> Path:
-    """A file that the island's node measures."""
-    return stage.federation.directory / "pump.conf"
 
 
 def _both_ends(line: str) -> str:

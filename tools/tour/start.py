@@ -13,17 +13,14 @@ from tools.tour.stage import (
     ISLAND,
     LINKED,
     NODES,
-    POLL_S,
     REAL_NODE,
     SIMULATED,
     TREE,
     ZONE_A1,
-    ZONE_B1,
     Seen,
     Stage,
     administrator,
 )
-from tools.tour.syncing import sync_now
 
 
 async def start(stage: Stage) -> str:
@@ -50,12 +47,7 @@ async def start(stage: Stage) -> str:
         federation.start_simulated_agents(zone, count, seed)
     stage.remember_processes()
     stage.display.say(f"agents started: this host in {ZONE_A1}, {NODES - 1} simulated ones")
-    syncing = asyncio.create_task(_sync_when_enrolled(stage, ZONE_B1))
-    try:
-        _, took_s = await stage.until("nodes visible at global", lambda: _visible(stage, syncing))
-    finally:
-        syncing.cancel()
-        await asyncio.gather(syncing, return_exceptions=True)
+    _, took_s = await stage.until("nodes visible at global", lambda: _visible(stage))
     stage.display.happened(f"{NODES} of {NODES} nodes visible at global", took_s)
     await _show_tree(stage)
     return f"{len(LINKED)} links level, {NODES} nodes visible at global"
@@ -78,18 +70,11 @@ async def _masters(stage: Stage) -> Seen[bool]:
 
 
 async def _level(stage: Stage) -> Seen[bool]:
-    """Continuous links must be live. The parent of a periodic child must have heard from it."""
     known = {domain.id for domain in await domains_of(stage.client(GLOBAL))}
     waiting = []
     for plan in LINKED:
         peer = (await peers_of(stage.client(plan.parent, of=GLOBAL))).get(plan.controller)
-        if peer is None or plan.domain not in known:
-            level = False
-        elif plan.sync_mode == "continuous":
-            level = peer.state == controller_pb2.PEER_STATE_LIVE
-        else:
-            level = peer.HasField("last_seen_time")
-        if not level:
+        if peer is None or plan.domain not in known or peer.state != controller_pb2.PEER_STATE_LIVE:
             waiting.append(plan.domain)
     links = len(LINKED)
     seen = f"links level {links - len(waiting)}/{links}"
@@ -98,20 +83,7 @@ async def _level(stage: Stage) -> Seen[bool]:
     return Seen(seen, None if waiting else True, 1 - len(waiting) / links)
 
 
-async def _sync_when_enrolled(stage: Stage, zone: str) -> None:
-    """Waits until all nodes of a periodic zone are enrolled, and then makes the zone sync."""
-    client = stage.client(zone)
-    while True:
-        counts = {d.id: d.summary.node_count for d in await domains_of(client)}
-        if counts.get(zone) == SIMULATED[zone]:
-            break
-        await asyncio.sleep(POLL_S)
-    await sync_now(stage, zone)
-
-
-async def _visible(stage: Stage, syncing: asyncio.Task[None]) -> Seen[bool]:
-    if syncing.done():
-        syncing.result()
+async def _visible(stage: Stage) -> Seen[bool]:
     counts = {d.id: d.summary.node_count for d in await domains_of(stage.client(GLOBAL))}
     total = sum(counts.values())
     parts = ", ".join(f"{zone} {counts.get(zone, 0)}" for zone in SIMULATED)

@@ -10,28 +10,14 @@ import grpc
 
 from souverix.client import Refused
 from tools.lab.display import duration
-from tools.tour.advisories import fix_a_vulnerability
 from tools.tour.airgap import cross_the_gap
-from tools.tour.attestation import attest
 from tools.tour.command import command_from_global
-from tools.tour.components import who_runs_it
-from tools.tour.drift import drift_and_heal
-from tools.tour.enrolling import enroll
-from tools.tour.handover import hand_over
-from tools.tour.impostor import refuse_impostors
-from tools.tour.node_return import go_off_and_return
 from tools.tour.partition import cut_off, write_on_both_sides
-from tools.tour.reconciliation import heal_and_converge, restore_and_verify
-from tools.tour.revocation import revoke
-from tools.tour.roles import hold_to_roles
+from tools.tour.reconciliation import heal_and_converge
 from tools.tour.rolling_out import roll_out
 from tools.tour.stage import Stage, StepFailed
 from tools.tour.start import start
-from tools.tour.syncing import sync_ahead_of_schedule
 from tools.tour.takeover import kill_the_master
-from tools.tour.tampering import refuse_a_tampered_backlog
-from tools.tour.tpm_enrolling import enroll_by_tpm
-from tools.tour.updating import refuse_a_forged_release, update_a_program
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,126 +40,42 @@ class Outcome:
     took_s: float
 
 
+async def _partition_and_heal(stage: Stage) -> str:
+    await cut_off(stage)
+    await write_on_both_sides(stage)
+    return await heal_and_converge(stage)
+
+
 STEPS: Sequence[Step] = (
     Step(
-        "A federation starts",
-        "Global, two regions, three edge zones, an island: each with its own log, each deciding for itself.",
+        "Start",
+        "A root, two regions, two edge zones and an air-gapped island start, each with its own log.",
         start,
     ),
     Step(
-        "Who may do what",
-        "Everybody has a certificate; what its bearer may do, roles say. Without one, nothing.",
-        hold_to_roles,
-    ),
-    Step(
-        "A machine enrolls",
-        "A one-time token brings a new machine its certificate; what comes with the same token again is refused.",
-        enroll,
-    ),
-    Step(
-        "A command from global to an edge node, and back",
-        "Issued at global, it travels down the tree to the agent of this host; its answer travels up.",
+        "Command",
+        "A command travels from global to the agent on this host, and its result travels back.",
         command_from_global,
     ),
     Step(
-        "A node drifts, and is set right",
-        "Zone a2 declares what its node does not have; field by field it shows at global, until a command heals it.",
-        drift_and_heal,
+        "Partition",
+        "Zone a1 loses its region and keeps working. Both sides change one policy, and converge after reconnecting.",
+        _partition_and_heal,
     ),
     Step(
-        "A program is updated, and falls back",
-        "Zone a1 corrects drift: a node installs what is declared, goes back from a bad version, and undoes edits.",
-        update_a_program,
-    ),
-    Step(
-        "A node refuses a forged release",
-        "Its owner pins a key on it. From then on, no controller can make it install what that key has not signed.",
-        refuse_a_forged_release,
-    ),
-    Step(
-        "A rollout stops at a bad version, and goes on where a link is down",
-        "One till after another gets a new version: the canary first, and a zone that is cut off by itself.",
-        roll_out,
-    ),
-    Step(
-        "A node goes off, and returns",
-        "It works on without a link and records; back, it replays first, and only then takes new commands.",
-        go_off_and_return,
-    ),
-    Step(
-        "Impostors are refused",
-        "Two agents call themselves by the node's name: one by another node's certificate, one by a root of its own.",
-        refuse_impostors,
-    ),
-    Step(
-        "A certificate is revoked",
-        "The one that the first impostor showed: the stream that stands on it ends, and who calls by it is raised.",
-        revoke,
-    ),
-    Step(
-        "A tampered backlog is quarantined",
-        "While a node is away, somebody alters on its disk what it recorded. Its return is refused as a whole.",
-        refuse_a_tampered_backlog,
-    ),
-    Step(
-        "The link of a zone is cut",
-        "Zone a1 loses its region. Both sides say what they do not know; the zone works on.",
-        cut_off,
-    ),
-    Step(
-        "Both sides write one policy",
-        "The zone is its master-of-record; the region writes under its autonomy, and the write is unconfirmed.",
-        write_on_both_sides,
-    ),
-    Step(
-        "The link is back, both converge",
-        "What was written apart is merged: one value wins everywhere, the other is kept and recorded.",
-        heal_and_converge,
-    ),
-    Step(
-        "The loser is restored, the audit verified",
-        "The zone's administrator, who now sees both values, takes the other one; nothing of it is unrecorded.",
-        restore_and_verify,
-    ),
-    Step(
-        "A zone that syncs every 15 minutes",
-        "Zone b1 closes its link once both sides are level, and opens it early when asked.",
-        sync_ahead_of_schedule,
-    ),
-    Step(
-        "An island that never has a link",
-        "A command reaches it by a file, and its result returns by another; both are signed, and carried by hand.",
-        cross_the_gap,
-    ),
-    Step(
-        "A node attests what it runs",
-        "The island expects its node to stay as it is; a file that somebody changes is found out, and quarantines it.",
-        attest,
-    ),
-    Step(
-        "Who runs it?",
-        "Agents tell what their hosts are made of; asked at global, the answer names every node with a package.",
-        who_runs_it,
-    ),
-    Step(
-        "From an advisory to its fix, behind the air gap",
-        "Imported at global, it crosses by file. The island finds the flaw in a release, and offers the rollout.",
-        fix_a_vulnerability,
-    ),
-    Step(
-        "A master is killed under writes",
-        "kill -9 for the master of region a while clients write; its second replica takes over.",
+        "Failover",
+        "The leader of region a is killed while clients write. The second replica takes over.",
         kill_the_master,
     ),
     Step(
-        "Authority is handed over",
-        "The region takes zone a2 over from its controller, as planned: release, then claim.",
-        hand_over,
+        "Rollout",
+        "A bad version stops at the canary. A disconnected zone finishes the next version on its own.",
+        roll_out,
     ),
     Step(
-        "A machine enrolls by its TPM",
-        "It brings no secret. It proves that it has a TPM from the maker's list, and that its keys are in it.",
-        enroll_by_tpm,
+        "Air gap",
+        "A command reaches the island in one signed file, and its result returns in another.",
+        cross_the_gap,
     ),
 )
 

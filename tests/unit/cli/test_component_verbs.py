@@ -57,13 +57,13 @@ async def test_who_runs_names_the_component_that_has_the_package(
     node.components.add(exposure="EXPOSURE_UNKNOWN_NOT_COVERED")
     node.components.add(component="web", exposure="EXPOSURE_AFFECTED", purls=[f"{LOG4J}@2.14.1"])
     counts = artifact_pb2.ExposureCounts(
-        nodes=3, affected=1, unknown_not_measured=1, unknown_not_covered=1
+        nodes=5, affected=1, unknown_no_sbom=2, unknown_not_measured=1, unknown_not_covered=1
     )
     reply = artifact_pb2.FindAffectedNodesResponse(nodes=[node], counts=counts)
     controller.on(artifact_pb2.FindAffectedNodesRequest, reply)
     ran = await ctl("get", "affected-nodes", "log4j-core", "--server", await serve(controller))
     assert f"AFFECTED web {LOG4J}@2.14.1" in " ".join(ran.out.split())
-    assert "1 with a component that is not measured" in ran.out
+    assert "unknown: 2 without an SBOM, 1 with a component that is not measured" in ran.out
     assert "a package URL can also tell" in ran.err
 
 

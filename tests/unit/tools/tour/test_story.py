@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import tempfile
-from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
@@ -12,7 +11,6 @@ from click.testing import CliRunner
 from tools.lab import processes as local_processes
 from tools.tour import __main__ as tour
 from tools.tour import story
-from tools.tour.node_return import expect_sent_after
 from tools.tour.stage import Stage, StepFailed
 from tools.tour.story import STEPS, Outcome, Step, succeeded
 
@@ -29,13 +27,6 @@ def test_a_story_that_broke_off_or_has_a_failed_step_has_not_succeeded() -> None
     assert succeeded(outcomes(len(STEPS)))
     assert not succeeded(outcomes(len(STEPS) - 1))
     assert not succeeded(outcomes(len(STEPS), ok=False))
-
-
-def test_a_command_counts_as_early_only_beyond_what_clocks_differ() -> None:
-    live = datetime.now(UTC)
-    expect_sent_after(live - timedelta(milliseconds=1), live)
-    with pytest.raises(StepFailed, match="before the node was live"):
-        expect_sent_after(live - timedelta(seconds=1), live)
 
 
 def play_only(step: Step, directory: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[int, str]:

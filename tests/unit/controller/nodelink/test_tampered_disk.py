@@ -1,7 +1,9 @@
-"""What the tour reads of an agent's disk, and that its tampering is what the controller's check finds."""
+"""The controller detects a report that was removed from the backlog on an agent's disk."""
 
 from __future__ import annotations
 
+import contextlib
+import sqlite3
 from pathlib import Path
 
 import pytest
@@ -13,7 +15,6 @@ from souverix.node.storage.backlog import Backlog
 from souverix.node.storage.identity import Identity
 from souverix.node.storage.statedir import StateDir
 from tests.unit.node.made_up import NODE, state_report
-from tools.tour.agent_disk import Waiting, backlog_of, tamper
 
 REPORTS = 6
 
@@ -43,17 +44,12 @@ def replayed(directory: Path) -> Staging:
     return staging
 
 
-def test_what_waits_is_read_from_the_disk(tmp_path: Path) -> None:
-    recorded(tmp_path)
-    waiting = backlog_of(tmp_path, NODE)
-    assert waiting == Waiting(reports=REPORTS - 1, acknowledged=1, numbered=REPORTS)
-    assert (waiting.handed_out, waiting.kept_back) == (REPORTS - 1, 0)
-
-
 def test_an_untouched_backlog_is_taken_and_a_tampered_one_is_found_out(tmp_path: Path) -> None:
     recorded(tmp_path)
     assert len(replayed(tmp_path).reports) == REPORTS - 1
-    gone = tamper(tmp_path, NODE, "forged")
+    gone = REPORTS - 1
+    with contextlib.closing(sqlite3.connect(tmp_path / "agent.db")) as database, database:
+        database.execute("DELETE FROM report WHERE sequence = ?", (gone,))
     with pytest.raises(Violation, match=f"where {gone} is expected") as refused:
         replayed(tmp_path)
     assert refused.value.reason == "SEQUENCE_BROKEN"
