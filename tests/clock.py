@@ -39,7 +39,7 @@ def virtual_clock(
     with time_machine.travel(time.time()) as traveller, pytest.MonkeyPatch.context() as patch:
         clock = Clock(loop, patch, runs_in_real_time=runs_in_real_time)
         # time-machine reaches what monkeypatching cannot, such as `datetime.now`.
-        patch.setattr(traveller, "time_ns", time.time_ns)
+        patch.setattr(traveller, "time_ns", lambda: time.time_ns())
         patch.setattr(Clock, "installed", clock)
         yield clock
 

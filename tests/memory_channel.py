@@ -58,6 +58,11 @@ class Machine:
         self.unreachable.discard(other)
         other.unreachable.discard(self)
 
+    def drop_responses(self) -> None:
+        """Silently drops all further responses on this machine's open calls. Their requests still arrive."""
+        for call in self.calls:
+            call.drops_responses = True
+
 
 #: The machine on which the current task runs. None: the test itself, which reaches every machine.
 current_machine: contextvars.ContextVar[Machine | None] = contextvars.ContextVar(
@@ -95,6 +100,7 @@ class Context:
         self.initial: asyncio.Future[Pairs] = self._loop.create_future()
         self.ended: asyncio.Future[Status] = self._loop.create_future()
         self.serialize: Callable[[Any], bytes] = bytes
+        self.drops_responses = False
         #: Runs the handler.
         self.task: asyncio.Task[None]
 
@@ -152,7 +158,8 @@ class Context:
             raise asyncio.InvalidStateError("the call has ended")
         if not self.initial.done():
             self.initial.set_result(())
-        self.responses.put_nowait(self.serialize(message))
+        if not self.drops_responses:
+            self.responses.put_nowait(self.serialize(message))
         # Lets the other side run, as with a socket.
         await asyncio.sleep(0)
 

@@ -11,6 +11,7 @@ assert "sip" in fleet.root.ctl("get", "policies", "zone").out
 from __future__ import annotations
 
 import sys
+import tempfile
 from collections.abc import Mapping
 from contextlib import ExitStack
 from pathlib import Path
@@ -22,6 +23,7 @@ import grpc
 from controller import app
 from controller.config.file import load_config
 from controller.main import main as souverix_controller
+from federation.sync.backoff import Backoff
 from souverix.cli import main as cli
 from souverix.node.main import main as souverix_node
 from souverix.node.process import run_node
@@ -40,6 +42,9 @@ LOOPBACK = "127.0.0.1"
 
 #: Time for a new controller or node to connect, and for every level to learn about it.
 JOIN_TIME_S = 3.0
+
+#: Time for a controller to find its parent again and catch up, even after its longest backoff.
+RECONNECT_TIME_S = Backoff().maximum_ms / 1000 + JOIN_TIME_S
 
 Settings = Mapping[str, Any]
 
@@ -129,6 +134,16 @@ class Controller(Host):
     def create_token(self, *options: object) -> str:
         """Returns a new join token for this domain. `options` are those of `souverixctl create token`."""
         return str(self.ctl("create", "token", self.name, *options, "-o", "json").json["fullToken"])
+
+    def export_bundle(self, to: Controller, *options: object) -> list[Path]:
+        """Runs `souverixctl bundle export` for a peer, and returns the bundle's files."""
+        directory = Path(tempfile.mkdtemp(prefix="bundle-", dir=self._fleet.directory))
+        self.ctl("bundle", "export", "--to", to.id, "--out", directory, *options)
+        return sorted(directory.iterdir())
+
+    def send_bundle(self, to: Controller, *options: object, code: int = 0) -> Output:
+        """Exports a bundle with `options` and imports it at a peer. Returns the import's output."""
+        return to.ctl("bundle", "import", *self.export_bundle(to, *options), code=code)
 
 
 class Fleet:

@@ -78,6 +78,8 @@ class Host(Machine):
         self.data_dir = self.directory / "data" / self.name
         #: What an agent on this host observes. Tests may change it.
         self.hardware = SyntheticHost(self.name, seed=1)
+        #: How far this host's wall clock is ahead. Tests may change it.
+        self.clock_skew_s = 0
         #: Everything that the daemon has logged, across restarts.
         self.log = ""
         self.on_sigterm: Callable[[], object] = lambda: None
@@ -147,6 +149,11 @@ def _add_signal_handler(_signal: int, handler: Callable[[], object]) -> None:
     _current_host().on_sigterm = handler
 
 
+def _clock_skew_ns() -> int:
+    host = current_machine.get()
+    return host.clock_skew_s * 10**9 if isinstance(host, Host) else 0
+
+
 @contextlib.contextmanager
 def simulated_hosts(patch: pytest.MonkeyPatch) -> Iterator[Clock]:
     """Replaces the operating system's time, signals, hardware and logging with per-host equivalents."""
@@ -157,6 +164,10 @@ def simulated_hosts(patch: pytest.MonkeyPatch) -> Iterator[Clock]:
         def sleep(seconds: float) -> None:
             clock.run(clock.advance(seconds=seconds))
 
+        # These two must be undone before the virtual clock is removed.
+        skew, true_time_ns = stack.enter_context(patch.context()), time.time_ns
+        skew.setattr(time, "time_ns", lambda: true_time_ns() + _clock_skew_ns())
+        skew.setattr(time, "time", lambda: time.time_ns() / 1e9)
         patch.setattr(time, "sleep", sleep)
         patch.setattr("souverix.client.blocking._BlockingCalls._sleep", staticmethod(sleep))
         patch.setattr(asyncio, "run", clock.run)

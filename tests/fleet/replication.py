@@ -1,0 +1,99 @@
+"""Writes sample data through the API, and inspects how far it has replicated. Policies are named `DOMAIN/ID`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import grpc
+import pytest
+
+from souverix.v1 import audit_pb2, conflict_pb2, controller_pb2, node_pb2, policy_pb2, stream_pb2
+from tests.fleet.fleet import Controller
+from tools.lab.clients import reason_of
+
+
+def create_policy(at: Controller, name: str, version: str = "v1", **fields: Any) -> Any:
+    """Creates a policy that holds only a version label, and returns the response."""
+    domain, policy_id = name.split("/")
+    request = policy_pb2.CreatePolicyRequest(
+        domain=domain, policy_id=policy_id, spec={"version": version}, **fields
+    )
+    return at.api.CreatePolicy(request)
+
+
+def update_policy(at: Controller, name: str, version: str, etag: str = "") -> Any:
+    """Changes a policy's version label, and returns the response."""
+    domain, policy_id = name.split("/")
+    policy = policy_pb2.Policy(
+        name=f"domains/{domain}/policies/{policy_id}", spec={"version": version}, etag=etag
+    )
+    return at.api.UpdatePolicy(policy_pb2.UpdatePolicyRequest(policy=policy))
+
+
+def policies(at: Controller, domain: str) -> dict[str, str]:
+    """Returns the version label of each policy in a domain, by policy ID."""
+    response = at.api.ListPolicies(policy_pb2.ListPoliciesRequest(domain=domain, page_size=1000))
+    return {policy.id: policy.spec.version for policy in response.policies}
+
+
+def create_nodes(at: Controller, prefix: str, count: int) -> None:
+    """Creates nodes without agents in the controller's own domain, in one batch."""
+    items = [node_pb2.CreateNodeRequest(node_id=f"{prefix}-{number}") for number in range(count)]
+    response = at.api.BatchCreateNodes(node_pb2.BatchCreateNodesRequest(items=items))
+    assert [result.status.code for result in response.results] == [0] * count
+
+
+def only_peer(at: Controller) -> controller_pb2.Peer:
+    """Returns the link status of a controller that has exactly one peer."""
+    peer: controller_pb2.Peer
+    [peer] = at.api.ListPeers(controller_pb2.ListPeersRequest()).peers
+    return peer
+
+
+def backlog(at: Controller) -> int:
+    """Returns the number of events that the controller's only peer has not acknowledged."""
+    return sum(count for _, count in only_peer(at).lag.backlog.ListFields())
+
+
+def stream_heads(at: Controller, domain: str, *, audit: bool = True) -> dict[str, tuple[int, str]]:
+    """Returns the length and chain hash of each stream in a domain, optionally without the audit lane."""
+    return {
+        str(status.stream): (status.received, status.chain_hash)
+        for status in at.api.ListStreams(controller_pb2.ListStreamsRequest(domain=domain)).streams
+        if audit or status.stream.lane != stream_pb2.LANE_AUDIT
+    }
+
+
+def incarnation(at: Controller) -> int:
+    """Returns the controller's incarnation, which increases whenever it has to abandon its streams."""
+    return int(at.api.GetStatus(controller_pb2.GetStatusRequest()).incarnation)
+
+
+def open_conflicts(at: Controller) -> list[conflict_pb2.Conflict]:
+    """Returns the conflicts that nobody has resolved."""
+    request = conflict_pb2.ListConflictsRequest(states=[conflict_pb2.CONFLICT_STATE_OPEN])
+    return list(at.api.ListConflicts(request).conflicts)
+
+
+def audit_entries(at: Controller, action: str, domain: str = "") -> list[audit_pb2.AuditEntry]:
+    """Returns the audit entries of one action, such as `key.rotated` or `ImportBundle`."""
+    request = audit_pb2.ListAuditEntriesRequest(domain=domain, page_size=1000)
+    entries = at.api.ListAuditEntries(request).entries
+    return [entry for entry in entries if entry.record.action.rpartition("/")[2] == action]
+
+
+def assert_log_verifies(at: Controller) -> None:
+    """Checks the hash chains and signatures of all streams."""
+    *streams, last = at.api.VerifyAudit(audit_pb2.VerifyAuditRequest(all_lanes=True))
+    assert last.summary.events > 0
+    assert last.summary.faulty_streams == 0, streams
+
+
+@contextmanager
+def rejected(code: grpc.StatusCode, reason: str) -> Iterator[pytest.ExceptionInfo[Any]]:
+    """Asserts that a call in the block fails with this status code and `ErrorInfo.reason`."""
+    with pytest.raises(grpc.RpcError) as caught:
+        yield caught
+    assert (caught.value.code(), reason_of(caught.value)) == (code, reason), caught.value
