@@ -72,14 +72,12 @@ def softhsm_in(directory: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Sof
 def halted_module(parent: int) -> Iterator[int]:
     """Halts the process in which `parent` has loaded the module, and yields its id."""
     (pid,) = _modules_of(parent)
-    process = os.pidfd_open(pid)
-    signal.pidfd_send_signal(process, signal.SIGSTOP)
+    os.kill(pid, signal.SIGSTOP)
     try:
         yield pid
     finally:
         with contextlib.suppress(ProcessLookupError):
-            signal.pidfd_send_signal(process, signal.SIGCONT)
-        os.close(process)
+            os.kill(pid, signal.SIGCONT)
 
 
 def _modules_of(parent: int) -> Iterator[int]:

@@ -15,6 +15,8 @@ from pathlib import Path
 
 VENDOR = Path(__file__).resolve().parent.parent / "souverix" / "console" / "static" / "vendor"
 
+DOWNLOAD_TIMEOUT_S = 120
+
 #: Package with its version -> path in the package -> name here.
 FILES = {
     "htmx.org@4.0.1": {
@@ -28,34 +30,44 @@ FILES = {
 }
 
 
-def main() -> int:
-    """Fetches all files. Returns the exit code."""
-    if shutil.which("npm") is None:
-        sys.stderr.write(
-            "npm is not installed: pages of the console will not update by themselves\n"
+def main() -> None:
+    """Fetches the files that are missing or older than this script. A failure is only a warning."""
+    changed_s = Path(__file__).stat().st_mtime
+    wanted = [VENDOR / name for files in FILES.values() for name in files.values()]
+    if all(file.exists() and file.stat().st_mtime >= changed_s for file in wanted):
+        return
+    try:
+        fetch(FILES, VENDOR)
+    except (OSError, subprocess.SubprocessError, tarfile.TarError) as error:
+        cause = f"the download failed: {error}" if shutil.which("npm") else "npm is not installed"
+        print(
+            f"warning: console pages will not refresh automatically, because {cause}",
+            file=sys.stderr,
         )
-        return 0
-    fetch(FILES, VENDOR)
-    return 0
 
 
 def fetch(packages: dict[str, dict[str, str]], directory: Path) -> None:
-    """Copies files of npm packages, given like `FILES`, into a directory. Raises `CalledProcessError` if npm fails."""
+    """Copies files of npm packages, given like `FILES`, into a directory.
+
+    Raises `OSError`, `subprocess.SubprocessError` or `tarfile.TarError`.
+    """
     directory.mkdir(exist_ok=True)
     for package, files in packages.items():
         with tempfile.TemporaryDirectory() as scratch:
             subprocess.run(
-                ["npm", "pack", package, "--silent"],
+                ["npm", "pack", package, "--silent", "--fetch-retries=0"],
+                timeout=DOWNLOAD_TIMEOUT_S,
                 cwd=scratch,
                 check=True,
                 stdout=subprocess.DEVNULL,
             )
             (archive,) = Path(scratch).glob("*.tgz")
             with tarfile.open(archive) as packed:
-                packed.extractall(scratch, filter="data")
-            for source, name in files.items():
-                shutil.copyfile(Path(scratch) / "package" / source, directory / name)
+                for source, name in files.items():
+                    member = packed.extractfile(f"package/{source}")
+                    assert member is not None, f"{source} of {package} is not a regular file"
+                    (directory / name).write_bytes(member.read())
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

@@ -33,6 +33,9 @@ TIMED_OUT: Final = 256
 _TEMPORARY: Final = (errno.EAGAIN, errno.ENOMEM, errno.EMFILE, errno.ENFILE, errno.ETXTBSY)
 """Why a program cannot be started only now: too little memory, too many processes or files, or it is being written."""
 
+_MFD_CLOEXEC: Final = 1
+"""From <sys/mman.h>."""
+
 _DIGEST: Final = re.compile(r"sha256:[0-9a-f]{64}")
 
 END_TIMEOUT_S = 5.0
@@ -146,7 +149,7 @@ def _output_file(*, in_memory: bool) -> Iterator[IO[bytes]]:
 
     A pipe would kill that daemon when this process ends.
     """
-    with os.fdopen(os.memfd_create("output"), "w+b") if in_memory else TemporaryFile() as output:
+    with _memory_file() if in_memory else TemporaryFile() as output:
         # This lock lasts until all have closed the file who have inherited it.
         fcntl.flock(output, fcntl.LOCK_SH)
         yield output
@@ -155,6 +158,20 @@ def _output_file(*, in_memory: bool) -> Iterator[IO[bytes]]:
         threading.Thread(target=_keep_trimming, args=(own,), name="output", daemon=True).start()
     else:
         os.close(own)
+
+
+def _memory_file() -> IO[bytes]:
+    """Returns an anonymous file in memory. Raises OSError.
+
+    This calls libc directly, because Python builds for old glibc versions, such as conda-forge's, lack
+    `os.memfd_create`.
+    """
+    import ctypes  # Only the updater service needs it, and the agent imports this module too.
+
+    descriptor = ctypes.CDLL(None, use_errno=True).memfd_create(b"output", _MFD_CLOEXEC)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return os.fdopen(descriptor, "w+b")
 
 
 def _has_writer(descriptor: int) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+import subprocess
 import sys
 import tarfile
 from collections.abc import Iterator
@@ -109,8 +110,7 @@ PYTHONPATH = "{home}/current"
         home = self._directory / component
         release = home / "releases" / version
         release.mkdir(parents=True)
-        with tarfile.open(self.archive(component, version)) as packed:
-            packed.extractall(release, filter="data")
+        subprocess.run(["tar", "-xf", self.archive(component, version), "-C", release], check=True)
         (home / "current").symlink_to(f"releases/{version}")
         self._federation.start_program(component, ["/bin/sh", "-c", SUPERVISOR, "sh", str(home)])
 

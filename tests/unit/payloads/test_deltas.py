@@ -284,5 +284,9 @@ def test_the_limits_of_host_and_cgroups_count_as_available_memory(tmp_path: Path
 
 
 def test_the_agent_does_not_load_zstd() -> None:
-    program = "import sys, souverix.node.process; print([m for m in sys.modules if 'zstd' in m])"
+    # From Python 3.14 on, `shutil` itself imports `compression.zstd`.
+    program = (
+        "import shutil, sys; before = set(sys.modules); import souverix.node.process; "
+        "print([name for name in sys.modules.keys() - before if 'zstd' in name])"
+    )
     assert subprocess.check_output([sys.executable, "-P", "-c", program], text=True) == "[]\n"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import os
-import tarfile
+import subprocess
 from dataclasses import replace
 from pathlib import Path
 
@@ -86,8 +86,8 @@ def test_the_updater_gets_an_archive_of_its_platform_alone(tmp_path: Path, work_
     digest = blobs.index(blobs.manifest(OTHER, b"x"), blobs.manifest(OWN, b"a", b"b", b"a"))
     target = node.fetch(digest)
     assert node.update(target).state is State.SUCCEEDED
-    with tarfile.open(node.staged) as archive:
-        archive.extractall(tmp_path / "layout", filter="data")
+    (tmp_path / "layout").mkdir()
+    subprocess.run(["tar", "-xf", node.staged, "-C", tmp_path / "layout"], check=True)
     packed = {f"sha256:{f.name}": f.read_bytes() for f in tmp_path.glob("layout/blobs/sha256/*")}
     assert packed == {name: blobs[name] for name in target.payloads[1:]}
     (entry,) = json.loads((tmp_path / "layout/index.json").read_text())["manifests"]

@@ -74,3 +74,12 @@ exec 3>&1
     (tmp_path / "go").write_text("\n")
     started[0].join()
     assert (tmp_path / "trimmed").exists()
+
+
+def test_output_stays_in_memory_without_os_memfd_create(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """conda-forge's Python 3.14.8 lacks the function."""
+    monkeypatch.delattr("os.memfd_create", raising=False)
+    result = call(Path("/bin/readlink"), "/proc/self/fd/1", {}, tmp_path, 60, in_memory=True)
+    assert result.output.startswith("/memfd:")
