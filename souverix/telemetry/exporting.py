@@ -8,7 +8,6 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack
-from importlib import metadata
 from pathlib import Path
 
 from opentelemetry import metrics, trace
@@ -33,6 +32,7 @@ from souverix.telemetry.port import (
     TelemetryUnavailable,
 )
 from souverix.telemetry.settings import TelemetrySettings
+from souverix.version import VERSION
 
 SCOPE = "souverix"
 
@@ -58,7 +58,7 @@ def start(
             **resource,
             **dict(each.split("=", 1) for each in settings.resource_attributes),
             "service.name": settings.service_name or service_name,
-            "service.version": metadata.version("souverix-control-plane"),
+            "service.version": VERSION,
         }
     )
     readers: list[MetricReader] = []

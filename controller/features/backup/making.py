@@ -13,7 +13,6 @@ import time
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing, closing, suppress
 from dataclasses import dataclass
-from importlib import metadata
 from pathlib import Path
 from typing import BinaryIO
 
@@ -34,6 +33,7 @@ from souverix.payloads.files import PIECE_BYTES, PayloadStore, on_disk
 from souverix.trust.bounded_files import read_bounded
 from souverix.trust.keys import EncryptionKey
 from souverix.v1.backup_pb2 import Backup, BackupOmission
+from souverix.version import VERSION
 
 _log = logging.getLogger(__name__)
 
@@ -94,7 +94,7 @@ class BackupMaker:
             controller=identity.id,
             domain=identity.domain,
             replica=identity.replica,
-            release=metadata.version("souverix-control-plane"),
+            release=VERSION,
             # A standby learns of a new incarnation from the log.
             incarnation=max(replica.incarnation, replica.state.own_incarnation()),
         )

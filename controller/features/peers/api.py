@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import importlib.metadata
 from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing
 from typing import Final
@@ -31,9 +30,7 @@ from federation.sync.lag import SyncDebt, debt_of
 from federation.sync.phases import Phase
 from souverix.payloads.transfers import Payloads
 from souverix.v1 import authority_pb2, child_limit_pb2, connectivity_pb2, controller_pb2
-
-#: Name of the Python distribution whose version is reported.
-DISTRIBUTION = "souverix-control-plane"
+from souverix.version import VERSION
 
 #: Default and maximum time to wait for a sync, in seconds.
 DEFAULT_SYNC_TIMEOUT_S = 60.0
@@ -59,7 +56,6 @@ class ControllerService(Part):
         self._payloads = payloads
         self._ledger = ledger
         self._connected_nodes = connected_nodes
-        self._version = importlib.metadata.version(DISTRIBUTION)
 
     async def list_peers(
         self, request: controller_pb2.ListPeersRequest, caller: Caller
@@ -99,7 +95,7 @@ class ControllerService(Part):
             applied_offset=replica.state.next_offset,
             log_kind=config.log.kind,
             clock=timestamp(max(wall_clock_ms(), wall_ms_of(replica.state.clock))),
-            version=self._version,
+            version=VERSION,
             connected_nodes=self._connected_nodes(),
             missing_payloads=self._payloads.missing if sees(self._own_domain) else (),
             kept_history=[
