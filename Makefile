@@ -15,27 +15,28 @@ SOURCES := controller federation souverix tools tests hatch_build.py
 VENV := $(BIN)/activate
 RUNNABLE := .venv/.runnable
 INSTALLED := .venv/.installed
-BROWSER_FILES := .tools/.browser-files
 DOCS_INSTALLED := .venv/.docs-installed
 GENERATED := .venv/.generated
-TOOLS := .tools/.complete
 
 SEEDS ?= 1000
 START ?= 0
 BENCH ?=
-STEPS ?=
+# With CHECK=1, the demo and the tour verify their own output and exit.
+CHECK ?=
+UPGRADE ?=
 AGAINST ?=
 PAIRS ?=
 TO ?= build/pictures
 ENGINE ?= $(firstword $(shell command -v docker podman))
 BASE ?= debian:bookworm-slim
-# More workers than cores, because tests with processes mostly wait. Each worker starts whole federations.
-TEST_WORKERS ?= 5
-SYSTEM_TEST_WORKERS ?= 3
-PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt
-PYTEST := $(BIN)/pytest tests --dist loadfile --no-loadscope-reorder
+# Process tests spend much of their time waiting, so two cores can keep more than two workers busy.
+PROCESS_WORKERS ?= 4
+UV := $(BIN)/python tools/run_uv.py
+UV_INSTALL := $(UV) pip install --quiet --constraint requirements.lock --build-constraint requirements.lock
+INSTALL_TOOLS := @$(PYTHON) tools/install.py
+PYTEST := $(BIN)/pytest --dist loadfile --no-loadscope-reorder
 
-.PHONY: setup tools proto lint test-quick test system-tools test-system sim bench demo tour demo-check pictures docs constraints packages image clean help
+.PHONY: setup tools browser-files proto lint test test-process sim bench demo tour pictures docs lock packages image clean help
 .DEFAULT_GOAL := help
 
 help: ## list all targets
@@ -47,14 +48,14 @@ $(VENV):
 	@echo "Creating .venv ..."
 	@$(PYTHON) -m venv .venv
 
-$(INSTALLED): pyproject.toml client/pyproject.toml constraints.txt | $(VENV)
-	$(PIP_INSTALL) -e ./client -e '.[dev]'
-	touch $@ $(GENERATED) $(RUNNABLE)
+$(INSTALLED): pyproject.toml client/pyproject.toml requirements.lock | $(VENV)
+	$(UV_INSTALL) -e . -r pyproject.toml --all-extras --group dev
+	touch $@
 
 # Only what the programs need. Python compiles the few modules that they import.
-$(RUNNABLE): pyproject.toml client/pyproject.toml constraints.txt hatch_build.py $(PROTOS) | $(VENV)
+$(RUNNABLE): pyproject.toml client/pyproject.toml requirements.lock hatch_build.py $(PROTOS) | $(VENV)
 	@echo "Installing Souverix into .venv ..."
-	@$(PIP_INSTALL) --no-compile -e ./client -e '.[console]'
+	@$(UV_INSTALL) -e '.[console]' --reinstall-package souverix-control-plane
 	@$(BIN)/python -c 'import controller.app, souverix.fleetsim.main'
 	@touch $@
 
@@ -66,19 +67,14 @@ $(GENERATED): $(INSTALLED) hatch_build.py $(PROTOS)
 	$(BIN)/python hatch_build.py
 	touch $@
 
-tools: $(BROWSER_FILES) ## install etcd, etcdctl, buf, grpcurl and jemalloc into .tools, and fetch what the console sends to browsers
-	$(PYTHON) tools/install.py
-	touch $(TOOLS)
+tools: browser-files ## install etcd, etcdctl, buf, grpcurl, promtool and jemalloc into .tools
+	$(INSTALL_TOOLS) etcd buf grpcurl promtool jemalloc
 
-$(TOOLS): tools/install.py $(BROWSER_FILES)
-	$(PYTHON) tools/install.py
-	touch $@
-
-$(BROWSER_FILES): tools/browser_files.py
+browser-files:
 	@$(PYTHON) tools/browser_files.py
-	@mkdir -p $(@D) && touch $@
 
-lint: setup $(TOOLS) ## check style, types, imports between packages, and the .proto files
+lint: setup ## check style, types, imports between packages, and the .proto files
+	$(INSTALL_TOOLS) buf
 	$(BIN)/ruff check $(SOURCES)
 	$(BIN)/ruff format --check $(SOURCES)
 	$(BIN)/mypy $(SOURCES)
@@ -88,53 +84,46 @@ lint: setup $(TOOLS) ## check style, types, imports between packages, and the .p
 	buf format -d --exit-code
 	$(BIN)/python -m tools.breaking
 
-test-quick: setup ## run the tests that need no other process or network; use it at every change
-	$(PYTEST) -n auto -m quick
+test: setup browser-files ## run the in-process tests, and one journey with real processes
+	$(INSTALL_TOOLS) etcd
+	$(PYTEST) -n auto tests/journey tests/fleet tests/simulation tests/scenarios tests/unit
 
-test: setup $(TOOLS) ## run all tests except those of test-system
-	$(PYTEST) -n $(TEST_WORKERS) -m "not system"
-
-system-tools: setup $(TOOLS)
-	$(PYTHON) tools/install.py --system
-
-test-system: system-tools ## run the tests that need clusters, the host's tools, or minutes
-	$(PYTEST) -n $(SYSTEM_TEST_WORKERS) -m system
+test-process: setup tools ## run the tests that use real processes and sockets
+	$(PYTEST) -n $(PROCESS_WORKERS) tests/process
 
 sim: setup ## run simulated fleets: make sim SEEDS=10000 START=0
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --start $(START)
 
-bench: setup $(TOOLS) ## run all benchmarks, or one: make bench BENCH=zone; AGAINST=commit PAIRS=1 compares with an earlier build
+bench: setup tools ## run all benchmarks, or one: make bench BENCH=zone; AGAINST=commit PAIRS=1 compares with an earlier build
 	$(BIN)/python -m tools.benchmarks$(if $(AGAINST),.against $(if $(PAIRS),--pairs $(PAIRS)) $(AGAINST)) $(BENCH)
 
-demo: $(RUNNABLE) $(BROWSER_FILES) ## start a federation with a console and lines to try; needs only Python
-	@$(BIN)/python -m tools.demo
+demo: $(RUNNABLE) browser-files ## start a federation with a console and lines to try; needs only Python
+	@$(BIN)/python -m tools.demo$(if $(CHECK), --check)
 
-tour: setup $(TOOLS) ## show a partition, a failover, a rollout and an air gap, and keep the controllers running
-	$(BIN)/python -m tools.tour
+tour: setup tools ## show a partition, a failover, a rollout and an air gap, and keep the controllers running
+	$(BIN)/python -m tools.tour$(if $(CHECK), --check)
 
-demo-check: setup $(TOOLS) ## run the demo and the tour as tests, and exit; STEPS=1 only starts the tour
-	$(BIN)/python -m tools.demo --check
-	$(BIN)/python -m tools.tour --check$(if $(STEPS), --steps $(STEPS))
-
-pictures: setup $(TOOLS) ## make pictures of the console, for the docs and to look at: make pictures TO=build/pictures
+pictures: setup tools ## make pictures of the console, for the docs and to look at: make pictures TO=build/pictures
 	$(BIN)/python -m tests.release.console.pictures $(TO)
 
 $(DOCS_INSTALLED): $(INSTALLED)
-	$(PIP_INSTALL) -e ./client -e '.[docs]'
+	$(UV_INSTALL) --group docs
 	touch $@
 
 docs: setup $(DOCS_INSTALLED) ## build the documentation, with its generated reference, into build/docs/site; needs npm
 	$(BIN)/python -m tools.docs
 
-constraints: setup $(DOCS_INSTALLED) ## update constraints.txt with the versions in .venv
-	{ sed -n 1p constraints.txt; $(BIN)/pip freeze --exclude-editable; } > constraints.new
-	mv constraints.new constraints.txt
+# uv.lock would record the URL of the package index, so the lock is a requirements file with hashes.
+lock: | $(VENV) ## update requirements.lock after a change to pyproject.toml; UPGRADE=grpcio also upgrades a package
+	$(UV) pip compile --quiet pyproject.toml --all-extras --group dev --group docs --universal --python-version 3.11 \
+		--generate-hashes --no-emit-package souverix-client --custom-compile-command 'make lock' \
+		$(addprefix --upgrade-package=,$(UPGRADE)) --output-file requirements.lock
 
-packages: setup $(TOOLS) ## build the Debian packages, and the agent also for arm64 and as RPMs, into build/packages
+packages: setup ## build the Debian packages, and the agent also for arm64 and as RPMs, into build/packages
 	$(BIN)/python -m tools.packages
 
 # Podman's own format knows no health checks.
-image: setup $(TOOLS) ## build the container image souverix: make image ENGINE=podman BASE=debian:bookworm-slim
+image: setup ## build the container image souverix: make image ENGINE=podman BASE=debian:bookworm-slim
 	$(BIN)/python -m tools.packages --native
 	BUILDAH_FORMAT=docker $(ENGINE) build --file deploy/container/Containerfile --build-arg BASE=$(BASE) --tag souverix build/packages
 

@@ -1,17 +1,16 @@
-"""Installs external programs into `.tools/bin` (etcd, etcdctl, buf, grpcurl and promtool), and the allocator of
-controllers into `.tools/lib`.
+"""Installs external programs into `.tools/bin`, and the controller's memory allocator into `.tools/lib`.
+
+    python3 tools/install.py etcd grpcurl
 
 Each program has several sources, which are tried in order. Programs that are already there are not replaced. Nothing
 is installed outside `.tools/`, and only standard Python is needed.
 
-If a program cannot be installed, the reason is printed, and the others are still installed. Controllers also run with
-the system's allocator.
-
-`tools/install.py --system` installs what only `make test-system` needs.
+A program that cannot be installed causes a warning, and the tests that need it are skipped.
 """
 
 from __future__ import annotations
 
+import argparse
 import os
 import platform
 import re
@@ -21,7 +20,6 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -275,9 +273,6 @@ SOURCES: dict[tuple[str, ...], list[Source]] = {
     ("buf",): [(f"the npm package {BUF_VERSION}", buf_from_npm)],
     ("grpcurl",): [(f"the Go module {GRPCURL_VERSION}", grpcurl_from_go)],
     ("promtool",): [("Debian's package", promtool_from_debian)],
-}
-#: They are large, and the build of etcd takes minutes.
-SYSTEM_SOURCES: dict[tuple[str, ...], list[Source]] = {
     ("etcd-newest",): [(f"the Go module {NEWEST_ETCD_VERSION}", newest_etcd_from_go)],
     ("docker-registry",): [("Debian's package", registry_from_debian)],
     **{(name,): [("conda-forge", partial(from_conda_forge, name))] for name in CONDA_PACKAGES},
@@ -287,16 +282,17 @@ SYSTEM_SOURCES: dict[tuple[str, ...], list[Source]] = {
 def obtain(names: tuple[str, ...]) -> list[str]:
     """Installs programs from the first source that has them. Returns lines to print."""
     if all(os.access(BIN / name, os.X_OK) for name in names):
-        return describe(names, "already here")
+        return []
+    print(f"Installing {names[0]} into .tools ...", flush=True)
     reasons = []
-    for source, get in (SOURCES | SYSTEM_SOURCES)[names]:
+    for source, get in SOURCES[names]:
         try:
             get()
         except (SourceUnavailable, OSError) as error:
             reasons.append(f"  {source}: {error}")
         else:
             return describe(names, f"from {source}")
-    return [f"{' and '.join(names)}: not to be had here, going on without:", *reasons]
+    return [f"warning: could not install {' and '.join(names)}; continuing without:", *reasons]
 
 
 def describe(names: tuple[str, ...], origin: str) -> list[str]:
@@ -316,7 +312,7 @@ def describe(names: tuple[str, ...], origin: str) -> list[str]:
 def obtain_allocator() -> list[str]:
     """Installs the allocator. Returns lines to print."""
     if (LIB / ALLOCATOR).exists():
-        return [f"{ALLOCATOR}: already here"]
+        return []
     try:
         with debian_packages(ALLOCATOR_PACKAGE) as unpacked:
             found = next(unpacked.glob(f"usr/lib/**/{ALLOCATOR}"), None)
@@ -324,23 +320,22 @@ def obtain_allocator() -> list[str]:
                 raise SourceUnavailable(f"{ALLOCATOR_PACKAGE} holds no {ALLOCATOR}")
             place(found, ALLOCATOR, LIB)
     except (SourceUnavailable, OSError) as error:
-        return [f"{ALLOCATOR}: not to be had here, going on without:", f"  {error}"]
+        return [f"warning: could not install {ALLOCATOR}; continuing without:", f"  {error}"]
     return [f"{ALLOCATOR}: from Debian's packages"]
 
 
 def main() -> None:
-    """Installs the programs in parallel, and prints the results."""
+    """Installs the programs that the command line names, and prints the results."""
+    installers: dict[str, Callable[[], list[str]]] = {"jemalloc": obtain_allocator}
+    installers |= {names[0]: partial(obtain, names) for names in SOURCES}
+    parser = argparse.ArgumentParser(description="Install external programs into .tools.")
+    parser.add_argument("programs", nargs="+", choices=installers)
+    programs = parser.parse_args().programs
     BIN.mkdir(parents=True, exist_ok=True)
     LIB.mkdir(exist_ok=True)
-    if "--system" in sys.argv:
-        for names in SYSTEM_SOURCES:
-            print("\n".join(obtain(names)), flush=True)
-        return
-    with ThreadPoolExecutor(max_workers=len(SOURCES) + 1) as pool:
-        allocator = pool.submit(obtain_allocator)
-        for lines in pool.map(obtain, SOURCES):
-            print("\n".join(lines), flush=True)
-        print("\n".join(allocator.result()), flush=True)
+    for program in programs:
+        for line in installers[program]():
+            print(line, flush=True)
 
 
 if __name__ == "__main__":

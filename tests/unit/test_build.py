@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 import tomllib
-from importlib.metadata import entry_points, requires
+from importlib.metadata import entry_points, requires, version
 from importlib.util import find_spec
+from itertools import chain
 from pathlib import Path
 from zipfile import ZipFile
 
 import pytest
 from google.protobuf import __version__ as protobuf_version
 from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
 from packaging.version import Version
 
 import hatch_build
@@ -46,22 +49,26 @@ def test_oldest_allowed_runtime_is_not_older_than_what_the_compiler_generates_fo
 def test_a_build_and_make_proto_run_the_same_compiler() -> None:
     pyproject = tomllib.loads((ROOT / "pyproject.toml").read_text())
     build = {line for line in pyproject["build-system"]["requires"] if "grpcio-tools" in line}
-    development = {
-        line
-        for line in pyproject["project"]["optional-dependencies"]["dev"]
-        if "grpcio-tools" in line
-    }
+    development = {line for line in pyproject["dependency-groups"]["dev"] if "grpcio-tools" in line}
     assert len(build) == 1
     assert build == development
 
 
-def test_constraints_name_exact_versions_only() -> None:
-    lines = (ROOT / "constraints.txt").read_text().splitlines()
-    pins = [Requirement(line) for line in lines if not line.startswith("#")]
-    assert pins
-    for pin in pins:
-        assert [bound.operator for bound in pin.specifier] == ["=="], pin
-        assert pin.url is None, pin
+def test_the_lock_file_pins_every_dependency_by_hash_and_names_no_host() -> None:
+    text = (ROOT / "requirements.lock").read_text()
+    assert "://" not in text
+    locked = re.findall(r"^(\S+)==(\S+).*\n +--hash=sha256:", text, re.MULTILINE)
+    assert len(locked) == len(re.findall(r"^[^#\s]", text, re.MULTILINE))
+    locked.append(("souverix-client", version("souverix-client")))
+    pyproject = tomllib.loads((ROOT / "pyproject.toml").read_text())
+    declared = chain(
+        pyproject["project"]["dependencies"],
+        *pyproject["project"]["optional-dependencies"].values(),
+        *pyproject["dependency-groups"].values(),
+    )
+    for requirement in map(Requirement, declared):
+        pins = [pin for name, pin in locked if name == canonicalize_name(requirement.name)]
+        assert list(requirement.specifier.filter(pins)), f"{requirement}: run `make lock`"
 
 
 def test_the_commands_are_installed() -> None:

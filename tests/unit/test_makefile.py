@@ -18,7 +18,7 @@ def test_a_half_created_environment_is_completed(target: str, tmp_path: Path) ->
     for name in [
         "Makefile",
         "pyproject.toml",
-        "constraints.txt",
+        "requirements.lock",
         "hatch_build.py",
         "client",
         "proto",

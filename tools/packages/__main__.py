@@ -18,6 +18,7 @@ from datetime import UTC, datetime
 from email.utils import format_datetime
 from pathlib import Path, PurePosixPath
 
+from tools import browser_files
 from tools.docs.pages import write_pages
 from tools.packages.environments import PROJECT, ROOT, Environment, environments
 from tools.packages.interpreter import Architecture, architectures, install_interpreter
@@ -45,6 +46,8 @@ def main() -> None:
     (native,) = [each for each in architectures() if each.machine == platform.machine()]
     foreign = [each for each in architectures() if is_all and each != native]
     _check_tools(foreign)
+    # Optional in a clone, but no package may be built without them.
+    browser_files.fetch(browser_files.FILES, browser_files.VENDOR)
     shutil.rmtree(OUT, ignore_errors=True)
     SOURCE.mkdir(parents=True)
     built_s = subprocess.check_output(["git", "log", "-1", "--format=%ct"], cwd=ROOT, text=True)
@@ -78,7 +81,12 @@ def main() -> None:
 
 def _check_tools(foreign: Iterable[Architecture]) -> None:
     """Exits with advice if a program is missing."""
-    tools = {"dpkg-buildpackage": "dpkg-dev", "dh": "debhelper", "help2man": "help2man"}
+    tools = {
+        "dpkg-buildpackage": "dpkg-dev",
+        "dh": "debhelper",
+        "help2man": "help2man",
+        "npm": "npm",
+    }
     for each in foreign:
         system = f"{each.machine}-linux-gnu"
         tools |= {"rpmbuild": "rpm", f"{system}-strip": f"binutils-{system.replace('_', '-')}"}
@@ -93,7 +101,7 @@ def _build_environments(
 ) -> None:
     """Builds each environment for its architecture, below its directory."""
     wheels = [_wheel(directory) for directory in (ROOT / "client", ROOT)]
-    # It runs pip and compiles, for all architectures.
+    # This interpreter compiles the bytecode for all architectures.
     builder = OUT / "python"
     install_interpreter(native, builder, PurePosixPath(builder))
     python = builder / "bin" / "python"

@@ -1,6 +1,6 @@
 """The Python environments in /opt/souverix, as `deploy/debian/environments.toml` declares them.
 
-pip runs here, with the configuration of whoever builds, and not in debian/rules: debhelper hides the home directory.
+uv runs here, with the configuration of whoever builds, and not in debian/rules: debhelper hides the home directory.
 """
 
 from __future__ import annotations
@@ -15,13 +15,14 @@ from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 from zipfile import ZipFile
 
+from tools import run_uv
 from tools.packages.interpreter import HOST_CA, LIBRARY, Architecture
 
 ROOT = Path(__file__).resolve().parents[2]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 
 #: Wheels may need up to glibc 2.28, as debian/rules and the RPM's spec say.
-WHEEL_TAGS = ("manylinux2014", *(f"manylinux_2_{minor}" for minor in range(17, 29)))
+WHEEL_PLATFORM = "manylinux_2_28"
 
 #: Lists of certificate authorities that libraries bring. The host's list replaces them.
 BUNDLED_CA = ("certifi/cacert.pem", "grpc/_cython/_credentials/roots.pem")
@@ -85,14 +86,18 @@ class Environment:
     def _install_libraries(self, site: Path, architecture: Architecture, python: Path) -> None:
         subprocess.run(
             [
-                *(sys.executable, "-P", "-m", "pip", f"--python={python}", "install", "--quiet"),
-                *("--disable-pip-version-check", "--no-compile", "--root-user-action=ignore"),
-                *(f"--platform={tag}_{architecture.machine}" for tag in reversed(WHEEL_TAGS)),
-                *("--only-binary=:all:", f"--constraint={ROOT / 'constraints.txt'}"),
+                *(sys.executable, "-P", run_uv.__file__, "pip", "install", "--quiet"),
+                *(
+                    f"--python={python}",
+                    f"--python-platform={architecture.machine}-{WHEEL_PLATFORM}",
+                ),
+                *("--only-binary=:all:", f"--constraint={run_uv.LOCK_FILE}"),
+                "--link-mode=copy",  # The files are modified later, which must not affect uv's cache.
                 *(f"--target={site}", *self.libraries),
             ],
             check=True,
         )
+        (site / ".lock").unlink()
         # Programs and tests of libraries.
         for directory in (site / "bin", *site.rglob("tests")):
             shutil.rmtree(directory, ignore_errors=True)
