@@ -10,12 +10,17 @@ assert "sip" in fleet.root.ctl("get", "policies", "zone").out
 
 from __future__ import annotations
 
+import asyncio
+import shlex
 import sys
 import tempfile
-from collections.abc import Mapping
-from contextlib import ExitStack
+import threading
+import time
+from collections.abc import Callable, Coroutine, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, Self
+from unittest import mock
 
 import click
 import grpc
@@ -25,12 +30,19 @@ from controller.config.file import load_config
 from controller.main import main as souverix_controller
 from federation.sync.backoff import Backoff
 from souverix.cli import main as cli
+from souverix.cli.exit_codes import ExitCode
 from souverix.node.main import main as souverix_node
 from souverix.node.process import run_node
 from souverix.node.relay.process import run_relay
-from souverix.node.settings import AGENT_REQUIRES, RELAY_REQUIRES, load_settings
+from souverix.node.settings import (
+    AGENT_REQUIRES,
+    DEFAULT_REPORT_INTERVAL_S,
+    RELAY_REQUIRES,
+    load_settings,
+)
 from souverix.trust.channels import ClientTls
 from souverix.trust.files import TrustFiles
+from souverix.v1 import attention_pb2, node_pb2
 from tests.clock import Clock
 from tests.fleet.runtime import Host, Output, run_command
 from tests.memory_channel import PORTS
@@ -111,15 +123,28 @@ class Controller(Host):
         code: int | None = 0,
         stdin: str | bytes | None = None,
     ) -> Output:
-        """Runs `souverixctl` against this controller, and asserts its exit code unless `code` is None."""
+        """Runs `souverixctl` against this controller, and asserts its exit code unless `code` is None.
+
+        The first argument may contain several words, which are split as in a shell.
+        """
         return self._fleet.ctl(
             f"--server={self.address}",
             f"--server-name={self.server_name}",
             f"--tls={self._fleet.credentials_of(user or self.admin)}",
-            *arguments,
+            *shlex.split(str(arguments[0])),
+            *arguments[1:],
             code=code,
             stdin=stdin,
         )
+
+    def watch(self, *arguments: object, meanwhile: Callable[[], object]) -> str:
+        """Runs `souverixctl ... --watch`, calls `meanwhile`, presses Ctrl-C, and returns the standard output."""
+
+        def interrupt() -> None:
+            raise KeyboardInterrupt
+
+        with self._fleet.meanwhile(meanwhile, interrupt):
+            return self.ctl(*arguments, "--watch", code=ExitCode.INTERRUPTED).out
 
     def channel(self, user: str = "") -> grpc.Channel:
         """Returns a blocking channel that presents a user's current certificate."""
@@ -130,6 +155,24 @@ class Controller(Host):
     def api(self) -> Stub:
         """A blocking stub for all services, authenticated as the administrator."""
         return Stub(self.channel())
+
+    def node(self, node_id: str, **fields: Any) -> node_pb2.Node:
+        """Returns this controller's view of a node. `fields` are those of `GetNodeRequest`."""
+        request = node_pb2.GetNodeRequest(name=f"nodes/{node_id}", **fields)
+        node: node_pb2.Node = self.api.GetNode(request).node
+        return node
+
+    def node_ids(self, node_filter: str = "", **fields: Any) -> list[str]:
+        """Returns the IDs of the nodes that match a filter. `fields` are those of `ListNodesRequest`."""
+        request = node_pb2.ListNodesRequest(filter=node_filter, page_size=1000, **fields)
+        return [node.id for node in self.api.ListNodes(request).nodes]
+
+    def attention(self, kind: str, **fields: Any) -> list[attention_pb2.AttentionItem]:
+        """Returns the open attention items of a kind, such as `NODE_DRIFT`."""
+        request = attention_pb2.ListAttentionItemsRequest(
+            kinds=[f"ATTENTION_KIND_{kind}"], **fields
+        )
+        return list(self.api.ListAttentionItems(request).items)
 
     def create_token(self, *options: object) -> str:
         """Returns a new join token for this domain. `options` are those of `souverixctl create token`."""
@@ -295,6 +338,43 @@ class Fleet:
         self.clock.run(self.clock.advance(seconds=seconds))
         for host in self.hosts:
             host.raise_if_crashed()
+
+    def record_reports(self, *nodes: Host, count: int) -> None:
+        """Makes running agents record reports: drains their batteries, and skips to each next inspection."""
+        for _ in range(count):
+            for node in nodes:
+                node.hardware.battery_pct = (node.hardware.battery_pct or 100) - 5
+            self.clock.block(seconds=DEFAULT_REPORT_INTERVAL_S)
+            self.advance(seconds=1)
+
+    @contextmanager
+    def meanwhile(self, *steps: Callable[[], object]) -> Iterator[None]:
+        """Acts as a second terminal: runs one step every three seconds while a command in the block is waiting."""
+        run, remaining, interval_s = self.clock.run, list(steps), 3
+        due_s = time.monotonic() + interval_s
+
+        async def spawn(coroutine: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
+            return asyncio.create_task(coroutine)
+
+        def run_with_steps(coroutine: Coroutine[Any, Any, Any]) -> Any:
+            nonlocal due_s
+            if threading.current_thread() is not threading.main_thread():
+                return run(coroutine)
+            task = run(spawn(coroutine))
+            try:
+                while remaining and not task.done():
+                    run(asyncio.wait([task], timeout=due_s - time.monotonic()))
+                    if not task.done():
+                        with mock.patch.object(self.clock, "run", run):
+                            remaining.pop(0)()
+                        due_s = time.monotonic() + interval_s
+                return run(asyncio.wait_for(task, None))
+            finally:
+                task.cancel()
+
+        with mock.patch.object(self.clock, "run", run_with_steps):
+            yield
+        assert not remaining, "the command finished before the last step"
 
     def partition(self, host: Host) -> None:
         """Disconnects a host from its upstream."""

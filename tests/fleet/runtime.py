@@ -23,6 +23,7 @@ from click.testing import CliRunner
 
 from souverix.fleetsim.host import SyntheticHost
 from souverix.node.logs import EventLines
+from souverix.v1.node_pb2 import RuntimeState
 from tests.clock import Clock, virtual_clock
 from tests.memory_channel import Machine, current_machine
 
@@ -61,6 +62,18 @@ def run_command(
     return output
 
 
+class Hardware(SyntheticHost):
+    """Simulated hardware whose battery charge and serial number a test can change."""
+
+    battery_pct: int | None = None
+
+    def replace_board(self, serial: str) -> None:
+        self._serial = serial
+
+    def runtime(self) -> RuntimeState:
+        return RuntimeState(uptime=super().runtime().uptime, battery_pct=self.battery_pct)
+
+
 @dataclass(eq=False)
 class Host(Machine):
     """A machine with one daemon, which `serve` runs from its settings file."""
@@ -77,7 +90,7 @@ class Host(Machine):
         self.settings_file = self.directory / f"{self.name}.toml"
         self.data_dir = self.directory / "data" / self.name
         #: What an agent on this host observes. Tests may change it.
-        self.hardware = SyntheticHost(self.name, seed=1)
+        self.hardware = Hardware(self.name, seed=1)
         #: How far this host's wall clock is ahead. Tests may change it.
         self.clock_skew_s = 0
         #: Everything that the daemon has logged, across restarts.
@@ -170,7 +183,7 @@ def simulated_hosts(patch: pytest.MonkeyPatch) -> Iterator[Clock]:
         skew.setattr(time, "time", lambda: time.time_ns() / 1e9)
         patch.setattr(time, "sleep", sleep)
         patch.setattr("souverix.client.blocking._BlockingCalls._sleep", staticmethod(sleep))
-        patch.setattr(asyncio, "run", clock.run)
+        patch.setattr(asyncio, "run", lambda coroutine: Clock.running().run(coroutine))
         patch.setattr(loop, "add_signal_handler", _add_signal_handler)
         patch.setattr("souverix.node.process.LinuxHost", lambda: _current_host().hardware)
         for module in ("souverix.node.process", "souverix.node.relay.process"):
