@@ -115,7 +115,7 @@ def read_authorities(file: AuthorityFile, position: TreePosition | None) -> tupl
         authorities = [c for c in in_file if identity_of(c).domain == file.domain]
         for certificate in authorities:
             if position is not None:
-                _check_position(certificate, position, in_file)
+                check_position(certificate, position, in_file)
     except TrustError as error:
         raise ConfigError(f"certificate_authority {file.path} of {file.domain}: {error}") from error
     if not 0 < len(authorities) <= MAX_AUTHORITIES:
@@ -126,8 +126,8 @@ def read_authorities(file: AuthorityFile, position: TreePosition | None) -> tupl
     return tuple(to_der(certificate) for certificate in authorities)
 
 
-def _check_position(
-    certificate: x509.Certificate, position: TreePosition, in_file: Iterable[x509.Certificate]
+def check_position(
+    certificate: x509.Certificate, position: TreePosition, in_file: Iterable[x509.Certificate] = ()
 ) -> None:
     """Raises `CertificateRefused` unless the authority's chain leads to a root along the required path."""
     chain = [certificate, *issuers_above(certificate, [*position.known, *in_file])]

@@ -15,10 +15,42 @@ from federation.state.moves import reserving
 from federation.state.names import lost_in
 from federation.state.state import State
 from federation.sync.name_claims import serves_another
+from federation.writes.domains import DomainDeclaration
 from souverix.internal.v1.moves_pb2 import DomainMove
+from souverix.v1 import authority_pb2, domain_pb2
 
 #: The cure for a domain that somebody has put below another parent in the settings.
 MOVE_ADVICE = "A domain never changes its parent; to move a site, use `souverixctl federation move` above both"
+
+#: The kind of a new domain at each level that a child can have.
+DOMAIN_KINDS = {
+    authority_pb2.AUTHORITY_LEVEL_REGIONAL: domain_pb2.DOMAIN_KIND_REGION,
+    authority_pb2.AUTHORITY_LEVEL_LOCAL: domain_pb2.DOMAIN_KIND_EDGE_ZONE,
+    authority_pb2.AUTHORITY_LEVEL_AUTONOMOUS: domain_pb2.DOMAIN_KIND_AIR_GAP_ISLAND,
+}
+
+
+def child_declaration(
+    domain: str, parent: str, public_key: bytes, level: authority_pb2.AuthorityLevel, reason: str
+) -> DomainDeclaration:
+    """Returns the default declaration of `domain` as a child of `parent`.
+
+    `public_key` is its controller's signing key. `level` is LOCAL if unspecified, and decides the kind and the sync
+    mode. `reason` is shown to users.
+    """
+    level = level or authority_pb2.AUTHORITY_LEVEL_LOCAL
+    is_air_gapped = level == authority_pb2.AUTHORITY_LEVEL_AUTONOMOUS
+    mode = authority_pb2.SYNC_MODE_MANUAL if is_air_gapped else authority_pb2.SYNC_MODE_CONTINUOUS
+    return DomainDeclaration(
+        domain=domain,
+        spec=domain_pb2.DomainSpec(parent=parent, display_name=domain, kind=DOMAIN_KINDS[level]),
+        master_of_record=controller_id_of(domain),
+        level=level,
+        controller=controller_id_of(domain),
+        public_key=public_key,
+        sync=authority_pb2.SyncStrategy(mode=mode),
+        reason=reason,
+    )
 
 
 def children_of(config: ControllerConfig, state: State) -> dict[str, str]:

@@ -10,6 +10,7 @@ from controller.features.domains.lag_recorder import LagRecorder
 from controller.features.domains.name_clashes import NameClashes
 from controller.features.domains.node_counts import NodeCountRecorder
 from controller.features.domains.outage_recorder import OutageRecorder
+from controller.features.domains.registration import ChildRegistration
 from controller.features.domains.settings_reporter import SettingsReporter
 from controller.rpc.host import Host
 from souverix.v1 import availability_pb2, domain_pb2
@@ -25,5 +26,11 @@ def install(host: Host) -> None:
     host.run_on_master(NameClashes(replica))
     host.run_always(SettingsReporter(replica))
     domains = DomainMethods(replica, peers, lags, counts)
-    host.serve(domain_pb2, domains, Governance(replica), DomainLags(replica, lags))
+    host.serve(
+        domain_pb2,
+        domains,
+        Governance(replica),
+        ChildRegistration(replica),
+        DomainLags(replica, lags),
+    )
     host.serve(availability_pb2, AvailabilityReports(replica))

@@ -287,11 +287,8 @@ class DomainMethods(Part):
         domain = check_id(request.domain_id, "domain_id")
         spec = request.spec
         parent = check_id(spec.parent, "spec.parent")
-        check_domain_spec(spec)
+        check_new_spec(spec)
         _require_own_controller(spec, "")
-        _require_children(spec, ())
-        if spec.kind == domain_pb2.DOMAIN_KIND_GLOBAL:
-            raise InvalidField("spec.kind", "GLOBAL is the root's alone")
         level = authority_pb2.AUTHORITY_LEVEL_LOCAL
         if spec.kind == domain_pb2.DOMAIN_KIND_REGION:
             level = authority_pb2.AUTHORITY_LEVEL_REGIONAL
@@ -305,8 +302,8 @@ class DomainMethods(Part):
 
         def decide(context: WriteContext) -> None:
             check_domain(context.proposal, parent)
-            _require_new(context.proposal, domain, parent)
-            _require_depth(self._state, parent)
+            require_new(context.proposal, domain, parent)
+            require_depth(self._state, parent)
             term = self._state.authority.term_of(parent)
             declare_domain(context.write, declaration, term, context.proposal.wall_ms)
 
@@ -437,7 +434,16 @@ def _require_children(spec: domain_pb2.DomainSpec, children: Container[str]) -> 
             )
 
 
-def _require_new(facts: Facts, domain: str, parent: str) -> None:
+def check_new_spec(spec: domain_pb2.DomainSpec) -> None:
+    """Raises `InvalidWrite` unless a new domain may have this spec."""
+    check_domain_spec(spec)
+    _require_children(spec, ())
+    if spec.kind == domain_pb2.DOMAIN_KIND_GLOBAL:
+        raise InvalidField("spec.kind", "GLOBAL is the root's alone")
+
+
+def require_new(facts: Facts, domain: str, parent: str) -> None:
+    """Raises `AlreadyExists` unless the id `domain` is free for a new child of `parent`."""
     subject = f"domains/{domain}"
     state = state_of(facts)
     is_taken = state.authority.record_of(domain) is not None or lost_in(state, subject)
@@ -451,7 +457,8 @@ def _require_new(facts: Facts, domain: str, parent: str) -> None:
         raise AlreadyExists(reserved, subject=subject, next_step=NEW_ID)
 
 
-def _require_depth(state: State, parent: str) -> None:
+def require_depth(state: State, parent: str) -> None:
+    """Raises `InvalidWrite` if `parent` is too deep for a child, and `NotFound` if its depth is unknown."""
     path = state.authority.path_of(parent)
     if path is None:
         raise NotFound(

@@ -49,7 +49,7 @@ class Governance(Part):
         check_text(request.reason, "reason")
         if not (request.HasField("autonomy") or request.HasField("sync")):
             raise InvalidWrite("autonomy or sync is required", field="autonomy")
-        _check_sync(request.sync)
+        check_sync(request.sync)
         present = record_of(self._state, domain)
         if not (present.parent and present.controller):
             why = "has no controller of its own" if present.parent else "is the root"
@@ -176,7 +176,8 @@ async def write_domain(
     return reply
 
 
-def _check_sync(sync: authority_pb2.SyncStrategy) -> None:
+def check_sync(sync: authority_pb2.SyncStrategy) -> None:
+    """Raises `InvalidField` if the frequency is out of range."""
     frequency_s = sync.frequency.ToNanoseconds() / 1e9
     if sync.HasField("frequency") and not MIN_FREQUENCY_S <= frequency_s <= MAX_INTERVAL_S:
         raise InvalidField("sync.frequency", f"must be from {MIN_FREQUENCY_S} seconds to 30 days")

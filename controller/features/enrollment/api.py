@@ -14,7 +14,7 @@ from google.protobuf.message import Message
 
 from controller.auth.caller import Caller
 from controller.auth.roles import Role
-from controller.features.enrollment.children import DOMAIN_KINDS, check_can_delegate
+from controller.features.enrollment.children import check_can_delegate
 from controller.features.enrollment.makers import is_orphaned, role_for
 from controller.features.enrollment.replicas import shared_etcd_of
 from controller.fleet.enrollment import enrollments, tokens
@@ -25,7 +25,7 @@ from controller.fleet.facts import Facts, timestamp
 from controller.fleet.resource import ResourceKind
 from controller.fleet.twin.fields import check_id, check_text
 from controller.pki.issuing import Issuer
-from controller.replica.children import why_taken
+from controller.replica.children import DOMAIN_KINDS, why_taken
 from controller.replica.directory import ReplicaDirectory
 from controller.replica.node_rules import (
     NEW_ID,

@@ -15,7 +15,7 @@ from controller.fleet.enrollment import tokens
 from controller.fleet.enrollment.errors import AuthorityNotHeld, EnrollmentRefused
 from controller.pki.issuing import Issuer
 from controller.pki.root_of_trust import read_root_chain
-from controller.replica.children import children_of, why_taken
+from controller.replica.children import child_declaration, children_of, why_taken
 from controller.replica.directory import ReplicaDirectory
 from controller.replica.replica import Replica
 from controller.sync.links import Links
@@ -23,8 +23,9 @@ from federation.errors import InvalidField
 from federation.events.aspects import JOIN_TOKEN
 from federation.events.chain import key_id_of
 from federation.events.identifiers import controller_id_of
-from federation.writes.domains import DomainDeclaration, declare_child
+from federation.writes.domains import declare_child
 from federation.writes.proposal import Proposal
+from federation.writes.stream_revocation import PUBLIC_KEY_BYTES
 from federation.writes.transfers import authority_key
 from souverix.agent.v1 import join_pb2
 from souverix.join.child import signed
@@ -33,16 +34,7 @@ from souverix.trust.certificates import check_constraints, fingerprint, to_der
 from souverix.trust.errors import CertificateRefused, NameInvalid, TrustError
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key, public_key_hash
-from souverix.v1 import audit_pb2, authority_pb2, domain_pb2, enrollment_pb2, signing_key_pb2
-
-#: The kind of a new domain at each level that a child can have.
-DOMAIN_KINDS = {
-    authority_pb2.AUTHORITY_LEVEL_REGIONAL: domain_pb2.DOMAIN_KIND_REGION,
-    authority_pb2.AUTHORITY_LEVEL_LOCAL: domain_pb2.DOMAIN_KIND_EDGE_ZONE,
-    authority_pb2.AUTHORITY_LEVEL_AUTONOMOUS: domain_pb2.DOMAIN_KIND_AIR_GAP_ISLAND,
-}
-
-SIGNING_KEY_BYTES = 32
+from souverix.v1 import audit_pb2, enrollment_pb2, signing_key_pb2
 
 _KIND = enrollment_pb2.ENROLLMENT_KIND_CONTROLLER
 
@@ -68,7 +60,7 @@ class ChildAdmission:
     ) -> join_pb2.JoinControllerResponse:
         """Returns what the child needs to start. Raises `EnrollmentRefused`, `InvalidField`, journal errors."""
         presented, key = tokens.read(request.token), key_in(request.request)
-        if len(request.signing_key) != SIGNING_KEY_BYTES:
+        if len(request.signing_key) != PUBLIC_KEY_BYTES:
             raise InvalidField("signing_key", "is no Ed25519 public key")
         key_hash = hashlib.sha256(public_key_hash(key) + request.signing_key).digest()
 
@@ -117,9 +109,7 @@ class ChildAdmission:
     def _check_is_child(self, record: tokens.Record) -> None:
         """Raises `EnrollmentRefused` if the domain of a used token is gone."""
         state, domain = self._replica.state, record.used_by
-        # If the log does not have the domain yet, it is created in this very commit.
-        is_committed = state.authority.path_of(domain) is not None
-        if is_committed and domain not in children_of(self._replica.config, state).values():
+        if domain not in children_of(self._replica.config, state).values():
             raise EnrollmentRefused(
                 "JOIN_TOKEN_USED",
                 f"the token has created domain {domain}, which is retired or deleted now",
@@ -150,7 +140,13 @@ class ChildAdmission:
         record.certificate = to_der(certificate)
         write = partial(proposal.write, principal=principal)
         write(self._own_domain, presented.subject, JOIN_TOKEN, record)
-        declaration = _declaration(record.spec, self._own_domain, signing_key)
+        declaration = child_declaration(
+            domain,
+            self._own_domain,
+            signing_key,
+            record.spec.level,
+            record.spec.reason or "joined with a token",
+        )
         term = state.authority.term_of(self._own_domain)
         declare_child(write, declaration, [record.certificate], term, proposal.wall_ms)
         audit = audit_pb2.AuditRecord(
@@ -196,22 +192,4 @@ def _cannot_delegate(issuer: Issuer, domain: str, error: TrustError) -> Authorit
     return AuthorityNotHeld(
         f"the authority of {issuer.own_domain} cannot issue one for {domain}: {error}",
         domain=issuer.own_domain,
-    )
-
-
-def _declaration(
-    spec: enrollment_pb2.JoinTokenSpec, parent: str, signing_key: bytes
-) -> DomainDeclaration:
-    level = spec.level or authority_pb2.AUTHORITY_LEVEL_LOCAL
-    is_air_gapped = level == authority_pb2.AUTHORITY_LEVEL_AUTONOMOUS
-    mode = authority_pb2.SYNC_MODE_MANUAL if is_air_gapped else authority_pb2.SYNC_MODE_CONTINUOUS
-    return DomainDeclaration(
-        domain=spec.name,
-        spec=domain_pb2.DomainSpec(parent=parent, display_name=spec.name, kind=DOMAIN_KINDS[level]),
-        master_of_record=controller_id_of(spec.name),
-        level=level,
-        controller=controller_id_of(spec.name),
-        public_key=signing_key,
-        sync=authority_pb2.SyncStrategy(mode=mode),
-        reason=spec.reason or "joined with a token",
     )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import time
+from pathlib import Path
 
 import grpc
 import pytest
@@ -11,6 +12,7 @@ from google.protobuf.duration_pb2 import Duration
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from souverix.cli.exit_codes import ExitCode
+from souverix.trust.certificates import to_der, to_pem
 from souverix.v1 import (
     audit_pb2,
     authority_pb2,
@@ -22,6 +24,7 @@ from souverix.v1 import (
     stream_pb2,
 )
 from souverix.v1.receipt_pb2 import WriteReceipt
+from tests.certificates import CertificateTree
 from tests.unit.cli.conftest import Serve
 from tests.unit.cli.scripted import Fail, ScriptedController, ctl
 
@@ -384,6 +387,41 @@ async def test_autonomy_and_sync_are_each_replaced_as_a_whole(
     assert (none.HasField("autonomy"), none.HasField("sync")) == (True, False)
     assert none.autonomy == authority_pb2.Autonomy()
     assert (periodic.HasField("autonomy"), periodic.sync.frequency.seconds) == (False, 60)
+
+
+async def test_register_child_sends_its_options_and_reports_a_repeat(
+    serve: Serve, controller: ScriptedController, tmp_path: Path
+) -> None:
+    written = WriteReceipt(domain="region-a", positions=[{"sequence": 1}])
+    replies = (domain_pb2.RegisterChildResponse(receipt=each) for each in (written, RECEIPT))
+    controller.on(domain_pb2.RegisterChildRequest, *replies)
+    ca, ca_file = CertificateTree(tmp_path).authorities["region-a"], tmp_path / "ca.pem"
+    ca_file.write_bytes(to_pem(ca.certificates))
+    command = ("federation", "register-child", "region-a", "--public-key", "ab" * 32)
+    server = ("--server", await serve(controller))
+    options = (
+        "--ca-cert", str(ca_file), "--parent", "global", "--controller", "a", "--level", "regional",
+        "--kind", "tenant", "--master-of-record", "m", "--autonomy", "none", "--sync", "manual",
+    )  # fmt: skip
+
+    assert "region-a: registered" in (await ctl(*command, *server, *options)).out
+    assert "region-a: unchanged" in (await ctl(*command, *server)).out
+
+    full, minimal = controller.requests(domain_pb2.RegisterChildRequest)
+    assert full == domain_pb2.RegisterChildRequest(
+        domain_id="region-a",
+        spec={"parent": "global", "kind": "DOMAIN_KIND_TENANT"},
+        controller="a",
+        public_key=b"\xab" * 32,
+        ca_certificate=to_der(ca.certificate),
+        level="AUTHORITY_LEVEL_REGIONAL",
+        master_of_record="m",
+        autonomy={},
+        sync={"mode": "SYNC_MODE_MANUAL"},
+        request_id=full.request_id,
+    )
+    assert not minimal.HasField("autonomy")
+    assert not minimal.HasField("sync")
 
 
 async def test_a_domain_is_retired_only_with_a_confirmation(

@@ -20,7 +20,7 @@ from souverix.cli.results import Columns, present_rows, present_write, show_tabl
 from souverix.cli.session import Session, Verb
 from souverix.client.errors import BadInput, WaitedTooLong
 from souverix.formatting import enum_field_name, format_duration
-from souverix.settings.options import option
+from souverix.settings.options import combined, option
 from souverix.v1 import authority_pb2, domain_pb2
 
 POLL_INTERVAL_S = 0.5
@@ -116,32 +116,37 @@ def get_authority(
         show_table(session, CLAIMS, domain_resource.authority.claims)
 
 
+autonomy_and_sync_options = combined(
+    option(
+        "--autonomy FLAGS",
+        "What its controller may decide while it cannot reach its parent: full, none, or some of isolated (nodes and"
+        " domains), policies and versions, with commas. Replaces all flags.",
+        type=read_autonomy,
+    ),
+    option(
+        "--sync",
+        "When its controller connects to its parent. Replaces the whole strategy.",
+        "sync__mode",
+        type=options.EnumChoice(authority_pb2.SyncMode),
+    ),
+    option(
+        "--sync-frequency DURATION",
+        "With --sync: the interval of periodic sessions, or how often another kind of sync is expected.",
+        "sync__frequency",
+        type=parse_duration,
+    ),
+    option(
+        "--sync-batch-size EVENTS",
+        "With --sync: the most events under one signature. Default: 2000.",
+        "sync__batch_size",
+        type=click.IntRange(1, 2**32 - 1),
+    ),
+)
+
+
 @verbs.set_.command("authority", short_help="Change the autonomy of a domain, or how it syncs.")
 @click.argument("domain", metavar="DOMAIN")
-@option(
-    "--autonomy FLAGS",
-    "What its controller may decide while it cannot reach its parent: full, none, or some of isolated (nodes and"
-    " domains), policies and versions, with commas. Replaces all flags.",
-    type=read_autonomy,
-)
-@option(
-    "--sync",
-    "When its controller connects to its parent. Replaces the whole strategy.",
-    "sync__mode",
-    type=options.EnumChoice(authority_pb2.SyncMode),
-)
-@option(
-    "--sync-frequency DURATION",
-    "With --sync: the interval of periodic sessions, or how often another kind of sync is expected.",
-    "sync__frequency",
-    type=parse_duration,
-)
-@option(
-    "--sync-batch-size EVENTS",
-    "With --sync: the most events under one signature. Default: 2000.",
-    "sync__batch_size",
-    type=click.IntRange(1, 2**32 - 1),
-)
+@autonomy_and_sync_options
 @option("--reason TEXT", "The reason.")
 @options.change_options
 def set_authority(session: Session, domain: str, **given: Any) -> None:

@@ -1,4 +1,4 @@
-"""Signing keys and unapplied batches: rotate and grant keys, revoke controllers, accept or discard events."""
+"""Signing keys and unapplied batches: register and revoke controllers, manage their keys, accept or discard events."""
 
 from __future__ import annotations
 
@@ -7,9 +7,11 @@ from typing import Any
 import click
 
 from souverix.cli import listing, options, verbs
+from souverix.cli.commands.federation.authority import autonomy_and_sync_options
 from souverix.cli.commands.federation.bundle import read_public_key
 from souverix.cli.commands.federation.peers import group
 from souverix.cli.commands.federation.secrets import warn_of_secrets
+from souverix.cli.commands.trust.authority_files import certificates_at
 from souverix.cli.listing import send_list
 from souverix.cli.output.times import time_ago
 from souverix.cli.requests import send
@@ -17,7 +19,8 @@ from souverix.cli.results import Columns, columns_of, present, present_write
 from souverix.cli.session import Session
 from souverix.formatting import counted
 from souverix.settings.options import option
-from souverix.v1 import controller_pb2, signing_key_pb2
+from souverix.trust.certificates import to_der
+from souverix.v1 import controller_pb2, domain_pb2, signing_key_pb2
 
 BATCHES: Columns = {
     "NAME": "name",
@@ -27,6 +30,55 @@ BATCHES: Columns = {
     "PEER": "peer",
     "AGE": "receive_time",
 }
+
+
+@group.command("register-child")
+@click.argument("domain_id", metavar="DOMAIN")
+@option(
+    "--public-key KEY",
+    "The child's public signing key, as printed by `souverix-controller keygen`.",
+    type=read_public_key,
+    required=True,
+)
+@option(
+    "--ca-cert FILE", "The child's CA certificate. Without it, the child cannot connect over TLS."
+)
+@option(
+    "--parent DOMAIN",
+    "The parent domain. Default: the domain of the called controller.",
+    "spec__parent",
+)
+@option("--controller ID", "Id of the child controller. Default: DOMAIN-control.")
+@option(
+    "--level",
+    "Authority level: regional for a region, autonomous for a zone that syncs only by files. Default: local.",
+    type=click.Choice(["regional", "local", "autonomous"]),
+)
+@option(
+    "--kind",
+    "Kind of the domain. Default: follows from the level.",
+    "spec__kind",
+    type=options.EnumChoice(domain_pb2.DomainKind),
+)
+@option("--master-of-record CONTROLLER", "The domain's master-of-record. Default: the child.")
+@autonomy_and_sync_options
+@options.reason_option
+@options.write_options
+def register_child(session: Session, ca_cert: str | None, **given: Any) -> None:
+    """Register a child controller from its public key. Use this where `join` cannot run, such as with an offline CA.
+
+    The command is safe to repeat: it never changes the keys, CA or settings of a registered child. To change settings
+    later, use `set authority`, `set domain` and `federation transfer-authority`.
+
+    \b
+    souverixctl federation register-child region-a --level regional --public-key 3b6a... --ca-cert region-a/ca.pem
+    """
+    request = domain_pb2.RegisterChildRequest(autonomy=given.pop("autonomy"))
+    if ca_cert is not None:
+        request.ca_certificate = to_der(certificates_at(ca_cert)[0])
+    reply = send(session, request, given)
+    outcome = "registered" if reply.receipt.positions else "unchanged"
+    present_write(session, reply, f"{request.domain_id}: {outcome}")
 
 
 @group.command("rotate-key")

@@ -116,6 +116,7 @@ NEEDS: list[tuple[str, Call]] = [
     (OPERATE, ("node", "DeleteNode", {"name": "nodes/n1"})),
     (OPERATE, transition("DEGRADE")),
     (OPERATE, ("domain", "CreateDomain", {"domain_id": "d", "spec": {"parent": ZONE}})),
+    (OPERATE, ("domain", "RegisterChild", {"domain_id": "c", "public_key": bytes(range(32))})),
     (OPERATE, ("domain", "RetireDomain", {"name": "domains/lab", "reason": "why"})),
 ]
 

@@ -346,6 +346,7 @@ async def write_federation(check: Auditor, top: Controller, federation: Federati
     await check(
         "GrantSigningKey", "grant", key.key_id, controller=zone.name, public_key=key.public_key
     )
+    await check("RegisterChild", "register", key.key_id, domain_id="y", public_key=key.public_key)
     await check("RevokeController", "revoke", "stream_sealed", controller=zone.name)
     await check("RetireDomain", "retire", "retirement", name="domains/z", force=True)
     chain = [

@@ -1,0 +1,205 @@
+"""RegisterChild: adds a child controller whose keys were created elsewhere, for example with an offline CA.
+
+Automation repeats this call for years with the files of the first day. A repeat therefore never changes what the log
+already says about the child: it grants no key, replaces no CA and resets no setting.
+"""
+
+from __future__ import annotations
+
+import copy
+from dataclasses import replace
+
+from cryptography import x509
+
+from controller.auth.caller import Caller
+from controller.features.domains.api import check_new_spec, require_depth, require_new
+from controller.features.domains.governance import check_sync, write_domain
+from controller.fleet.trust import MAX_WITHDRAWN, DomainTrust, trust_along, trust_key, trust_of
+from controller.fleet.twin.domain import check_domain
+from controller.fleet.twin.fields import check_id, check_text
+from controller.pki.authority_files import TreePosition, check_position
+from controller.replica.children import DOMAIN_KINDS, child_declaration, why_taken
+from controller.replica.node_rules import NEW_ID, OPERATE, check_autonomy
+from controller.replica.writes import WriteContext
+from controller.rpc.services import Part
+from federation.errors import AlreadyExists, InvalidField, WrongState
+from federation.events.chain import key_id_of
+from federation.writes.domains import DomainDeclaration, declare_child
+from federation.writes.stream_revocation import PUBLIC_KEY_BYTES
+from souverix.formatting import enum_field_name
+from souverix.internal.v1.facts_pb2 import CertificateAuthority
+from souverix.trust.certificates import has_tls_key, identity_of, key_hash_of, parse_der
+from souverix.trust.errors import TrustError
+from souverix.trust.identity import Kind
+from souverix.v1 import domain_pb2
+
+
+class ChildRegistration(Part):
+    """Serves RegisterChild on one replica."""
+
+    async def register_child(
+        self, request: domain_pb2.RegisterChildRequest, caller: Caller
+    ) -> domain_pb2.RegisterChildResponse:
+        """Registers a child controller, or confirms that it is registered.
+
+        Raises `InvalidWrite` for an invalid request, `NotFound` for an unknown parent, `AlreadyExists` if an id is
+        taken or the request contradicts the registered child, and `WrongState` for a revoked key.
+        """
+        child = _declaration(request, self._own_domain)
+        domain, parent = child.domain, child.spec.parent
+        ca = _parse_ca(request.ca_certificate, domain) if request.ca_certificate else None
+        check_domain(self._state, parent)
+        if not self._is_registered(child):
+            # Also checked before forwarding, because an upstream controller knows more ids than the parent.
+            self._check_ids_are_free(child)
+
+        def decide(context: WriteContext) -> None:
+            if self._is_registered(child):
+                self._check_repeat(child, request)
+            else:
+                self._add(context, child)
+            if ca is None:
+                return
+            if (trust := trust_of(context.proposal, domain)) is not None:
+                _check_ca_is_known(ca, trust)
+                return
+            check_autonomy(context, OPERATE, parent)
+            self._verify_ca(ca, child)
+            fact = CertificateAuthority(domain=domain, certificates=[request.ca_certificate])
+            context.write(*trust_key(domain), fact)
+
+        reply: domain_pb2.RegisterChildResponse
+        reply = await write_domain(self._replica, request, caller, domain, decide, parent)
+        return reply
+
+    def _is_registered(self, child: DomainDeclaration) -> bool:
+        record = self._state.authority.records.get(child.domain)
+        return (
+            record is not None
+            and record.parent == child.spec.parent
+            and record.controller == child.controller
+        )
+
+    def _check_ids_are_free(self, child: DomainDeclaration) -> None:
+        if reason := why_taken(self._state, child.domain, child.controller, child.spec.parent):
+            raise AlreadyExists(reason, domain=child.domain, next_step=NEW_ID)
+
+    def _add(self, context: WriteContext, child: DomainDeclaration) -> None:
+        table, parent = self._state.authority, child.spec.parent
+        check_domain(context.proposal, parent)
+        check_autonomy(context, OPERATE, parent)
+        self._check_ids_are_free(child)
+        require_new(context.proposal, child.domain, parent)
+        require_depth(self._state, parent)
+        if not table.records[parent].controller:
+            raise InvalidField("spec.parent", f"is {parent}, which has no controller to sync with")
+        if child.master_of_record not in (child.controller, *table.controllers_above(parent)):
+            raise InvalidField("master_of_record", "must be the child or an upstream controller")
+        declare_child(context.write, child, (), table.term_of(parent), context.proposal.wall_ms)
+
+    def _check_repeat(
+        self, child: DomainDeclaration, request: domain_pb2.RegisterChildRequest
+    ) -> None:
+        """Checks that a request describes the registered child. A key that has since been rotated still matches."""
+        state, domain, controller = self._state, child.domain, child.controller
+        entitlements = state.keys.entitlements(controller, key_id_of(child.public_key))
+        incarnations = [each.first_incarnation for each in entitlements if each.domain == domain]
+        grant_key = f"to grant a new key, run `souverixctl federation grant-key {controller} KEY`"
+        if not incarnations:
+            raise AlreadyExists(
+                f"{controller} is already registered with a different public key",
+                domain=domain,
+                next_step=grant_key,
+            )
+        revoked = state.validity.bounds.sealed_incarnation(controller)
+        if revoked and max(incarnations) <= revoked:
+            raise WrongState(
+                f"this key of {controller} was revoked", domain=domain, next_step=grant_key
+            )
+        record = state.authority.records[domain]
+        if request.level and request.level != record.level:
+            level = enum_field_name(record, "level").lower()
+            raise AlreadyExists(
+                f"{domain} is already registered with level {level}, which cannot be changed",
+                domain=domain,
+                next_step=f"repeat the command with --level {level}",
+            )
+
+    def _verify_ca(self, ca: x509.Certificate, child: DomainDeclaration) -> None:
+        """Raises `InvalidField` unless the CA chains to a root through the active CAs of the child's ancestors."""
+        if self._replica.credentials is None:
+            return  # A plaintext controller has no roots to verify against.
+        credentials, parent = self._replica.credentials.current, child.spec.parent
+        ancestors = trust_along(self._state, parent)
+        published = [certificate for trust in ancestors for certificate in trust.certificates]
+
+        def is_active(certificate: x509.Certificate) -> bool:
+            return not any(trust.is_withdrawn(certificate) for trust in ancestors)
+
+        position = TreePosition(
+            path=(*(self._state.authority.path_of(parent) or ()), child.domain),
+            roots=tuple(filter(is_active, credentials.roots)),
+            known=list(filter(is_active, [*published, *credentials.authorities])),
+        )
+        try:
+            check_position(ca, position)
+        except TrustError as error:
+            raise InvalidField(
+                "ca_certificate", f"is not a valid CA issued by an active CA of {parent}: {error}"
+            ) from error
+
+
+def _declaration(request: domain_pb2.RegisterChildRequest, own_domain: str) -> DomainDeclaration:
+    """Validates a request and fills in the defaults. Raises `InvalidWrite`."""
+    domain = check_id(request.domain_id, "domain_id")
+    parent = check_id(request.spec.parent or own_domain, "spec.parent")
+    check_new_spec(request.spec)
+    check_sync(request.sync)
+    check_text(request.reason, "reason")
+    if len(request.public_key) != PUBLIC_KEY_BYTES:
+        raise InvalidField("public_key", f"must be a raw Ed25519 key of {PUBLIC_KEY_BYTES} bytes")
+    if request.level and request.level not in DOMAIN_KINDS:
+        raise InvalidField("level", "must be REGIONAL, LOCAL or AUTONOMOUS")
+    reason = request.reason or "registered with its public key"
+    child = child_declaration(domain, parent, request.public_key, request.level, reason)
+    child.spec.MergeFrom(request.spec)
+    controller = check_id(request.controller or child.controller, "controller")
+    if request.HasField("autonomy"):
+        child = replace(child, autonomy=copy.copy(request.autonomy))
+        child.autonomy.binds = True
+    if request.HasField("sync"):
+        sync = copy.copy(request.sync)
+        sync.overrides_settings = False  # Output only.
+        child = replace(child, sync=sync)
+    return replace(
+        child, controller=controller, master_of_record=request.master_of_record or controller
+    )
+
+
+def _parse_ca(der: bytes, domain: str) -> x509.Certificate:
+    """Returns a domain's CA certificate, not yet verified. Raises `InvalidField`."""
+    try:
+        certificate = parse_der(der)
+        identity = identity_of(certificate)
+    except TrustError as error:
+        raise InvalidField("ca_certificate", f"is invalid: {error}") from error
+    if (
+        identity.kind is not Kind.AUTHORITY
+        or identity.domain != domain
+        or not has_tls_key(certificate)
+    ):
+        raise InvalidField("ca_certificate", f"is not a CA certificate of {domain}")
+    return certificate
+
+
+def _check_ca_is_known(ca: x509.Certificate, trust: DomainTrust) -> None:
+    """Raises `AlreadyExists` if the domain has never had this CA."""
+    # After many rotations the oldest CAs are forgotten, and this may be one of them.
+    is_history_complete = len(trust.withdrawn) < MAX_WITHDRAWN
+    known = {*map(key_hash_of, trust.certificates), *trust.withdrawn}
+    if is_history_complete and key_hash_of(ca) not in known:
+        raise AlreadyExists(
+            f"{trust.fact.domain} is already registered with a different CA",
+            domain=trust.fact.domain,
+            next_step="to replace a CA, use `souverixctl pki rotation`",
+        )

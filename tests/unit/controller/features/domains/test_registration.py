@@ -1,0 +1,281 @@
+"""RegisterChild creates a child once, and a repeat never takes it over or undoes a later change."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from controller.auth.client_identity import published_authorities
+from controller.config.sections import AccessSection, TlsSection
+from controller.features import domains
+from controller.fleet.trust import trust_key
+from controller.pki.signing import Ed25519Signer
+from federation.errors import AlreadyExists, InvalidWrite, NotFound, WrongState
+from federation.writes.domains import full_autonomy
+from souverix.internal.v1.facts_pb2 import CertificateAuthority
+from souverix.trust.authority import Authority
+from souverix.trust.certificates import to_der
+from souverix.v1 import authority_pb2, domain_pb2, signing_key_pb2
+from tests.certificates import CertificateTree, authority_below
+from tests.unit.controller.harness import Controller, ScriptedLinks, as_caller, config_of
+from tests.unit.controller.linked_federation import Tree, tree_in
+from tests.unit.controller.neighbours import neighbours_in
+from tools.lab.waiting import until
+
+KEY, OTHER_KEY = Ed25519Signer.generate(), Ed25519Signer.generate()
+ALICE = as_caller()
+
+
+@pytest.fixture
+async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
+    """A plaintext root with the regions a and b."""
+    async with tree_in(tmp_path) as tree:
+        for domain, parent in (("global", ""), ("a", "global"), ("b", "global")):
+            tree.add(domain, parent)
+        await tree.start()
+        yield tree
+
+
+@pytest.fixture
+def pki(tmp_path: Path) -> CertificateTree:
+    return CertificateTree(tmp_path / "pki", {"global": "", "zone": "global", "other": "global"})
+
+
+@pytest.fixture
+async def root(tmp_path: Path, pki: CertificateTree) -> AsyncIterator[Controller]:
+    """A root with TLS, whose CA is offline."""
+    root_key, tls = (
+        Ed25519Signer.generate(),
+        TlsSection(str(pki.controller("global").certificate.parent)),
+    )
+    config = config_of(
+        "global-control",
+        "global",
+        tmp_path / "root",
+        root_key.public_key,
+        tls=tls,
+        access=AccessSection("off"),
+    )
+    async with Controller(
+        config, Ed25519Signer.generate(), [domains.install], scripted=ScriptedLinks()
+    ) as root:
+        await root.write_genesis(root_key)
+        yield root
+
+
+async def register(
+    at: Controller, domain: str = "zone", ca: Authority | None = None, **fields: Any
+) -> Any:
+    defaults = {"public_key": KEY.public_key, "ca_certificate": ca and to_der(ca.certificate)}
+    request = domain_pb2.RegisterChildRequest(domain_id=domain, **defaults | fields)
+    return await at.api.register_child(request, ALICE)
+
+
+async def replace_ca(at: Controller, domain: str, old: Authority, new: Authority) -> None:
+    """Writes the result of a finished CA rotation."""
+    fact = CertificateAuthority(domain=domain, certificates=[to_der(new.certificate)])
+    fact.withdrawn.add(certificate=to_der(old.certificate))
+    await at.write(trust_key(domain), fact)
+
+
+async def test_concurrent_repeats_register_and_audit_once(
+    root: Controller, pki: CertificateTree
+) -> None:
+    ca = pki.authorities["zone"]
+    await register(root, ca=ca, validate_only=True)
+    assert "zone" not in root.state.authority.records
+
+    first, repeat = await asyncio.gather(register(root, ca=ca), register(root, ca=ca))
+
+    assert first.receipt.positions
+    assert not repeat.receipt.positions
+    record = repeat.domain.authority.record
+    assert (record.parent, record.master_of_record) == ("global", "zone-control")
+    assert (record.level, record.autonomy) == (authority_pb2.AUTHORITY_LEVEL_LOCAL, full_autonomy())
+    assert root.state.keys.domains_of_key("zone-control", KEY.key_id) == {"zone"}
+    assert published_authorities(root.state, "zone") == [ca.certificate]
+    [audit] = root.audited("souverix.v1.DomainService/RegisterChild")
+    assert (audit.principal, audit.resource) == ("user:alice", "domains/zone")
+
+
+async def test_every_setting_can_be_given_and_a_repeat_keeps_later_changes(
+    root: Controller,
+) -> None:
+    spec = domain_pb2.DomainSpec(
+        parent="global",
+        display_name="Island",
+        kind="DOMAIN_KIND_CLUSTER",
+        conflict_strategy="CONFLICT_STRATEGY_MASTER_WINS",
+    )
+    settings: dict[str, Any] = {
+        "controller": "island",
+        "level": authority_pb2.AUTHORITY_LEVEL_AUTONOMOUS,
+        "master_of_record": "global-control",
+        "autonomy": full_autonomy(),
+        "sync": authority_pb2.SyncStrategy(
+            mode="SYNC_MODE_PERIODIC", frequency=timedelta(seconds=1.5), batch_size=50
+        ),
+    }
+    settings["autonomy"].can_deploy_versions = False
+    created = (await register(root, spec=spec, **settings)).domain
+    assert created.spec == spec
+    assert {name: getattr(created.authority.record, name) for name in settings} == settings
+
+    new_spec = domain_pb2.DomainSpec(
+        parent="global",
+        display_name="Tenant",
+        kind="DOMAIN_KIND_TENANT",
+        conflict_strategy="CONFLICT_STRATEGY_LAST_WRITE_WINS",
+    )
+    await root.api.update_domain(
+        domain_pb2.UpdateDomainRequest(domain={"name": created.name, "spec": new_spec}), ALICE
+    )
+    await root.api.change_authority(
+        domain_pb2.ChangeAuthorityRequest(
+            domain="zone", autonomy=full_autonomy(), sync={"batch_size": 7}
+        ),
+        ALICE,
+    )
+    await root.api.transfer_authority(
+        domain_pb2.TransferAuthorityRequest(domain="zone", to_controller="island"), ALICE
+    )
+
+    repeated = (await register(root, spec=spec, **settings)).domain
+    record = repeated.authority.record
+    assert (repeated.spec, record.autonomy) == (new_spec, full_autonomy())
+    assert (record.master_of_record, record.sync.batch_size) == ("island", 7)
+
+
+async def test_a_registered_child_cannot_be_taken_over(
+    root: Controller, pki: CertificateTree
+) -> None:
+    await register(root, ca=pki.authorities["zone"])
+    await register(root, "other")
+    await root.declare("rack")
+    attempts: list[tuple[dict[str, Any], str]] = [
+        ({"public_key": OTHER_KEY.public_key}, "different public key"),
+        ({"ca": authority_below(pki.authorities["global"], "zone", pki.made_at)}, "different CA"),
+        ({"level": "AUTHORITY_LEVEL_REGIONAL"}, "with level local"),
+        ({"controller": "intruder"}, "zone is taken"),
+        ({"spec": {"parent": "other"}}, "zone is taken"),
+        ({"domain": "rack"}, "rack is taken"),
+        ({"domain": "new", "controller": "zone-control"}, "controller of another domain"),
+    ]
+    for fields, message in attempts:
+        with pytest.raises(AlreadyExists, match=message):
+            await register(root, **fields)
+
+
+async def test_concurrent_requests_cannot_share_a_controller_id(root: Controller) -> None:
+    calls = (register(root, domain, controller="shared") for domain in ("one", "two"))
+    _, second = await asyncio.gather(*calls, return_exceptions=True)
+    assert isinstance(second, AlreadyExists)
+    assert root.state.keys.domains_of("shared") == {"one"}
+
+
+async def test_invalid_requests_create_nothing(
+    root: Controller, pki: CertificateTree, tmp_path: Path
+) -> None:
+    await register(root, "other", pki.authorities["other"])
+    await root.declare("rack")
+    foreign = CertificateTree(tmp_path / "foreign", {"global": "", "zone": "global"})
+    attempts: list[tuple[dict[str, Any], str]] = [
+        ({"public_key": b"short"}, "public_key"),
+        ({"level": "AUTHORITY_LEVEL_GLOBAL"}, "level"),
+        ({"master_of_record": "other-control"}, "master_of_record"),
+        ({"spec": {"parent": "rack"}}, "has no controller"),
+        ({"ca_certificate": b"garbage"}, "is invalid"),
+        ({"ca_certificate": to_der(pki.controller("zone").read().leaf)}, "not a CA certificate"),
+        ({"ca": pki.authorities["other"]}, "not a CA certificate of zone"),
+        ({"ca": foreign.authorities["zone"]}, "active CA of global"),
+        (
+            {"ca": authority_below(pki.authorities["other"], "zone", pki.made_at)},
+            "active CA of global",
+        ),
+    ]
+    for fields, message in attempts:
+        with pytest.raises(InvalidWrite, match=message):
+            await register(root, **fields)
+    with pytest.raises(NotFound):
+        await register(root, spec={"parent": "unknown"})
+    assert "zone" not in root.state.authority.records
+
+
+async def test_a_missing_ca_is_added_but_a_rotated_ca_is_not_restored(
+    root: Controller, pki: CertificateTree
+) -> None:
+    old, new = (
+        pki.authorities["zone"],
+        authority_below(pki.authorities["global"], "zone", pki.made_at),
+    )
+    await register(root)
+    await register(root, ca=old)
+    assert published_authorities(root.state, "zone") == [old.certificate]
+    await replace_ca(root, "zone", old, new)
+    await register(root, ca=old)
+    assert published_authorities(root.state, "zone") == [new.certificate]
+
+
+async def test_only_the_active_ca_of_the_parent_may_issue_a_child_ca(
+    root: Controller, pki: CertificateTree
+) -> None:
+    new = authority_below(pki.root, "global", pki.made_at)
+    await replace_ca(root, "global", pki.authorities["global"], new)
+    with pytest.raises(InvalidWrite, match="active CA of global"):
+        await register(root, ca=pki.authorities["zone"])
+    assert (await register(root, ca=authority_below(new, "zone", pki.made_at))).receipt.positions
+
+
+async def test_a_repeat_does_not_undo_a_key_rotation(tree: Tree) -> None:
+    root, child = tree["global"], tree["a"]
+    rotated = await child.api.rotate_signing_key(signing_key_pb2.RotateSigningKeyRequest(), ALICE)
+    await until(lambda: root.state.keys.has_ended(child.name, child.signer.key_id), "the rotation")
+    for key in (child.signer.public_key, rotated.public_key):
+        assert not (await register(root, "a", public_key=key)).receipt.positions
+
+
+async def test_a_repeat_revives_neither_a_revoked_nor_a_retired_child(tree: Tree) -> None:
+    root = tree["global"]
+    await register(root)
+    revoke = signing_key_pb2.RevokeControllerRequest(
+        controller="zone-control", reason="stolen", public_key=OTHER_KEY.public_key
+    )
+    await root.api.revoke_controller(revoke, ALICE)
+    with pytest.raises(WrongState, match="was revoked"):
+        await register(root)
+    assert not (await register(root, public_key=OTHER_KEY.public_key)).receipt.positions
+
+    await root.api.retire_domain(
+        domain_pb2.RetireDomainRequest(name="domains/zone", reason="closed"), ALICE
+    )
+    with pytest.raises(AlreadyExists, match="is retired"):
+        await register(root, public_key=OTHER_KEY.public_key)
+
+
+async def test_the_root_forwards_to_the_parent_unless_the_id_is_taken_elsewhere(tree: Tree) -> None:
+    root = tree["global"]
+    assert (await register(root, spec={"parent": "a"})).receipt.controller == "a-control"
+    assert not (await register(root, spec={"parent": "a"})).receipt.positions
+    for parent in ("b", "global"):
+        with pytest.raises(AlreadyExists, match="zone is taken"):
+            await register(root, spec={"parent": parent})
+
+
+async def test_only_a_domain_admin_of_the_parent_may_register(tmp_path: Path) -> None:
+    async with neighbours_in(tmp_path) as fleet:
+        for role_in_zone_a, parent, status in (
+            ("operator", "zone-a", "PERMISSION_DENIED"),
+            ("admin", "zone-b", "PERMISSION_DENIED"),
+            ("admin", "", "PERMISSION_DENIED"),
+            ("admin", "zone-a", ""),
+        ):
+            request = domain_pb2.RegisterChildRequest(
+                domain_id="cell", spec={"parent": parent}, public_key=KEY.public_key
+            )
+            answer = await fleet.call(role_in_zone_a, "region", "RegisterChild", request)
+            assert answer.refusal.partition(":")[0] == status
