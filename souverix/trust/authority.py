@@ -17,6 +17,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePublicKey
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from souverix.trust.canonical_certificates import canonicalize
 from souverix.trust.certificates import (
     MAX_CERTIFICATE_BYTES,
     check_time,
@@ -43,7 +44,7 @@ from souverix.trust.identity import (
     nodes_name_of,
 )
 from souverix.trust.keys import NamedKey, TlsKey, is_tls_key
-from souverix.trust.lineage import lineage_extension, lineage_of, renewed_not_before
+from souverix.trust.lineage import lineage_name, lineage_of, renewed_not_before
 
 #: Certificates are valid from a little before they were made, because the clocks of those who check them differ.
 BACKDATED = timedelta(minutes=5)
@@ -170,7 +171,7 @@ class Authority:
         life_begins = begins = at - BACKDATED
         if renewed_from is not None:
             begins = renewed_not_before(renewed_from, life_begins)
-            extensions.append(lineage_extension(renewed_from, life_begins))
+            names.append(lineage_name(renewed_from, life_begins))
         valid = (begins, self._end(at, life))
         return _signed(
             self.key, self.certificate.subject, identity, public_key, valid, extensions, names
@@ -209,10 +210,11 @@ class Authority:
             x509.BasicConstraints(True, None if may_delegate else 0),
             x509.NameConstraints([x509.DNSName(name) for name in permitted], None),
         ]
-        if renewed_from is not None:
-            extensions.append(lineage_extension(renewed_from, at - BACKDATED))
+        names = [] if renewed_from is None else [lineage_name(renewed_from, at - BACKDATED)]
         valid = (at - BACKDATED, self._end(at, life))
-        return _signed(self.key, self.certificate.subject, identity, public_key, valid, extensions)
+        return _signed(
+            self.key, self.certificate.subject, identity, public_key, valid, extensions, names
+        )
 
     def issue_successor(
         self, public_key: object, like: x509.Certificate, at: datetime
@@ -365,7 +367,7 @@ def _signed(
         *extensions,
     ):
         builder = builder.add_extension(extension, critical=isinstance(extension, _CRITICAL))
-    return builder.sign(key, hashes.SHA256())
+    return canonicalize(builder.sign(key, hashes.SHA256()))
 
 
 def _name_of(identity: Identity) -> x509.Name:

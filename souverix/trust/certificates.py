@@ -24,7 +24,7 @@ from souverix.trust.keys import is_tls_key, public_key_hash
 #: Longest PEM that is parsed, in bytes: enough for the longest chain, with comments.
 MAX_PEM_BYTES = 128 * 1024
 
-#: Longest certificate, in bytes. Ours have less than 1 KiB, plus 0.5 KiB if they list the certificates they were
+#: Longest certificate, in bytes. Ours have less than 1 KiB, plus 0.7 KiB if they list the certificates they were
 #: renewed from.
 MAX_CERTIFICATE_BYTES = 16 * 1024
 

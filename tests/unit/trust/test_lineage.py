@@ -2,19 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from datetime import timedelta
+import base64
+from datetime import UTC, datetime, timedelta
 
 import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.serialization import Encoding
+from cryptography.x509.oid import ExtensionOID, NameOID
 
-from souverix.trust.authority import BACKDATED, describe, is_from_future, renewal_time
+from souverix.trust.authority import (
+    BACKDATED,
+    describe,
+    is_from_future,
+    renewal_time,
+    requested_key,
+)
 from souverix.trust.certificates import check_time, fingerprint, parse_der, to_der, verify_chain
 from souverix.trust.errors import CertificateRefused
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
-from souverix.trust.lineage import MAX_RENEWED_FROM, OID, lineage_extension, lineage_of
+from souverix.trust.lineage import MAX_RENEWED_FROM, lineage_name, lineage_of
 from tests.certificates import CertificateTree
 
 HOUR, DAY = timedelta(hours=1), timedelta(days=1)
@@ -94,51 +102,71 @@ def test_a_renewed_certificate_is_due_by_its_own_life(certificate_tree: Certific
     assert lineage_of(last).life_began == (made_at - BACKDATED).replace(microsecond=0)
 
 
-def principal(tree: CertificateTree, value: bytes) -> x509.Certificate:
-    """A certificate with something else in that extension, as no authority of ours would sign it."""
-    issuer, key = tree.authorities["region-a"], new_tls_key()
-    model = issuer.issue(key.public_key(), Kind.NODE, "n1", tree.made_at)
-    builder = (
-        x509.CertificateBuilder()
-        .subject_name(model.subject)
-        .issuer_name(model.issuer)
-        .public_key(key.public_key())
-        .serial_number(model.serial_number)
-        .not_valid_before(model.not_valid_before_utc)
-        .not_valid_after(model.not_valid_after_utc)
-    )
-    for extension in model.extensions:
-        builder = builder.add_extension(extension.value, extension.critical)
-    builder = builder.add_extension(x509.UnrecognizedExtension(OID, value), critical=False)
-    return builder.sign(issuer.key, hashes.SHA256())
-
-
-@pytest.mark.parametrize(
-    "spoil",
-    [
-        lambda value: b"",
-        lambda value: value[:1],
-        lambda value: value[:-1],
-        lambda value: value + b"\0",
-        lambda value: b"\x02" + value[1:],
-        lambda value: value[:2] + b"\xff" * 8 + value[10:],
-        lambda value: value[:10] + b"\0" * 8 + value[18:],
-        lambda value: value[:10] + b"\xff" * 8 + value[18:],
-        lambda value: b"\x04\x10" + value[2:18],
-        lambda value: b"\x04\x81\x30" + value[2:],
-        lambda value: b"\x04\x82\xff\xff" + value[2:],
-    ],
-    ids=[
-        "nothing", "one byte", "cut short", "more after it", "another type", "begun later than itself",
-        "own life before it is good", "own life after its end",
-        "names nobody", "length in more bytes than needed", "longer than it is",
-    ],
-)  # fmt: skip
-def test_anything_else_in_its_place_is_refused(
-    certificate_tree: CertificateTree, spoil: Callable[[bytes], bytes]
+def test_renewed_certificates_use_only_standard_extensions(
+    certificate_tree: CertificateTree,
 ) -> None:
-    [first] = line(certificate_tree, 1)
-    good = lineage_extension(first, first.not_valid_before_utc).value
-    assert lineage_of(principal(certificate_tree, good)).renewed_from == (hashed(first),)
+    """Go rejects a whole certificate if an extension's OID has a large arc, and the project has no arc of its own."""
+    ca = certificate_tree.authorities["global"].certificate
+    renewed_ca = certificate_tree.root.issue_successor(
+        ca.public_key(), ca, certificate_tree.made_at
+    )
+    assert lineage_of(renewed_ca).renewed_from == (hashed(ca),)
+    for certificate in (ca, renewed_ca, *line(certificate_tree, 2)):
+        for extension in certificate.extensions:
+            assert extension.oid in vars(ExtensionOID).values()
+
+
+def test_a_request_cannot_choose_its_lineage(certificate_tree: CertificateTree) -> None:
+    authority, now = certificate_tree.authorities["region-a"], certificate_tree.made_at
+    [own], [other] = line(certificate_tree, 1), line(certificate_tree, 1)
+    request = (
+        x509.CertificateSigningRequestBuilder(x509.Name([]))
+        .add_extension(x509.SubjectAlternativeName([lineage_name(other, now)]), critical=False)
+        .sign(new_tls_key(), hashes.SHA256())
+    )
+    key = requested_key(request.public_bytes(Encoding.DER))
+    assert lineage_of(authority.issue(key, Kind.NODE, "n1", now)).renewed_from == ()
+    renewed = authority.issue(key, Kind.NODE, "n1", now, renewed_from=own)
+    assert lineage_of(renewed).renewed_from == (hashed(own),)
+
+
+def with_qualifiers(*values: str) -> x509.Certificate:
+    """Returns a certificate with these dnQualifier names, valid from second 100 to second 200."""
+    key, subject = new_tls_key(), x509.Name([])
+    begins, ends = datetime.fromtimestamp(100, UTC), datetime.fromtimestamp(200, UTC)
+    names = x509.SubjectAlternativeName(
+        x509.DirectoryName(x509.Name([x509.NameAttribute(NameOID.DN_QUALIFIER, value)]))
+        for value in values
+    )
+    builder = x509.CertificateBuilder(subject, subject, key.public_key(), 1, begins, ends)
+    return builder.add_extension(names, critical=False).sign(key, hashes.SHA256())
+
+
+def zeros(count: int) -> str:
+    return base64.b64encode(bytes(count)).decode()
+
+
+VALID = f"lineage:50:150:{zeros(32)}"
+MALFORMED = {
+    "empty": ["lineage:"],
+    "no fingerprint": ["lineage:50:150:"],
+    "partial fingerprint": [f"lineage:50:150:{zeros(33)}"],
+    "too many fingerprints": [f"lineage:50:150:{zeros(32 * (MAX_RENEWED_FROM + 1))}"],
+    "truncated": [VALID[:-1]],
+    "trailing data": [VALID + ":"],
+    "negative time": [f"lineage:-1:150:{zeros(32)}"],
+    "lineage starts after the certificate": [f"lineage:101:150:{zeros(32)}"],
+    "lifetime starts before validity": [f"lineage:50:99:{zeros(32)}"],
+    "lifetime starts after expiry": [f"lineage:50:201:{zeros(32)}"],
+    "two lineages": [VALID, VALID],
+}
+
+
+def test_other_qualifiers_are_ignored() -> None:
+    assert lineage_of(with_qualifiers("other", VALID)).began.timestamp() == 50
+
+
+@pytest.mark.parametrize("case", MALFORMED)
+def test_a_malformed_lineage_is_rejected(case: str) -> None:
     with pytest.raises(CertificateRefused):
-        lineage_of(principal(certificate_tree, spoil(good)))
+        lineage_of(with_qualifiers(*MALFORMED[case]))
