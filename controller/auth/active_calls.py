@@ -10,6 +10,7 @@ from typing import Generic, TypeVar
 
 from controller.auth.identities import ClientIdentity
 from controller.errors.exceptions import ServiceError
+from controller.scheduling.sliced_scan import SlicedScan
 
 P = TypeVar("P")
 
@@ -33,16 +34,18 @@ class _ActiveCall(Generic[P]):
 
     def end(self, refusal: ClientRefused) -> None:
         """Ends the call now, with the status of `refusal`."""
-        if self.refusal is None:
+        if self.refusal is None and not self._scope.expired():
             self.refusal = refusal
             self._scope.reschedule(asyncio.get_running_loop().time())
 
 
 class ActiveCalls(Generic[P]):
-    """The long-running calls of one listener."""
+    """The long-running calls of one listener. `check` raises `ClientRefused` for a caller that is no longer valid."""
 
-    def __init__(self, now: Callable[[], datetime]) -> None:
+    def __init__(self, now: Callable[[], datetime], check: Callable[[P], object]) -> None:
         self._now = now
+        self._check = check
+        self._scan = SlicedScan(self._recheck_call)
         self._calls: set[_ActiveCall[P]] = set()
 
     @contextlib.asynccontextmanager
@@ -69,10 +72,14 @@ class ActiveCalls(Generic[P]):
         """Returns the certificates or tokens of the callers, one for each active call."""
         return [call.identity for call in self._calls]
 
-    def recheck(self, check: Callable[[P], object]) -> None:
-        """Checks the callers of all active calls again. Ends the calls for which `check` raises `ClientRefused`."""
-        for call in list(self._calls):
-            try:
-                check(call.identity)
-            except ClientRefused as refusal:
-                call.end(refusal)
+    def recheck(self, only: Callable[[P], bool] = lambda _: True) -> None:
+        """Rechecks the callers that `only` selects, in slices, and ends the calls of those that are rejected."""
+        self._scan.add(call for call in self._calls if only(call.identity))
+
+    def _recheck_call(self, call: _ActiveCall[P]) -> None:
+        if call not in self._calls:  # It finished while it was queued.
+            return
+        try:
+            self._check(call.identity)
+        except ClientRefused as refusal:
+            call.end(refusal)

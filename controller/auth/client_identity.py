@@ -27,7 +27,7 @@ from controller.auth.identities import ClientIdentity, TokenIdentity, VerifiedId
 from controller.auth.key_proofs import is_proven, proofs_in
 from controller.auth.trust_bundle import trust_bundle_of
 from controller.config.moved import PastMove
-from controller.fleet.revocation.targets import issued_along
+from controller.fleet.revocation.targets import Issued, issued_along
 from controller.fleet.trust import Withdrawn, chain_above, trust_of
 from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import CERTIFICATE_AUTHORITY, RETIREMENT, REVOCATION, TPM_BINDING
@@ -61,6 +61,8 @@ AUTHORIZATION = "authorization"
 _LEAF = "x509_pem_cert"
 _SECURITY = "transport_security_type"
 
+#: Domain, kind and issuing key of a certificate. Only these decide which CA it is verified against.
+_IssuerKey = tuple[str, Kind, bytes]
 
 _IDENTITY: ContextVar[VerifiedIdentity | None] = ContextVar("identity", default=None)
 
@@ -123,12 +125,14 @@ class CertificateAuthenticator:
         self._state = state
         self._now = now
         self._verified: dict[bytes, ClientIdentity] = {}
-        self._calls: ActiveCalls[ClientIdentity] = ActiveCalls(now)
+        #: The CA chain of every issuer that has been accepted since the CAs last changed.
+        self._ca_chains: dict[_IssuerKey, tuple[Issued, ...]] = {}
+        self._calls = ActiveCalls(now, self._check_again)
         #: Further checks of a client, run each time the client is checked. Each raises `ClientRefused`.
         self.checks: list[Callable[[ClientIdentity], None]] = []
         #: Called for each client with a valid certificate that one of `checks` refused.
         self.on_refusal: list[Callable[[ClientIdentity, ClientRefused], None]] = []
-        #: Called after the clients of active calls were checked again.
+        #: Called when CAs or revocations have changed. Active calls may still be waiting for their recheck.
         self.on_recheck: list[Callable[[], None]] = []
 
     def of_call(self, context: Any) -> ClientIdentity:
@@ -195,6 +199,11 @@ class CertificateAuthenticator:
         return client
 
     def _check_again(self, client: ClientIdentity) -> None:
+        """Rechecks an accepted client. Its signature stays valid, so only one client per issuer is verified again."""
+        ca_chain = self._ca_chains.get(_issuer_key(client))
+        if ca_chain is not None and client.leaf not in self._verified:
+            chain = (client.issued_chain[0], *ca_chain)
+            self._cache(replace(client, issued_chain=chain, key_proofs=()))
         self._check(replace(self._of_leaf(client.leaf), key_proofs=client.key_proofs))
 
     def _check(self, client: ClientIdentity) -> None:
@@ -258,10 +267,14 @@ class CertificateAuthenticator:
                         f"domain {domain} is retired, and ids are never used again",
                     ) from error
             raise _refused(error) from error
+        self._ca_chains[_issuer_key(client)] = client.issued_chain[1:]
+        self._cache(client)
+        return client
+
+    def _cache(self, client: ClientIdentity) -> None:
         if len(self._verified) >= MAX_CACHED:
             self._verified.clear()
-        self._verified[leaf] = client
-        return client
+        self._verified[client.leaf] = client
 
     def authorities_of(self, domain: str) -> list[x509.Certificate]:
         """Returns the authorities that may issue certificates for members of a domain."""
@@ -368,28 +381,28 @@ class CertificateAuthenticator:
         return self._calls.identities()
 
     def recheck(self) -> None:
-        """Checks the clients of active calls again, as authorities have changed, and ends calls of refused ones."""
+        """Applies a change of the CAs: to new calls immediately, and to active calls in slices."""
         self._verified.clear()
-        self._calls.recheck(self._check_again)
-        self._notify_rechecked()
+        self._ca_chains.clear()
+        self._recheck_calls()
 
     def note(self, applied: Applied) -> None:
-        """Rechecks active calls after a change of authorities, and without their signatures after a revocation or a
-        retirement. After a binding, it rechecks those of its node.
-        """
+        """Rechecks the active calls that a commit may have invalidated."""
         if applied.of(CERTIFICATE_AUTHORITY):
             self.recheck()
         elif applied.of(REVOCATION, RETIREMENT):
-            self._calls.recheck(self._check)
-            self._notify_rechecked()
+            self._recheck_calls()
         elif nodes := {key.subject.partition("/")[2] for key in applied.of(TPM_BINDING)}:
-            self._calls.recheck(
-                lambda each: self._check(each) if each.identity.name in nodes else None
-            )
+            self._calls.recheck(only=lambda client: client.identity.name in nodes)
 
-    def _notify_rechecked(self) -> None:
+    def _recheck_calls(self) -> None:
+        self._calls.recheck()
         for listener in self.on_recheck:
             listener()
+
+
+def _issuer_key(client: ClientIdentity) -> _IssuerKey:
+    return client.domain, client.identity.kind, client.issuer_key
 
 
 def _refused(error: CertificateRefused) -> ClientRefused:

@@ -57,7 +57,9 @@ class OidcAuthenticator:
         #: Keyed by the token's digest, so this cache holds no usable tokens. Tokens themselves are held only during
         #: their calls.
         self._verified: dict[bytes, Person] = {}
-        self._calls: ActiveCalls[TokenIdentity] = ActiveCalls(now)
+        self._calls: ActiveCalls[TokenIdentity] = ActiveCalls(
+            now, lambda identity: self.of_token(identity.token)
+        )
         self._logged_problem = ""
         #: When a token last named an unknown key; None if the keys have changed since.
         self._unknown_key_at: datetime | None = None
@@ -111,7 +113,7 @@ class OidcAuthenticator:
             _log.info("reloaded the OIDC signing keys", extra={"file": str(self._keys.path)})
             self._log_skipped_keys()
             self._verified.clear()
-            self._calls.recheck(lambda identity: self.of_token(identity.token))
+            self._calls.recheck()
             self._unknown_key_at = None
 
     def of_token(self, token: str) -> TokenIdentity:

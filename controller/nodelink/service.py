@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator
 from typing import Any
 
 from controller.auth.client_identity import CertificateAuthenticator
-from controller.auth.identities import ClientIdentity
 from controller.fleet.command.targets import delivering_controller
 from controller.fleet.facts import exists, home_of
 from controller.nodelink.incidents import is_isolated
@@ -19,6 +18,7 @@ from controller.nodelink.session_states import SessionState, Step
 from controller.replica.blobs import BlobStore
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
+from controller.scheduling.sliced_scan import SlicedScan
 from federation.events.aspects import EXISTENCE, LIFECYCLE, PLACEMENT, TPM_BINDING
 from federation.state.state import Applied
 from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc
@@ -41,8 +41,9 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
         self.link_manager = LinkManager(replica, blobs, authenticator)
         self.links = self.link_manager.links
         if authenticator is not None:
+            scan = SlicedScan(self._recheck_relayed_certificate)
             authenticator.on_recheck.append(
-                lambda: self._end_if_certificate_invalid(authenticator.refusal_reason)
+                lambda: scan.add(link for link in self.links if link.relayed_certificate)
             )
 
     async def run(self, journal: Journal) -> None:
@@ -94,27 +95,23 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
     def _end_expired(self) -> None:
         """Ends the links of nodes whose certificate has expired, if their stream does not end with it anyway."""
         authenticator = self.link_manager.authenticator
-        if authenticator is not None:
-            self._end_if_certificate_invalid(
-                lambda b: "it has ended" if authenticator.has_expired(b) else ""
-            )
+        if authenticator is None:
+            return
+        for link in self.links:
+            if link.relayed_certificate and authenticator.has_expired(link.relayed_certificate):
+                _end_for_certificate(link, "it has ended")
 
-    def _end_if_certificate_invalid(
-        self, why: Callable[[ClientIdentity], str], only: Iterable[Link] | None = None
-    ) -> None:
-        for link in self.links if only is None else only:
-            cause = why(link.relayed_certificate) if link.relayed_certificate is not None else ""
-            if cause:
-                message = f"the certificate that vouched for {link.node}'s key is no longer valid: {cause}"
-                link.end(nodelink_pb2.LINK_END_IDENTITY, "certificate_ended", message)
+    def _recheck_relayed_certificate(self, link: Link) -> None:
+        """Ends a relayed link if the node's certificate is no longer accepted. A direct link ends with its call."""
+        authenticator, client = self.link_manager.authenticator, link.relayed_certificate
+        if authenticator and client and (cause := authenticator.refusal_reason(client)):
+            _end_for_certificate(link, cause)
 
     def _on_commit(self, applied: Applied) -> None:
         """Ends the links of nodes that a commit moved, deleted, bound to other keys or gave to another controller."""
-        if (authenticator := self.link_manager.authenticator) is not None:
-            bound = (
-                self.links.get(key.subject.partition("/")[2]) for key in applied.of(TPM_BINDING)
-            )
-            self._end_if_certificate_invalid(authenticator.refusal_reason, filter(None, bound))
+        for binding in applied.of(TPM_BINDING):
+            if (link := self.links.get(binding.subject.partition("/")[2])) is not None:
+                self._recheck_relayed_certificate(link)
         table = self._replica.state.authority
         if applied.authority_changed:
             self.links.end_all(
@@ -159,3 +156,8 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
             session.move(Step.RELEASED)
             message = f"{link.node} was released: reconnect"
             link.end(nodelink_pb2.LINK_END_RELEASED, "released", message, is_transition=False)
+
+
+def _end_for_certificate(link: Link, cause: str) -> None:
+    message = f"the certificate that vouched for {link.node}'s key is no longer valid: {cause}"
+    link.end(nodelink_pb2.LINK_END_IDENTITY, "certificate_ended", message)

@@ -7,6 +7,7 @@ import asyncio
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.nodelink.link import Link
 from controller.nodelink.links import Links
+from controller.scheduling.sliced_scan import SLICE_SIZE
 from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.succession import holds
 from souverix.v1.trust_pb2 import TrustBundle
@@ -36,11 +37,13 @@ class TrustUpdates:
             await self._changed.wait()
             self._changed.clear()
             bundle, told_count = self._bundle(), 0
-            for link in self._links if bundle is not None else ():
+            for visited, link in enumerate(self._links if bundle is not None else (), 1):
                 if _tell(link, bundle) and (told_count := told_count + 1) % AGENTS_PER_S == 0:
                     await asyncio.sleep(1)
-                    if self._changed.is_set():
-                        break
+                elif visited % SLICE_SIZE == 0:
+                    await asyncio.sleep(0)
+                if self._changed.is_set():
+                    break
 
     def _bundle(self) -> TrustBundle | None:
         return self._authenticator.trust_bundle() if self._authenticator is not None else None

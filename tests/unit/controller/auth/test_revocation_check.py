@@ -5,18 +5,26 @@ the clock stands until it is moved.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
+from cryptography.hazmat.primitives.asymmetric.utils import decode_dss_signature
 
+from controller.auth import client_identity
 from controller.auth.active_calls import ClientRefused
 from controller.auth.revocation_check import RevocationCheck
 from controller.features.access.monitoring import RevokedCallerMonitor
 from controller.fleet.revocation.entries import SILENT_AFTER_MS, Revocations
 from controller.fleet.revocation.targets import subject_of
+from controller.scheduling.sliced_scan import SLICE_SIZE
+from controller.scheduling.tasks import cancel_and_wait
 from federation.events.aspects import REVOCATION
-from souverix.trust.certificates import fingerprint
+from souverix.trust.canonical_certificates import P256_ORDER, with_signature
+from souverix.trust.certificates import check_issued, fingerprint
 from souverix.trust.files import Credentials
 from souverix.trust.identity import Kind
 from souverix.v1 import revocation_pb2
@@ -212,6 +220,17 @@ def test_what_was_renewed_from_a_revoked_certificate_is_revoked_with_it(watched:
         watched.call(second)
 
 
+def test_reencoding_a_certificate_does_not_evade_its_revocation(watched: Watched) -> None:
+    issued = watched.node()
+    r, s = decode_dss_signature(issued.leaf.signature)
+    reencoded = replace(issued, certificates=(with_signature(issued.leaf, r, P256_ORDER - s),))
+    assert watched.call(reencoded).fingerprint != fingerprint(issued.leaf)
+    successor = renewed(watched, reencoded)
+    watched.revoke(ZONE, fingerprint=fingerprint(issued.leaf))
+    assert watched.region.refusal(reencoded) == "CERTIFICATE_REVOKED"
+    assert watched.region.refusal(successor) == "CERTIFICATE_REVOKED"
+
+
 def test_a_renewal_is_no_way_round_the_revocation_of_an_identity(watched: Watched) -> None:
     """A zone that had not heard of it renewed later than until when the identity was revoked."""
     made_at = watched.region.tree.made_at
@@ -231,3 +250,89 @@ def test_a_line_begins_when_its_first_was_issued_without_the_allowance_for_clock
     watched.region.now += timedelta(hours=2)
     for shown in (first, late):
         assert watched.call(shown).began_s == int(at.astimezone(UTC).timestamp())
+
+
+# More active calls than one iteration of the event loop may check.
+
+SLICES = 3
+
+
+@pytest.fixture
+async def calls(watched: Watched) -> AsyncIterator[list[asyncio.Task[str]]]:
+    """Active calls of the zone's nodes. A task returns the reason why its call was ended."""
+
+    async def call(name: str) -> str:
+        with pytest.raises(ClientRefused) as refused:
+            async with watched.region.authenticator.track(watched.call(watched.node(name))):
+                await asyncio.Event().wait()
+        return refused.value.reason
+
+    tasks = [asyncio.create_task(call(f"n{number}")) for number in range(SLICES * SLICE_SIZE)]
+    await asyncio.sleep(0)
+    yield tasks
+    await cancel_and_wait(*tasks)
+
+
+def reissue_zone_ca(watched: Watched) -> str:
+    """Publishes a new certificate for the zone CA's key, and returns its fingerprint."""
+    authorities = watched.region.tree.authorities
+    old = authorities[ZONE].certificate
+    new = authorities["region-a"].issue_successor(old.public_key(), old, watched.region.now)
+    watched.region.state_authority(ZONE, new)
+    return fingerprint(new)
+
+
+@pytest.mark.parametrize(
+    ("change", "verifications"), [("renewal", 1), ("ca", 1), ("revocation", 0)]
+)
+async def test_a_recheck_runs_in_slices_and_verifies_one_certificate_per_issuer(
+    watched: Watched,
+    calls: list[asyncio.Task[str]],
+    monkeypatch: pytest.MonkeyPatch,
+    change: str,
+    verifications: int,
+) -> None:
+    check, verify = Mock(), Mock(wraps=check_issued)
+    watched.region.authenticator.checks.append(check)
+    monkeypatch.setattr(client_identity, "check_issued", verify)
+    if change == "renewal":
+        watched.region.authenticator.recheck()
+    elif change == "ca":
+        reissue_zone_ca(watched)
+    else:
+        watched.revoke(ZONE, fingerprint="0" * 64)
+    for iteration in range(1, SLICES + 1):
+        assert check.call_count == iteration * SLICE_SIZE
+        await asyncio.sleep(0)
+    assert verify.call_count == verifications
+    assert not any(call.done() for call in calls)
+
+
+async def test_a_ca_withdrawn_during_a_recheck_ends_all_its_calls(
+    watched: Watched, calls: list[asyncio.Task[str]]
+) -> None:
+    watched.region.authenticator.recheck()
+    watched.region.state_authority(ZONE)
+    assert watched.region.refusal(watched.node()) == "CERTIFICATE_ISSUER_UNKNOWN"
+    reasons = await asyncio.wait_for(asyncio.gather(*calls), 60)
+    assert set(reasons) == {"CERTIFICATE_ISSUER_UNKNOWN"}
+
+
+async def test_revoking_a_reissued_ca_ends_calls_that_started_under_its_predecessor(
+    watched: Watched, calls: list[asyncio.Task[str]]
+) -> None:
+    watched.revoke("region-a", fingerprint=reissue_zone_ca(watched))
+    reasons = await asyncio.wait_for(asyncio.gather(*calls), 60)
+    assert set(reasons) == {"CERTIFICATE_REVOKED"}
+
+
+async def test_calls_that_finish_during_a_recheck_are_skipped(
+    watched: Watched, calls: list[asyncio.Task[str]]
+) -> None:
+    check = Mock()
+    watched.region.authenticator.checks.append(check)
+    for call in calls:
+        call.cancel()
+    watched.region.authenticator.recheck()
+    await asyncio.wait(calls)
+    assert check.call_count == SLICE_SIZE

@@ -11,6 +11,7 @@ import pytest
 
 from controller.auth.active_calls import ClientRefused
 from controller.pki.signing import Ed25519Signer
+from controller.scheduling import sliced_scan
 from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import (
     ACTUAL_STATE,
@@ -393,6 +394,22 @@ async def test_a_node_behind_a_relay_is_left_when_its_certificate_ends_or_is_wit
     served.host.authenticator.recheck()
     assert (await relay.hear_node(0)).response.goodbye.reason == IDENTITY
     assert len(served.host.relay_links.streams) == 1
+
+
+async def test_relayed_nodes_are_rechecked_in_slices(
+    served: Controller, relay: ScriptedRelay, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await served.create_node("n2")
+    for slot, node in enumerate(("n1", "n2")):
+        certificate = served.leaf(Kind.NODE, node)
+        assert (await relay.bring(slot, node, vouching=certificate)).HasField("welcome")
+    monkeypatch.setattr(sliced_scan, "SLICE_SIZE", 1)
+    unchecked = {"n1", "n2"}
+    assert served.host.authenticator is not None
+    served.host.authenticator.checks.append(lambda client: unchecked.discard(client.identity.name))
+    served.host.authenticator.recheck()
+    assert len(unchecked) == 1
+    await until(lambda: not unchecked)
 
 
 async def test_in_clear_no_voucher_is_asked_for(tmp_path: Path) -> None:

@@ -1,0 +1,43 @@
+"""Visits many items as fast as possible without blocking the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Callable, Hashable, Iterable
+from typing import Generic, TypeVar
+
+T = TypeVar("T", bound=Hashable)
+
+#: Items per iteration of the event loop. At 2 ms each, the cost of verifying a certificate chain, they take 0.13 s.
+SLICE_SIZE = 64
+
+
+class SlicedScan(Generic[T]):
+    """Calls `visit` for queued items, one slice per iteration of the event loop.
+
+    Unlike `TimeSlices`, it does not slow down under load: use it for urgent work, such as enforcing a revocation.
+    """
+
+    def __init__(self, visit: Callable[[T], None]) -> None:
+        self._visit = visit
+        self._pending: OrderedDict[T, None] = OrderedDict()
+
+    def add(self, items: Iterable[T]) -> None:
+        """Queues items. If the scan was idle, visits the first slice before returning.
+
+        An item that is already queued keeps its place, so frequent calls cannot starve it.
+        """
+        was_idle = not self._pending
+        self._pending.update(dict.fromkeys(items))
+        if was_idle:
+            self._visit_slice()
+
+    def _visit_slice(self) -> None:
+        try:
+            for _ in range(min(SLICE_SIZE, len(self._pending))):
+                item, _ = self._pending.popitem(last=False)
+                self._visit(item)
+        finally:
+            if self._pending:
+                asyncio.get_running_loop().call_soon(self._visit_slice)
