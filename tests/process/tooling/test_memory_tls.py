@@ -68,11 +68,14 @@ async def test_the_handshake_fails(
     case: str, presented_chain: Call, certificate_tree: CertificateTree, tmp_path: Path
 ) -> None:
     valid, foreign = client_of(certificate_tree), client_of(CertificateTree(tmp_path))
-    day = timedelta(days=1)
     tls = {
         "plaintext": None,
         "anonymous": replace(valid, key_pem=None, chain_pem=None),
-        "expired": client_of(certificate_tree, at=certificate_tree.made_at - 2 * day, life=day),
+        "expired": client_of(
+            certificate_tree,
+            at=certificate_tree.made_at - timedelta(minutes=2),
+            life=timedelta(minutes=1),
+        ),
         "foreign client": replace(foreign, roots_pem=valid.roots_pem),
         "foreign server": replace(valid, roots_pem=foreign.roots_pem),
         "wrong name": replace(valid, server_name="other.example"),
