@@ -36,18 +36,30 @@ AGE = timedelta(days=180)
 
 
 class LocalCertificates:
-    """The certificates of a tree of domains. `domains` are pairs (domain, parent), parents first."""
+    """Issues the certificates of a tree of domains.
 
-    def __init__(self, directory: Path, domains: Sequence[tuple[str, str]]) -> None:
+    `domains` are (domain, parent) pairs, parents first; a CA is created for each. `root` is an existing root CA. By
+    default, a new one is created for the first domain.
+    """
+
+    def __init__(
+        self, directory: Path, domains: Sequence[tuple[str, str]], root: Authority | None = None
+    ) -> None:
         self._directory = directory
         made_at = datetime.now(UTC) - AGE
-        self.root = new_root(new_tls_key(), TRUST_DOMAIN, domains[0][0], made_at)
-        self._authorities = _founded(self.root, domains, made_at)
-        for domain, authority in self._authorities.items():
-            self.authority(domain).mkdir(parents=True)
-            write_authority(self.authority(domain), authority.certificates, to_pem(authority.key))
-            known = certificates_to_pem(authority.intermediates)
-            write_file(self.authority_file(domain), known, private=False)
+        self.root = root or new_root(new_tls_key(), TRUST_DOMAIN, domains[0][0], made_at)
+        self._authorities: dict[str, Authority] = {}
+        for authority in _founded(self.root, domains, made_at).values():
+            self.add(authority)
+
+    def add(self, authority: Authority) -> None:
+        """Adds the CA of another domain."""
+        domain = authority.identity.domain
+        self._authorities[domain] = authority
+        self.authority(domain).mkdir(parents=True)
+        write_authority(self.authority(domain), authority.certificates, to_pem(authority.key))
+        known = certificates_to_pem(authority.intermediates)
+        write_file(self.authority_file(domain), known, private=False)
 
     def authority(self, domain: str) -> Path:
         """Directory of a domain's authority, for `souverixctl pki issue --authority`."""
@@ -69,9 +81,13 @@ class LocalCertificates:
         """
         return self._directory / f"known-{domain}.pem"
 
+    def leaf_path(self, domain: str, kind: Kind, name: str) -> Path:
+        """Directory for the certificate of a member of a domain. It need not exist."""
+        return self._directory / f"{kind}-{domain}-{name}"
+
     def leaf(self, domain: str, kind: Kind, name: str) -> Path:
         """Directory with the certificate of a member of a domain. It is issued on the first call."""
-        directory = self._directory / f"{kind}-{domain}-{name}"
+        directory = self.leaf_path(domain, kind, name)
         if not directory.exists():
             self.issue(domain, kind, name)
         return directory
@@ -86,7 +102,7 @@ class LocalCertificates:
         life: timedelta | None = None,
     ) -> Path:
         """Like `leaf`, but always issues a new certificate."""
-        directory = self._directory / f"{kind}-{domain}-{name}"
+        directory = self.leaf_path(domain, kind, name)
         directory.mkdir(exist_ok=True)
         authority, key = self._authorities[domain], new_tls_key()
         servers = ON_LOOPBACK if kind in (Kind.CONTROLLER, Kind.RELAY) else None

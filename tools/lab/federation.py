@@ -1,10 +1,23 @@
 """A whole federation on this machine: etcds, controllers and agents as real processes on loopback.
 
 Used by the demo, the tour, the end-to-end tests and the benchmarks. Files and addresses are in `layout`.
+
+By default, the federation is installed as the documentation describes: `init` creates the root, and all other
+controllers, replicas and nodes join with tokens. Joining needs a running controller, so each member is installed when
+it is first started.
 """
 
 from __future__ import annotations
 
+from tools.lab.waiting import DEADLINE_S
+from tools.lab.layout import OPERATOR, DomainPlan, Setup
+from tools.lab.clients import Clients
+from tools.lab.certificates import TRUST_DOMAIN, LocalCertificates
+from souverix.v1 import enrollment_pb2
+from souverix.trust.files import read_authority
+from souverix.client import Client, Context
+from controller.pki.key_store import KeyStore
+from datetime import UTC, datetime
 import contextlib
 import signal
 import sys
@@ -34,34 +47,162 @@ class LocalFederation(LocalLayout):
     """Creates the files for a tree of domains in a directory, and runs it. Use it as a context manager."""
 
     processes: dict[str, RunningProcess] = field(default_factory=dict)
+    _installed: set[tuple[str, int]] = field(default_factory=set)
 
     def __enter__(self) -> Self:
         self.lay_out()
+        self.install(self.plans[0].domain)
         return self
 
     def __exit__(self, *_: object) -> None:
         self.stop()
 
+    # Installation.
+
+    def install(self, domain: str, replica: int = 1) -> None:
+        """Makes a replica a member of the federation, without starting it. Does nothing if it already is one.
+
+        A new child needs its parent to be running, and an additional replica its own controller. Raises
+        `TimeoutError` otherwise, and `AssertionError` if a command fails.
+        """
+        if (domain, replica) in self._installed:
+            return
+        plan = self.plan(domain)
+        if self.setup is Setup.JOIN:
+            if replica > 1:
+                self._join_replica(domain, replica)
+            elif plan.parent:
+                self._join_child(plan)
+            else:
+                self._init(plan)
+            self._apply_plan(plan, replica)
+        elif plan.parent and replica == 1:
+            with self._ready_client(plan.parent) as parent:
+                parent.call(self.registration(domain))
+        self._installed.add((domain, replica))
+
+    def host_options(self, domain: str, replica: int = 1) -> list[str]:
+        """The options of `init` and `join` that select a replica's addresses and directories."""
+        host = self.host_dir(domain, replica)
+        return [
+            "--host=127.0.0.1",
+            f"--port={self.address(domain, replica).rpartition(':')[2]}",
+            f"--enrollment-port={self.enrollment_address(domain, replica).rpartition(':')[2]}",
+            f"--config-dir={host}",
+            f"--data-root={host}",
+            f"--backup-dir={host / 'backups'}",
+            "--no-start",
+        ]
+
+    def _init(self, plan: DomainPlan) -> None:
+        offline = self.directory / "offline"
+        self._run(
+            f"{plan.domain}/init",
+            *("controller.main", "init", plan.domain, f"--trust-domain={TRUST_DOMAIN}"),
+            *(f"--admin={OPERATOR}", f"--offline-dir={offline}"),
+            *self.host_options(plan.domain),
+            *plan.install_options,
+        )
+        passphrase = (offline / "passphrase").read_bytes().strip()
+        root = read_authority(offline, passphrase, datetime.now(UTC))
+        self._certificates = LocalCertificates(self.directory / "certificates", (), root)
+        self._adopt_ca(plan.domain)
+
+    def _join_child(self, plan: DomainPlan) -> None:
+        domain, name = plan.domain, f"{plan.domain}/join"
+        spec = enrollment_pb2.JoinTokenSpec(
+            kind=enrollment_pb2.ENROLLMENT_KIND_CONTROLLER, name=domain, level=plan.declaration().level
+        )
+        join = ["controller.main", "join", self._create_token(plan.parent, spec)]
+        join += [*self.host_options(domain), *plan.install_options]
+        if plan.air_gapped:
+            request, answer = (self.directory / f"{domain}.{file}" for file in ("request", "answer"))
+            self._run(name, *join, f"--request-out={request}")
+            self._run(name, "souverix.cli.main", "pki", "admit", str(request), f"--out={answer}")
+            join.append(f"--answer={answer}")
+        self._run(name, *join)
+        self._adopt_ca(domain)
+        self._declare(plan)
+
+    def _declare(self, plan: DomainPlan) -> None:
+        """Changes a newly joined domain where its plan differs from the defaults of `join`."""
+        domain, wanted = plan.domain, plan.declaration()
+        with self.client(plan.parent) as parent:
+            joined = parent.call(domain_pb2.GetDomainRequest(name=f"domains/{domain}")).domain
+            record = joined.authority.record
+            if joined.spec.kind != wanted.spec.kind:
+                changed = domain_pb2.Domain(name=joined.name, spec=wanted.spec)
+                parent.call(domain_pb2.UpdateDomainRequest(domain=changed, update_mask={"paths": ["spec.kind"]}))
+            if (record.autonomy, record.sync) != (wanted.autonomy, wanted.sync):
+                parent.call(domain_pb2.ChangeAuthorityRequest(domain=domain, autonomy=wanted.autonomy, sync=wanted.sync))
+            if record.master_of_record != wanted.master_of_record:
+                parent.call(
+                    domain_pb2.TransferAuthorityRequest(
+                        domain=domain,
+                        to_controller=wanted.master_of_record,
+                        force=True,
+                        reason="the domain's controller has not started yet",
+                    )
+                )
+
+    def _join_replica(self, domain: str, replica: int) -> None:
+        spec = enrollment_pb2.JoinTokenSpec(kind=enrollment_pb2.ENROLLMENT_KIND_REPLICA, name=f"r{replica}")
+        token = self._create_token(domain, spec)
+        self._run(f"{domain}/join", "controller.main", "join", token, *self.host_options(domain, replica))
+
+    def _enroll(self, domain: str, kind: Kind, name: str) -> None:
+        """Enrolls a node or relay with a token, unless it already has a certificate."""
+        tls = self.certificates.leaf_path(domain, kind, name)
+        if tls.exists():
+            return
+        spec = enrollment_pb2.JoinTokenSpec(kind=f"ENROLLMENT_KIND_{kind.name}", node=name)
+        self._run(
+            f"enroll/{name}",
+            *("souverix.node.main", "enroll", f"--node={name}", f"--tls={tls}"),
+            f"--token={self._create_token(domain, spec)}",
+            f"--controller={self.enrollment_address(domain, self.wait_for_master(domain))}",
+        )
+
+    def _adopt_ca(self, domain: str) -> None:
+        """Lets the lab issue user certificates with the CA that `init` or `join` has created."""
+        authority = KeyStore(self.data_dir(domain)).authority(datetime.now(UTC))
+        assert authority is not None
+        self.certificates.add(authority)
+
+    def _create_token(self, domain: str, spec: enrollment_pb2.JoinTokenSpec) -> str:
+        with self._ready_client(domain) as client:
+            return client.call(enrollment_pb2.CreateJoinTokenRequest(spec=spec)).full_token
+
+    def _ready_client(self, domain: str) -> Client:
+        self.wait_for_authority(domain, replica=self.wait_for_master(domain))
+        return self.client(domain)
+
+    def _run(self, name: str, module: str, *arguments: str) -> None:
+        """Runs one of our programs to completion. Raises `AssertionError` with its output if it fails."""
+        running = start_process(self.directory, name, [sys.executable, "-P", "-m", module, *arguments])
+        try:
+            code = running.process.wait(2 * START_TIMEOUT_S)
+        finally:
+            running.stop()
+        assert code == 0, f"{name} failed: {running.log_path.read_text()}"
+
     # Processes.
 
-    def start_processes(self) -> None:
-        """Starts every etcd and every replica, without waiting."""
+    def start_all(self) -> None:
+        """Starts every etcd and every replica, and waits until all serve and know their place in the tree.
+
+        An air-gapped domain learns its place only from its first bundle.
+        """
         for plan in self.plans:
             self.start_etcd(plan.domain)
         for plan in self.plans:
             for replica in range(1, plan.replicas + 1):
                 self.start_controller(plan.domain, replica)
-
-    def start_all(self) -> None:
-        """Starts every etcd and every replica, and waits until all serve and know their place in the tree."""
-        self.start_processes()
         for plan in self.plans:
             self.wait_for_master(plan.domain)
-        for plan in self.plans:
-            self.wait_for_authority(plan.domain)
-            for replica in range(2, plan.replicas + 1):
-                answers = partial(self.status, plan.domain, replica)
-                wait_until(answers, f"replica {replica} of {plan.domain} answers")
+            if not plan.air_gapped:
+                for replica in range(1, plan.replicas + 1):
+                    self.wait_for_authority(plan.domain, replica=replica)
 
     def start_etcd(self, domain: str) -> RunningProcess | None:
         """Starts a domain's etcd. Returns None if the domain does not use one, or others start it."""
@@ -81,23 +222,11 @@ class LocalFederation(LocalLayout):
         ]
         return self._start(f"{domain}/etcd", command)
 
-    def start_controller(
-        self,
-        domain: str,
-        replica: int = 1,
-        module: str = "controller.main",
-        python: str = sys.executable,
-    ) -> RunningProcess:
-        """Starts one replica. `module` runs instead of the controller. `python` can be that of another build."""
-        command = [
-            python,
-            "-P",
-            "-m",
-            module,
-            "run",
-            "--config",
-            str(self.config_path(domain, replica)),
-        ]
+    def start_controller(self, domain: str, replica: int = 1, module: str = "controller.main") -> RunningProcess:
+        """Starts one replica, and installs it first if necessary. `module` runs instead of the controller."""
+        self.install(domain, replica)
+        config = self.config_path(domain, replica)
+        command = [sys.executable, "-P", "-m", module, "run", "--config", str(config)]
         return self._start(f"{domain}/r{replica}", command, allocator_environment())
 
     def start_agent(
@@ -179,10 +308,11 @@ class LocalFederation(LocalLayout):
             str(self.directory / f"agents-{domain}"),
             "--seed",
             str(seed),
-            *self._tls_option(domain, Kind.RELAY, "simulator"),
-            *(["--authority", str(self.certificates.authority(domain))] if self.secured else []),
             *options,
         ]
+        if self.secured:
+            command += ["--tls", str(self.certificates.leaf(domain, Kind.RELAY, "simulator"))]
+            command += ["--authority", str(self.certificates.authority(domain))]
         return self._start(f"agents/{domain}", command)
 
     def start_program(self, name: str, command: Sequence[str]) -> RunningProcess:
@@ -192,6 +322,8 @@ class LocalFederation(LocalLayout):
     def _tls_option(self, domain: str, kind: Kind, name: str) -> list[str]:
         if not self.secured:
             return []
+        if self.setup is Setup.JOIN:
+            self._enroll(domain, kind, name)
         return ["--tls", str(self.certificates.leaf(domain, kind, name))]
 
     def _start(
@@ -217,11 +349,35 @@ class LocalFederation(LocalLayout):
 
     # Requests.
 
-    def client_tls(self, domain: str, user: str = "operator") -> ClientTls | None:
+    def context(self, domain: str, user: str = OPERATOR, of: str = "") -> Context:
+        """Returns the client settings of a user for a domain's controller.
+
+        `of` is the domain whose CA issues the user's certificate. The default is the root, or the domain itself if it
+        is air-gapped.
+        """
+        of = of or (domain if self.plan(domain).air_gapped else self.plans[0].domain)
+        return Context(
+            server=self.server(domain),
+            principal=f"user:{user}",
+            tls=str(self.certificates.leaf(of, Kind.USER, user)) if self.secured else "",
+            timeout_s=DEADLINE_S,
+            retry_for_s=DEADLINE_S,
+        )
+
+    def client(self, domain: str, user: str = OPERATOR, of: str = "") -> Client:
+        """Returns a client that finds the leader and retries. The parameters are those of `context`."""
+        return Client(self.context(domain, user, of))
+
+    def clients(self, domain: str, replica: int = 1) -> Clients:
+        """Returns the root operator's stubs for one replica. They do not retry."""
+        tls = self.certificates.client_tls(domain, of=self.plans[0].domain) if self.secured else None
+        return Clients(self.address(domain, replica), tls)
+
+    def client_tls(self, domain: str, user: str = OPERATOR) -> ClientTls | None:
         """TLS settings of a domain's own user for its controller; None if the federation uses no TLS."""
         return self.certificates.client_tls(domain, user) if self.secured else None
 
-    def channel(self, domain: str, replica: int = 1, user: str = "operator") -> grpc.Channel:
+    def channel(self, domain: str, replica: int = 1, user: str = OPERATOR) -> grpc.Channel:
         """A channel to a replica, for a user of its domain."""
         return open_blocking_channel(
             self.address(domain, replica), (), self.client_tls(domain, user)
@@ -246,22 +402,17 @@ class LocalFederation(LocalLayout):
             time.sleep(0.05)
         raise TimeoutError(f"no replica of {domain} became master; {self.last_lines(domain)}")
 
-    def wait_for_authority(self, domain: str, timeout_s: float = START_TIMEOUT_S) -> None:
+    def wait_for_authority(self, domain: str, timeout_s: float = START_TIMEOUT_S, replica: int = 1) -> None:
         """Waits until a domain's controller knows its own place in the tree. Raises `TimeoutError`."""
         deadline = time.monotonic() + timeout_s
         while time.monotonic() < deadline:
-            if self._knows_authority(domain, replica=1):
+            if self._knows_authority(domain, replica):
                 return
             time.sleep(0.05)
         raise TimeoutError(f"{domain} did not learn its authority; {self.last_lines(domain)}")
 
-    def wait_for_child(self, domain: str) -> None:
-        """Waits until a domain's parent has declared it, which it does after its start. Raises `AssertionError`."""
-        parent = self.plan(domain).parent
-        wait_until(lambda: self._knows_authority(parent, 1, of=domain), f"{domain} at {parent}")
-
-    def _knows_authority(self, domain: str, replica: int, of: str = "") -> bool:
-        request = domain_pb2.GetDomainRequest(name=f"domains/{of or domain}")
+    def _knows_authority(self, domain: str, replica: int) -> bool:
+        request = domain_pb2.GetDomainRequest(name=f"domains/{domain}")
         with contextlib.suppress(grpc.RpcError), self.channel(domain, replica) as channel:
             domains = domain_pb2_grpc.DomainServiceStub(channel)
             return bool(domains.GetDomain(request, timeout=2).domain.authority.term_path)

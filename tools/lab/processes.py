@@ -34,7 +34,7 @@ STOP_TIMEOUT_S = 10.0
 #: could take a port between its choice and its use. So could another process that chooses ports. Therefore each process
 #: has its own share of the ports, as long as there are enough shares.
 PORT_SPAN = 10_000
-PORT_SHARES = 16
+PORT_SHARES = 32
 MAX_PORT_ATTEMPTS = 100
 
 #: Start of the range for outgoing connections if the system does not tell it (Linux's default).
@@ -144,25 +144,25 @@ def free_port(taken: Collection[int]) -> int:
 @functools.cache
 def _ports() -> Iterator[int]:
     """The ports of this process's share, in a cycle that starts at a random one."""
-    size = PORT_SPAN // PORT_SHARES
-    first = _first_outgoing_port() - PORT_SPAN + _port_share() * size
-    begin = random.randrange(size)
-    return itertools.cycle(first + (begin + number) % size for number in range(size))
+    ports = _claim_share()
+    begin = random.randrange(len(ports))
+    return itertools.cycle([*ports[begin:], *ports[:begin]])
 
 
-def _port_share() -> int:
-    """This process's share of the ports, locked until it ends. If all are locked, it uses a random one."""
-    for share in range(PORT_SHARES):
-        path = Path(tempfile.gettempdir()) / f"souverix-ports-{share}"
-        with contextlib.suppress(PermissionError):
-            descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-            try:
-                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
-                os.close(descriptor)
-            else:
-                return share
-    return random.randrange(PORT_SHARES)
+def _claim_share() -> range:
+    """Claims a share of the ports until this process exits. If all are taken, returns a random one.
+
+    The lock is a socket bound to the share's first port. Unlike a lock file, it also excludes processes that run as
+    another user or with another temporary directory.
+    """
+    size, first = PORT_SPAN // PORT_SHARES, _first_outgoing_port() - PORT_SPAN
+    shares = [range(first + n * size, first + (n + 1) * size) for n in range(PORT_SHARES)]
+    for share in shares:
+        with contextlib.suppress(OSError), socket.socket() as lock:
+            lock.bind(("127.0.0.1", share[0]))
+            lock.detach()
+            return share[1:]
+    return random.choice(shares)[1:]
 
 
 def _first_outgoing_port() -> int:

@@ -1,4 +1,4 @@
-"""Waits for a condition, with a deadline: `until` in a coroutine, `wait_until` elsewhere."""
+"""Polling with a deadline: `eventually` retries assertions; `wait_until` and `until` wait for a condition."""
 
 from __future__ import annotations
 
@@ -43,6 +43,31 @@ def wait_until(condition: Callable[[], T], what: str, timeout_s: float = DEADLIN
     while not (result := condition()):
         time.sleep(next(pauses_s))
     return result
+
+
+def eventually(check: Callable[[], T], timeout_s: float = DEADLINE_S) -> T:
+    """Calls `check` until it raises no `AssertionError`, and returns its result.
+
+    Put everything that must hold into `check`, instead of waiting for one fact and then asserting another. Used as a
+    decorator, this runs the function immediately:
+
+        @eventually
+        def _() -> None:
+            assert versions() == {"3.0"}
+            assert outages()
+
+    Raises the last `AssertionError` after `timeout_s`, and any other error at once.
+    """
+    pauses_s = _pauses_s("the assertion", timeout_s)
+    while True:
+        try:
+            return check()
+        except AssertionError as failure:
+            try:
+                time.sleep(next(pauses_s))
+            except AssertionError as timeout:
+                failure.add_note(str(timeout))
+                raise failure from None
 
 
 def _pauses_s(what: str, timeout_s: float) -> Iterator[float]:
