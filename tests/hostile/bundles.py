@@ -25,8 +25,8 @@ from souverix.v1 import controller_pb2, node_pb2
 from tests.hostile.zone import TIMEOUT_S, exported, key_of
 from tools.benchmarks.cut_off_zone import REGION, ZONE, plans, region_from_before
 from tools.benchmarks.resident import resident_mib
-from tools.lab.clients import STEADY_LEASE_TTL_S
 from tools.lab.federation import LocalFederation
+from tools.lab.layout import Setup
 from tools.lab.stubs import Stub
 
 PIECE_BYTES = 1024 * 1024
@@ -42,7 +42,7 @@ BOMB_BYTES = 256 * 1024 * 1024
 def bundles(directory: Path) -> Iterator[Bundles]:
     """Runs a region, and makes a bundle of its zone."""
     with LocalFederation(
-        directory / "federation", plans("manual"), lease_ttl_s=STEADY_LEASE_TTL_S
+        directory / "federation", plans("manual"), setup=Setup.PLAINTEXT
     ) as federation:
         genuine = exported(federation)
         with (

@@ -44,7 +44,7 @@ from souverix.v1 import enrollment_pb2
 from tests.hostile.here import InProcess
 from tests.hostile.mutations import mutated
 from tools.lab.federation import LocalFederation
-from tools.lab.layout import DomainPlan
+from tools.lab.layout import DomainPlan, Setup
 
 T = TypeVar("T")
 
@@ -242,7 +242,7 @@ def newcomers(directory: Path) -> Iterator[_Newcomers]:
     """Runs the controller of a root domain that enrolls machines."""
     plan = DomainPlan(DOMAIN, kind="global", level="global", log="sqlite")
     layout = LocalFederation(
-        directory / "federation", [plan], secured=True, admins=["user:operator"], enrolling=[DOMAIN]
+        directory / "federation", [plan], setup=Setup.OFFLINE_CA, enrolling=[DOMAIN]
     )
     layout.lay_out()
     thread = _Thread()

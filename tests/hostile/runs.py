@@ -37,6 +37,7 @@ from tests.hostile.zone import exported, key_of
 from tools.benchmarks.cut_off_zone import REGION, ZONE, plans, region_from_before
 from tools.benchmarks.resident import resident_mib
 from tools.lab.federation import LocalFederation
+from tools.lab.layout import Setup
 
 #: Number of runs with only one damaged field. Damaged bytes mostly make the whole message invalid.
 FIELDS_SPOILED = 600
@@ -48,7 +49,9 @@ READ_BYTES = 1024 * 1024
 @contextmanager
 def runs(directory: Path) -> Iterator[Runs]:
     """Reads the log of a region, and the zone's runs that follow."""
-    with LocalFederation(directory / "federation", plans("manual")) as federation:
+    with LocalFederation(
+        directory / "federation", plans("manual"), setup=Setup.PLAINTEXT
+    ) as federation:
         genuine = exported(federation)
         with region_from_before(federation):
             commits = asyncio.run(_log_of(federation))

@@ -1,4 +1,4 @@
-"""Runs the real `souverixctl`, as a user does."""
+"""Runs the real `souverixctl` and `souverix-controller`, as a user does."""
 
 from __future__ import annotations
 
@@ -7,9 +7,13 @@ import os
 import subprocess
 import sys
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 from tests import forked_programs
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import OPERATOR
+from tools.lab.waiting import DEADLINE_S
 
 
 @dataclass
@@ -33,20 +37,39 @@ class Ctl:
         self.server = server
         self._more = environment
 
-    def __call__(self, *arguments: str, code: int = 0) -> Printed:
+    @classmethod
+    def at(
+        cls,
+        federation: LocalFederation,
+        domain: str,
+        user: str = OPERATOR,
+        of: str = "",
+        **environment: str,
+    ) -> Ctl:
+        """Returns the program as a user runs it against a domain. See `LocalFederation.context`."""
+        context = federation.context(domain, user, of)
+        defaults = {
+            "SOUVERIX_PRINCIPAL": context.principal,
+            "SOUVERIX_TIMEOUT": f"{DEADLINE_S:.0f}s",
+        }
+        if context.tls:
+            defaults["SOUVERIX_TLS"] = context.tls
+        return cls(context.server, **defaults | environment)
+
+    def __call__(self, *arguments: str | Path, code: int = 0) -> Printed:
         """Runs the program. It must end with this exit code."""
         printed = self.run(*arguments)
         assert printed.code == code, printed
         return printed
 
-    def run(self, *arguments: str) -> Printed:
+    def run(self, *arguments: str | Path) -> Printed:
         """One run, however it ends."""
         finished = forked_programs.run(self._command(*arguments), self._environment())
         printed = Printed(finished.returncode, finished.stdout, finished.stderr)
         assert "Traceback" not in printed.err, printed
         return printed
 
-    def start(self, *arguments: str) -> subprocess.Popen[str]:
+    def start(self, *arguments: str | Path) -> subprocess.Popen[str]:
         """Starts the program without waiting for its end, for example for a watch."""
         return subprocess.Popen(
             self._command(*arguments),
@@ -57,8 +80,8 @@ class Ctl:
             text=True,
         )
 
-    def _command(self, *arguments: str) -> list[str]:
-        return [sys.executable, "-m", "souverix.cli.main", *arguments]
+    def _command(self, *arguments: str | Path) -> list[str]:
+        return [sys.executable, "-m", "souverix.cli.main", *map(str, arguments)]
 
     def _environment(self) -> dict[str, str]:
         kept = {name: os.environ[name] for name in ("PATH", "HOME") if name in os.environ}
@@ -68,3 +91,10 @@ class Ctl:
             "COLUMNS": "200",
             **self._more,
         }
+
+
+def run_controller(*arguments: str | Path, code: int = 0) -> Printed:
+    """Runs a `souverix-controller` command, which must end with this exit code."""
+    ran = forked_programs.run([sys.executable, "-m", "controller.main", *arguments])
+    assert ran.returncode == code, ran
+    return Printed(ran.returncode, ran.stdout, ran.stderr)

@@ -25,7 +25,9 @@ class PolicyLoad:
         self.unexpected: list[grpc.RpcError] = []
         self._domain = domain
         self._stop = threading.Event()
-        self._clients = [Clients(address) for address in federation.addresses(domain)]
+        self._clients = [
+            federation.clients(domain, n + 1) for n in range(federation.plan(domain).replicas)
+        ]
         self._thread = threading.Thread(target=self._run)
 
     def __enter__(self) -> PolicyLoad:

@@ -30,13 +30,17 @@ from controller.pki.signing import Ed25519Signer
 from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc
 from souverix.internal.v1 import event_pb2
 from souverix.node.work.event_socket import send_event
+from souverix.trust.channels import ClientTls
+from souverix.trust.files import TrustFiles
+from souverix.trust.identity import Kind
 from souverix.v1 import command_pb2, node_pb2, observation_pb2
 from tests import forked_programs
+from tools.lab.channels import open_blocking_channel
 from tools.lab.clients import PRINCIPAL, STEADY_LEASE_TTL_S, Clients
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.link_proxy import LinkProxy
-from tools.lab.waiting import DEADLINE_S, wait_until
+from tools.lab.waiting import DEADLINE_S, eventually, wait_until
 
 TOP = "region-a"
 #: Its controller has two replicas.
@@ -126,11 +130,13 @@ class Fleet:
 
     def wait_for(self, command: str, state: command_pb2.DeliveryState) -> command_pb2.Delivery:
         """Waits until a command is in a state."""
-        wait_until(
-            lambda: self.delivery(command).state == state,
-            f"{command} {State.Name(state)}, which was {self.delivery(command)}",
-        )
-        return self.delivery(command)
+
+        def check() -> command_pb2.Delivery:
+            delivery = self.delivery(command)
+            assert State.Name(delivery.state) == State.Name(state), delivery
+            return delivery
+
+        return eventually(check)
 
     def reports(self) -> dict[int, list[int]]:
         """Lane -> numbers of the node's reports in the order in which they stand in the log of the top."""
@@ -154,12 +160,11 @@ def fleet(tmp_path_factory: pytest.TempPathFactory, etcd_binary: Path) -> Iterat
         DomainPlan(ZONE, TOP, replicas=2),
         DomainPlan(STRICT_ZONE, TOP, log="sqlite"),
     ]
-    federation = LocalFederation(
-        tmp_path_factory.mktemp("federation"), plans, lease_ttl_s=STEADY_LEASE_TTL_S
-    )
-    with federation, Clients(federation.address(TOP)) as top:
-        strict = federation.config_path(STRICT_ZONE)
-        strict.write_text(strict.read_text().replace('"open"', '"known"'))
+    federation = LocalFederation(tmp_path_factory.mktemp("federation"), plans)
+    with federation, federation.clients(TOP) as top:
+        federation.configure(STRICT_ZONE, 'agents.enrollment = "known"')
+        # The last test waits for this lease to expire.
+        federation.configure(ZONE, f"log.lease_ttl_s = {STEADY_LEASE_TTL_S}")
         federation.start_etcd(ZONE)
         for domain, replica in ((TOP, 1), (ZONE, 1), (STRICT_ZONE, 1)):
             federation.start_controller(domain, replica)
@@ -355,13 +360,13 @@ def test_an_agent_restarts_by_command_and_collects_logs(fleet: Fleet, tmp_path: 
 
 def test_a_second_agent_of_the_same_node_is_refused(fleet: Fleet) -> None:
     fleet.wait_for(fleet.issue(), State.DELIVERY_STATE_SUCCEEDED)
-    goodbye = _greet(fleet.federation.address(ZONE), NODE)
+    goodbye = _greet(fleet.federation, ZONE, NODE)
     assert goodbye.reason == nodelink_pb2.LINK_END_IDENTITY
     assert NODE in goodbye.message
     fleet.wait_for(fleet.issue(), State.DELIVERY_STATE_SUCCEEDED)
 
 
-def _greet(address: str, node: str) -> nodelink_pb2.LinkGoodbye:
+def _greet(federation: LocalFederation, domain: str, node: str) -> nodelink_pb2.LinkGoodbye:
     """Greets as an agent; the goodbye that follows at once."""
     hello = nodelink_pb2.AgentHello(
         node=node,
@@ -371,7 +376,9 @@ def _greet(address: str, node: str) -> nodelink_pb2.LinkGoodbye:
         public_key=Ed25519Signer.generate().public_key,
         run=uuid.uuid4().hex,
     )
-    with grpc.insecure_channel(address) as channel:
+    own = TrustFiles.in_directory(federation.certificates.leaf(domain, Kind.NODE, node)).read()
+    tls = ClientTls.of(own, own.controller_name())
+    with open_blocking_channel(federation.address(domain), (), tls) as channel:
         stub = nodelink_pb2_grpc.NodeLinkServiceStub(channel)
         request = nodelink_pb2.ConnectRequest(hello=hello)
         [answer] = stub.Connect(iter([request]), timeout=DEADLINE_S)
@@ -394,7 +401,7 @@ def test_commands_to_an_absent_node_expire_or_are_cancelled_unsent(fleet: Fleet)
 
 
 def test_where_enrollment_is_not_open_only_known_nodes_are_welcome(fleet: Fleet) -> None:
-    goodbye = _greet(fleet.federation.address(STRICT_ZONE), "host-2")
+    goodbye = _greet(fleet.federation, STRICT_ZONE, "host-2")
     assert goodbye.reason == nodelink_pb2.LINK_END_UNKNOWN_NODE
     assert "enrollment is not open" in goodbye.message
     fleet.federation.start_agent(STRICT_ZONE, "host-2")

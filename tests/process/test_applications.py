@@ -10,9 +10,8 @@ import pytest
 from tests.forked_programs import CONSTANTS
 from tests.process.updated_nodes import TOP, Node, Site, new_site
 from tests.tar_releases import application
-from tools.lab.clients import STEADY_LEASE_TTL_S
 from tools.lab.federation import LocalFederation
-from tools.lab.waiting import wait_until
+from tools.lab.waiting import eventually, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
 
@@ -27,7 +26,7 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
     allowed = (
         f"[applications]\nupdaters = ['files']\ndirectory = '{tmp_path}/open'\nhealthy_s = 0.1"
     )
-    with LocalFederation(tmp_path, [TOP], lease_ttl_s=STEADY_LEASE_TTL_S) as federation:
+    with LocalFederation(tmp_path, [TOP]) as federation:
         federation.start_all()
         with new_site(federation, "site") as site:
             for name, settings in (("open", allowed), ("shut", "")):
@@ -72,8 +71,11 @@ def test_a_component_is_added_and_removed_in_each_way(site: Site) -> None:
     assert (program.exists(), data.exists()) == (True, True)
 
     site.ctl("set", "desired-state", "open", "--updater", "web=purged")
-    wait_until(lambda: "DRIFT_STATE_IN_SPEC" in drift("open"), "the purge")
-    assert not program.parent.exists()
+
+    @eventually
+    def _() -> None:
+        assert "DRIFT_STATE_IN_SPEC" in drift("open")
+        assert not program.parent.exists()
 
     addition = site.roll_out("add", *ADD)
     addition.reaches("COMPLETED", succeeded=1, skipped=1)

@@ -9,7 +9,6 @@ from pathlib import Path
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from souverix.trust.identity import Kind
 from souverix.trust.keys import to_pem
 from tests.process.ctl import Ctl
 from tools.lab import boot
@@ -54,18 +53,9 @@ def test_a_signed_kernel_is_verified_through_a_relay_and_a_changed_log_is_report
     log = files / "boot.log"
     boot.main([str(tpm.path), str(files)])
     plans = [DomainPlan(ROOT, log="sqlite")]
-    with LocalFederation(
-        tmp_path / "federation",
-        plans,
-        secured=True,
-        enrolling=[ROOT],
-        admins=["user:operator"],
-        lease_ttl_s=60.0,
-        heartbeat_interval_s=20.0,
-    ) as federation:
+    with LocalFederation(tmp_path / "federation", plans) as federation:
         federation.start_all()
-        tls = federation.certificates.leaf(ROOT, Kind.USER, "operator")
-        ctl = Ctl(federation.server(ROOT), SOUVERIX_TLS=str(tls))
+        ctl = Ctl.at(federation, ROOT)
         federation.start_relay(ROOT, "mast")
         relay = federation.relay_address("mast")
         start_tpm_agent(federation, ROOT, NODE, tpm, "--boot-log", str(log), server=relay)

@@ -19,7 +19,7 @@ from tests import forked_programs
 from tests.processes import free_port
 from tests.unit.console.settings_files import write_settings
 from tools.lab.federation import LocalFederation
-from tools.lab.layout import DomainPlan
+from tools.lab.layout import DomainPlan, Setup
 
 pytestmark = pytest.mark.usefixtures("outside")
 
@@ -42,10 +42,8 @@ importlib.import_module(sys.argv.pop(1)).main()
 @pytest.fixture
 def federation(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[LocalFederation]:
     plans = [DomainPlan(ROOT, kind="global", level="global", log="sqlite")]
-    enrolling = getattr(request, "param", [])
-    with LocalFederation(
-        tmp_path / "federation", plans, secured=True, admins=["user:operator"], enrolling=enrolling
-    ) as laid_out:
+    setup = getattr(request, "param", Setup.JOIN)
+    with LocalFederation(tmp_path / "federation", plans, setup=setup) as laid_out:
         yield laid_out
 
 
@@ -77,7 +75,7 @@ def test_a_controller_without_its_address_is_started_again(
     assert f"listen.address {host}:7443 cannot be bound" in said
 
 
-@pytest.mark.parametrize("federation", [[], [ROOT]], ids=["trusts", "issues"], indirect=True)
+@pytest.mark.parametrize("federation", [Setup.JOIN, Setup.OFFLINE_CA], indirect=True)
 def test_a_controller_with_a_clock_of_1970_is_started_again(federation: LocalFederation) -> None:
     code, said = ended_in_1970("controller.main", "run", "--config", federation.config_path(ROOT))
     assert code == EXIT_NOT_NOW
@@ -134,7 +132,6 @@ def test_a_relay_without_its_address_is_started_again(
     assert "listen 203.0.113.7:7600 cannot be bound" in said
 
 
-@pytest.mark.parametrize("federation", [[ROOT]], ids=["issues"], indirect=True)
 def test_a_machine_with_a_wrong_clock_tries_to_enroll_again(
     federation: LocalFederation, tmp_path: Path
 ) -> None:

@@ -16,7 +16,7 @@ from controller.main import EXIT_CONFIG
 from souverix.trust.identity import Kind
 from tests import forked_programs
 from tools.lab.federation import LocalFederation
-from tools.lab.layout import DomainPlan
+from tools.lab.layout import DomainPlan, Setup
 
 ROOT, ZONE = "global", "zone-1"
 TREE = [
@@ -31,7 +31,9 @@ def federation() -> Iterator[LocalFederation]:
     """It is in a directory that other users can reach, unlike `tmp_path`."""
     with (
         tempfile.TemporaryDirectory() as directory,
-        LocalFederation(Path(directory), TREE, secured=True, enrolling=[ROOT]) as laid_out,
+        LocalFederation(
+            Path(directory), TREE, setup=Setup.OFFLINE_CA, enrolling=[ROOT]
+        ) as laid_out,
     ):
         yield laid_out
 
@@ -88,7 +90,7 @@ def test_it_changes_nothing_and_compares_with_the_log(federation: LocalFederatio
 
     process = federation.start_controller(ROOT)
     federation.wait_for_master(ROOT)
-    federation.wait_for_child(ZONE)
+    federation.install(ZONE)
     assert controller(federation).returncode == 0
     process.stop()
     before = files_in(federation.directory)

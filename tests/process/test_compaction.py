@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from souverix.v1 import audit_pb2, controller_pb2, policy_pb2
-from tools.lab.clients import PRINCIPAL, STEADY_LEASE_TTL_S, Clients
+from tools.lab.clients import PRINCIPAL, Clients
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
-from tools.lab.waiting import DEADLINE_S, wait_until
+from tools.lab.waiting import DEADLINE_S, eventually, wait_until
 
 TOP, CHILD = "global", "region-a"
 POLICIES = 200
@@ -27,7 +27,7 @@ def federation(tmp_path: Path, etcd_binary: Path) -> Iterator[LocalFederation]:
         DomainPlan(TOP, kind="global", level="global", log="embedded", log_budget_mib=1),
         DomainPlan(CHILD, parent=TOP, kind="region", level="regional", log="sqlite"),
     ]
-    with LocalFederation(tmp_path, plans, lease_ttl_s=STEADY_LEASE_TTL_S) as running:
+    with LocalFederation(tmp_path, plans) as running:
         running.start_controller(TOP)
         running.wait_for_master(TOP)
         yield running
@@ -64,21 +64,23 @@ def assert_whole(client: Clients) -> None:
 def test_compacted_and_killed_controller_gives_everything_back(
     federation: LocalFederation,
 ) -> None:
-    with Clients(federation.address(TOP)) as client:
+    with federation.clients(TOP) as client:
         write(client)
         wait_until(lambda: storage(client).start_offset > POLICIES / 2, "a compacted log")
     federation.processes[f"{TOP}/r1"].kill()
     federation.start_controller(TOP)
     federation.wait_for_master(TOP)
-    with Clients(federation.address(TOP)) as client:
+    with federation.clients(TOP) as client:
         assert_whole(client)
-        wait_until(lambda: storage(client).start_offset > POLICIES / 2, "a look at the disk")
-        held = storage(client)
-        assert held.archived_offset >= held.start_offset
-        assert held.archive_bytes > POLICIES * POLICY_BYTES / 4
+
+        @eventually
+        def _() -> None:
+            held = storage(client)
+            assert held.archived_offset >= held.start_offset > POLICIES / 2
+            assert held.archive_bytes > POLICIES * POLICY_BYTES / 4
 
     federation.start_controller(CHILD)
-    with Clients(federation.address(CHILD)) as late:
+    with federation.clients(CHILD) as late:
         federation.wait_for_master(CHILD)
         for number in (0, POLICIES // 2, POLICIES - 1):
             late.wait_for_policy(TOP, f"p{number}", f"v{number}")

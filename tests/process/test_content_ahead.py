@@ -68,14 +68,14 @@ def test_content_comes_before_the_wave_and_before_the_window(tmp_path: Path) -> 
     ]
     with LocalFederation(tmp_path, plans) as federation:
         federation.start_all()
-        top, zone = Ctl(federation.server(TOP)), Ctl(federation.server(ZONE))
+        top, zone = Ctl.at(federation, TOP), Ctl.at(federation, ZONE)
         for node in NODES:
             start_agent(federation, node)
         later = (datetime.now(UTC).hour + 6) % 24
         closed = ("--maintenance-window", f"{later:02}:00-{later:02}:59")
         zone("set", "domain", ZONE, *closed, "--drift-correction", "correct")
         one, two = offer(top, tmp_path, "1"), offer(top, tmp_path, "2")
-        listing = ("get", "nodes", "--subtree", "-o", "json")
+        listing = ("get", "nodes", "--subtree", "--filter", "phase = ACTIVE", "-o", "json")
         wait_until(lambda: len(top(*listing).json.get("nodes", [])) == len(NODES), "all nodes")
 
         waves = ("--filter", "id != corrected", "--wave", "canary: id = canary")

@@ -23,9 +23,7 @@ def federation_in(directory: Path, root_log: str, replicas: int) -> LocalFederat
         DomainPlan(ROOT, kind="global", level="global", log=root_log, replicas=replicas),
         DomainPlan(ZONE, ROOT, log="sqlite"),
     ]
-    return LocalFederation(
-        directory, plans, secured=True, admins=["user:operator"], lease_ttl_s=STEADY_LEASE_TTL_S
-    )
+    return LocalFederation(directory, plans)
 
 
 def ctl_at(federation: LocalFederation, domain: str, server: str, **environment: str) -> Ctl:
@@ -72,6 +70,7 @@ def test_every_program_goes_through_a_proxy(
 
 def test_programs_follow_a_standbys_hint_and_pass_a_frozen_master(tmp_path: Path) -> None:
     with federation_in(tmp_path, "etcd", 2) as federation:
+        federation.configure(ROOT, f"log.lease_ttl_s = {STEADY_LEASE_TTL_S}")
         federation.start_etcd(ROOT)
         frozen = federation.start_controller(ROOT, 1)
         federation.wait_for_master(ROOT)
@@ -79,9 +78,7 @@ def test_programs_follow_a_standbys_hint_and_pass_a_frozen_master(tmp_path: Path
         master, standby = federation.addresses(ROOT)
         wait_until(lambda: federation.status(ROOT, 2), "the standby")
 
-        config = federation.config_path(ZONE)
-        config.write_text(config.read_text().replace(f'"{master}", ', ""))
-        assert master not in config.read_text()
+        federation.parent_addresses[f"{ZONE}-control"] = [standby]
         federation.start_controller(ZONE)
         federation.start_agent(ROOT, "n1", server=standby)
         wait_until(lambda: is_linked(ctl_at(federation, ROOT, master)), "links by the hint")
@@ -89,6 +86,7 @@ def test_programs_follow_a_standbys_hint_and_pass_a_frozen_master(tmp_path: Path
             "create", "policy", f"{ROOT}/p1", "--target-version", "2.0.0"
         )
 
+        federation.enroll(ROOT, Kind.NODE, "n2")
         frozen.pause()
         try:
             federation.start_agent(ROOT, "n2")

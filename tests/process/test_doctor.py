@@ -19,10 +19,9 @@ from souverix.trust.identity import Kind
 from tests import forked_programs
 from tests.processes import free_port
 from tools.lab.certificates import LocalCertificates
-from tools.lab.clients import STEADY_LEASE_TTL_S
 from tools.lab.federation import LocalFederation
 from tools.lab.http_proxy import HttpProxy
-from tools.lab.layout import DomainPlan
+from tools.lab.layout import DomainPlan, Setup
 from tools.lab.link_proxy import LinkProxy
 from tools.lab.waiting import wait_until
 
@@ -99,19 +98,17 @@ class Site:
         wait_until(lambda: text in log.read_text(), f"{text!r} in the log of {process}")
 
 
+#: Only the CAs of this setup are old enough to issue certificates that have expired.
+with_old_ca = pytest.mark.parametrize("site", [Setup.OFFLINE_CA], indirect=True)
+
+
 @pytest.fixture(scope="module")
-def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+def site(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Site]:
+    setup = getattr(request, "param", Setup.JOIN)
     directory = tmp_path_factory.mktemp("doctor")
-    # The agent must not lose its link because it or its controller stands still for 3 s.
-    with LocalFederation(
-        directory,
-        TREE,
-        lease_ttl_s=STEADY_LEASE_TTL_S,
-        heartbeat_interval_s=2.5,
-        secured=True,
-        admins=["user:operator"],
-        enrolling=[ZONE],
-    ) as federation:
+    with LocalFederation(directory, TREE, setup=setup, enrolling=[ZONE]) as federation:
         federation.start_all()
         federation.start_agent(ZONE, "edge-1")
         made = Site(federation)
@@ -129,6 +126,7 @@ def behind_firewall() -> Iterator[str]:
         yield f"127.0.0.1:{listener.getsockname()[1]}"
 
 
+@with_old_ca
 def test_each_thing_that_is_broken_is_named_with_a_cure(site: Site, tmp_path: Path) -> None:
     federation, certificates = site.federation, site.federation.certificates
     port, closed = site.address.rpartition(":")[2], f"127.0.0.1:{free_port()}"
@@ -188,6 +186,7 @@ def test_each_thing_that_is_broken_is_named_with_a_cure(site: Site, tmp_path: Pa
     named(site.person("bob"), "identity", "revoked", "new certificate")
 
 
+@pytest.mark.parametrize("site", [Setup.OFFLINE_CA, Setup.JOIN], indirect=True)
 def test_a_healthy_site_passes_every_step_and_is_not_disturbed(site: Site) -> None:
     steps = {
         (step, "ok") for step in ("settings", "name", "route", "tls", "clock", "identity", "role")
@@ -246,6 +245,7 @@ def test_a_node_between_two_visits_is_in_order(site: Site) -> None:
     assert "between two visits" in report["findings"][-1]["message"]
 
 
+@with_old_ca
 def test_programs_name_their_expired_certificate(site: Site) -> None:
     federation, expired = site.federation, "our certificate expired at"
     for kind, name in ((Kind.NODE, "late"), (Kind.RELAY, "late-relay"), (Kind.USER, "dave")):

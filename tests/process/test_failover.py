@@ -10,6 +10,7 @@ from pathlib import Path
 import grpc
 import pytest
 
+from controller.config.sections import AgentsSection
 from souverix.v1 import command_pb2, controller_pb2, node_pb2
 from tests.process.policy_load import PolicyLoad, all_policies
 from tools.lab.clients import PRINCIPAL, STEADY_LEASE_TTL_S, Clients, reason_of
@@ -26,7 +27,13 @@ def federation(tmp_path: Path, etcd_binary: Path) -> Iterator[LocalFederation]:
         DomainPlan("global", kind="global", level="global", log="sqlite"),
         DomainPlan(DOMAIN, "global", kind="region", level="regional", replicas=2),
     ]
-    with LocalFederation(tmp_path, plans, lease_ttl_s=STEADY_LEASE_TTL_S) as running:
+    # These tests wait for a lease to expire, and for an agent to give up on a paused leader.
+    with LocalFederation(
+        tmp_path,
+        plans,
+        lease_ttl_s=STEADY_LEASE_TTL_S,
+        heartbeat_interval_s=AgentsSection().heartbeat_interval_s,
+    ) as running:
         running.start_all()
         yield running
 
@@ -43,8 +50,8 @@ def test_the_second_replica_takes_over_from_a_killed_master_and_nothing_acknowle
         assert federation.wait_for_master(DOMAIN) == standby
         wait_until(lambda: len(load.acknowledged) > before + 50, "writes after the take-over")
     with (
-        Clients(federation.address(DOMAIN, standby)) as survivor,
-        Clients(federation.address("global")) as top,
+        federation.clients(DOMAIN, standby) as survivor,
+        federation.clients("global") as top,
     ):
         stored = all_policies(survivor, DOMAIN)
         assert sorted(stored) == sorted(set(stored))
@@ -69,8 +76,8 @@ def test_a_master_paused_beyond_its_lease_writes_nothing_more_when_it_wakes(
     new = 3 - old
     agent = federation.start_simulated_agents(DOMAIN, 1)
     with (
-        Clients(federation.address(DOMAIN, old)) as at_old,
-        Clients(federation.address(DOMAIN, new)) as at_new,
+        federation.clients(DOMAIN, old) as at_old,
+        federation.clients(DOMAIN, new) as at_new,
     ):
         wait_until(lambda: _nodes(at_old), "the node known to the old master")
         federation.processes[f"{DOMAIN}/r{old}"].pause()
@@ -123,8 +130,8 @@ def test_a_standby_answers_reads_and_names_the_master_to_writers(
 ) -> None:
     master = federation.wait_for_master(DOMAIN)
     with (
-        Clients(federation.address(DOMAIN, master)) as at_master,
-        Clients(federation.address(DOMAIN, 3 - master)) as at_standby,
+        federation.clients(DOMAIN, master) as at_master,
+        federation.clients(DOMAIN, 3 - master) as at_standby,
     ):
         at_standby.wait_until_connected()
         at_master.create_policy(DOMAIN, "read-at-the-standby", "v1")
@@ -146,5 +153,5 @@ def test_writes_go_on_after_etcd_was_killed_and_restarted(federation: LocalFeder
         federation.start_etcd(DOMAIN)
         wait_until(lambda: len(load.acknowledged) > before + 50, "writes after the restart")
     master = federation.wait_for_master(DOMAIN)
-    with Clients(federation.address(DOMAIN, master)) as client:
+    with federation.clients(DOMAIN, master) as client:
         assert set(load.acknowledged) <= set(all_policies(client, DOMAIN))

@@ -11,8 +11,8 @@ import pytest
 from tests.archives import tar_of
 from tests.forked_programs import CONSTANTS
 from tests.process.updated_nodes import TOP, Node, Site, new_site
-from tools.lab.clients import STEADY_LEASE_TTL_S
 from tools.lab.federation import LocalFederation
+from tools.lab.waiting import wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
 
@@ -29,7 +29,7 @@ files."web.conf".template = "web.j2"
 def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
     monkeypatch.setitem(CONSTANTS, "souverix.node.work.components.POLL_S", 0.2)
     monkeypatch.setitem(CONSTANTS, "controller.features.rollouts.reconciler.POLL_INTERVAL_S", 0.2)
-    with LocalFederation(tmp_path, [TOP], lease_ttl_s=STEADY_LEASE_TTL_S) as federation:
+    with LocalFederation(tmp_path, [TOP]) as federation:
         federation.start_all()
         with new_site(federation, "site") as site:
             site.nodes.append(node := Node(federation, "one"))
@@ -79,8 +79,8 @@ def test_the_node_writes_what_was_shown_and_follows_its_labels(site: Site, tmp_p
     site.await_nodes("drift.state = DRIFTING", *site.nodes)
     assert "label site" in ctl("describe", "node", "one").out
     ctl("set", "domain", "site", "--drift-correction", "correct")
+    wait_until(lambda: written.read_text() == "oslo:80\n", "the corrected file")
     site.await_nodes("drift.state = IN_SPEC", *site.nodes)
-    assert written.read_text() == "oslo:80\n"
 
     target = {"components": {"web": {"configuration": {"port": 82}}}}
     site.roll_out("port", target=target).reaches("COMPLETED", succeeded=1)

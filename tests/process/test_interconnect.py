@@ -34,7 +34,7 @@ def test_the_readme_can_be_followed(federation: LocalFederation, tmp_path: Path)
     make_files = re.sub(r"^DIRECTORY=.*", f"DIRECTORY={directory}", make_files)
     subprocess.run(["sh", "-euc", make_files], cwd=ROOT, check=True, capture_output=True)
     federation.start_agent(ZONE, NODE, "--config", str(directory / "node.toml"))
-    ctl = Ctl(federation.server(ZONE))
+    ctl = Ctl.at(federation, ZONE)
 
     def follow(commands: str) -> None:
         """Runs the lines for `souverixctl`."""

@@ -15,7 +15,6 @@ from controller.replica.continuity import witness_in
 from souverix.v1 import controller_pb2
 from tests import forked_programs
 from tests.process.ctl import Ctl
-from tools.lab.clients import STEADY_LEASE_TTL_S, Clients
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.waiting import DEADLINE_S, wait_until
@@ -31,9 +30,7 @@ def federation(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Local
         DomainPlan(ROOT, kind="global", level="global", log=getattr(request, "param", "sqlite")),
         DomainPlan(ZONE, ROOT, log="sqlite"),
     ]
-    with LocalFederation(
-        tmp_path / "federation", plans, lease_ttl_s=STEADY_LEASE_TTL_S
-    ) as laid_out:
+    with LocalFederation(tmp_path / "federation", plans) as laid_out:
         yield laid_out
 
 
@@ -46,7 +43,7 @@ def stop(federation: LocalFederation, domain: str = ROOT) -> None:
     """Stops a controller, once its witness knows its present log."""
     path = federation.data_dir(domain) / "witness.json"
     path.unlink(missing_ok=True)
-    with Clients(federation.address(domain)) as client:
+    with federation.clients(domain) as client:
         client.create_policy(domain, f"at-{federation.processes[f'{domain}/r1'].pid}", "v1")
     wait_until(witness_in(path.parent).load, "the witness")
     federation.processes[f"{domain}/r1"].stop()
@@ -85,22 +82,22 @@ def abandon(federation: LocalFederation, log_id: str) -> None:
 
 
 def incarnation(federation: LocalFederation) -> int:
-    with Clients(federation.address(ROOT)) as client:
+    with federation.clients(ROOT) as client:
         status = client.stub.GetStatus(controller_pb2.GetStatusRequest(), timeout=DEADLINE_S)
     return int(status.incarnation)
 
 
 def back_up(federation: LocalFederation, file: Path) -> None:
-    with Clients(federation.address(ROOT)) as client:
+    with federation.clients(ROOT) as client:
         client.create_policy(ROOT, "backed-up", "v1")
-    Ctl(federation.server(ROOT))("backup", "create", "--out", str(file))
+    Ctl.at(federation, ROOT)("backup", "create", "--out", str(file))
 
 
 def restore(federation: LocalFederation, file: Path) -> None:
     restored = controller(federation, "restore", str(file))
     assert restored.returncode == 0, restored
     start(federation)
-    with Clients(federation.address(ROOT)) as client:
+    with federation.clients(ROOT) as client:
         client.wait_for_policy(ROOT, "backed-up", "v1")
 
 
@@ -143,11 +140,11 @@ def test_a_root_gives_up_only_the_log_that_is_named(
 
 def test_a_zone_without_its_log_starts_and_is_refilled(federation: LocalFederation) -> None:
     federation.start_all()
-    with Clients(federation.address(ZONE)) as zone, Clients(federation.address(ROOT)) as root:
+    with federation.clients(ZONE) as zone, federation.clients(ROOT) as root:
         zone.create_policy(ZONE, "p", "v1")
         root.wait_for_policy(ZONE, "p", "v1")
     stop(federation, ZONE)
     lose_log(federation, ZONE)
     start(federation, ZONE)
-    with Clients(federation.address(ZONE)) as zone:
+    with federation.clients(ZONE) as zone:
         zone.wait_for_policy(ZONE, "p", "v1")

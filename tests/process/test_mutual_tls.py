@@ -39,7 +39,7 @@ from tools.lab.certificates import TRUST_DOMAIN
 from tools.lab.channels import open_channel, served_certificate
 from tools.lab.clients import PRINCIPAL, Clients, reason_of
 from tools.lab.federation import LocalFederation
-from tools.lab.layout import DomainPlan
+from tools.lab.layout import DomainPlan, Setup
 from tools.lab.waiting import DEADLINE_S, wait_until
 
 ROOT, REGION, ZONE, SIBLING = "global", "region-a", "edge-zone-a1", "edge-zone-a2"
@@ -97,11 +97,9 @@ class Secured:
 
 @pytest.fixture(scope="module")
 def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
+    # These tests issue expired certificates, and replace those of the controllers by hand.
     federation = LocalFederation(
-        tmp_path_factory.mktemp("federation"),
-        TREE,
-        secured=True,
-        admins=["user:operator", "user:alice"],
+        tmp_path_factory.mktemp("federation"), TREE, setup=Setup.OFFLINE_CA, admins=["user:alice"]
     )
     with federation, contextlib.ExitStack() as stack:
         federation.start_all()
@@ -243,7 +241,7 @@ async def greet_as(node: str, address: str, directory: Path) -> nodelink_pb2.Con
 def test_an_impostor_is_refused_and_leaves_no_incident_on_the_node(secured: Secured) -> None:
     """An agent with another node's certificate calls itself n1, at the controller and at the relay."""
     federation = secured.federation
-    wait_until(lambda: secured.is_live(NODE), "the true agent live")
+    wait_until(lambda: secured.is_live(NODE) and secured.is_live(RELAY), "the agent and the relay")
     other = federation.certificates.leaf(ZONE, Kind.NODE, "n9")
     for address in (federation.address(ZONE), federation.relay_address(RELAY)):
         answer = asyncio.run(greet_as(NODE, address, other))

@@ -15,10 +15,10 @@ import pytest
 from souverix.v1 import lifecycle_pb2, node_pb2
 from tests.process.ctl import Ctl
 from tests.receivers import SECRET_LINE, SyslogReceiver, WebhookReceiver
-from tools.lab.clients import PRINCIPAL, STEADY_LEASE_TTL_S, Clients
+from tools.lab.clients import PRINCIPAL, STEADY_LEASE_TTL_S
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
-from tools.lab.waiting import DEADLINE_S, wait_until
+from tools.lab.waiting import DEADLINE_S, eventually, wait_until
 
 DOMAIN = "global"
 QUARANTINE = lifecycle_pb2.LIFECYCLE_TRANSITION_QUARANTINE
@@ -35,7 +35,7 @@ class Running:
     def quarantine(self, node: str) -> None:
         """Creates a node with a problem."""
         master = self.federation.wait_for_master(DOMAIN)
-        with Clients(self.federation.address(DOMAIN, master)) as clients:
+        with self.federation.clients(DOMAIN, master) as clients:
             create = node_pb2.CreateNodeRequest(node_id=node, domain=DOMAIN)
             clients.stub.CreateNode(create, timeout=DEADLINE_S, metadata=PRINCIPAL)
             transit = node_pb2.TransitionNodeRequest(
@@ -72,13 +72,12 @@ def running(tmp_path: Path, etcd_binary: Path) -> Iterator[Running]:
             tmp_path / "federation", plans, lease_ttl_s=STEADY_LEASE_TTL_S
         ) as federation,
     ):
-        for replica in (1, 2):
-            with federation.config_path(DOMAIN, replica).open("a") as file:
-                file.write(
-                    f'[[webhooks]]\nname = "oncall"\nurl = "{hook.url}"\nsecret_file = "{secret}"\n'
-                    'delay_s = 1\nkinds = ["node-quarantined"]\n'
-                    f'[audit_receiver]\naddress = "{siem.address}"\ntls = false\n'
-                )
+        federation.configure(
+            DOMAIN,
+            f'[[webhooks]]\nname = "oncall"\nurl = "{hook.url}"\nsecret_file = "{secret}"\n'
+            'delay_s = 1\nkinds = ["node-quarantined"]\n'
+            f'[audit_receiver]\naddress = "{siem.address}"\ntls = false\n',
+        )
         federation.start_all()
         yield Running(federation, hook, siem)
 
@@ -98,24 +97,28 @@ def test_the_next_master_continues_where_the_killed_one_stopped(running: Running
     wait_until(lambda: {"nodes/n2", "nodes/n3"} <= running.audited(), "entries of the outage")
 
 
+@pytest.mark.usefixtures("same_day")
 def test_the_availability_of_nodes_is_written_to_a_file(running: Running, tmp_path: Path) -> None:
     federation = running.federation
-    ctl = Ctl(federation.server(DOMAIN))
+    ctl = Ctl.at(federation, DOMAIN)
     path, month = tmp_path / "month.csv", f"{datetime.now(UTC):%Y-%m}"
 
-    def reported(column: str) -> dict[str, str]:
-        """Returns the node's row if a time in it is above 0. A mode is shown before it is recorded for reports."""
+    def reported() -> dict[str, str]:
         path.unlink(missing_ok=True)
         ctl("get", "availability", "--month", month, "--out", str(path))
         with path.open(newline="") as file:
-            return next((row for row in csv.DictReader(file) if float(row[column]) > 0), {})
+            return next(csv.DictReader(file), {})
 
     agent = federation.start_agent(DOMAIN, "n1")
-    wait_until(lambda: reported("up_s"), "the node is connected")
+    wait_until(lambda: float(reported().get("up_s", 0)), "the node's uptime")
     agent.stop()
-    row = wait_until(lambda: reported("down_s"), "the node has said goodbye")
 
-    assert (row["month"], row["domain"], row["node"]) == (month, DOMAIN, "n1")
-    assert (row["outages"], row["complete"]) == ("1", "yes")
+    @eventually
+    def _() -> None:
+        row = reported()
+        assert float(row["down_s"]) > 0
+        assert (row["month"], row["domain"], row["node"]) == (month, DOMAIN, "n1")
+        assert (row["outages"], row["complete"]) == ("1", "yes")
+
     assert DOMAIN in ctl("get", "availability", "--month", month).out
     assert "already exists" in ctl("get", "availability", "--out", str(path), code=2).err

@@ -102,7 +102,7 @@ def tree(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Tree]:
         DomainPlan(ZONE, REGION, log="sqlite"),
     ]
     directory = tmp_path_factory.mktemp("federation")
-    federation = LocalFederation(directory, plans, secured=True, admins=["user:operator"])
+    federation = LocalFederation(directory, plans)
     with LinkProxy(federation.address(REGION)) as link:
         federation.parent_addresses[f"{ZONE}-control"] = [link.endpoint]
         with federation:
@@ -193,6 +193,7 @@ def test_a_full_disk_refuses_payloads_and_nothing_else(tree: Tree, tmp_path: Pat
     tree.fetch(digest, "n1")
 
 
+@pytest.mark.usefixtures("same_day")
 def test_the_volume_of_a_day_holds_over_restarts_and_the_zone_tells_what_waits(tree: Tree) -> None:
     digest, config = tree.upload(), tree.federation.config_path(ZONE)
     without_limits = config.read_text()
@@ -212,8 +213,7 @@ def test_the_volume_of_a_day_holds_over_restarts_and_the_zone_tells_what_waits(t
 
 def test_an_update_waits_for_the_window_of_its_link_and_says_so(tree: Tree, tmp_path: Path) -> None:
     federation, digest = tree.federation, tree.upload()
-    operator = federation.certificates.leaf(ROOT, Kind.USER, "operator")
-    ctl = Ctl(federation.server(ROOT), SOUVERIX_TLS=str(operator))
+    ctl = Ctl.at(federation, ROOT)
     ctl(
         *("create", "artifact", f"{ROOT}/gateway", "--kind", "package", "--component", "gateway"),
         *("--component-version", "2.0", "--digest", digest),

@@ -80,18 +80,16 @@ def peopled(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Peopled]:
     directory = tmp_path_factory.mktemp("federation")
     provider = Provider()
     keys = provider.write(directory / "jwks.json")
-    federation = LocalFederation(directory, TREE, secured=True, admins=["user:operator"])
+    federation = LocalFederation(directory, TREE)
     with federation, contextlib.ExitStack() as stack:
         addresses = {}
         for domain in (ROOT, ZONE):
             addresses[domain] = f"127.0.0.1:{free_port(taken=())}"
-            config = federation.config_path(domain)
-            text = config.read_text()
-            listening = f'[listen]\npeople_address = "{addresses[domain]}"'
-            config.write_text(
-                text.replace("[listen]", listening)
-                + f'[access.oidc]\nname = "corp"\nissuer = "{ISSUER}"\naudience = "{AUDIENCE}"\n'
-                f"jwks = {json.dumps(str(keys))}\nclock_skew_s = 0\nmax_life_s = 3600\n"
+            federation.configure(
+                domain,
+                f'listen.people_address = "{addresses[domain]}"\n'
+                f'[access.oidc]\nname = "corp"\nissuer = "{ISSUER}"\naudience = "{AUDIENCE}"\n'
+                f"jwks = {json.dumps(str(keys))}\nclock_skew_s = 0\nmax_life_s = 3600\n",
             )
         federation.start_all()
         roots = federation.certificates.leaf(ROOT, Kind.USER, "operator") / ROOTS_FILE

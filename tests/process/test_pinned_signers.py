@@ -120,9 +120,7 @@ def site(tmp_path: Path) -> Iterator[Site]:
     with LocalFederation(tmp_path, plans) as federation:
         federation.start_controller(TOP)
         federation.start_controller(ZONE, module="tests.process.lying_controller")
-        site = Site(
-            federation, directory, Ctl(federation.server(TOP)), Ctl(federation.server(ZONE))
-        )
+        site = Site(federation, directory, Ctl.at(federation, TOP), Ctl.at(federation, ZONE))
         site.start_agent()
         federation.wait_for_master(TOP)
         federation.wait_for_authority(ZONE)

@@ -45,7 +45,7 @@ def test_a_node_gets_the_one_content_of_a_version_for_its_platform_or_keeps_what
     with LocalFederation(tmp_path / "federation", [plan]) as federation:
         federation.start_all()
         federation.start_agent("global", "n1", "--config", str(tmp_path / "node.toml"))
-        ctl = Ctl(federation.server("global"))
+        ctl = Ctl.at(federation, "global")
 
         def create(name: str, kind: str, version: str, *content: str) -> str:
             details = (
@@ -72,7 +72,7 @@ def test_a_node_gets_the_one_content_of_a_version_for_its_platform_or_keeps_what
             "app-2", "files", "2.0", "--payload", packed("untested")
         )
         create("app-3", "files", "3.0", foreign)
-        wait_until(lambda: ctl.run("get", "node", "n1").code == 0, "the node")
+        wait_until(lambda: " LIVE " in ctl.run("get", "node", "n1").out, "the node")
         ctl("set", "domain", "global", "--drift-correction", "correct")
         ctl(
             "set",

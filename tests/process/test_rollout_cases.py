@@ -25,9 +25,9 @@ from tests.process.shipped_updaters import PACKAGES, updater_behind
 from tests.process.updated_nodes import CHECK, TOP, Node, Rollout, Site, new_site
 from tests.signers import Signer
 from tests.small_disk import may_mount
-from tools.lab.clients import PRINCIPAL, STEADY_LEASE_TTL_S, Clients
+from tools.lab.clients import PRINCIPAL
 from tools.lab.federation import LocalFederation
-from tools.lab.waiting import DEADLINE_S, wait_until
+from tools.lab.waiting import DEADLINE_S, eventually, wait_until
 
 pytestmark = pytest.mark.system
 
@@ -50,7 +50,7 @@ def federation(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalFedera
     directory = tmp_path_factory.mktemp("rollouts")
     with (
         pytest.MonkeyPatch.context() as patch,
-        LocalFederation(directory, [TOP], lease_ttl_s=STEADY_LEASE_TTL_S) as running,
+        LocalFederation(directory, [TOP], admins=["user:bob"]) as running,
     ):
         for name in SHORTENED:
             patch.setitem(CONSTANTS, name, 0.2)
@@ -341,8 +341,11 @@ def test_phase_timeline_and_last_good_state_follow_real_updates(site: Site) -> N
         return [each["state"] for each in reversed(reply.json["events"])]
 
     site.roll_out("two", *TO_2).reaches("COMPLETED", succeeded=1)
-    wait_until(lambda: good() == (["2.0", "1.0"], True), "2.0 to be good")
-    assert states("drift")[-2:] == ["DRIFTING", "IN_SPEC"]
+
+    @eventually
+    def _() -> None:
+        assert good() == (["2.0", "1.0"], True)
+        assert states("drift")[-2:] == ["DRIFTING", "IN_SPEC"]
 
     active = ("--filter", "phase = ACTIVE")
     rollout = site.roll_out("three", "--target-version", "3.0", *active, soakTime="600s")
@@ -355,12 +358,19 @@ def test_phase_timeline_and_last_good_state_follow_real_updates(site: Site) -> N
 
     node.file("bad").touch()
     site.await_nodes("phase = DEGRADED AND version = 2.0", node)
-    described = site.ctl("describe", "node", node.id, "--summary").out
-    assert "last known good: app 2.0, modem 1.0" in described
-    assert "app from 1.0 to 2.0" in described
+
+    @eventually
+    def _() -> None:
+        described = site.ctl("describe", "node", node.id, "--summary").out
+        assert "last known good: app 2.0, modem 1.0" in described
+        assert "app from 1.0 to 2.0" in described
+
     site.ctl("set", "lifecycle", node.id, "recover")
-    assert states("update") == ["BEGAN", "SUCCEEDED", "BEGAN", "ROLLED_BACK"]
-    assert states("phase")[-4:] == ["ACTIVE", "UPDATING", "DEGRADED", "ACTIVE"]
+
+    @eventually
+    def _() -> None:
+        assert states("update") == ["BEGAN", "SUCCEEDED", "BEGAN", "ROLLED_BACK"]
+        assert states("phase")[-4:] == ["ACTIVE", "UPDATING", "DEGRADED", "ACTIVE"]
 
 
 # Content and approval.
@@ -414,7 +424,7 @@ def test_no_command_brings_unsigned_content_past_the_gate(site: Site, tmp_path: 
     request = command_pb2.IssueCommandRequest(targets=command_pb2.Targets(nodes=[node.id]))
     app = request.action.apply_config.components["app"]
     app.target_version, app.payload_digest = "2.0", sha256_digest(unsigned.read_bytes())
-    with Clients(site.federation.address(TOP.domain)) as controller:
+    with site.federation.clients(TOP.domain) as controller:
         with pytest.raises(grpc.RpcError, match="another content"):
             controller.stub.IssueCommand(request, timeout=DEADLINE_S, metadata=PRINCIPAL)
         app.payload_digest = signed
@@ -427,7 +437,7 @@ def test_an_approval_is_for_the_nodes_that_the_rollout_had(site: Site) -> None:
     site.offer("2.0")
     site.await_reports()
     rollout = site.roll_out("two", *TO_2, "--filter", f"id = {first.id}", "--needs-approval")
-    at_bob = Rollout(Ctl(site.ctl.server, SOUVERIX_PRINCIPAL="user:bob"), rollout.name)
+    at_bob = Rollout(Ctl.at(site.federation, TOP.domain, "bob"), rollout.name)
     at_bob.do("approve")
     rollout.reaches("COMPLETED", succeeded=1)
 

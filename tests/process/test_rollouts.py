@@ -18,7 +18,7 @@ from tests.process.ctl import Ctl
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.link_proxy import LinkProxy
-from tools.lab.waiting import wait_until
+from tools.lab.waiting import eventually, wait_until
 
 TOP, NEAR, FAR = "global", "zone-near", "zone-far"
 CANARY, LATE = "canary", "late"
@@ -34,7 +34,7 @@ class Running:
     link: LinkProxy
 
     def at(self, domain: str) -> Ctl:
-        return Ctl(self.federation.server(domain))
+        return Ctl.at(self.federation, domain)
 
     def start_agent(self, node: str, domain: str) -> None:
         directory = self.federation.directory / node
@@ -90,7 +90,10 @@ def running(tmp_path: Path) -> Iterator[Running]:
             found = Running(federation, link)
             for node, domain in NODES.items():
                 found.start_agent(node, domain)
-            wait_until(lambda: set(found.versions(TOP)) == set(NODES), "all nodes at the top")
+            top, listing = found.at(TOP), ("get", "nodes", "--subtree")
+            wait_until(
+                lambda: top(*listing).out.count(" LIVE ") == len(NODES), "all nodes at the top"
+            )
             yield found
 
 
@@ -106,9 +109,12 @@ def test_a_rollout_goes_on_where_links_are_down_and_stops_at_bad_versions(runnin
 
     running.offer("2.0", "bad")
     top("set", "rollout", ROLLOUT, "--target-version", "2.0")
-    wait_until(partial(running.is_in, "PAUSED"), "a pause after the failure of the canary")
-    assert "the update of 1 node failed" in running.shown()["reason"]
-    assert set(running.versions(TOP).values()) == {"1.0"}
+
+    @eventually
+    def _() -> None:
+        assert running.is_in("PAUSED")
+        assert "the update of 1 node failed" in running.shown()["reason"]
+        assert set(running.versions(TOP).values()) == {"1.0"}
 
     running.offer("3.0", "good")
     # One place is in use far away, and may stay so.

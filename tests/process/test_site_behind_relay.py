@@ -22,7 +22,7 @@ from tests import forked_programs
 from tests.process.ctl import Ctl
 from tests.processes import accepts_connections, free_port
 from tools.lab.federation import LocalFederation
-from tools.lab.layout import DomainPlan
+from tools.lab.layout import DomainPlan, Setup
 from tools.lab.link_proxy import LinkProxy
 from tools.lab.waiting import DEADLINE_S, wait_until
 
@@ -66,12 +66,15 @@ class Site:
         return self.federation.processes[f"agent/{name}"].log_path.read_text()
 
 
+#: Only the CAs of this setup are old enough to issue certificates that have expired.
+with_old_ca = pytest.mark.parametrize("site", [Setup.OFFLINE_CA], indirect=True)
+
+
 @pytest.fixture
-def site(tmp_path: Path) -> Iterator[Site]:
+def site(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Site]:
+    setup = getattr(request, "param", Setup.JOIN)
     plan = DomainPlan(ZONE, kind="global", level="global", replicas=2)
-    federation = LocalFederation(
-        tmp_path, [plan], lease_ttl_s=10, secured=True, admins=["user:operator"], enrolling=[ZONE]
-    )
+    federation = LocalFederation(tmp_path, [plan], setup=setup, enrolling=[ZONE])
     with federation, ExitStack() as stack:
         federation.start_all()
         master = federation.wait_for_master(ZONE)
@@ -88,6 +91,7 @@ def site(tmp_path: Path) -> Iterator[Site]:
         yield Site(federation, ctl, uplink, listeners, free_port())
 
 
+@with_old_ca
 def test_a_site_returns_by_itself_after_all_its_certificates_have_expired_and_enrolls_a_machine(
     site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

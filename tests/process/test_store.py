@@ -80,7 +80,7 @@ def test_killed_controller_comes_back_with_all_it_acknowledged(
     store = federation.data_dir(DOMAIN) / "store.sqlite"
     for life in range(KILLS):
         fresh = [f"n{life}-{number}" for number in range(NODES_A_LIFE)]
-        with Clients(federation.address(DOMAIN)) as client:
+        with federation.clients(DOMAIN) as client:
             create(client, fresh)
         ids += fresh
         if life == 1:
@@ -88,7 +88,7 @@ def test_killed_controller_comes_back_with_all_it_acknowledged(
         federation.processes[f"{DOMAIN}/r1"].kill()
         federation.start_controller(DOMAIN)
         federation.wait_for_master(DOMAIN)
-        with Clients(federation.address(DOMAIN)) as client:
+        with federation.clients(DOMAIN) as client:
             assert names(client, ids) == [f"the node {node}" for node in ids]
     federation.processes[f"{DOMAIN}/r1"].stop()
     federation.start_controller(DOMAIN)
@@ -96,7 +96,7 @@ def test_killed_controller_comes_back_with_all_it_acknowledged(
     last = told(federation, "opened the store")[-1]
     assert last["rebuild_reason"] == ""
     assert last["subjects"] > KILLS * NODES_A_LIFE
-    with Clients(federation.address(DOMAIN)) as client:
+    with federation.clients(DOMAIN) as client:
         assert names(client, ids) == [f"the node {node}" for node in ids]
         everywhere = node_pb2.ListNodesRequest(filter="id = n0-*", include_subtree=True)
         reply = client.stub.ListNodes(everywhere, timeout=DEADLINE_S)

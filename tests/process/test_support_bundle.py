@@ -13,25 +13,25 @@ from pathlib import Path
 
 import pytest
 
+from controller.pki.key_store import KeyStore
 from souverix.diagnosis.logs import MAX_LOG_BYTES
 from souverix.trust.identity import Kind
 from tests import forked_programs
 from tools.lab.federation import LocalFederation
-from tools.lab.layout import DomainPlan
+from tools.lab.layout import DomainPlan, Setup
 from tools.lab.waiting import wait_until
 
 ROOT = "global"
 
 
 @pytest.fixture(scope="module")
-def federation(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalFederation]:
+def federation(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[LocalFederation]:
+    setup = getattr(request, "param", Setup.JOIN)
     plans = [DomainPlan(ROOT, kind="global", level="global", log="sqlite")]
     with LocalFederation(
-        tmp_path_factory.mktemp("support"),
-        plans,
-        secured=True,
-        admins=["user:operator"],
-        enrolling=[ROOT],
+        tmp_path_factory.mktemp("support"), plans, setup=setup, enrolling=[ROOT]
     ) as running:
         running.start_all()
         yield running
@@ -96,11 +96,19 @@ class Garden:
         return files
 
 
+@pytest.mark.parametrize("federation", [Setup.OFFLINE_CA, Setup.JOIN], indirect=True)
 def test_the_bundle_of_a_controller(federation: LocalFederation, tmp_path: Path) -> None:
     garden, certificates = Garden(tmp_path), federation.certificates
-    garden.plant_key(federation.signing_key(ROOT))
     garden.plant_key(certificates.authority(ROOT) / "ca-key.pem")
-    garden.plant_key(certificates.leaf(ROOT, Kind.CONTROLLER, "global-control") / "identity.pem")
+    if federation.setup is Setup.JOIN:
+        store = KeyStore(federation.data_dir(ROOT))
+        garden.plant_key(garden.file(store.shared.signing_keys[-1].pem.decode()))
+        garden.plant_key(store.tls_files.key)
+    else:
+        garden.plant_key(federation.signing_key(ROOT))
+        garden.plant_key(
+            certificates.leaf(ROOT, Kind.CONTROLLER, "global-control") / "identity.pem"
+        )
     signing = garden.plant(base64.b64encode(secrets.token_bytes(32)).decode())
     url = f"https://bot:{garden.plant()}@hooks.example/services/{garden.plant()}"
     text = f"""{federation.config_path(ROOT).read_text()}
@@ -117,7 +125,8 @@ def test_the_bundle_of_a_controller(federation: LocalFederation, tmp_path: Path)
     files = garden.bundle("controller.main", "--config", garden.file(text), "--log", garden.log)
     settings = json.loads(files["settings.json"])
     assert settings["listen"]["address"] == federation.address(ROOT)
-    assert settings["trust"]["signing_key"] == str(federation.signing_key(ROOT))
+    if federation.setup is Setup.OFFLINE_CA:
+        assert settings["trust"]["signing_key"] == str(federation.signing_key(ROOT))
     assert settings["webhooks"][0]["url"] == "https://hooks.example/(withheld)"
     assert json.loads(files["status.json"])["replica"]["leader"] is True
     assert "it is the master" in files["doctor.txt"]

@@ -5,7 +5,6 @@ cut off when it was issued; metrics reach an OTLP receiver and can be scraped.
 from __future__ import annotations
 
 import json
-import sys
 import time
 import urllib.request
 from collections.abc import Callable, Iterator
@@ -17,7 +16,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from controller.telemetry import catalogue
 from souverix.node import telemetry as agent_telemetry
-from tests import forked_programs
+from tests.process.ctl import Ctl
 from tests.process.otlp_receiver import OtlpReceiver, SeenSpan
 from tests.processes import free_port
 from tools.lab.federation import LocalFederation
@@ -39,12 +38,9 @@ class Told:
 
     def ctl(self, *arguments: str) -> tuple[str, str]:
         """Runs the command line against the region in a new trace: its output, and the trace's id."""
-        command = [sys.executable, "-m", "souverix.cli.main", *arguments]
-        command += ["--server", self.federation.server(ROOT), "--traceparent", "new", "-o", "json"]
-        done = forked_programs.run(command)
-        assert done.returncode == 0, done.stderr
-        (line,) = [each for each in done.stderr.splitlines() if each.startswith("trace ")]
-        return done.stdout, line.removeprefix("trace ")
+        done = Ctl.at(self.federation, ROOT)(*arguments, "--traceparent", "new", "-o", "json")
+        (line,) = [each for each in done.err.splitlines() if each.startswith("trace ")]
+        return done.out, line.removeprefix("trace ")
 
     def wait_for_spans(self, trace_id: str, names: set[str]) -> list[SeenSpan]:
         """The spans of a trace, once these have come."""
@@ -69,14 +65,11 @@ def told(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Told]:
         with federation:
             for domain in (ROOT, ZONE):
                 page = f'prometheus_address = "127.0.0.1:{port}"\n' if domain == ZONE else ""
-                with federation.config_path(domain).open("a") as file:
-                    file.write(
-                        f'[telemetry]\nendpoint = "http://{receiver.address}"\ninterval_s = 0.5\n{page}'
-                    )
-                federation.start_controller(domain)
-            for domain in (ROOT, ZONE):
-                federation.wait_for_master(domain)
-                federation.wait_for_authority(domain)
+                federation.configure(
+                    domain,
+                    f'[telemetry]\nendpoint = "http://{receiver.address}"\ninterval_s = 0.5\n{page}',
+                )
+            federation.start_all()
             federation.start_agent(ZONE, NODE, *_agent_options(federation, receiver))
             told = Told(federation, link, receiver, port)
             wait_until(lambda: NODE in _nodes(told), f"{NODE} known to {ROOT}")
@@ -90,7 +83,9 @@ def _agent_options(federation: LocalFederation, receiver: OtlpReceiver) -> list[
 
 
 def _nodes(told: Told) -> set[str]:
-    nodes = json.loads(told.ctl("get", "nodes", "--domain", ZONE)[0]).get("nodes", [])
+    nodes = json.loads(
+        told.ctl("get", "nodes", "--domain", ZONE, "--filter", "mode = LIVE")[0]
+    ).get("nodes", [])
     return {node["id"] for node in nodes}
 
 
@@ -179,7 +174,7 @@ def test_log_lines_in_a_trace_name_it(told: Told) -> None:
 
 
 def test_metrics_reach_the_receiver(told: Told) -> None:
-    # Nobody is refused here, nothing fails, all of it goes in clear, without certificates, and to no other receivers.
+    # Nobody is refused here, nothing fails, and there are no other receivers.
     # There are no backups, no feeds, and no periodic links.
     absent = {
         catalogue.ATTENTION_ITEMS.name,
@@ -191,7 +186,6 @@ def test_metrics_reach_the_receiver(told: Told) -> None:
         catalogue.RPC_REFUSALS.name,
         catalogue.SYNC_NEXT.name,
         catalogue.RECONCILE_ERRORS.name,
-        catalogue.CERTIFICATE_REMAINING.name,
     }
     told.ctl("create", "rollout", f"{ROOT}/gateway", "--target-version", "2.0")
     expected = {metric.name for metric in catalogue.METRICS} - absent

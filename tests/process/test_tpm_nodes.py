@@ -27,7 +27,7 @@ from tests.forked_programs import CONSTANTS
 from tests.process.ctl import Ctl
 from tools.lab.clients import Clients
 from tools.lab.federation import LocalFederation
-from tools.lab.layout import DomainPlan
+from tools.lab.layout import DomainPlan, Setup
 from tools.lab.processes import RunningProcess
 from tools.lab.swtpm import Swtpm
 from tools.lab.tpm_nodes import list_tpm
@@ -121,20 +121,20 @@ class Machine:
         return self.credentials()
 
 
+#: Only the CAs of this setup are old enough to issue certificates that have expired.
+with_old_ca = pytest.mark.parametrize("federation", [Setup.OFFLINE_CA], indirect=True)
+
+
 @pytest.fixture(scope="module")
-def federation(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalFederation]:
+def federation(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[LocalFederation]:
+    setup = getattr(request, "param", Setup.JOIN)
     plan = DomainPlan(ZONE, kind="global", level="global", log="sqlite")
     directory = tmp_path_factory.mktemp("tpm")
     with (
         pytest.MonkeyPatch.context() as patch,
-        LocalFederation(
-            directory,
-            [plan],
-            lease_ttl_s=60.0,
-            secured=True,
-            admins=["user:operator"],
-            enrolling=[ZONE],
-        ) as running,
+        LocalFederation(directory, [plan], setup=setup, enrolling=[ZONE]) as running,
     ):
         for name in (
             "tpm_watch.POLL_S",
@@ -151,8 +151,7 @@ def federation(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalFedera
 
 @pytest.fixture
 def ctl(federation: LocalFederation) -> Ctl:
-    operator = federation.certificates.leaf(ZONE, Kind.USER, "operator")
-    return Ctl(federation.address(ZONE), SOUVERIX_TLS=str(operator))
+    return Ctl.at(federation, ZONE)
 
 
 _numbers = count(1)
@@ -247,6 +246,7 @@ def test_the_power_can_fail_after_each_operation_of_an_enrollment(
     machine.link()
 
 
+@with_old_ca
 def test_a_node_enrolls_renews_and_recovers_through_a_relay_and_keeps_its_keys(
     federation: LocalFederation, machine: Machine, new_tpm: NewTpm
 ) -> None:
@@ -339,6 +339,7 @@ def test_the_agent_enrolls_again_after_a_clearing_and_after_an_approved_replacem
     machine.wait_until_linked()
 
 
+@with_old_ca
 def test_a_silent_tpm_hangs_neither_the_agent_nor_its_end(
     machine: Machine, new_tpm: NewTpm
 ) -> None:

@@ -51,15 +51,7 @@ def test_a_copied_disk_reveals_no_secret(
     (app / "tell").write_text(f"#!/bin/sh\ncat {document} {rendered}")
     (app / "tell").chmod(0o755)
     plans = [DomainPlan(ZONE, log="sqlite")]
-    lab = LocalFederation(
-        disk,
-        plans,
-        secured=True,
-        enrolling=[ZONE],
-        admins=["user:operator"],
-        lease_ttl_s=60.0,
-        heartbeat_interval_s=20.0,
-    )
+    lab = LocalFederation(disk, plans)
 
     def secret(field: str, name: str) -> tuple[str, str]:
         (tmp_path / name).write_text(f"{SECRET} {name}")
@@ -87,8 +79,7 @@ def test_a_copied_disk_reveals_no_secret(
 
     with lab:
         lab.start_all()
-        operator = lab.certificates.leaf(ZONE, Kind.USER, "operator")
-        ctl = Ctl(lab.server(ZONE), SOUVERIX_TLS=str(operator))
+        ctl = Ctl.at(lab, ZONE)
         shutil.copytree(lab.certificates.leaf(ZONE, Kind.NODE, NODE), state / "tls")
         agent = start_tpm_agent(lab, ZONE, NODE, tpm, "--config", str(settings))
         ctl("set", "domain", ZONE, "--drift-correction", "correct")

@@ -12,6 +12,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -30,7 +31,6 @@ from tools.lab.federation import LocalFederation
 from tools.lab.link_proxy import LinkProxy
 from tools.lab.processes import free_port
 from tools.lab.tunnels import (
-    ADMINS,
     REGION,
     RELAY,
     ROOT,
@@ -42,12 +42,9 @@ from tools.lab.tunnels import (
     start_node,
     wait_for_node,
 )
-from tools.lab.waiting import DEADLINE_S, wait_until
+from tools.lab.waiting import DEADLINE_S, eventually, wait_until
 
 MIB = 1024 * 1024
-
-#: Three missed heartbeats end a node's link, and its tunnels. A loaded machine can pause an agent for seconds.
-HEARTBEAT_S = 5.0
 
 
 class Echo(socketserver.BaseRequestHandler):
@@ -138,13 +135,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     directory = tmp_path_factory.mktemp("tunnels")
     with (
         socketserver.ThreadingTCPServer(("127.0.0.1", 0), Echo) as echo,
-        LocalFederation(
-            directory / "federation",
-            TREE,
-            secured=True,
-            admins=ADMINS,
-            heartbeat_interval_s=HEARTBEAT_S,
-        ) as federation,
+        LocalFederation(directory / "federation", TREE) as federation,
     ):
         settings = {
             "tunnels.ports.echo": echo.server_address[1],
@@ -189,9 +180,12 @@ def test_ssh_from_global_reaches_sshd_behind_a_relay(site: Site, tmp_path: Path)
     finally:
         sshd.stop()
     assert (done.returncode, done.stdout == content) == (7, True), done.stderr
-    wait_until(lambda: site.ends(ROOT, "alice") and site.ends(ZONE, "alice"), "the ends")
-    for at in (ROOT, ZONE):
-        assert site.ends(at, "alice")[0].message.endswith(": complete")
+
+    @eventually
+    def _() -> None:
+        for at in (ROOT, ZONE):
+            assert (ends := site.ends(at, "alice"))
+            assert ends[0].message.endswith(": complete")
 
 
 def test_a_port_answers_after_a_half_close_and_both_ends_audit_it(site: Site) -> None:
@@ -206,8 +200,12 @@ def test_a_port_answers_after_a_half_close_and_both_ends_audit_it(site: Site) ->
     ]
     done = subprocess.run(command, input=content, capture_output=True, timeout=60, check=False)
     assert (done.returncode, done.stdout == content + b"bye", done.stderr) == (0, True, b"")
+
+    def ends(at: str) -> list[audit_pb2.AuditRecord]:
+        return [each for each in site.ends(at, "alice") if each.justification == "ticket 7"]
+
     for at in (ROOT, ZONE):
-        (end,) = [each for each in site.ends(at, "alice") if each.justification == "ticket 7"]
+        (end,) = wait_until(partial(ends, at), f"the audit entry at {at}")
         assert (end.verb, end.resource, end.details["port"]) == ("port-forward", "nodes/n1", "echo")
         assert end.message.endswith(f"to the node, {len(content) + 3} from it: complete")
         assert float(end.details["duration_s"]) > 0
@@ -315,12 +313,14 @@ def test_a_tunnel_ends_when_its_node_is_revoked(site: Site) -> None:
     with site.echo("stolen") as (connection, _):
         site.admin(f"pki revoke node:stolen --domain {ZONE} --reason stolen")
         assert_is_reset(connection)
-    assert (
-        f"stolen is not connected to {ZONE}-control"
-        in site.ctl("logs stolen", ExitCode.UNAVAILABLE).err
-    )
+
+    @eventually
+    def _() -> None:
+        printed = site.ctl("logs stolen", ExitCode.UNAVAILABLE)
+        assert f"stolen is not connected to {ZONE}-control" in printed.err
 
 
+@pytest.mark.usefixtures("same_day")
 def test_a_tunnel_counts_against_the_volume_of_the_day(site: Site) -> None:
     site.add("metered", site.federation.server(ZONE), **{"uplink.max_mib_per_day": 0.1})
     site.log.write_text("a line of the log\n" * 100_000)
@@ -328,9 +328,13 @@ def test_a_tunnel_counts_against_the_volume_of_the_day(site: Site) -> None:
     assert "metered keeps to the limits of its uplink" in printed.err
     # The agent writes it down after the caller has got the error.
     state_dir = site.federation.directory / "agent-metered"
-    assert 0.1 * MIB <= wait_until(lambda: read_usage(state_dir).carried_bytes, "the usage") < MIB
+
+    @eventually
+    def _() -> None:
+        assert 0.1 * MIB <= read_usage(state_dir).carried_bytes < MIB
 
 
+@pytest.mark.usefixtures("same_day")
 def test_frames_without_data_count_against_the_volume(site: Site) -> None:
     site.add("padded", site.federation.server(ZONE), **{"uplink.max_mib_per_day": 0.1})
     padding, not_granted = [{"end": {"message": "x" * 100_000}}] * 3, {"data": bytes(MIB // 2)}
@@ -355,6 +359,7 @@ def test_a_reader_that_stalls_loses_its_tunnel_with_its_certificate(site: Site) 
         )
 
 
+@pytest.mark.usefixtures("same_day")
 def test_a_large_log_does_not_fill_the_queue_of_a_thin_link(site: Site) -> None:
     bytes_per_s = 50_000
     site.log.write_text("a line of the log\n" * 500_000)
@@ -375,8 +380,11 @@ def test_a_crash_on_the_way_is_an_error_that_names_the_hop(site: Site) -> None:
         site.federation.processes[f"{ZONE}/r1"].kill()
         assert_is_reset(connection)
         wait_for_text(forwarder, f"{ZONE}-control")
-    printed = site.ctl("logs n1 app", ExitCode.UNAVAILABLE)
-    assert f"{REGION}-control has no standing link to {ZONE}-control" in printed.err
+
+    @eventually
+    def _() -> None:
+        printed = site.ctl("logs n1 app", ExitCode.UNAVAILABLE)
+        assert f"{REGION}-control has no standing link to {ZONE}-control" in printed.err
+
     site.federation.start_controller(ZONE)
-    again = [*command_of(site.federation, "alice")[4:], "logs", "n1", "app"]
-    wait_until(lambda: Ctl("").run(*again).code == 0, "a new tunnel", 60)
+    eventually(lambda: site.ctl("logs n1 app"))

@@ -11,8 +11,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from souverix.trust.files import TrustFiles
-from souverix.trust.identity import Kind
+from controller.pki.key_store import KeyStore
 from souverix.v1 import command_pb2, connectivity_pb2, node_pb2
 from tests.process.dated_federation import DatedFederation
 from tools.lab.clients import Clients
@@ -45,13 +44,7 @@ class Dated:
 
 @pytest.fixture(scope="module")
 def dated(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Dated]:
-    federation = DatedFederation(
-        tmp_path_factory.mktemp("federation"),
-        TREE,
-        secured=True,
-        admins=["user:operator"],
-        enrolling=[ZONE],
-    )
+    federation = DatedFederation(tmp_path_factory.mktemp("federation"), TREE)
     with federation, contextlib.ExitStack() as stack:
         federation.start_all()
         top, zone = (
@@ -111,12 +104,10 @@ def test_a_certificate_renewed_by_a_clock_days_ahead_is_good_when_the_clock_is_r
     dated: Dated,
 ) -> None:
     federation = dated.federation
-    issued = federation.certificates.leaf(ZONE, Kind.CONTROLLER, federation.plan(ZONE).controller)
-    renewed = federation.data_dir(ZONE) / "keys" / "identity.pem"
-    files = TrustFiles(renewed, renewed, issued / "roots.pem")
-    assert not renewed.exists()
+    files = KeyStore(federation.data_dir(ZONE)).tls_files
+    issued = files.read()
     federation.set_ahead(ZONE, 6 * DAY_S)
-    wait_until(renewed.exists, "a renewal, as if days had passed")
+    wait_until(lambda: files.read() != issued, "a renewal, as if days had passed")
     federation.set_ahead(ZONE, 0)
     files.read().verified(datetime.now(UTC))
     with Clients(federation.address(ZONE), federation.client_tls(ZONE)) as newcomer:

@@ -15,7 +15,7 @@ from typing import Any
 from tests.process.ctl import Ctl
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
-from tools.lab.waiting import wait_until
+from tools.lab.waiting import eventually, wait_until
 
 TOP = DomainPlan("global", kind="global", level="global", log="sqlite")
 
@@ -63,12 +63,16 @@ class Rollout:
             raise
 
     def explains(self, advice: str, nodes: Mapping[str, str] = {}) -> dict[str, str]:
-        """Checks the advice, and the state of each node that is not updated. Returns the reasons of these nodes."""
-        shown = json.loads(self.do("explain", "-o", "json"))
-        found = shown.get("nodes", [])
-        states = {each["node"]: each["state"] for each in found}
-        assert (shown["advice"], states) == (f"ADVICE_{advice}", nodes), shown
-        return {each["node"]: each.get("reason", "") for each in found}
+        """Waits for the advice, and the state of each node that is not updated. Returns the reasons of these nodes."""
+
+        def check() -> dict[str, str]:
+            shown = json.loads(self.do("explain", "-o", "json"))
+            found = shown.get("nodes", [])
+            states = {each["node"]: each["state"] for each in found}
+            assert (shown["advice"], states) == (f"ADVICE_{advice}", nodes), shown
+            return {each["node"]: each.get("reason", "") for each in found}
+
+        return eventually(check)
 
 
 @dataclass
@@ -197,7 +201,7 @@ RESTART = 'echo "$(cat current/what)" >> ../starts'
 @contextmanager
 def new_site(federation: LocalFederation, domain: str) -> Iterator[Site]:
     """Creates a domain, and stops its agents afterwards."""
-    site = Site(federation, domain, Ctl(federation.server(TOP.domain)))
+    site = Site(federation, domain, Ctl.at(federation, TOP.domain))
     site.ctl("create", "domain", domain, "--parent", TOP.domain, "--kind", "edge-zone")
     try:
         yield site

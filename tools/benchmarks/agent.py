@@ -16,19 +16,20 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
 
+from controller.config.sections import AgentsSection
 from tools.benchmarks.bare_streams import ANSWER, bare_server
+from tools.benchmarks.deployment import BenchmarkFederation
 from tools.benchmarks.report import RUNS, report, rounded, say
 from tools.benchmarks.resident import cost
 from tools.lab.federation import LocalFederation
-from tools.lab.layout import DomainPlan
+from tools.lab.layout import DomainPlan, Setup
 from tools.lab.processes import RunningProcess
 from tools.lab.tcp_proxy import TcpProxy
 
 ZONE = "edge-zone-a1"
 
 #: Defaults of a controller.
-LEASE_TTL_S = 5.0
-HEARTBEAT_S = 2.5
+HEARTBEAT_S = AgentsSection().heartbeat_interval_s
 
 #: gRPC measures a new connection often, and after five minutes only every ten seconds.
 SETTLE_S = 330.0
@@ -58,17 +59,11 @@ def run() -> dict[str, Any]:
     )
     with (
         tempfile.TemporaryDirectory(prefix="souverix-agent-") as path,
-        LocalFederation(
-            Path(path) / "federation",
-            [DomainPlan(ZONE, log="sqlite")],
-            lease_ttl_s=LEASE_TTL_S,
-            secured=True,
+        BenchmarkFederation(
+            Path(path) / "federation", [DomainPlan(ZONE, log="sqlite")], setup=Setup.OFFLINE_CA
         ) as federation,
         bare_server() as bare,
     ):
-        config = federation.config_path(ZONE)
-        usual = f"heartbeat_interval_s = {HEARTBEAT_S}"
-        config.write_text(config.read_text().replace("heartbeat_interval_s = 1.0", usual))
         federation.start_all()
         return asyncio.run(_measure(federation, bare))
 

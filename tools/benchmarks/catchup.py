@@ -25,12 +25,14 @@ from tools.benchmarks.cut_off_zone import (
     start_zone,
     wanted_of,
 )
+from tools.benchmarks.deployment import BenchmarkFederation
 from tools.benchmarks.raw_etcd import BareEtcds, fill, mirror_rate
 from tools.benchmarks.report import RUNS, report, rounded, say
 from tools.benchmarks.resident import cost
 from tools.benchmarks.workload import values
 from tools.benchmarks.zone_log import ZoneLogWriter
 from tools.lab.federation import LocalFederation
+from tools.lab.layout import Setup
 from tools.lab.stubs import Stub
 
 EVENTS = 100_000
@@ -60,7 +62,9 @@ def run() -> dict[str, Any]:
         directory = Path(path)
         runs, mirrored = [], []
         with (
-            LocalFederation(directory / "federation", plans("manual")) as federation,
+            BenchmarkFederation(
+                directory / "federation", plans("manual"), setup=Setup.PLAINTEXT
+            ) as federation,
             BareEtcds(directory / "bare", ["source", "target"]) as bare,
         ):
             written = cut_off(federation, EVENTS)

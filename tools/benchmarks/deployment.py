@@ -1,13 +1,11 @@
 """A federation as it is deployed, for the benchmarks of whole zones: the product's default settings, mutual TLS with
-roles, and one core for each controller. The lab's own layout has a shorter lease and heartbeat, for quick tests.
+roles, and one core for each controller.
 """
 
 from __future__ import annotations
 
 import os
-import re
 import resource
-import sys
 import tempfile
 import time
 from collections import Counter
@@ -19,14 +17,13 @@ from typing import Any
 
 from google.protobuf.message import Message
 
+from controller.config.sections import AgentsSection, LogSection
 from souverix.v1 import controller_pb2, stream_pb2
 from tools.lab.channels import open_blocking_channel
 from tools.lab.federation import LocalFederation
-from tools.lab.layout import DomainPlan
+from tools.lab.layout import OPERATOR, DomainPlan, Setup
 from tools.lab.processes import RunningProcess
 from tools.lab.stubs import Stub
-
-OPERATOR = "operator"
 
 #: Time limit of a call, in seconds. An overloaded controller answers late.
 CALL_TIMEOUT_S = 60.0
@@ -34,7 +31,6 @@ CALL_TIMEOUT_S = 60.0
 #: A process has settled when it uses at most this much more of a core than when it was idle.
 SETTLED_CORES = 0.04
 
-_LAB_SETTINGS = re.compile(r"^(lease_ttl_s|heartbeat_interval_s|enrollment) = .*\n", re.MULTILINE)
 _CORES = sorted(os.sched_getaffinity(0))
 
 #: The core of the controller that is measured, and those of all other programs.
@@ -57,25 +53,26 @@ def cpu_s(process: RunningProcess) -> float:
     return time.clock_gettime(~process.pid << 3 | 2)
 
 
+@dataclass(slots=True, kw_only=True)
+class BenchmarkFederation(LocalFederation):
+    """A federation with the product's default timers, instead of the long ones that tests use."""
+
+    lease_ttl_s: float = LogSection().lease_ttl_s
+    heartbeat_interval_s: float = AgentsSection().heartbeat_interval_s
+
+
 @dataclass(slots=True)
-class Deployment(LocalFederation):
+class Deployment(BenchmarkFederation):
     """The controller of the last plan has a core for itself. Each other one is bound to one of the remaining cores."""
 
-    def _config(self, plan: DomainPlan, replica: int) -> str:
-        return _LAB_SETTINGS.sub("", LocalFederation._config(self, plan, replica))
-
     def start_controller(
-        self,
-        domain: str,
-        replica: int = 1,
-        module: str = "controller.main",
-        python: str = sys.executable,
+        self, domain: str, replica: int = 1, module: str = "controller.main"
     ) -> RunningProcess:
         """Starts one replica on its core."""
         position = self.plans.index(self.plan(domain))
         is_last = position == len(self.plans) - 1
         with _on_cores([_OWN_CORE if is_last else _OTHER_CORES[position % len(_OTHER_CORES)]]):
-            return LocalFederation.start_controller(self, domain, replica, module, python)
+            return LocalFederation.start_controller(self, domain, replica, module)
 
     def controller(self, domain: str, replica: int = 1) -> RunningProcess:
         """Returns the process of a replica."""
@@ -137,6 +134,8 @@ def deployed(plans: Sequence[DomainPlan]) -> Iterator[Deployment]:
     with (
         tempfile.TemporaryDirectory(prefix="souverix-bench-") as path,
         _on_cores(_OTHER_CORES),
-        Deployment(Path(path), plans, secured=True, admins=[f"user:{OPERATOR}"]) as deployment,
+        Deployment(Path(path), plans, setup=Setup.OFFLINE_CA) as deployment,
     ):
+        for plan in plans:
+            deployment.configure(plan.domain, f'agents.enrollment = "{AgentsSection().enrollment}"')
         yield deployment

@@ -34,10 +34,11 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from souverix.trust.documents import sha256_digest
 from souverix.trust.identity import Kind
+from tools.benchmarks.deployment import BenchmarkFederation
 from tools.benchmarks.report import RUNS, line, rounded, say
 from tools.benchmarks.resident import cost
 from tools.lab.federation import LocalFederation
-from tools.lab.layout import DomainPlan
+from tools.lab.layout import DomainPlan, Setup
 from tools.lab.link_proxy import LinkProxy
 from tools.lab.processes import RunningProcess
 from tools.lab.waiting import wait_until
@@ -154,8 +155,8 @@ def _site() -> Iterator[Site]:
         DomainPlan(_ZONE, _ROOT, log="sqlite"),
     ]
     with tempfile.TemporaryDirectory(prefix="souverix-next-release-") as scratch:
-        federation = LocalFederation(
-            Path(scratch) / "federation", plans, secured=True, admins=["user:operator"]
+        federation = BenchmarkFederation(
+            Path(scratch) / "federation", plans, setup=Setup.OFFLINE_CA
         )
         with LinkProxy(federation.address(_ROOT)) as link:
             federation.parent_addresses[federation.plan(_ZONE).controller] = [link.endpoint]

@@ -25,10 +25,10 @@ from souverix.payloads.files import PIECE_BYTES
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import payload_pb2, payload_pb2_grpc
 from tools.benchmarks import next_release
+from tools.benchmarks.deployment import BenchmarkFederation
 from tools.benchmarks.report import report, rounded, say
 from tools.lab.channels import open_channel
-from tools.lab.federation import LocalFederation
-from tools.lab.layout import DomainPlan
+from tools.lab.layout import DomainPlan, Setup
 from tools.lab.processes import find_program, free_port, start_process
 from tools.lab.tcp_proxy import TcpProxy
 
@@ -54,7 +54,7 @@ def run() -> dict[str, Any]:
 async def _measure() -> dict[str, Any]:
     taken, baseline, carried = [], [], []
     with tempfile.TemporaryDirectory(prefix="souverix-payload-") as scratch:
-        federation = LocalFederation(Path(scratch) / "federation", _TREE)
+        federation = BenchmarkFederation(Path(scratch) / "federation", _TREE, setup=Setup.PLAINTEXT)
         host, _, port = federation.address(_REGION).rpartition(":")
         nodes = Path(scratch) / "nodes"
         async with TcpProxy(host, int(port)) as uplink:

@@ -10,12 +10,13 @@ import time
 from pathlib import Path
 from typing import Any
 
+from tools.benchmarks.deployment import BenchmarkFederation
 from tools.benchmarks.fleet import fleet
 from tools.benchmarks.fleet_log import give_fleet
 from tools.benchmarks.queries import START_TIMEOUT_S, wait_until_read
 from tools.benchmarks.report import RUNS, report, say
 from tools.lab.federation import LocalFederation
-from tools.lab.layout import DomainPlan
+from tools.lab.layout import DomainPlan, Setup
 
 DOMAIN = "global"
 
@@ -30,7 +31,7 @@ def run() -> dict[str, Any]:
     plan = DomainPlan(DOMAIN, kind="global", level="global", log="sqlite")
     with (
         tempfile.TemporaryDirectory(prefix="souverix-restart-") as path,
-        LocalFederation(Path(path), [plan]) as federation,
+        BenchmarkFederation(Path(path), [plan], setup=Setup.PLAINTEXT) as federation,
     ):
         federation.start_all()
         events = give_fleet(federation, DOMAIN, fleet(NODES, int(time.time())))

@@ -32,11 +32,12 @@ from souverix.node.clock import US_PER_S, Clock, duration
 from souverix.node.settings import Settings
 from souverix.node.storage.statedir import Database, in_memory
 from souverix.v1 import controller_pb2, lifecycle_pb2, node_pb2
+from tools.benchmarks.deployment import BenchmarkFederation
 from tools.benchmarks.raw_etcd import BareEtcds, put_rate
 from tools.benchmarks.report import report, rounded, say
 from tools.benchmarks.workload import actual_state
 from tools.lab.federation import LocalFederation
-from tools.lab.layout import DomainPlan
+from tools.lab.layout import DomainPlan, Setup
 from tools.lab.stubs import Stub
 from tools.lab.waiting import until
 
@@ -116,7 +117,7 @@ def run() -> dict[str, Any]:
     plans = [DomainPlan(REGION, kind="region", level="regional"), DomainPlan(ZONE, parent=REGION)]
     with (
         tempfile.TemporaryDirectory(prefix="souverix-space-") as path,
-        LocalFederation(Path(path) / "federation", plans) as federation,
+        BenchmarkFederation(Path(path) / "federation", plans, setup=Setup.PLAINTEXT) as federation,
         BareEtcds(Path(path) / "bare", ["bare"]) as bare,
     ):
         federation.start_all()

@@ -23,6 +23,7 @@ import grpc
 
 from souverix.v1 import node_pb2, policy_pb2
 from tools.benchmarks import queries
+from tools.benchmarks.deployment import BenchmarkFederation
 from tools.benchmarks.fleet import fleet, node_name
 from tools.benchmarks.fleet_log import give_fleet
 from tools.benchmarks.plain_fleet import PlainFleet
@@ -30,7 +31,7 @@ from tools.benchmarks.queries import START_TIMEOUT_S, wait_until_read
 from tools.benchmarks.report import RUNS, Measure, line, percentile, report, rounded, say
 from tools.benchmarks.sweep import Links
 from tools.lab.federation import LocalFederation
-from tools.lab.layout import DomainPlan
+from tools.lab.layout import DomainPlan, Setup
 from tools.lab.stubs import Stub
 
 #: Default number of nodes. A run takes about two minutes.
@@ -56,7 +57,9 @@ def run(nodes: int = NODES) -> dict[str, Any]:
         directory = Path(path)
         plan = DomainPlan(DOMAIN, kind="global", level="global", log="sqlite")
         with (
-            LocalFederation(directory / "federation", [plan]) as federation,
+            BenchmarkFederation(
+                directory / "federation", [plan], setup=Setup.PLAINTEXT
+            ) as federation,
             closing(PlainFleet(directory / "plain.sqlite")) as plain,
         ):
             return _Twins(federation, plain, nodes).run()

@@ -15,11 +15,11 @@ from typing import Any
 
 from tools.benchmarks.catchup import EVENTS, CatchUp, catch_up
 from tools.benchmarks.cut_off_zone import cut_off, plans, start_zone
+from tools.benchmarks.deployment import BenchmarkFederation
 from tools.benchmarks.report import RUNS, report, rounded, say
 from tools.benchmarks.zone_log import ZoneLogWriter
 from tools.lab.federation import LocalFederation
-
-OPERATOR = "user:operator"
+from tools.lab.layout import Setup
 
 
 def run() -> dict[str, Any]:
@@ -30,10 +30,8 @@ def run() -> dict[str, Any]:
         tempfile.TemporaryDirectory(prefix="souverix-verified-catchup-") as path,
         ExitStack() as stack,
     ):
-        one = LocalFederation(
-            Path(path) / "verified", plans("manual"), secured=True, admins=[OPERATOR]
-        )
-        other = LocalFederation(Path(path) / "plain", plans("manual"))
+        one = BenchmarkFederation(Path(path) / "verified", plans("manual"), setup=Setup.OFFLINE_CA)
+        other = BenchmarkFederation(Path(path) / "plain", plans("manual"), setup=Setup.PLAINTEXT)
         made = [(each, _made(stack.enter_context(each))) for each in (one, other)]
         for _ in range(RUNS):
             for (federation, written), runs in zip(made, (verified, plain), strict=True):

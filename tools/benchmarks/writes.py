@@ -10,11 +10,11 @@ from typing import Any
 import uvloop
 
 from tools.benchmarks.client import SET_DESIRED_STATE, call_all, create_nodes, declaration, node_ids
+from tools.benchmarks.deployment import BenchmarkFederation
 from tools.benchmarks.raw_etcd import BareEtcds, put_rate
 from tools.benchmarks.report import RUNS, report, say
 from tools.benchmarks.workload import values
-from tools.lab.federation import LocalFederation
-from tools.lab.layout import DomainPlan
+from tools.lab.layout import DomainPlan, Setup
 
 NODES = 2_000
 WRITES = 8_000
@@ -33,7 +33,9 @@ def run() -> dict[str, Any]:
     with tempfile.TemporaryDirectory(prefix="souverix-writes-") as path:
         rates, puts = [], []
         with (
-            LocalFederation(Path(path) / "federation", [DomainPlan(_DOMAIN)]) as federation,
+            BenchmarkFederation(
+                Path(path) / "federation", [DomainPlan(_DOMAIN)], setup=Setup.PLAINTEXT
+            ) as federation,
             BareEtcds(Path(path) / "bare", ["bare"]) as bare,
         ):
             federation.start_all()

@@ -75,15 +75,12 @@ def running_demo(directory: Path) -> Iterator[Demo]:
     """
     uses_etcd = _has_etcd()
     plans = [replace(plan, log="etcd" if uses_etcd else "sqlite") for plan in TREE]
-    # Roles are off: the simulator reads its nodes' desired versions with a relay's certificate, which has no role.
     federation = LocalFederation(
-        directory,
-        plans,
-        LEASE_TTL_S,
-        secured=True,
-        heartbeat_interval_s=HEARTBEAT_INTERVAL_S,
-        enrolling=[plan.domain for plan in plans],
+        directory, plans, heartbeat_interval_s=HEARTBEAT_INTERVAL_S, lease_ttl_s=LEASE_TTL_S
     )
+    # The simulator reads its nodes' desired versions with a relay's certificate, which has no role.
+    for domain in SIMULATED:
+        federation.configure(domain, 'access.mode = "off"')
     with contextlib.ExitStack() as stack:
         links = {}
         for plan in plans[1:]:

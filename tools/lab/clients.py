@@ -19,7 +19,7 @@ from tools.lab.channels import open_blocking_channel
 from tools.lab.stubs import Stub
 from tools.lab.waiting import DEADLINE_S, wait_until
 
-#: A lease is renewed after a third of its time. With this one, a master that stands still for 3 s stays the master.
+#: For tests that wait for a lease to expire. A leader that stalls for 3 s still keeps this one.
 STEADY_LEASE_TTL_S = 6.0
 
 PRINCIPAL = (("souverix-principal", "user:tester"),)

@@ -9,34 +9,36 @@ it is first started.
 
 from __future__ import annotations
 
-from tools.lab.waiting import DEADLINE_S
-from tools.lab.layout import OPERATOR, DomainPlan, Setup
-from tools.lab.clients import Clients
-from tools.lab.certificates import TRUST_DOMAIN, LocalCertificates
-from souverix.v1 import enrollment_pb2
-from souverix.trust.files import read_authority
-from souverix.client import Client, Context
-from controller.pki.key_store import KeyStore
-from datetime import UTC, datetime
 import contextlib
 import signal
 import sys
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import partial
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Self
 
 import grpc
 
+from controller.pki.key_store import KeyStore
+from souverix.client import Client, Context
 from souverix.trust.channels import ClientTls
+from souverix.trust.files import read_authority
 from souverix.trust.identity import Kind
-from souverix.v1 import controller_pb2, controller_pb2_grpc, domain_pb2, domain_pb2_grpc
+from souverix.v1 import (
+    controller_pb2,
+    controller_pb2_grpc,
+    domain_pb2,
+    domain_pb2_grpc,
+    enrollment_pb2,
+)
+from tools.lab.certificates import TRUST_DOMAIN, LocalCertificates
 from tools.lab.channels import open_blocking_channel
-from tools.lab.layout import LocalLayout
+from tools.lab.clients import Clients
+from tools.lab.layout import OPERATOR, DomainPlan, LocalLayout, Setup
 from tools.lab.processes import RunningProcess, allocator_environment, find_program, start_process
-from tools.lab.waiting import wait_until
+from tools.lab.waiting import DEADLINE_S
 
 #: Longest wait until a process is ready. A start takes about a second, and five times that on a loaded machine.
 START_TIMEOUT_S = 60.0
@@ -111,12 +113,16 @@ class LocalFederation(LocalLayout):
     def _join_child(self, plan: DomainPlan) -> None:
         domain, name = plan.domain, f"{plan.domain}/join"
         spec = enrollment_pb2.JoinTokenSpec(
-            kind=enrollment_pb2.ENROLLMENT_KIND_CONTROLLER, name=domain, level=plan.declaration().level
+            kind=enrollment_pb2.ENROLLMENT_KIND_CONTROLLER,
+            name=domain,
+            level=plan.declaration().level,
         )
         join = ["controller.main", "join", self._create_token(plan.parent, spec)]
         join += [*self.host_options(domain), *plan.install_options]
         if plan.air_gapped:
-            request, answer = (self.directory / f"{domain}.{file}" for file in ("request", "answer"))
+            request, answer = (
+                self.directory / f"{domain}.{file}" for file in ("request", "answer")
+            )
             self._run(name, *join, f"--request-out={request}")
             self._run(name, "souverix.cli.main", "pki", "admit", str(request), f"--out={answer}")
             join.append(f"--answer={answer}")
@@ -132,9 +138,17 @@ class LocalFederation(LocalLayout):
             record = joined.authority.record
             if joined.spec.kind != wanted.spec.kind:
                 changed = domain_pb2.Domain(name=joined.name, spec=wanted.spec)
-                parent.call(domain_pb2.UpdateDomainRequest(domain=changed, update_mask={"paths": ["spec.kind"]}))
+                parent.call(
+                    domain_pb2.UpdateDomainRequest(
+                        domain=changed, update_mask={"paths": ["spec.kind"]}
+                    )
+                )
             if (record.autonomy, record.sync) != (wanted.autonomy, wanted.sync):
-                parent.call(domain_pb2.ChangeAuthorityRequest(domain=domain, autonomy=wanted.autonomy, sync=wanted.sync))
+                parent.call(
+                    domain_pb2.ChangeAuthorityRequest(
+                        domain=domain, autonomy=wanted.autonomy, sync=wanted.sync
+                    )
+                )
             if record.master_of_record != wanted.master_of_record:
                 parent.call(
                     domain_pb2.TransferAuthorityRequest(
@@ -146,15 +160,19 @@ class LocalFederation(LocalLayout):
                 )
 
     def _join_replica(self, domain: str, replica: int) -> None:
-        spec = enrollment_pb2.JoinTokenSpec(kind=enrollment_pb2.ENROLLMENT_KIND_REPLICA, name=f"r{replica}")
+        spec = enrollment_pb2.JoinTokenSpec(
+            kind=enrollment_pb2.ENROLLMENT_KIND_REPLICA, name=f"r{replica}"
+        )
         token = self._create_token(domain, spec)
-        self._run(f"{domain}/join", "controller.main", "join", token, *self.host_options(domain, replica))
+        self._run(
+            f"{domain}/join", "controller.main", "join", token, *self.host_options(domain, replica)
+        )
 
-    def _enroll(self, domain: str, kind: Kind, name: str) -> None:
-        """Enrolls a node or relay with a token, unless it already has a certificate."""
+    def enroll(self, domain: str, kind: Kind, name: str) -> Path:
+        """Returns the certificate directory of a node or relay. With `Setup.JOIN`, a new one enrolls with a token."""
         tls = self.certificates.leaf_path(domain, kind, name)
-        if tls.exists():
-            return
+        if tls.exists() or self.setup is not Setup.JOIN:
+            return self.certificates.leaf(domain, kind, name)
         spec = enrollment_pb2.JoinTokenSpec(kind=f"ENROLLMENT_KIND_{kind.name}", node=name)
         self._run(
             f"enroll/{name}",
@@ -162,6 +180,7 @@ class LocalFederation(LocalLayout):
             f"--token={self._create_token(domain, spec)}",
             f"--controller={self.enrollment_address(domain, self.wait_for_master(domain))}",
         )
+        return tls
 
     def _adopt_ca(self, domain: str) -> None:
         """Lets the lab issue user certificates with the CA that `init` or `join` has created."""
@@ -179,7 +198,9 @@ class LocalFederation(LocalLayout):
 
     def _run(self, name: str, module: str, *arguments: str) -> None:
         """Runs one of our programs to completion. Raises `AssertionError` with its output if it fails."""
-        running = start_process(self.directory, name, [sys.executable, "-P", "-m", module, *arguments])
+        running = start_process(
+            self.directory, name, [sys.executable, "-P", "-m", module, *arguments]
+        )
         try:
             code = running.process.wait(2 * START_TIMEOUT_S)
         finally:
@@ -222,7 +243,9 @@ class LocalFederation(LocalLayout):
         ]
         return self._start(f"{domain}/etcd", command)
 
-    def start_controller(self, domain: str, replica: int = 1, module: str = "controller.main") -> RunningProcess:
+    def start_controller(
+        self, domain: str, replica: int = 1, module: str = "controller.main"
+    ) -> RunningProcess:
         """Starts one replica, and installs it first if necessary. `module` runs instead of the controller."""
         self.install(domain, replica)
         config = self.config_path(domain, replica)
@@ -320,11 +343,7 @@ class LocalFederation(LocalLayout):
         return self._start(f"agent/{name}", command)
 
     def _tls_option(self, domain: str, kind: Kind, name: str) -> list[str]:
-        if not self.secured:
-            return []
-        if self.setup is Setup.JOIN:
-            self._enroll(domain, kind, name)
-        return ["--tls", str(self.certificates.leaf(domain, kind, name))]
+        return ["--tls", str(self.enroll(domain, kind, name))] if self.secured else []
 
     def _start(
         self, name: str, command: Sequence[str], environment: Mapping[str, str] | None = None
@@ -370,7 +389,9 @@ class LocalFederation(LocalLayout):
 
     def clients(self, domain: str, replica: int = 1) -> Clients:
         """Returns the root operator's stubs for one replica. They do not retry."""
-        tls = self.certificates.client_tls(domain, of=self.plans[0].domain) if self.secured else None
+        tls = (
+            self.certificates.client_tls(domain, of=self.plans[0].domain) if self.secured else None
+        )
         return Clients(self.address(domain, replica), tls)
 
     def client_tls(self, domain: str, user: str = OPERATOR) -> ClientTls | None:
@@ -402,7 +423,9 @@ class LocalFederation(LocalLayout):
             time.sleep(0.05)
         raise TimeoutError(f"no replica of {domain} became master; {self.last_lines(domain)}")
 
-    def wait_for_authority(self, domain: str, timeout_s: float = START_TIMEOUT_S, replica: int = 1) -> None:
+    def wait_for_authority(
+        self, domain: str, timeout_s: float = START_TIMEOUT_S, replica: int = 1
+    ) -> None:
         """Waits until a domain's controller knows its own place in the tree. Raises `TimeoutError`."""
         deadline = time.monotonic() + timeout_s
         while time.monotonic() < deadline:

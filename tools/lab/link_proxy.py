@@ -118,7 +118,6 @@ def linked_zone(
         federation.parent_addresses[f"{zone}-control"] = [link.endpoint]
         with federation:
             for domain in (top, zone):
-                path = federation.config_path(domain)
-                path.write_text(f"{path.read_text()}\n{settings}")
+                federation.configure(domain, settings)
             federation.start_all()
             yield link, federation

@@ -1,4 +1,4 @@
-"""Real agents with their keys in a simulated TPM. The federation must be `secured`, and `enrolling` in the domain."""
+"""Real agents with their keys in a simulated TPM. The domain's controller must hold its CA's key."""
 
 from __future__ import annotations
 

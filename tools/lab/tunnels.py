@@ -14,7 +14,6 @@ from tools.lab.layout import DomainPlan
 from tools.lab.waiting import wait_until
 
 ROOT, REGION, ZONE, RELAY = "global", "region-a", "edge-zone-a1", "relay-1"
-ADMINS = ("user:operator",)
 TREE = (
     DomainPlan(ROOT, kind="global", level="global", log="sqlite"),
     DomainPlan(REGION, ROOT, kind="region", level="regional", log="sqlite"),

@@ -19,7 +19,7 @@ from souverix.client import AsyncClient, Context, Refused
 from souverix.trust.identity import Kind
 from tools.lab.display import Display
 from tools.lab.federation import LocalFederation
-from tools.lab.layout import DomainPlan
+from tools.lab.layout import DomainPlan, Setup
 from tools.lab.tcp_proxy import TcpProxy
 
 T = TypeVar("T")
@@ -234,8 +234,8 @@ async def stage(directory: Path, display: Display) -> AsyncIterator[Stage]:
     federation = LocalFederation(
         directory,
         TREE,
+        setup=Setup.OFFLINE_CA,
         lease_ttl_s=LEASE_TTL_S,
-        secured=True,
         # Before the first file arrives, the island knows only its own administrator.
         admins=[administrator(GLOBAL), administrator(ISLAND)],
     )

@@ -26,7 +26,7 @@ from tools.tour.stage import (
 async def start(stage: Stage) -> str:
     """Starts the processes and waits until every node is known at global."""
     federation = stage.federation
-    federation.start_processes()
+    await asyncio.to_thread(federation.start_all)
     stage.remember_processes()
     replicas = sum(plan.replicas for plan in TREE)
     etcds = sum(plan.log == "etcd" for plan in TREE)

@@ -77,9 +77,6 @@ FLAW = "CVE-2099-0001"
 #: A cut shows at once, and a loaded machine makes no node late.
 _CONNECTIVITY = "\n[connectivity]\nautonomous_after_s = 1.0\ndelayed_rtt_s = 30.0\n"
 
-#: Long, so that a loaded machine loses no lease and no node.
-_LEASE_TTL_S, _HEARTBEAT_INTERVAL_S = 60.0, 20.0
-
 #: How long a call waits for its answer. A loaded machine can take longer than the default.
 _TIMEOUT = f"{DEADLINE_S:.0f}s"
 
@@ -103,10 +100,7 @@ class Stage:
         return self.federation.server(at or ROLES[user][1]), str(tls)
 
     def ctl(self, user: str = ADMIN, at: str = "") -> Ctl:
-        server, tls = self.credentials(user, at)
-        return Ctl(
-            server, SOUVERIX_TLS=tls, SOUVERIX_PRINCIPAL=f"user:{user}", SOUVERIX_TIMEOUT=_TIMEOUT
-        )
+        return Ctl.at(self.federation, at or ROLES[user][1], user)
 
     def run(self, line: str, at: str = TOP) -> Any:
         """Runs `souverixctl` as the fleet's administrator, and returns the reply as JSON."""
@@ -195,15 +189,7 @@ def staged(directory: Path) -> Iterator[Stage]:
         DomainPlan(HARBOUR, REGION, log="sqlite"),
         DomainPlan(MINE, REGION, log="sqlite"),
     ]
-    federation = LocalFederation(
-        directory,
-        plans,
-        _LEASE_TTL_S,
-        secured=True,
-        admins=[f"user:{ADMIN}", "user:operator"],
-        enrolling=[HARBOUR, MINE],
-        heartbeat_interval_s=_HEARTBEAT_INTERVAL_S,
-    )
+    federation = LocalFederation(directory, plans, admins=[f"user:{ADMIN}"])
     with ExitStack() as stack:
         stage = Stage(federation, stack)
         stack.enter_context(federation)
@@ -220,8 +206,7 @@ def staged(directory: Path) -> Iterator[Stage]:
 def _start(stage: Stage) -> None:
     federation = stage.federation
     for domain in SIMULATED:
-        config = federation.config_path(domain)
-        config.write_text(config.read_text() + _CONNECTIVITY)
+        federation.configure(domain, _CONNECTIVITY)
     federation.start_all()
     federation.start_relay(HARBOUR, RELAY)
     for domain, (count, site, component) in SIMULATED.items():

@@ -8,7 +8,6 @@ from dataclasses import dataclass
 
 import pytest
 
-from souverix.trust.identity import Kind
 from tests.process.console.consoles import Person, console_of
 from tests.process.ctl import Ctl
 from tools.lab.federation import LocalFederation
@@ -51,15 +50,13 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
         DomainPlan(ZONE, TOP, log="sqlite"),
     ]
     directory = tmp_path_factory.mktemp("federation")
-    federation = LocalFederation(directory, plans, secured=True, admins=["user:operator"])
+    federation = LocalFederation(directory, plans)
 
     def ctl(domain: str, user: str) -> Ctl:
-        certificate = federation.certificates.leaf(domain, Kind.USER, user)
-        return Ctl(federation.server(domain), SOUVERIX_TLS=str(certificate))
+        return Ctl.at(federation, domain, user, of=domain)
 
     with LinkProxy(federation.address(ZONE)) as link, federation, ExitStack() as stack:
-        config = federation.config_path(ZONE)
-        config.write_text(config.read_text() + CONNECTIVITY)
+        federation.configure(ZONE, CONNECTIVITY)
         federation.start_all()
         federation.start_simulated_agents(ZONE, 3)
         often = ("--report-interval", "0.1", "--max-report-age", "0.01")

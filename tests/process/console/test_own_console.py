@@ -14,12 +14,18 @@ from pathlib import Path
 import httpx
 import pytest
 
-from souverix.client import Client, Context
 from souverix.v1 import domain_pb2
-from tests.process.console.consoles import fields_in, http_client, showing, text_of, wait_for_update
+from tests.process.console.consoles import (
+    console_of,
+    fields_in,
+    http_client,
+    showing,
+    text_of,
+    wait_for_update,
+)
 from tests.process.ctl import Ctl
 from tools.lab.federation import LocalFederation
-from tools.lab.layout import DomainPlan
+from tools.lab.layout import DomainPlan, Setup
 from tools.lab.waiting import wait_until
 
 TOP = "global"
@@ -51,7 +57,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
     plans = [DomainPlan(TOP, kind="global", level="global", log="sqlite")]
     with LocalFederation(tmp_path_factory.mktemp("federation"), plans) as federation:
         federation.start_all()
-        ctl = Ctl(federation.server(TOP))
+        ctl = Ctl.at(federation, TOP)
         for node in ("n1", "n2"):
             ctl("create", "node", node)
         ctl("create", "policy", f"{TOP}/base", "--target-version", "2.0")
@@ -194,7 +200,7 @@ def test_a_page_says_when_the_controller_is_gone_and_keeps_what_was_known(tmp_pa
     plans = [DomainPlan(TOP, kind="global", level="global", log="sqlite")]
     with LocalFederation(tmp_path, plans) as federation:
         federation.start_all()
-        ctl = Ctl(federation.server(TOP), SOUVERIX_RETRY_FOR="1s")
+        ctl = Ctl.at(federation, TOP, SOUVERIX_RETRY_FOR="1s")
         with showing(ctl) as address:
             opened = Running(federation, ctl, address).browser()
             with opened as browser:
@@ -204,7 +210,7 @@ def test_a_page_says_when_the_controller_is_gone_and_keeps_what_was_known(tmp_pa
 
 
 def test_the_heat_map_of_many_domains_is_paged_and_complete(running: Running) -> None:
-    with Client(Context(server=running.federation.address(TOP))) as client:
+    with running.federation.client(TOP) as client:
         for parent, names in ((TOP, ["hub"]), ("hub", [f"spoke-{n}" for n in range(12)])):
             for name in names:
                 client.call(domain_pb2.CreateDomainRequest(domain_id=name, spec={"parent": parent}))
@@ -219,7 +225,6 @@ def test_the_heat_map_of_many_domains_is_paged_and_complete(running: Running) ->
 @pytest.mark.parametrize(
     ("form", "reason"),
     [
-        (f"add-node?domain={TOP}", f"The controller of {TOP} has no certificate authority"),
         (f"add-node?domain={TOP}&node=My+Pump", "Name of the node 'My Pump' is no id"),
         ("approve-enrollment", "Nothing is chosen"),
         (
@@ -233,3 +238,12 @@ def test_a_first_mistake_is_explained_in_its_place(
 ) -> None:
     with running.browser() as browser:
         assert reason in text_of(browser.get(f"/do/{form}"))
+
+
+def test_a_plaintext_controller_explains_why_it_cannot_add_a_node(tmp_path: Path) -> None:
+    plans = [DomainPlan(TOP, log="sqlite")]
+    with LocalFederation(tmp_path, plans, setup=Setup.PLAINTEXT) as federation:
+        federation.start_all()
+        with console_of(Ctl.at(federation, TOP)) as person:
+            shown = person.ask("add-node", domain=TOP)
+    assert f"The controller of {TOP} has no certificate authority" in shown

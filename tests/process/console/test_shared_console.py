@@ -73,7 +73,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shared]:
     people_address, port = f"127.0.0.1:{free_port(taken=())}", free_port(taken=())
     url = f"https://127.0.0.1:{port}"
     plans = [DomainPlan(TOP, kind="global", level="global", log="sqlite")]
-    federation = LocalFederation(directory, plans, secured=True, admins=["user:operator"])
+    federation = LocalFederation(directory, plans)
     with OidcProvider(f"{url}/signed-in", PEOPLE) as provider, federation:
         config = federation.config_path(TOP)
         listen = f'[listen]\npeople_address = "{people_address}"'

@@ -14,7 +14,7 @@ from souverix.v1 import controller_pb2
 from tests.process.hostile_input.played_child import Forger, HostileChild
 from tools.lab.clients import Clients, lane_of
 from tools.lab.federation import LocalFederation
-from tools.lab.layout import DomainPlan
+from tools.lab.layout import DomainPlan, Setup
 from tools.lab.waiting import DEADLINE_S
 
 ROOT = "region-a"
@@ -69,12 +69,16 @@ def attacked(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Attacked]:
         DomainPlan("edge-zone-a1", ROOT, log="sqlite"),
         DomainPlan(HOSTILE, ROOT, log="sqlite"),
     ]
-    with LocalFederation(tmp_path_factory.mktemp("federation"), plans) as federation:
+    # Without TLS, a forged identity is not stopped before it reaches the checks under test.
+    with LocalFederation(
+        tmp_path_factory.mktemp("federation"), plans, setup=Setup.PLAINTEXT
+    ) as federation:
         for domain in (ROOT, "edge-zone-a1"):
             federation.start_controller(domain)
         for domain in (ROOT, "edge-zone-a1"):
             federation.wait_for_master(domain)
             federation.wait_for_authority(domain)
+        federation.install(HOSTILE)
         with (
             Clients(federation.address(ROOT)) as root,
             Clients(federation.address("edge-zone-a1")) as zone,

@@ -6,143 +6,132 @@ import json
 import os
 import re
 import shutil
+import sys
+from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from controller.config.file import load_config
 from souverix.node.link.addresses import FILE
-from tests.process.joined_fleet import Fleet
+from tests.process.ctl import Ctl, run_controller
+from tools.lab.clients import STEADY_LEASE_TTL_S
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
 from tools.lab.processes import free_port
-from tools.lab.waiting import wait_until
+from tools.lab.waiting import eventually, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
 
-AGENT = "souverix.node.main"
+ROOT, ZONE = "global", "zone"
+
+#: The numbers of the hosts that try to join as replicas, and are rejected.
+THIEF, TWIN, STRANGER = 4, 5, 6
 
 
 @pytest.fixture
-def fleet(tmp_path: Path, etcd_binary: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Fleet]:
+def federation(
+    tmp_path: Path, etcd_binary: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[LocalFederation]:
     monkeypatch.setenv("PATH", f"{etcd_binary.parent}:{os.environ['PATH']}")
-    fleet = Fleet(tmp_path)
-    init = ("init", "global", "--trust-domain", "fleet.example", "--admin", "alice")
-    token = fleet.install("global", *init, "--offline-dir", tmp_path / "offline").stdout
-    try:
-        fleet.start("global")
-        fleet.ctl("auth", "join", token.strip())
-        yield fleet
-    finally:
-        for process in reversed(fleet.processes.values()):
+    plans = [DomainPlan(ROOT, log="sqlite"), DomainPlan(ZONE, ROOT, log="sqlite")]
+    # The test waits for a lease to expire.
+    with LocalFederation(tmp_path, plans, lease_ttl_s=STEADY_LEASE_TTL_S) as running:
+        running.start_all()
+        running.start_relay(ROOT, "relay")
+        running.start_agent(ROOT, "direct")
+        running.start_agent(ROOT, "behind", server=running.relay_address("relay"))
+        yield running
+        for process in running.processes.values():
             process.kill()
 
 
-def port(fleet: Fleet, name: str) -> str:
-    return str(fleet.ports.setdefault(name, free_port(fleet.ports.values())))
+def test_a_controller_grows_to_three_replicas_and_loses_its_first(
+    federation: LocalFederation,
+) -> None:
+    directory, settings, ctl = (
+        federation.directory,
+        federation.config_path(ROOT),
+        Ctl.at(federation, ROOT),
+    )
+    member_ports = defaultdict[int, str](lambda: str(free_port(())))
 
+    def create_token(replica: str) -> str:
+        return str(ctl("create", "token", "--replica", replica, "-o", "json").json["fullToken"])
 
-def address(fleet: Fleet, host: str) -> str:
-    return f"localhost:{port(fleet, f'{host}--port')}"
+    def join(host: int, token: str, *words: str | Path, code: int = 0) -> str:
+        options = ("--member-port", member_ports[host], *federation.host_options(ROOT, host))
+        return run_controller("join", token, *options, *words, code=code).err
 
-
-def join(fleet: Fleet, host: str, token: Path, *words: str | Path, code: int = 0) -> str:
-    options = ("--token-file", token, "--member-port", port(fleet, f"{host}-member"))
-    return fleet.install(host, "join", *options, *words, code=code).stderr
-
-
-def start_replica(fleet: Fleet, name: str) -> None:
-    settings = fleet.directory / name / "config-dir" / "global.toml"
-    fleet.start(name, config=settings)
-    fleet.run("controller.main", "health", "--config", settings, "--wait", "90")
-
-
-def start_machines(fleet: Fleet) -> None:
-    """Starts a node, a relay, and a node behind the relay."""
-    directory, relay = fleet.directory, f"localhost:{port(fleet, 'relay')}"
-    enrollment = f"localhost:{port(fleet, 'global--enrollment-port')}"
-    for name, controller, more, kind in (
-        ("relay", address(fleet, "global"), f'listen = "{relay}"', ["--relay"]),
-        ("direct", address(fleet, "global"), "", []),
-        ("behind", relay, "", []),
-    ):
-        config = directory / f"{name}.toml"
-        config.write_text(
-            f'node = "{name}"\ncontrollers = ["{controller}"]\nenrollment = ["{enrollment}"]\n'
-            f'state_dir = "{directory / name}"\ntls = "{directory / name}-tls"\n{more}\n'
+    def start_replica(host: int) -> None:
+        config = f"--config={federation.config_path(ROOT, host)}"
+        federation.start_program(
+            f"r{host}", [sys.executable, "-m", "controller.main", "run", config]
         )
-        token = fleet.token(name, "--node", name, *kind)
-        fleet.run(AGENT, "enroll", "--config", config, "--token-file", token)
-        fleet.start(name, AGENT, config, "relay" if kind else "run")
+        run_controller("health", config, "--wait", "90")
 
+    def learned(state_dir: str) -> list[str]:
+        file = directory / state_dir / FILE
+        return json.loads(file.read_text())["learned"]["controllers"] if file.exists() else []
 
-def learned(fleet: Fleet, machine: str) -> list[str]:
-    file = fleet.directory / machine / FILE
-    return json.loads(file.read_text())["learned"]["controllers"] if file.exists() else []
+    def upload(name: str) -> str:
+        (directory / name).write_bytes(os.urandom(200_000))
+        return str(re.findall(r"sha256:\w+", ctl("create", "payload", directory / name).out)[0])
 
+    ctl("create", "policy", "global/before", "--target-version", "1")
+    digests = {"before": upload("before")}
+    wait_until(lambda: ctl("get", "nodes").out.count(" LIVE ") == 3, "the nodes")
 
-def upload(fleet: Fleet, name: str) -> str:
-    (fleet.directory / name).write_bytes(os.urandom(200_000))
-    said = fleet.ctl("create", "payload", fleet.directory / name).stdout
-    return str(re.findall(r"sha256:\w+", said)[0])
-
-
-def test_a_controller_grows_to_three_replicas_and_loses_its_first(fleet: Fleet) -> None:
-    directory, settings = fleet.directory, fleet.settings("global")
-    fleet.install("zone", "join", "--token-file", fleet.token("zone", "--child", "zone"))
-    fleet.start("zone")
-    start_machines(fleet)
-    fleet.ctl("create", "policy", "global/before", "--target-version", "1")
-    digests = {"before": upload(fleet, "before")}
-    wait_until(lambda: fleet.ctl("get", "nodes").stdout.count(" LIVE ") == 3, "the nodes")
-    assert "move-log" in fleet.ctl("create", "token", "--replica", "r2", code=None).stderr
-
-    move = ("move-log", "--config", settings, "--member-port", port(fleet, "global-member"))
-    assert "stop it first" in fleet.run("controller.main", *move, code=1).stderr
+    assert "move-log" in ctl.run("create", "token", "--replica", "r2").err
+    move = ("move-log", "--config", settings, "--member-port", member_ports[1])
+    assert "stop it first" in run_controller(*move, code=1).err
     assert 'kind = "sqlite"' in settings.read_text()
-    fleet.processes["global"].stop()
-    fleet.run("controller.main", *move)
-    fleet.start("global")
+    federation.processes[f"{ROOT}/r1"].stop()
+    run_controller(*move)
+    federation.start_controller(ROOT)
+    federation.wait_for_master(ROOT)
 
-    token, twin = (fleet.token(name, "--replica", "r2") for name in ("r2", "twin"))
-    join(fleet, "r2", token)
-    assert "JOIN_TOKEN_USED" in join(fleet, "thief", token, code=1)
-    assert re.search(r"^r2 .* LEARNER", fleet.ctl("get", "replicas").stdout, re.MULTILINE)
-    start_replica(fleet, "r2")
-    assert "delete replica r2" in join(fleet, "twin", twin, code=1)
+    token, twin = create_token("r2"), create_token("r2")
+    join(2, token)
+    assert "JOIN_TOKEN_USED" in join(THIEF, token, code=1)
+    assert re.search(r"^r2 .* LEARNER", ctl("get", "replicas").out, re.MULTILINE)
+    start_replica(2)
+    assert "delete replica r2" in join(TWIN, twin, code=1)
 
-    token, request, answer = fleet.token("r3", "--replica", "r3"), directory / "q", directory / "a"
-    join(fleet, "r3", token, "--request-out", request)
-    fleet.ctl("pki", "admit", request, "--out", answer)
-    assert "does not open" in join(fleet, "stranger", token, "--answer", answer, code=1)
-    join(fleet, "r3", token, "--answer", answer)
-    start_replica(fleet, "r3")
-    assert fleet.ctl("get", "replicas").stdout.count("VOTER") == 3
+    token, request, answer = create_token("r3"), directory / "request", directory / "answer"
+    join(3, token, "--request-out", request)
+    ctl("pki", "admit", request, "--out", answer)
+    assert "does not open" in join(STRANGER, token, "--answer", answer, code=1)
+    join(3, token, "--answer", answer)
+    start_replica(3)
+    others = [federation.address(ROOT, 2), federation.address(ROOT, 3)]
 
-    others = [address(fleet, "r2"), address(fleet, "r3")]
-    wait_until(lambda: learned(fleet, "direct") == learned(fleet, "relay") == others, "addresses")
-    assert learned(fleet, "behind") == []
-    digests["after"] = upload(fleet, "after")
-    for name in ("direct", "global"):
-        fleet.processes[name].kill()
-    shutil.rmtree(load_config(settings).controller.data_dir)
-    fleet.start("direct", AGENT, directory / "direct.toml")
-    fleet.ctl("config", "set-context", "global", "--server", ",".join(others))
+    @eventually
+    def _() -> None:
+        assert ctl("get", "replicas").out.count("VOTER") == 3
+        assert learned("agent-direct") == learned("relay-relay") == others
 
-    def ctl(*words: str | Path, code: int | None = 0) -> str:
-        return fleet.ctl(*words, code=code).stdout
+    assert learned("agent-behind") == []
+    digests["after"] = upload("after")
 
-    wait_until(lambda: re.search(r"r[23] +yes", ctl("get", "replicas", code=None)), "a master")
+    for name in ("agent/direct", f"{ROOT}/r1"):
+        federation.processes[name].kill()
+    shutil.rmtree(federation.data_dir(ROOT))
+    federation.start_agent(ROOT, "direct")
+    ctl.server = ",".join(others)
+
+    wait_until(lambda: re.search(r"r[23] +yes", ctl.run("get", "replicas").out), "a leader")
     for node in ("direct", "behind"):
         ctl("command", "ping", node, "--wait")
-    ctl("create", "node", "in-zone", "--domain", "zone")
-    assert "before" in ctl("get", "policies")
+    eventually(lambda: ctl("create", "node", "in-zone", "--domain", ZONE))
+    assert "before" in ctl("get", "policies").out
     for name, digest in digests.items():
         ctl("get", "payload", digest, "--out", directory / f"{name}.fetched")
         assert (directory / f"{name}.fetched").read_bytes() == (directory / name).read_bytes()
-    assert "log-set-back" not in ctl("get", "attention")
+    assert "log-set-back" not in ctl("get", "attention").out
 
     ctl("delete", "replica", "r1")
-    assert re.findall(r"^r\d", ctl("get", "replicas"), re.MULTILINE) == ["r2", "r3"]
-    audit = ctl("get", "audit", "--limit", "0", "-o", "json")
+    assert re.findall(r"^r\d", ctl("get", "replicas").out, re.MULTILINE) == ["r2", "r3"]
+    audit = ctl("get", "audit", "--limit", "0", "-o", "json").out
     assert "replica.joined" in audit
     assert "DeleteReplica" in audit

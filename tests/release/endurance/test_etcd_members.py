@@ -26,7 +26,7 @@ from tests.etcd_process import EtcdProcess
 from tests.process.etcd_logs import NONCE, read_all, use_up_quota
 from tests.process.policy_load import PolicyLoad, all_policies
 from tests.processes import ProcessStarter
-from tools.lab.clients import Clients, reason_of
+from tools.lab.clients import STEADY_LEASE_TTL_S, reason_of
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.waiting import wait_until
@@ -150,7 +150,9 @@ def cluster(
 def federation(tmp_path: Path, cluster: Cluster) -> Iterator[LocalFederation]:
     plan = DomainPlan(DOMAIN, kind="global", level="global", replicas=2)
     endpoints = {DOMAIN: [member.endpoint for member in cluster.members]}
-    with LocalFederation(tmp_path / "federation", [plan], etcd_addresses=endpoints) as running:
+    with LocalFederation(
+        tmp_path / "federation", [plan], etcd_addresses=endpoints, lease_ttl_s=STEADY_LEASE_TTL_S
+    ) as running:
         running.start_all()
         yield running
         assert all(replica.process.poll() is None for replica in running.processes.values())
@@ -191,7 +193,7 @@ def check_writes(load: PolicyLoad, cluster: Cluster, federation: LocalFederation
     times = asyncio.run(count_written(cluster, federation))
     assert all(times[f"request-{policy}"] == 1 for policy in load.acknowledged)
     assert set(times.values()) == {1}
-    with Clients(federation.address(DOMAIN)) as client:
+    with federation.clients(DOMAIN) as client:
         wait_until(
             lambda: set(load.acknowledged) <= set(all_policies(client, DOMAIN)),
             "all writes are read",

@@ -165,8 +165,6 @@ def running_site(directory: Path, line: Line) -> Iterator[Site]:
         plans,
         lease_ttl_s=LogSection().lease_ttl_s,
         heartbeat_interval_s=AgentsSection().heartbeat_interval_s,
-        secured=True,
-        admins=["user:operator"],
     )
     with ExitStack() as stack:
         ends = {"operator": ROOT, ZONE: ROOT, RELAY: ZONE, ALONE: ZONE}

@@ -29,7 +29,7 @@ from souverix.v1 import audit_pb2, command_pb2, node_pb2
 from tests.release.fuzzing.fuzzed_requests import RequestMaker, Vocabulary
 from tools.lab.clients import PRINCIPAL, Clients, reason_of
 from tools.lab.federation import LocalFederation
-from tools.lab.layout import DomainPlan
+from tools.lab.layout import DomainPlan, Setup
 from tools.lab.waiting import DEADLINE_S
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
@@ -83,9 +83,10 @@ def federation(tmp_path: Path) -> Iterator[LocalFederation]:
         DomainPlan(DOMAIN, kind="global", level="global", log="sqlite"),
         DomainPlan(CHILD, DOMAIN, log="sqlite"),
     ]
-    with LocalFederation(tmp_path, plans) as started:
+    # Without RBAC, requests also reach the methods that only nodes and controllers may call.
+    with LocalFederation(tmp_path, plans, setup=Setup.PLAINTEXT) as started:
         started.start_controller(DOMAIN)
-        started.wait_for_master(DOMAIN)
+        started.install(CHILD)
         yield started
 
 

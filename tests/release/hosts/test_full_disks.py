@@ -4,6 +4,7 @@ is room again.
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -38,8 +39,7 @@ MAX_TAKEN = 500
 @pytest.fixture(params=["sqlite"])
 def federation(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[LocalFederation]:
     plan = DomainPlan(DOMAIN, kind="global", level="global", log=request.param)
-    # An embedded etcd ends on a full disk, and needs time to come back. The mastership must last that long.
-    with LocalFederation(tmp_path / "federation", [plan], lease_ttl_s=10.0) as running:
+    with LocalFederation(tmp_path / "federation", [plan]) as running:
         yield running
 
 
@@ -48,7 +48,9 @@ def disk(federation: LocalFederation, tmp_path: Path) -> Iterator[SmallDisk]:
     """A small disk for the controller alone."""
     if not may_mount(tmp_path):
         pytest.skip("a disk to fill can be mounted by root only")
+    installed = federation.data_dir(DOMAIN).rename(tmp_path / "installed")
     with SmallDisk(federation.data_dir(DOMAIN), DISK_BYTES[federation.plan(DOMAIN).log]) as mounted:
+        shutil.copytree(installed, mounted.path, dirs_exist_ok=True)
         yield mounted
         federation.stop()
 
@@ -109,15 +111,10 @@ def tells_of_the_disk(client: Clients) -> bool:
 def test_only_writes_are_refused_while_the_disk_takes_none(
     federation: LocalFederation, refusal: Refusal
 ) -> None:
-    # A link ends after three missed heartbeats. An agent that stands still for 3 s must not lose it.
-    config = federation.config_path(DOMAIN)
-    config.write_text(
-        config.read_text().replace("heartbeat_interval_s = 1.0", "heartbeat_interval_s = 2.5")
-    )
     federation.start_all()
     controller = federation.processes[f"{DOMAIN}/r1"]
     agent = federation.start_agent(DOMAIN, "edge-7")
-    with Clients(federation.address(DOMAIN)) as client:
+    with federation.clients(DOMAIN) as client:
         client.create_policy(DOMAIN, "before", "1")
         wait_until(lambda: " linked " in agent.log_path.read_text(), "the agent is linked")
         refusal.begin()
@@ -138,14 +135,14 @@ def test_controller_that_starts_on_a_full_disk_answers_reads_and_writes_when_the
     federation: LocalFederation, disk: SmallDisk, end: str
 ) -> None:
     federation.start_all()
-    with Clients(federation.address(DOMAIN)) as client:
+    with federation.clients(DOMAIN) as client:
         disk.fill()
         taken = write_until_refused(client)
     running = federation.processes[f"{DOMAIN}/r1"]
     running.stop() if end == "stopped" else running.kill()
     disk.fill()
     started = federation.start_controller(DOMAIN)
-    with Clients(federation.address(DOMAIN)) as client:
+    with federation.clients(DOMAIN) as client:
         client.wait_until_connected()
         wait_until(lambda: tells_of_the_disk(client), "an item of attention")
         assert policies(client) == sorted(taken)
@@ -162,13 +159,13 @@ def test_controller_that_starts_on_a_read_only_file_system_answers_reads(
     federation: LocalFederation, disk: SmallDisk, end: str
 ) -> None:
     federation.start_all()
-    with Clients(federation.address(DOMAIN)) as client:
+    with federation.clients(DOMAIN) as client:
         client.create_policy(DOMAIN, "before", "1")
     running = federation.processes[f"{DOMAIN}/r1"]
     running.stop() if end == "stopped" else running.kill()
     disk.set_read_only(True)
     started = federation.start_controller(DOMAIN)
-    with Clients(federation.address(DOMAIN)) as client:
+    with federation.clients(DOMAIN) as client:
         client.wait_until_connected()
         assert client.policy_version(DOMAIN, "before") == "1"
         wait_until(lambda: refused(client, "during") == "LOG_UNAVAILABLE", "a master on that disk")
@@ -238,7 +235,7 @@ def test_node_with_a_full_disk_reports_and_takes_commands(
 ) -> None:
     federation.start_all()
     agent = federation.start_agent(DOMAIN, "edge-7", *OFTEN)
-    with Clients(federation.address(DOMAIN)) as client:
+    with federation.clients(DOMAIN) as client:
         wait_until(lambda: " linked " in agent.log_path.read_text(), "the agent is linked")
         node_disk.fill()
         for _ in range(2):

@@ -12,7 +12,6 @@ import pytest
 from tests.conftest import find_program
 from tests.process.ctl import Ctl
 from tests.process.updated_nodes import TOP, Rollout, pack
-from tools.lab.clients import STEADY_LEASE_TTL_S
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.link_proxy import LinkProxy
@@ -23,7 +22,7 @@ pytestmark = [pytest.mark.system, pytest.mark.timeout(400)]
 NEAR, FAR = "zone-near", "zone-far"
 NODES = {"canary": NEAR, "near-1": NEAR, "far-1": FAR, "far-2": FAR}
 
-#: How long a good release runs. It outlasts the test, and does not stay for ever if the test is killed.
+#: How long a release runs. It outlasts the test, and does not stay for ever if the test is killed.
 LIFETIME_S = 500
 
 RESTART = """\
@@ -33,11 +32,11 @@ setsid sh current/run {server} > redis.log 2>&1 < /dev/null &
 """
 
 
-def release(version: str, lifetime_s: int = LIFETIME_S) -> dict[str, str]:
+def release(version: str) -> dict[str, str]:
     """Returns the files of a release. Its Redis has the version as the name of its database."""
     return {
         "redis.conf": f'port 0\nunixsocket redis.sock\nsave ""\ndbfilename {version}\n',
-        "run": f'exec timeout -s KILL {lifetime_s} "$1" current/redis.conf\n',
+        "run": f'exec timeout -s KILL {LIFETIME_S} "$1" current/redis.conf\n',
     }
 
 
@@ -86,9 +85,9 @@ healthy_s = 0.5
         found = self.top("get", "nodes", "--subtree", "--filter", wanted, "-o", "json").json
         return {node["id"] for node in found.get("nodes", [])}
 
-    def roll_out(self, version: str, soak_time: str, lifetime_s: int = LIFETIME_S) -> Rollout:
+    def roll_out(self, version: str, soak_time: str) -> Rollout:
         name = f"{TOP.domain}/redis-{version.replace('.', '-')}"
-        archive = pack(self.federation.directory / "redis.tar", release(version, lifetime_s))
+        archive = pack(self.federation.directory / "redis.tar", release(version))
         content = ("--component", "redis", "--component-version", version, "--payload", archive)
         self.top("create", "artifact", name, "--kind", "files", *content)
         terms = ("--soak-time", soak_time, "--wave", "canary: id = canary")
@@ -100,10 +99,10 @@ healthy_s = 0.5
 def fleet(tmp_path: Path) -> Iterator[Fleet]:
     server, cli = find_program("redis-server"), find_program("redis-cli")
     plans = [TOP, *(DomainPlan(zone, TOP.domain, log="sqlite") for zone in (NEAR, FAR))]
-    federation = LocalFederation(tmp_path, plans, lease_ttl_s=STEADY_LEASE_TTL_S)
+    federation = LocalFederation(tmp_path, plans)
     with LinkProxy(federation.address(TOP.domain)) as link:
         federation.parent_addresses[federation.plan(FAR).controller] = [link.endpoint]
-        found = Fleet(federation, link, Ctl(federation.server(TOP.domain)), cli)
+        found = Fleet(federation, link, Ctl.at(federation, TOP.domain), cli)
         try:
             with federation:
                 federation.start_all()
@@ -135,9 +134,10 @@ def test_the_status_agrees_with_redis_through_a_cut_a_release_that_dies_and_an_u
     others = list(NODES)[1:]
     for node in others:
         assert fleet.ask(node, "SET", "restarted", "no") == ["OK"]
-    dying = fleet.roll_out("3.0", soak_time="5m", lifetime_s=10)
+    dying = fleet.roll_out("3.0", soak_time="5m")
     dying.reaches("RUNNING", soaking=1, ready=3)
     assert fleet.versions() == ["3.0", "2.0", "2.0", "2.0"]
+    fleet.ask("canary", "shutdown", "nosave")
     dying.reaches("PAUSED", failed=1, ready=3)
     assert fleet.versions() == ["2.0"] * 4
     assert [fleet.ask(node, "GET", "restarted") for node in others] == [["no"]] * 3
@@ -148,4 +148,4 @@ def test_the_status_agrees_with_redis_through_a_cut_a_release_that_dies_and_an_u
     undo.reaches("COMPLETED", succeeded=4)
     assert fleet.versions() == ["1.0"] * 4
     undo.explains("SAFE")
-    assert fleet.reported("1.0") == set(NODES)
+    wait_until(lambda: fleet.reported("1.0") == set(NODES), "version 1.0 at the top")

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from souverix.trust.identity import Kind
 from tests.process.ctl import Ctl
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
@@ -57,8 +58,10 @@ class Host:
         self._directory = directory
         self._state_dir = directory / "state"
         self._settings = directory / "node.toml"
+        federation.install(REGION)
         config = federation.config_path(REGION, 1)
         relay = f"--node relay-1 --listen {federation.relay_address('relay-1')} --state-dir {directory}/relay-state"
+        relay += f" --tls {federation.enroll(TOP, Kind.RELAY, 'relay-1')}"
         self._starts = {
             "agent": f"souverix.node.main run --config {self._settings}",
             "controller": f"controller.main run --config {config}",
@@ -73,6 +76,7 @@ class Host:
 node = "{NODE}"
 controllers = ["{federation.address(TOP)}"]
 state_dir = "{self._state_dir}"
+tls = "{federation.enroll(TOP, Kind.NODE, NODE)}"
 component_type = "host"
 updates_by_service = true
 """
@@ -137,7 +141,7 @@ def test_souverix_updates_itself_and_falls_back(
     federation: LocalFederation, tmp_path: Path
 ) -> None:
     host = Host(federation, tmp_path / "host")
-    ctl = Ctl(federation.server(TOP))
+    ctl = Ctl.at(federation, TOP)
 
     def offer(version: str, *, starts: bool) -> None:
         """Declares a version of all components, and desires it."""
@@ -173,7 +177,7 @@ def test_souverix_updates_itself_and_falls_back(
     for component in COMPONENTS:
         host.begin(component, "1.0")
     host.begin_updating()
-    wait_until(lambda: NODE in ctl("get", "nodes").out, "the agent")
+    wait_until(lambda: " LIVE " in ctl.run("get", "node", NODE).out, "the agent")
 
     # The command ends although its agent is restarted meanwhile.
     offer("1.1", starts=True)

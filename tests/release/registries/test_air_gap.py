@@ -22,7 +22,6 @@ from tests.small_disk import may_mount
 from tools.lab.federation import LocalFederation
 from tools.lab.layers import layer
 from tools.lab.layout import DomainPlan
-from tools.lab.link_proxy import LinkProxy
 from tools.lab.waiting import wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
@@ -37,7 +36,7 @@ class Gap:
 
     def __init__(self, federation: LocalFederation, machine: Machine, directory: Path) -> None:
         self.federation, self.machine, self._directory = federation, machine, directory
-        self.top, self.zone = Ctl(federation.server(TOP)), Ctl(federation.server(ZONE))
+        self.top, self.zone = Ctl.at(federation, TOP), Ctl.at(federation, ZONE)
         self._trips = 0
 
     def carry(self, source: Ctl, to: str) -> str:
@@ -112,21 +111,15 @@ def gap(outside: None, tmp_path: Path) -> Iterator[Gap]:
         pytest.skip("needs the permission to mount")
     plans = [
         DomainPlan(TOP, kind="global", level="global", log="sqlite"),
-        DomainPlan(ZONE, TOP, kind="air-gap-island", log="sqlite"),
+        DomainPlan(ZONE, TOP, kind="air-gap-island", log="sqlite", air_gapped=True),
     ]
     federation = LocalFederation(tmp_path / "federation", plans)
-    with podman_machine(tmp_path) as machine, LinkProxy(federation.address(TOP)) as link:
-        link.cut()
-        federation.parent_addresses[f"{ZONE}-control"] = [link.endpoint]
-        with federation:
-            federation.start_processes()
-            federation.wait_for_master(TOP)
-            federation.wait_for_master(ZONE)
-            federation.wait_for_child(ZONE)
-            made = Gap(federation, machine, tmp_path)
-            made.carry(made.top, ZONE)
-            federation.wait_for_authority(ZONE)
-            yield made
+    with podman_machine(tmp_path) as machine, federation:
+        federation.start_all()
+        made = Gap(federation, machine, tmp_path)
+        made.carry(made.top, ZONE)
+        federation.wait_for_authority(ZONE)
+        yield made
 
 
 def test_a_signed_image_crosses_the_gap_in_four_commands_and_the_node_verifies_it(

@@ -50,7 +50,7 @@ def top(tmp_path_factory: pytest.TempPathFactory, cosign: Cosign) -> Iterator[Ct
     signer = {"name": "build", "public_key_pem": cosign.public_key.read_text(), "uses": uses}
     with LocalFederation(directory, [plan]) as federation:
         federation.start_all()
-        ctl = Ctl(federation.server("global"))
+        ctl = Ctl.at(federation, "global")
         directory.joinpath("policy.json").write_text(json.dumps({"signers": [signer]}))
         ctl("set", "supply-policy", "global", "-f", str(directory / "policy.json"))
         yield ctl

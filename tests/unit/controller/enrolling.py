@@ -22,7 +22,7 @@ from souverix.trust.keys import TlsKey, to_pem
 from souverix.v1 import audit_pb2, enrollment_pb2
 from tools.lab.channels import open_channel
 from tools.lab.federation import LocalFederation
-from tools.lab.layout import DomainPlan
+from tools.lab.layout import DomainPlan, Setup
 from tools.lab.stubs import Stub
 from tools.lab.waiting import DEADLINE_S, until
 
@@ -83,7 +83,7 @@ class Enrolling:
 def laid_out(directory: Path, **options: Any) -> LocalFederation:
     """Creates the files of a root's controller that enrolls machines."""
     federation = LocalFederation(
-        directory, [PLAN], secured=True, admins=["user:operator"], enrolling=[DOMAIN], **options
+        directory, [PLAN], setup=Setup.OFFLINE_CA, enrolling=[DOMAIN], **options
     )
     federation.lay_out()
     return federation

@@ -33,7 +33,7 @@ from tests.processes import READY_WITHIN_S, ProcessStarter, RunningProcess, free
 from tools.benchmarks.client import create_nodes, node_ids
 from tools.lab.clients import Clients
 from tools.lab.federation import LocalFederation
-from tools.lab.layout import DomainPlan
+from tools.lab.layout import DomainPlan, Setup
 from tools.lab.waiting import DEADLINE_S, until, wait_until
 
 ROOT = DomainPlan("global", kind="global", level="global", log="sqlite")
@@ -42,7 +42,7 @@ ROOT = DomainPlan("global", kind="global", level="global", log="sqlite")
 @pytest.fixture
 def laid_out(tmp_path: Path) -> Iterator[LocalFederation]:
     """The files of a root's controller, nothing started."""
-    with LocalFederation(tmp_path / "files", [ROOT]) as federation:
+    with LocalFederation(tmp_path / "files", [ROOT], setup=Setup.PLAINTEXT) as federation:
         yield federation
 
 
@@ -296,7 +296,7 @@ def test_a_stop_is_clean_with_sessions_watches_and_node_links_open(
     tmp_path: Path, start_process: ProcessStarter
 ) -> None:
     plans = [ROOT, DomainPlan("zone", "global", log="sqlite")]
-    with LocalFederation(tmp_path / "files", plans) as federation:
+    with LocalFederation(tmp_path / "files", plans, setup=Setup.PLAINTEXT) as federation:
         top = start(start_process, federation)
         federation.start_controller("zone")
         federation.wait_for_authority("zone")

@@ -29,6 +29,7 @@ from souverix.internal.v1 import event_pb2
 from souverix.v1 import node_pb2, policy_pb2
 from tests.unit.controller.operated import ROOT, ZONE, Operated
 from tools.lab.federation import LocalFederation
+from tools.lab.layout import Setup
 from tools.lab.waiting import DEADLINE_S
 
 
@@ -98,7 +99,7 @@ def fill(message: Any, odd: Odd) -> Any:
 
 @pytest.fixture
 async def served(outside: None, tmp_path: Path) -> AsyncIterator[tuple[Operated, Console]]:
-    with LocalFederation(tmp_path / "files", [ROOT]) as federation:
+    with LocalFederation(tmp_path / "files", [ROOT], setup=Setup.PLAINTEXT) as federation:
         address = federation.address("global")
         async with (
             running(load_config(federation.config_path("global"))) as replica,

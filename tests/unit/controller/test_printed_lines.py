@@ -22,12 +22,13 @@ from souverix.cli.exit_codes import ExitCode
 from souverix.v1 import command_pb2, connectivity_pb2, node_pb2, reconnect_pb2
 from tests.unit.controller.operated import ADMIN, OPERATOR, ROOT, ZONE, Operated
 from tools.lab.federation import LocalFederation
+from tools.lab.layout import Setup
 from tools.lab.waiting import DEADLINE_S
 
 
 @pytest.fixture
 async def operated(outside: None, tmp_path: Path) -> AsyncIterator[Operated]:
-    with LocalFederation(tmp_path / "files", [ROOT]) as federation:
+    with LocalFederation(tmp_path / "files", [ROOT], setup=Setup.PLAINTEXT) as federation:
         path = federation.config_path("global")
         path.write_text(f'{path.read_text()}\n[access]\nmode = "enforce"\nadmins = ["{ADMIN}"]\n')
         async with running(load_config(path)) as replica:

@@ -27,7 +27,7 @@ from souverix.v1 import authority_pb2, domain_pb2
 from tests.federation_fixture import MemoryController
 from tests.processes import ProcessStarter, accepts_connections, free_port
 from tools.lab.federation import LocalFederation
-from tools.lab.layout import DomainPlan
+from tools.lab.layout import DomainPlan, Setup
 from tools.lab.waiting import until
 
 ROOT = DomainPlan("global", kind="global", level="global", log="sqlite")
@@ -37,7 +37,7 @@ POLICY = Key(ZONE, "policies/p1", aspects.POLICY)
 
 @pytest.fixture
 def laid_out(tmp_path: Path) -> Iterator[LocalFederation]:
-    with LocalFederation(tmp_path / "files", [ROOT]) as federation:
+    with LocalFederation(tmp_path / "files", [ROOT], setup=Setup.PLAINTEXT) as federation:
         yield federation
 
 

@@ -9,20 +9,20 @@ import pytest
 
 from controller.config.file import load_config
 from controller.config.sections import ControllerConfig
-from tools.lab.layout import DomainPlan, LocalLayout
+from tools.lab.layout import DomainPlan, LocalLayout, Setup
 
 pytestmark = pytest.mark.usefixtures("outside")
 
 TOP, LINKED, ISLAND = "global", "edge-zone-a1", "island-b9"
 
 
-def laid_out(directory: Path, **options: object) -> dict[str, ControllerConfig]:
+def laid_out(directory: Path) -> dict[str, ControllerConfig]:
     plans = [
         DomainPlan(TOP, log="sqlite"),
         DomainPlan(LINKED, TOP, log="sqlite"),
         DomainPlan(ISLAND, TOP, log="sqlite", air_gapped=True),
     ]
-    layout = LocalLayout(directory, plans, **options)  # type: ignore[arg-type]
+    layout = LocalLayout(directory, plans, setup=Setup.OFFLINE_CA)
     layout.lay_out()
     found = {plan.domain: load_config(layout.config_path(plan.domain)) for plan in plans}
     for domain in (LINKED, ISLAND):
@@ -45,10 +45,7 @@ def test_a_linked_domain_dials_its_parent_and_an_air_gapped_one_nobody(tmp_path:
         socket.create_connection((host, int(port)), timeout=5)
 
 
-@pytest.mark.parametrize(("admins", "mode"), [((), "off"), (("user:global-admin",), "enforce")])
-def test_a_secured_federation_that_names_administrators_enforces_roles(
-    tmp_path: Path, admins: tuple[str, ...], mode: str
-) -> None:
-    for config in laid_out(tmp_path, secured=True, admins=admins).values():
-        assert config.access.mode == mode
-        assert tuple(config.access.admins) == admins
+def test_a_layout_with_tls_enforces_rbac(tmp_path: Path) -> None:
+    for config in laid_out(tmp_path).values():
+        assert config.access_enforced
+        assert config.access.admins == ("user:operator",)

@@ -29,13 +29,18 @@ def test_no_port_is_given_twice_in_a_row_of_many() -> None:
     assert len(set(found)) == len(found)
 
 
-def test_processes_at_work_at_once_are_given_ports_of_different_shares() -> None:
+def test_processes_at_work_at_once_are_given_ports_of_different_shares(tmp_path: Path) -> None:
     own = {free_port(()) for _ in range(50)}
     program = (
         "from tools.lab.processes import free_port; print(*(free_port(()) for _ in range(50)))"
     )
     told = subprocess.run(
-        [sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, check=True
+        [sys.executable, "-c", program],
+        cwd=ROOT,
+        env={"TMPDIR": str(tmp_path)},
+        capture_output=True,
+        text=True,
+        check=True,
     )
     others = set(map(int, told.stdout.split()))
     assert max(own) - min(own) < SHARE

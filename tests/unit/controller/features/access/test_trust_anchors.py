@@ -26,7 +26,7 @@ from souverix.trust.certificates import to_pem
 from souverix.trust.files import read_authority, write_file
 from tests.certificates import authority_below
 from tools.lab.federation import LocalFederation
-from tools.lab.layout import DomainPlan
+from tools.lab.layout import DomainPlan, Setup
 from tools.lab.waiting import until
 
 pytestmark = pytest.mark.usefixtures("outside")
@@ -73,7 +73,7 @@ def serials(*authorities: Authority) -> list[str]:
 
 @pytest.fixture
 async def top(tmp_path: Path) -> AsyncIterator[Top]:
-    federation = LocalFederation(tmp_path, PLANS, secured=True)
+    federation = LocalFederation(tmp_path, PLANS, setup=Setup.OFFLINE_CA)
     federation.lay_out()
     async with running(load_config(federation.config_path(ROOT))) as replica:
         found = Top(federation, replica)

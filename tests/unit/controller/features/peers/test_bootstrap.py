@@ -22,7 +22,7 @@ from souverix.trust.certificates import fingerprint, parse_pem
 from souverix.v1 import audit_pb2, authority_pb2, domain_pb2
 from tests.unit.controller.linked_federation import tree_in
 from tools.lab.federation import LocalFederation
-from tools.lab.layout import DomainPlan
+from tools.lab.layout import DomainPlan, Setup
 from tools.lab.waiting import until
 
 
@@ -92,7 +92,7 @@ async def test_what_configuration_says_of_roles_and_authorities_is_on_record(
         DomainPlan("global", kind="global", level="global", log="sqlite"),
         DomainPlan("region-a", "global", kind="region", log="sqlite"),
     ]
-    federation = LocalFederation(tmp_path, plans, secured=True, admins=admins)
+    federation = LocalFederation(tmp_path, plans, setup=Setup.OFFLINE_CA, admins=admins)
     federation.lay_out()
     for masterships in (1, 2):
         async with running(load_config(federation.config_path("global"))) as replica:

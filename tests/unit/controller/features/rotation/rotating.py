@@ -25,7 +25,7 @@ from souverix.trust.keys import SigningKey, new_tls_key
 from souverix.trust.succession import held_by
 from souverix.v1 import access_pb2, node_pb2, reconnect_pb2
 from tools.lab.federation import LocalFederation
-from tools.lab.layout import DomainPlan
+from tools.lab.layout import DomainPlan, Setup
 from tools.lab.rotation import Operator
 from tools.lab.waiting import until
 
@@ -118,9 +118,7 @@ async def tree_in(directory: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIter
     for interval in INTERVALS:
         monkeypatch.setattr(interval, 0.03)
     domains = [plan.domain for plan in PLANS]
-    federation = LocalFederation(
-        directory, PLANS, secured=True, admins=["user:operator"], enrolling=domains
-    )
+    federation = LocalFederation(directory, PLANS, setup=Setup.OFFLINE_CA, enrolling=domains)
     federation.lay_out()
     certificates, config = federation.certificates, federation.config_path(ROOT)
     files = (certificates.authority_file(ROOT), certificates.authority(ROOT) / "ca.pem")

@@ -1,0 +1,70 @@
+"""One journey through the whole product, with real processes, etcd and mutual TLS.
+
+    global (SQLite) -- zone (two replicas on etcd) -- node edge-1
+
+The root is installed with `init`. The zone, its second replica and the node all join with tokens.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from souverix.cli.errors import ExitCode
+from tests import forked_programs
+from tests.process.ctl import Ctl
+from tools.lab.clients import STEADY_LEASE_TTL_S
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
+from tools.lab.waiting import eventually
+
+ROOT, ZONE, NODE = "global", "zone", "edge-1"
+
+
+@pytest.fixture
+def federation(
+    etcd_binary: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[LocalFederation]:
+    """The running controllers. `etcd_binary` skips the test if there is no usable etcd."""
+    monkeypatch.setattr("tools.lab.federation.start_process", forked_programs.start_process)
+    plans = [DomainPlan(ROOT, log="sqlite"), DomainPlan(ZONE, ROOT, log="etcd", replicas=2)]
+    with LocalFederation(tmp_path, plans) as federation:
+        # The failover takes as long as the lease.
+        federation.configure(ZONE, f"log.lease_ttl_s = {STEADY_LEASE_TTL_S}")
+        federation.start_all()
+        yield federation
+
+
+def test_a_node_stays_under_control_when_its_leader_is_killed(federation: LocalFederation) -> None:
+    root = Ctl.at(federation, ROOT)
+    # A write must outlast an election.
+    zone = Ctl.at(federation, ZONE, SOUVERIX_RETRY_FOR="60s")
+
+    # A node enrolls in the zone, and the root can send it commands.
+    federation.start_agent(ZONE, NODE)
+
+    @eventually
+    def _() -> None:
+        assert " LIVE " in root("get", "node", NODE).out
+
+    assert "SUCCEEDED" in root("command", "ping", NODE, "--wait").out
+
+    # A valid certificate is not enough: a user also needs a role.
+    stranger = Ctl.at(federation, ROOT, user="mallory")
+    assert "user:mallory has no role" in stranger("get", "nodes", code=ExitCode.DENIED).err
+
+    # The zone's leader is killed right after it has acknowledged a write. The other replica takes the next one.
+    zone("create", "policy", f"{ZONE}/before", "--config", "channel=11")
+    leader = federation.wait_for_master(ZONE)
+    federation.processes[f"{ZONE}/r{leader}"].kill()
+    zone("create", "policy", f"{ZONE}/after", "--config", "band=5")
+
+    # The new leader syncs both writes to the root, and the node reconnects to it.
+    @eventually
+    def _() -> None:
+        listed = root("get", "policies", "--domain", ZONE, "-o", "json").json
+        assert {policy["id"] for policy in listed.get("policies", [])} == {"before", "after"}
+
+    assert "SUCCEEDED" in root("command", "ping", NODE, "--wait").out
