@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from souverix.cli.errors import ExitCode
+from souverix.cli.exit_codes import ExitCode
 from tests import forked_programs
 from tests.process.ctl import Ctl
 from tools.lab.clients import STEADY_LEASE_TTL_S

@@ -61,8 +61,7 @@ class Tree:
         host.start()
         await host.serving()
         state = host.replica.state
-        below = [plan.domain for plan in PLANS if domain in (plan.domain, plan.parent)]
-        await until(lambda: all(trust_of(state, each) for each in below), "the authorities")
+        await until(lambda: trust_of(state, domain), "the domain's CA")
         await until(lambda: host.replica.is_master, "the mastership")
 
     async def stop(self, domain: str) -> None:
@@ -125,8 +124,12 @@ async def tree_in(directory: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIter
     config.write_text(config.read_text().replace(str(files[0]), str(files[1])))
     tree = Tree(federation)
     try:
-        for domain in domains:
-            await tree.start(domain)
+        for plan in PLANS:
+            if plan.parent:
+                await asyncio.to_thread(
+                    tree.operator.call, federation.registration(plan.domain), plan.parent
+                )
+            await tree.start(plan.domain)
         await until(lambda: trust_of(tree.hosts[ROOT].replica.state, ZONE), "the zone at the root")
         yield tree
     finally:
