@@ -193,7 +193,7 @@ class LocalFederation(LocalLayout):
             return client.call(enrollment_pb2.CreateJoinTokenRequest(spec=spec)).full_token
 
     def _ready_client(self, domain: str) -> Client:
-        self.wait_for_authority(domain, replica=self.wait_for_master(domain))
+        self.wait_for_authority(domain)
         return self.client(domain)
 
     def _run(self, name: str, module: str, *arguments: str) -> None:
@@ -424,12 +424,13 @@ class LocalFederation(LocalLayout):
         raise TimeoutError(f"no replica of {domain} became master; {self.last_lines(domain)}")
 
     def wait_for_authority(
-        self, domain: str, timeout_s: float = START_TIMEOUT_S, replica: int = 1
+        self, domain: str, timeout_s: float = START_TIMEOUT_S, replica: int | None = None
     ) -> None:
-        """Waits until a domain's controller knows its own place in the tree. Raises `TimeoutError`."""
+        """Waits until a replica, by default any, knows its domain's place in the tree. Raises `TimeoutError`."""
+        replicas = [replica] if replica else range(1, self.plan(domain).replicas + 1)
         deadline = time.monotonic() + timeout_s
         while time.monotonic() < deadline:
-            if self._knows_authority(domain, replica):
+            if any(self._knows_authority(domain, number) for number in replicas):
                 return
             time.sleep(0.05)
         raise TimeoutError(f"{domain} did not learn its authority; {self.last_lines(domain)}")

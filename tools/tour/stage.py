@@ -65,8 +65,7 @@ SIMULATED = {ZONE_A1: 20, ZONE_A2: 20}
 #: Number of all nodes: the simulated ones and this host.
 NODES = sum(SIMULATED.values()) + 1
 
-#: A busy machine may pause a process for three seconds, just before a renewal or a heartbeat is due. Masters must keep
-#: their leases then, and agents their links.
+#: Short, because the tour waits for a failover. A leader that stalls for three seconds still keeps it.
 LEASE_TTL_S = 6.0
 
 
