@@ -1,4 +1,4 @@
-"""A real registry, and images in it that cosign has signed. `tools/install.py --system` installs the programs."""
+"""A real registry, and images in it that cosign has signed. `.ci/release registries` installs the programs."""
 
 from __future__ import annotations
 
