@@ -244,8 +244,9 @@ class ChildSection:
 class AgentsSection:
     """Settings for the agents of nodes."""
 
-    #: "known": a node must have been created before its agent connects. "open": an unknown node is created when it
-    #: connects.
+    #: How machines that no operator has named are admitted. "open": any join token admits a machine at once, and an
+    #: unknown node with a manually issued certificate is created, without attributes, when it connects. "known": a
+    #: machine whose token names no node waits for approval, and unknown nodes cannot connect.
     enrollment: Annotated[str, one_of("known", "open")] = "known"
     #: How often agents send a heartbeat, as long as `max_heartbeats_per_s` allows it. Nearly all bytes of an idle link
     #: are heartbeats.

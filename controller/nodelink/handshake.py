@@ -12,19 +12,18 @@ from controller.fleet.audit.entries import write_audit
 from controller.fleet.command.targets import delivering_controller
 from controller.fleet.connectivity.table import MAX_BACKLOG
 from controller.fleet.facts import Facts, Home, exists, home_of, is_retired, state_of
-from controller.fleet.twin.fields import check_node_spec
 from controller.nodelink.agent_keys import draft_pin
 from controller.replica.journal import Journal
-from controller.replica.node_rules import draft_node
+from controller.replica.node_rules import draft_enrolled_node
 from controller.replica.retrying_commits import commit
-from controller.replica.writes import WriteContext
 from controller.scheduling.token_bucket import TokenBucket
-from federation.errors import AlreadyExists, InvalidWrite
+from federation.errors import AlreadyExists
 from federation.events.identifiers import is_valid_id
 from federation.state.state import State
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.agent_proofs import PUBLIC_KEY_BYTES
+from souverix.trust.identity import Kind
 from souverix.trust.secret_values import P256_BYTES, X25519_BYTES
 from souverix.v1 import audit_pb2, node_pb2, reconnect_pb2
 
@@ -148,7 +147,11 @@ def find_home(facts: Facts, controller: str, node: str) -> Home | None:
 
 @dataclass(slots=True)
 class Enrollment:
-    """Creates unknown nodes when they say hello, if the configuration allows it."""
+    """Creates unknown nodes when they say hello, if the configuration allows it.
+
+    These machines have a manually issued certificate, or connect without TLS. Their nodes have no attributes until an
+    operator sets them.
+    """
 
     is_open: bool
     rate: TokenBucket
@@ -158,12 +161,11 @@ class Enrollment:
 
     def check(self, journal: Journal, hello: nodelink_pb2.AgentHello, now_s: float) -> Home:
         """Returns the home for an unknown node. Raises `ConnectionRejected` if the node cannot enroll now."""
-        if not self.is_open or not hello.HasField("spec"):
+        if not self.is_open:
             raise ConnectionRejected(
                 nodelink_pb2.LINK_END_UNKNOWN_NODE,
-                f"{hello.node} is not known here and "
-                + ("sent no description" if self.is_open else "enrollment is not open")
-                + f"; create it with 'souverixctl create node {hello.node}'",
+                f"{hello.node} is not known here and enrollment is not open; create it with "
+                f"'souverixctl create node {hello.node}'",
                 REJECTED_RETRY_S,
             )
         if not self.state.authority.term_of(journal.identity.domain):
@@ -193,24 +195,25 @@ class Enrollment:
         journal: Journal,
         hello: nodelink_pb2.AgentHello,
         source: str,
+        relay: str,
         encryption_key: reconnect_pb2.EncryptionKey,
         certificate_owner: ClientIdentity | None,
     ) -> None:
         """Creates the node in the controller's own domain and pins its key, which its agent has proved to hold.
 
-        `source` is the caller's address, for the audit entry. `encryption_key` is the node's key for secret values, if
-        it has one. `certificate_owner` is the owner of the certificate that is bound to the agent's key. Raises
-        `ConnectionRejected`.
+        `source` is the caller's address, for the audit entry. `relay` is the id of the relay that carries the
+        connection, or "". `encryption_key` is the node's key for secret values, if it has one. `certificate_owner` is
+        the owner of the certificate that is bound to the agent's key. Raises `ConnectionRejected`.
         """
+        if certificate_owner is not None:
+            is_relay = certificate_owner.identity.kind is Kind.RELAY
+        else:
+            is_relay = relay == hello.node  # A relay's own agent connects through that relay.
         try:
-            check_node_spec(hello.spec)
             await commit(
-                journal, lambda p: _draft(p, hello, source, encryption_key, certificate_owner)
+                journal,
+                lambda p: _draft(p, hello, source, is_relay, encryption_key, certificate_owner),
             )
-        except InvalidWrite as error:
-            raise ConnectionRejected(
-                nodelink_pb2.LINK_END_PROTOCOL_ERROR, str(error), REJECTED_RETRY_S
-            ) from error
         except AlreadyExists as error:
             raise ConnectionRejected(
                 nodelink_pb2.LINK_END_UNKNOWN_NODE, str(error), REJECTED_RETRY_S
@@ -221,18 +224,16 @@ def _draft(
     proposal: Proposal,
     hello: nodelink_pb2.AgentHello,
     source: str,
+    is_relay: bool,
     encryption_key: reconnect_pb2.EncryptionKey,
     certificate_owner: ClientIdentity | None,
 ) -> None:
     """Writes existence, placement, spec and lifecycle of the new node, and the audit entry."""
     identity = proposal.identity
-    record = proposal.state.authority.records.get(identity.domain)
     principal = f"node:{hello.node}"
-    unconfirmed = record is None or record.master_of_record != identity.controller
-    draft = WriteContext(proposal, principal, unconfirmed)
-    spec = node_pb2.NodeSpec()
-    spec.CopyFrom(hello.spec)
-    draft_node(draft, identity.domain, f"nodes/{hello.node}", spec, None)
+    draft_enrolled_node(
+        proposal, principal, identity.domain, hello.node, node_pb2.NodeSpec(), is_relay=is_relay
+    )
     draft_pin(
         proposal, identity.domain, hello.node, hello.public_key, encryption_key, certificate_owner
     )

@@ -201,6 +201,27 @@ def declare_desired(
     context.write(domain, subject, DESIRED_STATE, desired)
 
 
+def draft_enrolled_node(
+    proposal: Proposal,
+    principal: str,
+    domain: str,
+    node: str,
+    granted: node_pb2.NodeSpec,
+    *,
+    is_relay: bool = False,
+) -> None:
+    """Drafts the node of a machine that enrolls in `domain`, as a write of `principal`.
+
+    `granted` is the spec from the join token or the enrollment list. It must never come from the machine, because
+    a spec selects policies, secrets and rollouts. Raises `AlreadyExists` if the id `node` was ever used.
+    """
+    spec = node_pb2.NodeSpec(kind=node_pb2.NODE_KIND_RELAY if is_relay else node_pb2.NODE_KIND_EDGE)
+    spec.MergeFrom(granted)
+    record = proposal.state.authority.records.get(domain)
+    unconfirmed = record is None or record.master_of_record != proposal.identity.controller
+    draft_node(WriteContext(proposal, principal, unconfirmed), domain, f"nodes/{node}", spec, None)
+
+
 def draft_node(
     context: WriteContext,
     domain: str,

@@ -7,6 +7,7 @@ import resource
 import tempfile
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
+from copy import deepcopy
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
@@ -55,7 +56,8 @@ class FleetSettings:
     scenario: str
     relays: int
     state_dir: Path | None
-    registers: bool
+    #: The spec with which the nodes are registered before they start. None: they are not registered.
+    registered_spec: node_pb2.NodeSpec | None
     echo: Callable[[str], None]
     #: Directory with a relay's certificate, which all streams use. With `relays`: it has one such directory per relay
     #: id.
@@ -79,11 +81,7 @@ class SimulatedNode:
     ) -> None:
         host = SyntheticHost(settings.node, seed)
         self.version = settings.software_version or host.software_version
-        labels = dict(settings.labels)
-        if faults.misbehaviour is not Misbehaviour.NONE:
-            labels[LABEL] = faults.misbehaviour.value
-        settings = replace(settings, labels=labels, software_version=self.version)
-        self.spec = settings.spec
+        settings = replace(settings, software_version=self.version)
         self.faults = faults
         self._upgrading = False
         self.agent = Agent(
@@ -97,6 +95,13 @@ class SimulatedNode:
             dialler,
             credentials=credentials,
         )
+
+    def labelled(self, shared: node_pb2.NodeSpec) -> node_pb2.NodeSpec:
+        """Returns a copy of the fleet's spec, with a label that names this node's misbehaviour, if it has one."""
+        spec = deepcopy(shared)
+        if self.faults.misbehaviour is not Misbehaviour.NONE:
+            spec.labels[LABEL] = self.faults.misbehaviour.value
+        return spec
 
     def _describe(self, state: node_pb2.ActualState) -> None:
         state.reported_version = self.version
@@ -168,8 +173,8 @@ class Fleet:
                 )
                 if number % STARTS_PER_S == 0:
                     await asyncio.sleep(0)
-            if self._settings.registers:
-                specs = {node: simulated.spec for node, simulated in self._nodes.items()}
+            if (spec := self._settings.registered_spec) is not None:
+                specs = {node: simulated.labelled(spec) for node, simulated in self._nodes.items()}
                 await register(self._settings.shared.controllers, specs, self._log, self._tls())
             self._start_s = self._now_s()
             await self._live(stop)
@@ -279,6 +284,11 @@ class Fleet:
         }
         parts += [f"{label} {count}" for label, count in more.items() if count]
         return "  ".join(parts)
+
+
+def node_names(prefix: str, count: int) -> list[str]:
+    """Ids of a fleet's nodes: the prefix, and a number that is padded with zeros."""
+    return [f"{prefix}{number:0{len(str(count))}}" for number in range(1, count + 1)]
 
 
 def relay_names(nodes: Sequence[str], relays: int) -> list[str]:

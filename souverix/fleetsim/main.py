@@ -14,11 +14,12 @@ if "GRPC_VERBOSITY" not in os.environ:
     os.environ["GRPC_VERBOSITY"] = "ERROR"  # grpc reads this once, on import
 
 from souverix.fleetsim.faults import SCENARIOS
-from souverix.fleetsim.fleet import FleetSettings, run_fleet
+from souverix.fleetsim.fleet import FleetSettings, node_names, run_fleet
 from souverix.node.errors import SettingsInvalid, with_exit_code
 from souverix.node.logs import set_up_logs
-from souverix.node.main import node_options
+from souverix.node.main import named_values, node_options
 from souverix.node.settings import checked, load_settings
+from souverix.v1 import node_pb2
 
 MAX_NODES = 20_000
 """Most nodes in one process: one event loop cannot serve more in time."""
@@ -63,6 +64,21 @@ MAX_LOGGED = 100
     help="Register the nodes first: a large fleet is there at once, where enrollment is slow or closed.",
 )
 @click.option(
+    "--tag",
+    "tags",
+    metavar="TAG",
+    multiple=True,
+    help="With --register: a tag for all nodes. Repeatable.",
+)
+@click.option(
+    "--label",
+    "labels",
+    metavar="NAME=VALUE",
+    multiple=True,
+    callback=named_values,
+    help="With --register: a label for all nodes. Repeatable.",
+)
+@click.option(
     "--authority",
     type=click.Path(path_type=Path),
     metavar="DIR",
@@ -78,6 +94,8 @@ def main(
     relays: int | None,
     streams: bool,
     registers: bool,
+    tags: tuple[str, ...],
+    labels: dict[str, str],
     authority: Path | None,
     config: Path | None,
     log_level: str,
@@ -99,7 +117,7 @@ def main(
       slow      a third of the nodes are a second or more away
       upgrades  a version that is declared comes into force, and is reported
       unruly    a tenth break the protocol: late, twice, out of order, garbage;
-                their label "simulated" says which
+                with --register, their label "simulated" says which
       mixed     some of everything
 
     \b
@@ -113,13 +131,20 @@ def main(
     def start() -> None:
         if relays and streams:
             raise SettingsInvalid("--relays and --streams exclude one another: name one of them")
+        if (tags or labels) and not registers:
+            raise SettingsInvalid("nodes cannot set their own tags or labels: add --register")
         settings = load_settings(config, options, "controllers")
         if (settings.tls is None) != (authority is None):
             raise SettingsInvalid(
                 "--tls and --authority go together: by TLS each simulated node needs a certificate of its own"
             )
-        width = len(str(count))
-        nodes = [f"{prefix}{number:0{width}}" for number in range(1, count + 1)]
+        nodes = node_names(prefix, count)
+        spec = node_pb2.NodeSpec(
+            kind=node_pb2.NODE_KIND_EDGE,
+            component_type=settings.component_type,
+            tags=tags,
+            labels=labels,
+        )
         fleet = FleetSettings(
             shared=replace(settings, node=checked(node=nodes[0]).node),
             nodes=nodes,
@@ -127,7 +152,7 @@ def main(
             scenario=scenario,
             relays=relays or 0,
             state_dir=Path(settings.state_dir) if settings.state_dir else None,
-            registers=registers,
+            registered_spec=spec if registers else None,
             echo=click.echo,
             tls=settings.tls.certificate.parent if settings.tls else None,
             authority=authority,

@@ -113,8 +113,6 @@ class Agent:
         self._settings = settings
         self._clock = clock
         self._log = EventLog(node)
-        self._spec = node_pb2.NodeSpec(hardware=host.hardware())
-        self._spec.MergeFrom(settings.spec)
         self.run_id = secrets.token_hex(RUN_BYTES)
         # These three belong to one stream.
         self._authenticator: Authenticator | None = None
@@ -424,7 +422,6 @@ class Agent:
             node=self._settings.node,
             agent_version=AGENT_VERSION,
             source=self._identity.source,
-            spec=self._spec,
             backlog_reports=self._backlog.waiting,
             oldest_report=self._backlog.oldest,
             clock=timestamp(self._clock.wall_us()),

@@ -25,7 +25,6 @@ from souverix.node.settings import (
     DEFAULT_HEARTBEAT_S,
     DEFAULT_MAX_REPORT_AGE_S,
     DEFAULT_REPORT_INTERVAL_S,
-    KINDS,
     RELAY_REQUIRES,
     load_settings,
     split_addresses,
@@ -41,8 +40,9 @@ if "GRPC_VERBOSITY" not in os.environ:
     os.environ["GRPC_VERBOSITY"] = "ERROR"  # grpc reads this once, on import
 
 
-def _named_values(_context: object, _option: object, labels: Sequence[str]) -> dict[str, str]:
-    pairs = [label.partition("=") for label in labels]
+def named_values(_context: object, _option: object, values: Sequence[str]) -> dict[str, str]:
+    """Parses the values of a repeated NAME=VALUE option. Raises `click.BadParameter`."""
+    pairs = [value.partition("=") for value in values]
     if any(not name or not equals for name, equals, _ in pairs):
         raise click.BadParameter("write NAME=VALUE, as in rack=12")
     return {name: value for name, _, value in pairs}
@@ -78,12 +78,7 @@ node_options = combined(
         "Directory of identity.pem and roots.pem: dial by mutual TLS. The certificate is renewed in time. "
         "[in clear, on loopback only]",
     ),
-    option("--kind", "Kind of node. [edge]", type=click.Choice(list(KINDS))),
-    option("--component-type NAME", "Component the node runs."),
-    option("--region NAME", "Region of the node, as text for people."),
-    option("--zone NAME", "Zone of the node, as text for people."),
-    option("--tag WORD", "Tag of the node; may be repeated.", "tags", multiple=True),
-    option("--label NAME=VALUE", "Named value.", "labels", multiple=True, callback=_named_values),
+    option("--component-type NAME", "Main component of the node, as reported."),
     option("--software-version TEXT", "Version of the software the node runs, as reported."),
     option(
         "--measure PATH",
@@ -197,7 +192,6 @@ for command in (join, enroll, recover):
 
 @main.command()
 @option("--node ID", "Id of this node. [that of the state directory, or of the certificate]")
-@option("--display-name TEXT", "Name of the node, as text for people.")
 @_otlp_option
 @_event_socket_option
 @node_options
@@ -217,7 +211,6 @@ def run(config: Path | None, log_level: str, **options: Any) -> None:
     "--enrollment-listen HOST:PORT",
     "Where machines of the site enroll, and recover expired certificates. Needs --enrollment. [nowhere]",
 )
-@option("--display-name TEXT", "Name of the node, as text for people.")
 @_otlp_option
 @_event_socket_option
 @node_options
@@ -237,7 +230,7 @@ def relay(config: Path | None, log_level: str, **options: Any) -> None:
     set_up_logs(log_level)
     from souverix.node.relay.process import run_relay  # An agent would keep it in its memory.
 
-    asyncio.run(run_relay(load_settings(config, options, *RELAY_REQUIRES, kind="relay")))
+    asyncio.run(run_relay(load_settings(config, options, *RELAY_REQUIRES)))
 
 
 @main.command()
@@ -298,7 +291,7 @@ def _check(state_dir: Path) -> LinkStatus:
 @click.argument("text", default="")
 @option("--program NAME", "Name of the program that sends it, such as backup.", required=True)
 @option("--severity", "How serious it is.", type=click.Choice(list(SEVERITIES)), default="info")
-@option("--value NAME=VALUE", "Named value.", "values", multiple=True, callback=_named_values)
+@option("--value NAME=VALUE", "Named value.", "values", multiple=True, callback=named_values)
 @option("--socket PATH", "Where the agent listens.", default=DEFAULT_SOCKET, show_default=True)
 def observe(socket: str, event_type: str, **fields: Any) -> None:
     """Tell the agent of this host about an event, for the timeline of the node.

@@ -21,19 +21,10 @@ from souverix.node.updates.declaration import (
 )
 from souverix.payloads.link_limits import LinkLimits
 from souverix.settings.addresses import Address, host_of, is_loopback, shared_ports
-from souverix.settings.declaration import Rule, above_zero, from_table, max_entries, one_of
+from souverix.settings.declaration import Rule, above_zero, from_table, max_entries
 from souverix.settings.toml_file import read_toml
 from souverix.telemetry.settings import TelemetrySettings
 from souverix.trust.files import TrustFiles
-from souverix.v1 import node_pb2
-
-KINDS = {
-    "edge": node_pb2.NODE_KIND_EDGE,
-    "dc": node_pb2.NODE_KIND_DC,
-    "gateway": node_pb2.NODE_KIND_GATEWAY,
-    "relay": node_pb2.NODE_KIND_RELAY,
-    "virtual": node_pb2.NODE_KIND_VIRTUAL,
-}
 
 DEFAULT_HEARTBEAT_S = 5.0
 
@@ -156,20 +147,8 @@ class Settings:
     #: Instead of this table, `tls` and the option `--tls` can name a directory with identity.pem and roots.pem. Without
     #: either, there is no TLS, and only loopback addresses are accepted.
     tls: TrustFiles | None = None
-    #: Kind of the node. The default of a relay is "relay".
-    kind: Annotated[str, one_of(*KINDS)] = "edge"
-    #: Name of the node, for people. Empty: the id is shown.
-    display_name: _Word = ""
-    #: Component that the node runs.
+    #: The main component, as reported. A `component_type` in the node's spec takes precedence at the controller.
     component_type: _Word = ""
-    #: Region of the node, for people.
-    region: _Word = ""
-    #: Zone of the node, for people.
-    zone: _Word = ""
-    #: Tags of the node, for filters.
-    tags: Annotated[tuple[_Word, ...], _FEW] = ()
-    #: Labels of the node, for filters.
-    labels: Annotated[dict[_Word, _Word], _FEW] = field(default_factory=dict)
     #: Version of the software that the node runs, as reported.
     software_version: _Word = ""
     #: Files that the node attests besides its own program: those that decide what it does, not a directory tree.
@@ -213,19 +192,6 @@ class Settings:
         """Whether the node has components, or may get some."""
         return bool(self.components or self.applications.updaters)
 
-    @property
-    def spec(self) -> node_pb2.NodeSpec:
-        """How the node describes itself when it enrolls."""
-        return node_pb2.NodeSpec(
-            kind=KINDS[self.kind],
-            display_name=self.display_name,
-            component_type=self.component_type,
-            region=self.region,
-            zone=self.zone,
-            tags=self.tags,
-            labels=self.labels,
-        )
-
 
 def checked(**values: Any) -> Settings:
     """Returns settings in their declared types. Raises SettingsInvalid."""
@@ -238,14 +204,12 @@ def checked(**values: Any) -> Settings:
         raise SettingsInvalid(str(error)) from error
 
 
-def load_settings(
-    file: Path | None, command_line: Mapping[str, Any], *required: str, **defaults: str
-) -> Settings:
+def load_settings(file: Path | None, command_line: Mapping[str, Any], *required: str) -> Settings:
     """Returns the settings of a TOML file, overridden by those of the command line.
 
     None and empty values do not override. Raises SettingsInvalid, also if a required setting is missing.
     """
-    table: dict[str, Any] = {**defaults}
+    table: dict[str, Any] = {}
     if file is not None:
         try:
             table |= read_toml(file)

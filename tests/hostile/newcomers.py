@@ -214,7 +214,7 @@ class _Newcomers(InProcess):
             return to_der(self._issuer.issue(key, kind, asked.node))
 
         now_ms = int(datetime.now(UTC).timestamp() * 1000)
-        outcome = admit(self._replica.state, newcomer, DOMAIN, now_ms, 0, certificate)
+        outcome = admit(self._replica.state, newcomer, DOMAIN, now_ms, 0, certificate, is_open=True)
         return outcome.stage is Stage.ISSUED
 
     def state(self) -> object:

@@ -372,7 +372,6 @@ def _greet(federation: LocalFederation, domain: str, node: str) -> nodelink_pb2.
         node=node,
         agent_version="0",
         source=uuid.uuid4().hex,
-        spec=node_pb2.NodeSpec(),
         public_key=Ed25519Signer.generate().public_key,
         run=uuid.uuid4().hex,
     )

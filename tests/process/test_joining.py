@@ -128,14 +128,15 @@ def test_a_region_a_zone_and_a_node_join_while_their_parents_run(fleet: Fleet) -
     )
     fleet.start("zone-1")
     config = fleet.directory / "node.toml"
-    config.write_text('[labels]\nrack = "12"\n')
-    token = fleet.token("edge-7", "zone-1", "--node", "edge-7")
+    config.write_text("[telemetry]\nsampling_ratio = 0.5\n")
+    token = fleet.token("edge-7", "zone-1", "--node", "edge-7", "--label", "rack=12")
     owners = fleet.directory / "pins.toml"
     owners.write_text(pins(Signer("build").pinned("*")))
     for _ in range(2):
         join = ("join", "--token-file", token, "--config", config, "--pins", owners)
         fleet.run("souverix.node.main", *join, "--state-dir", fleet.directory / "edge-7")
     assert config.read_text().count("controllers") == 1
+    assert "sampling_ratio = 0.5" in config.read_text()
     assert config.with_name("node.pins.toml").read_text() == owners.read_text()
     fleet.start("edge-7", "souverix.node.main", config)
     wait_until(

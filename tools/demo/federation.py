@@ -12,8 +12,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from souverix.client import Client, Context
+from souverix.fleetsim.fleet import node_names
 from souverix.trust.identity import Kind
-from souverix.v1 import domain_pb2
+from souverix.v1 import node_pb2
 from tools.demo.links import serve_links
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
@@ -105,12 +106,14 @@ def _has_etcd() -> bool:
 
 
 def _start_nodes(federation: LocalFederation) -> None:
-    federation.start_agent(
-        HOST_ZONE, HOST_NODE, "--display-name", "this machine", "--label", "site=harbour"
-    )
+    edge = node_pb2.NODE_KIND_EDGE
+    host = node_pb2.NodeSpec(kind=edge, display_name="this machine", labels={"site": "harbour"})
+    federation.create_nodes(HOST_ZONE, [HOST_NODE], host)
+    federation.start_agent(HOST_ZONE, HOST_NODE)
     for seed, (domain, (count, scenario, site)) in enumerate(SIMULATED.items()):
-        options = ("--scenario", scenario, "--label", f"site={site}", "--tag", "gateway")
-        federation.start_simulated_agents(domain, count, seed, *options)
+        spec = node_pb2.NodeSpec(kind=edge, tags=["gateway"], labels={"site": site})
+        federation.create_nodes(domain, node_names(f"{domain}-n", count), spec)
+        federation.start_simulated_agents(domain, count, seed, "--scenario", scenario)
 
 
 def _start_console(federation: LocalFederation, tls: str) -> str:
@@ -136,13 +139,13 @@ def _wait_for_nodes(federation: LocalFederation, tls: str) -> None:
 
 
 def _missing_nodes(client: Client) -> list[str]:
-    """Returns how many nodes the root does not know yet, by domain: "8 in edge-zone-b1"."""
-    domains = client.call(
-        domain_pb2.ListDomainsRequest(view=domain_pb2.DOMAIN_VIEW_SUMMARY)
-    ).domains
+    """Returns how many nodes the root does not see as active yet, by domain: "8 in edge-zone-b1"."""
+    active = client.fetch_all(
+        node_pb2.ListNodesRequest(domain=ROOT, include_subtree=True, filter="phase = ACTIVE")
+    ).nodes
     missing = Counter({domain: count for domain, (count, _, _) in SIMULATED.items()})
     missing[HOST_ZONE] += 1
-    missing -= Counter({domain.id: domain.summary.node_count for domain in domains})
+    missing -= Counter(node.domain for node in active)
     return [f"{count} in {domain}" for domain, count in missing.items()]
 
 

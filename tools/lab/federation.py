@@ -32,6 +32,8 @@ from souverix.v1 import (
     domain_pb2,
     domain_pb2_grpc,
     enrollment_pb2,
+    node_pb2,
+    node_pb2_grpc,
 )
 from tools.lab.certificates import TRUST_DOMAIN, LocalCertificates
 from tools.lab.channels import open_blocking_channel
@@ -311,6 +313,14 @@ class LocalFederation(LocalLayout):
     def relay_address(self, relay: str) -> str:
         """The address of a relay for its agents."""
         return f"127.0.0.1:{self._port(f'relay/{relay}')}"
+
+    def create_nodes(self, domain: str, nodes: Sequence[str], spec: node_pb2.NodeSpec) -> None:
+        """Creates nodes as an operator. Call it before their agents start, to give them tags or labels."""
+        with self.channel(domain, self.wait_for_master(domain)) as channel:
+            stub = node_pb2_grpc.NodeServiceStub(channel)
+            for node in nodes:
+                request = node_pb2.CreateNodeRequest(domain=domain, node_id=node, spec=spec)
+                stub.CreateNode(request, timeout=START_TIMEOUT_S)
 
     def start_simulated_agents(
         self, domain: str, count: int, seed: int = 1, *options: str

@@ -42,7 +42,7 @@ async def start(stage: Stage) -> str:
     stage.display.happened(f"{administrator(GLOBAL)} gave each domain its administrator")
     await open_console(stage)
 
-    federation.start_agent(ZONE_A1, REAL_NODE, "--display-name", "the host of this tour")
+    federation.start_agent(ZONE_A1, REAL_NODE)
     for seed, (zone, count) in enumerate(SIMULATED.items()):
         federation.start_simulated_agents(zone, count, seed)
     stage.remember_processes()

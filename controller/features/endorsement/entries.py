@@ -7,11 +7,16 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 from controller.fleet.attestation.bindings import binding_of
-from controller.fleet.enrollment.enrollments import certificate_of
-from controller.fleet.enrollment.hardware import enrolling_domain, entry_at, listings, subject_of
+from controller.fleet.enrollment.hardware import (
+    enrolling_domain,
+    entry_at,
+    listings,
+    node_spec_of,
+    subject_of,
+)
 from controller.fleet.facts import Facts, authority_in, exists, home_of
 from controller.fleet.twin.domain import is_known
-from controller.fleet.twin.fields import check_id, check_labels
+from controller.fleet.twin.fields import check_id, check_node_spec
 from federation.errors import InvalidField, InvalidWrite, WrongState
 from federation.events.aspects import ENDORSEMENT_KEY
 from souverix.v1.endorsement_pb2 import EndorsementKeySpec
@@ -74,7 +79,7 @@ class ImportCheck(NamedTuple):
         for each in listings(self.facts, entry.fingerprint):
             self._require_own(each.domain, "the key")
         if not self.replace and (old := entry_at(self.facts, self.domain, subject)):
-            how = "with other labels" if old.node == entry.node else f"for node {old.node}"
+            how = "with other labels or tags" if old.node == entry.node else f"for node {old.node}"
             raise WrongState(f"the key is listed {how}; --replace changes that entry")
         for domain, _ in self.by_node.entries_of(self.facts, entry.node):
             self._require_own(domain, f"node {entry.node}")
@@ -92,17 +97,16 @@ class ImportCheck(NamedTuple):
         facts, node = self.facts, entry.node
         site = enrolling_domain(facts, self.domain)
         home = home_of(facts, f"nodes/{node}", site)
-        if home is None and not certificate_of(facts, site, node):
+        if home is None:
             return
-        # A node that has enrolled and never connected has no home yet.
-        domain = home.domain if home else site
+        domain = home.domain
         if enrolling_domain(facts, domain) != site or not authority_in(facts).is_within(
             domain, self.domain
         ):
             raise WrongState(
                 f"the name {node} is taken in {self._named(domain)}; list it there, or choose another name"
             )
-        if home and not exists(facts, domain, f"nodes/{node}"):
+        if not exists(facts, domain, f"nodes/{node}"):
             raise WrongState(f"node {node} was deleted, and ids are never used again")
         binding = binding_of(facts, domain, node)
         if not self.replace and not (binding and binding.endorsement_key == entry.fingerprint):
@@ -116,6 +120,6 @@ def _check_form(entry: EndorsementKeySpec) -> None:
     if not re.fullmatch("[0-9a-f]{64}", entry.fingerprint):
         raise InvalidField("fingerprint", "must be 64 lower-case hexadecimal digits")
     check_id(entry.node, "node")
-    check_labels(entry.labels, "entry")
+    check_node_spec(node_spec_of(entry), "entry")
     if entry.ByteSize() > MAX_ENTRY_BYTES:
-        raise InvalidField("labels", f"make the entry larger than {MAX_ENTRY_BYTES} bytes")
+        raise InvalidField("labels", f"and tags make the entry larger than {MAX_ENTRY_BYTES} bytes")

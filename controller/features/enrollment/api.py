@@ -21,9 +21,9 @@ from controller.fleet.enrollment import enrollments, tokens
 from controller.fleet.enrollment.enrollments import OpenCounts
 from controller.fleet.enrollment.errors import AuthorityNotHeld, QueueFull
 from controller.fleet.enrollment.stages import Step, stage_at
-from controller.fleet.facts import Facts, timestamp
+from controller.fleet.facts import Facts, domains_of, timestamp
 from controller.fleet.resource import ResourceKind
-from controller.fleet.twin.fields import check_id, check_text
+from controller.fleet.twin.fields import check_id, check_node_spec, check_text
 from controller.pki.issuing import Issuer
 from controller.replica.children import DOMAIN_KINDS, why_taken
 from controller.replica.directory import ReplicaDirectory
@@ -47,7 +47,7 @@ from souverix.formatting import enum_field_name
 from souverix.join.token import Token
 from souverix.trust.errors import NameInvalid
 from souverix.trust.identity import check_identity_name
-from souverix.v1 import enrollment_pb2
+from souverix.v1 import enrollment_pb2, node_pb2
 
 M = TypeVar("M", bound=Message)
 
@@ -145,6 +145,12 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
             nonlocal is_decided_here
             now_ms = context.proposal.wall_ms
             self._check_quota(domain, now_ms)
+            if spec.HasField("node_spec") and domains_of(context.proposal, f"nodes/{spec.node}"):
+                raise AlreadyExists(
+                    f"node {spec.node} already exists, and a token sets attributes only on new nodes",
+                    subject=f"nodes/{spec.node}",
+                    next_step=f"create the token without attributes, and use `souverixctl set node {spec.node}`",
+                )
             if not is_reachable and spec.kind not in enrollments.KINDS:
                 raise WrongState(
                     f"the controller of {domain} cannot say where it is reached: set "
@@ -304,6 +310,12 @@ def _check_machines(spec: enrollment_pb2.JoinTokenSpec) -> None:
         check_id(spec.node, "spec.node")
     if spec.max_uses > (1 if spec.node else tokens.MAX_USES):
         raise InvalidField("spec.max_uses", f"is at most {tokens.MAX_USES}, and 1 for a named node")
+    check_node_spec(spec.node_spec, "spec.node_spec")
+    is_relay_token = spec.kind == enrollment_pb2.ENROLLMENT_KIND_RELAY
+    if spec.node_spec.kind and (spec.node_spec.kind == node_pb2.NODE_KIND_RELAY) != is_relay_token:
+        raise InvalidField(
+            "spec.node_spec.kind", "must be relay in a relay token (--relay), and only there"
+        )
 
 
 def _check_child(spec: enrollment_pb2.JoinTokenSpec) -> None:
@@ -324,7 +336,7 @@ def _check_replica(spec: enrollment_pb2.JoinTokenSpec) -> None:
     check_id(spec.name, "spec.name")
 
 
-_MACHINES = (_check_machines, ("node", "needs_approval", "max_uses"))
+_MACHINES = (_check_machines, ("node", "needs_approval", "max_uses", "node_spec"))
 
 #: For each kind of token: its check, and the fields that only some kinds have.
 _SPECS: dict[int, tuple[Callable[[enrollment_pb2.JoinTokenSpec], None], tuple[str, ...]]] = {

@@ -26,6 +26,7 @@ from controller.features.enrollment.attempts import RANDOM_BYTES, Attempts, Nonc
 from controller.features.enrollment.children import ChildAdmission
 from controller.features.enrollment.makers import check_maker
 from controller.features.enrollment.pinned_key import check_pinned_key
+from controller.features.enrollment.postponing import check_can_create_nodes
 from controller.features.enrollment.renewal import Renewals, key_in
 from controller.features.enrollment.replicas import ReplicaAdmission
 from controller.features.enrollment.tpms import TpmEnrollments
@@ -36,10 +37,11 @@ from controller.fleet.enrollment import enrollments, tokens
 from controller.fleet.enrollment.enrollments import Newcomer, OpenCounts, Outcome, admit
 from controller.fleet.enrollment.errors import EnrollmentRefused
 from controller.fleet.enrollment.stages import Stage
-from controller.fleet.facts import home_of, resource_name
+from controller.fleet.facts import domains_of, home_of, resource_name
 from controller.fleet.twin.fields import check_id
 from controller.nodelink.agent_keys import draft_tpm_release
 from controller.pki.issuing import Issuer
+from controller.replica.node_rules import draft_enrolled_node
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
 from controller.rpc.services import Part
@@ -248,7 +250,7 @@ class JoinService(Part):
     def _admit(
         self, proposal: Proposal, newcomer: Newcomer, key: EllipticCurvePublicKey
     ) -> Outcome:
-        """Decides about an enrollment, and writes token, enrollment and audit entry in one commit."""
+        """Decides about an enrollment, and writes token, enrollment, node and audit entries in one commit."""
 
         def certificate(kind: Kind) -> bytes:
             leaf = self._issuer.issue(key, kind, newcomer.node)
@@ -260,7 +262,8 @@ class JoinService(Part):
 
         domain, now_ms = self._own_domain, proposal.wall_ms
         pending = self._open_counts().pending(domain, now_ms)
-        outcome = admit(proposal, newcomer, domain, now_ms, pending, certificate)
+        is_open = self._replica.config.agents.enrollment == "open"
+        outcome = admit(proposal, newcomer, domain, now_ms, pending, certificate, is_open=is_open)
         is_for_any = outcome.token is not None and not outcome.token.spec.node
         if is_for_any and self._open_counts().is_listed(domain, newcomer.node):
             raise enrollments.name_taken(newcomer.node)
@@ -282,7 +285,34 @@ class JoinService(Part):
             write_audit(proposal, _audit_of(newcomer, outcome), domain=domain)
             if outcome.record.certificate:
                 _release_tpm(proposal, newcomer, parse_der(outcome.record.certificate))
+                self._ensure_node(proposal, newcomer, outcome.record)
         return outcome
+
+    def _ensure_node(
+        self, proposal: Proposal, newcomer: Newcomer, record: enrollments.Record
+    ) -> None:
+        """Creates the node with the token's spec, unless it is already known.
+
+        This must not wait for the agent's first connection. Otherwise a machine could get a certificate for an unused
+        name, wait until an operator declares that node, and then receive its secrets.
+        """
+        domain, subject = self._own_domain, f"nodes/{newcomer.node}"
+        if domains_of(proposal, subject):
+            return
+        check_can_create_nodes(self._replica)
+        principal, mark = f"token:{newcomer.token.id}", proposal.mark()
+        is_relay = enrollments.KINDS[record.kind] is Kind.RELAY
+        draft_enrolled_node(
+            proposal, principal, domain, newcomer.node, record.node_spec, is_relay=is_relay
+        )
+        entry = audit_pb2.AuditRecord(
+            principal=principal,
+            action="node.enrolled",
+            resource=resource_name(domain, subject),
+            source=newcomer.source,
+            outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
+        )
+        write_audit(proposal, entry, domain=domain, since=mark)
 
     def _is_not_yet_valid(self, certificate: bytes) -> bool:
         """Tells whether a certificate is not valid yet, as the clock ran ahead: its machine cannot have used it."""

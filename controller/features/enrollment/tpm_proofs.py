@@ -7,13 +7,11 @@ import hmac
 from google.protobuf.message import DecodeError
 
 from controller.fleet.enrollment.errors import EnrollmentRefused
-from controller.fleet.twin.fields import check_id, check_node_spec, check_text
-from federation.errors import InvalidField
+from controller.fleet.twin.fields import check_id, check_text
 from souverix.agent.v1 import join_pb2
 from souverix.tpm.credentials import make_credential
 from souverix.tpm.structures import KeyKind, Public, StructureError, verified_attest
 from souverix.trust.renewal import tpm_claim_digest
-from souverix.v1 import node_pb2
 
 #: Most endorsement keys in a claim. Makers certify two or three, and each costs the controller an encryption.
 MAX_ENDORSEMENT_KEYS = 4
@@ -48,10 +46,6 @@ class Claim:
         if said.node:
             check_id(said.node, "node")
         check_text(said.run, "run", MAX_RUN_BYTES)
-        check_node_spec(said.spec)
-        # Its decommissioning would revoke the certificates of a relay, and it has those of a node.
-        if said.spec.kind == node_pb2.NODE_KIND_RELAY:
-            raise InvalidField("spec.kind", "is relay, but a relay needs its key in a file")
 
     def credentials(self, challenge_key: bytes, nonce: bytes) -> list[join_pb2.TpmCredential]:
         """Returns a credential for each endorsement key. `challenge_key` is a secret of the controller."""

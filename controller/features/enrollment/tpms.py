@@ -17,6 +17,7 @@ from controller.auth.client_identity import CertificateAuthenticator
 from controller.errors.exceptions import ServiceError
 from controller.features.enrollment.attempts import RANDOM_BYTES, Attempts, Nonces
 from controller.features.enrollment.makers import check_maker
+from controller.features.enrollment.postponing import check_authority_known, check_can_create_nodes
 from controller.features.enrollment.renewal import ISSUES_PER_S, check_not_superseded
 from controller.features.enrollment.tpm_proofs import Claim
 from controller.fleet.attestation.bindings import in_force, recorded_binding
@@ -28,16 +29,14 @@ from controller.fleet.enrollment.hardware import listed, maker_of
 from controller.fleet.enrollment.stages import Stage, stage_at
 from controller.fleet.enrollment.tpm_admission import Applicant, Site, TpmAdmission, Verdict
 from controller.fleet.facts import Facts, exists, home_of, resource_name
-from controller.fleet.twin.fields import check_node_spec
 from controller.nodelink.agent_keys import draft_key_release, pinned_key
 from controller.nodelink.links import Links
 from controller.pki.issuing import Issuer
-from controller.replica.node_rules import OPERATE, draft_node
+from controller.replica.node_rules import draft_enrolled_node
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
 from controller.rpc.services import Part
 from controller.scheduling.steady_clock import wall_clock_ms
-from controller.sync.autonomy import is_bound
 from federation.events.aspects import ENROLLMENT, JOIN_TOKEN, LINK_STATE, TPM_BINDING
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import join_pb2
@@ -46,7 +45,7 @@ from souverix.trust.certificates import identity_of, parse_der, to_der
 from souverix.trust.identity import Kind
 from souverix.trust.keys import Ed25519Verifier, is_signed_by_tls_key, public_key_hash
 from souverix.trust.renewal import NONCE_BYTES, tpm_claim_message
-from souverix.v1 import audit_pb2, node_pb2, tpm_pb2
+from souverix.v1 import audit_pb2, tpm_pb2
 
 #: How long a challenge is valid. A slow TPM takes minutes to derive an RSA endorsement key.
 CHALLENGE_LIFE_MS = 600_000
@@ -172,8 +171,7 @@ class TpmEnrollments(Part):
 
     def _decide(self, facts: Facts, applicant: Applicant, now_ms: int) -> Verdict:
         """Returns the verdict, if there is room and authority for it."""
-        if not self._state.authority.term_of(self._own_domain):
-            raise _not_now("this controller waits for its first contact with the parent")
+        check_authority_known(self._replica)
         lists_node = partial(self._open_counts().is_listed, self._own_domain)
         site = Site(
             self._own_domain, self._replica.revocations, self._is_open, lists_node, self._is_heard
@@ -196,12 +194,8 @@ class TpmEnrollments(Part):
                     f"about them, or list the endorsement key {record.tpm.endorsement_key}",
                     domain=self._own_domain,
                 )
-        elif not exists(facts, verdict.domain, f"nodes/{record.tpm.node}") and is_bound(
-            self._replica, OPERATE
-        ):
-            raise _not_now(
-                "this controller cannot reach its parent, and has no autonomy (can_operate_isolated) to create nodes"
-            )
+        elif not exists(facts, verdict.domain, f"nodes/{record.tpm.node}"):
+            check_can_create_nodes(self._replica)
         return verdict
 
     def _is_heard(self, node: str, after_ms: int, runs: Sequence[str]) -> bool:
@@ -257,8 +251,7 @@ class TpmEnrollments(Part):
             )
         if verdict.binding is not None:
             context = WriteContext(proposal, principal, False)
-            described = claim.message.spec if self._is_open else node_pb2.NodeSpec()
-            _draft_binding(context, verdict, verdict.binding, applicant, described)
+            _draft_binding(context, verdict, verdict.binding, applicant)
         if record != self._recorded(proposal, record):
             subject = subject_of_tpm(record.tpm.endorsement_key)
             proposal.write(domain, subject, ENROLLMENT, record, principal=principal)
@@ -296,20 +289,13 @@ def _draft_binding(
     verdict: Verdict,
     binding: tpm_pb2.TpmBinding,
     applicant: Applicant,
-    described: node_pb2.NodeSpec,
 ) -> None:
     """Binds the keys. Creates the node, or gives up the agent's key if the machine does not have it."""
     proposal, domain, subject = context.proposal, verdict.domain, f"nodes/{verdict.record.tpm.node}"
     if not exists(proposal, domain, subject):
-        spec = node_pb2.NodeSpec()
-        spec.CopyFrom(described)
-        spec.labels.update(verdict.labels)
-        check_node_spec(spec)
-        authority = proposal.state.authority.records.get(domain)
-        is_master = (
-            authority is not None and authority.master_of_record == proposal.identity.controller
+        draft_enrolled_node(
+            proposal, context.principal, domain, verdict.record.tpm.node, verdict.node_spec
         )
-        draft_node(context._replace(unconfirmed=not is_master), domain, subject, spec, None)
     elif not applicant.has_disk:
         draft_key_release(
             context, domain, subject, "the node has enrolled by a TPM, with another disk"
@@ -342,12 +328,4 @@ def _audit_of(
         source=source,
         outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
         details=details,
-    )
-
-
-def _not_now(why: str) -> ServiceError:
-    return ServiceError(
-        grpc.StatusCode.UNAVAILABLE,
-        "ENROLLMENT_POSTPONED",
-        f"{why}; nodes enroll when the link is up",
     )

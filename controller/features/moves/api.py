@@ -18,7 +18,7 @@ from controller.features.moves.obstacles import (
     rotations,
     unable_to_follow,
 )
-from controller.features.moves.progress import absent_nodes, move_message, never_connected
+from controller.features.moves.progress import absent_nodes, move_message
 from controller.features.moves.slices import over_nodes
 from controller.fleet.facts import Facts
 from controller.fleet.twin.domain import is_known
@@ -109,7 +109,6 @@ class MoveMethods(Part):
             absent = await over_nodes(
                 self._state, move.successor, lambda scan, some: absent_nodes(scan, move, some)
             )
-            absent += never_connected(self._state, move)
             message.absent_node_count = len(absent)
             message.absent_nodes.extend(sorted(absent)[:MAX_NAMED])
         return move_pb2.GetMoveResponse(move=message)

@@ -48,14 +48,6 @@ def absent_nodes(facts: Facts, move: DomainMove, subjects: list[str]) -> Iterato
             yield node
 
 
-def never_connected(state: State, move: DomainMove) -> Iterator[str]:
-    """Yields the ids of the machines that enrolled in the source as nodes, and are no nodes yet."""
-    for subject in state.subjects_of(move.successor, enrollments.COLLECTION):
-        node = subject.partition("/")[2]
-        if f"nodes/{node}" not in state.domains_of_subject and _has_enrolled(state, move, node):
-            yield node
-
-
 def _has_enrolled(facts: Facts, move: DomainMove, node: str) -> bool:
     """Tells whether a node has got a certificate by enrolling in the source."""
     bound = facts.winner(Key(move.successor, f"nodes/{node}", TPM_BINDING))
@@ -66,7 +58,7 @@ def _has_enrolled(facts: Facts, move: DomainMove, node: str) -> bool:
         write is not None
         and write.event().HasField("moved_from")
         and write.body().kind != enrollment_pb2.ENROLLMENT_KIND_RELAY
-        and not write.body().HasField("tpm")  # Its node was created at once.
+        and not write.body().HasField("tpm")
         and bool(write.body().certificate)
     )
 

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from copy import deepcopy
 from typing import NamedTuple
 
-from controller.fleet.attestation.bindings import binding_of, recorded_binding
+from controller.fleet.attestation.bindings import binding_of
 from controller.fleet.enrollment import hardware, tokens
 from controller.fleet.enrollment.errors import EnrollmentRefused, QueueFull
 from controller.fleet.enrollment.stages import Stage, Step, after, stage_at
@@ -129,9 +129,13 @@ def admit(
     now_ms: int,
     pending: int,
     issue_certificate: Certificate,
+    *,
+    is_open: bool,
 ) -> Outcome:
-    """Decides about a machine that presents a token. `pending` is the number of enrollments that wait already. Raises
-    `EnrollmentRefused`, `QueueFull`.
+    """Decides about a machine that presents a token.
+
+    `pending` is the number of enrollments that are already waiting. Unless enrollment `is_open`, a machine that chooses
+    its own name waits for approval. Raises `EnrollmentRefused`, `QueueFull`.
     """
     presented = newcomer.token
     token = tokens.required_record(facts, presented, own_domain, *KINDS)
@@ -156,8 +160,8 @@ def admit(
     ):
         if not earlier.certificate:
             _check_files_allowed(facts, token, newcomer)
-            # A list has given the name to a TPM while this machine waited.
-            if not token.spec.node and recorded_binding(facts, newcomer.node, own_domain):
+            # An operator or another machine may have created the node while this machine waited.
+            if not token.spec.node and domains_of(facts, f"nodes/{newcomer.node}"):
                 raise name_taken(newcomer.node)
         return _admit_repeated(earlier, newcomer, now_ms, issue_certificate)
     if tokens.is_used_up(token):
@@ -166,7 +170,7 @@ def admit(
     _check_files_allowed(facts, token, newcomer)
     if not token.spec.node:
         _check_name_is_free(facts, newcomer, earlier, now_ms)
-    needs_approval = token.spec.needs_approval
+    needs_approval = token.spec.needs_approval or not (token.spec.node or is_open)
     if needs_approval and pending >= MAX_PENDING:
         raise QueueFull(
             f"{pending} machines wait for approval in domain {own_domain} already; decide about them first",
@@ -175,6 +179,7 @@ def admit(
     record = Record(
         kind=token.spec.kind,
         token=presented.id,
+        node_spec=tokens.node_spec_of(token),
         key_hash=newcomer.key_hash,
         source=newcomer.source,
         request_time=timestamp(now_ms),

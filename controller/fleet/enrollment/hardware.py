@@ -7,7 +7,7 @@ below theirs (docs/decisions/0172).
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from datetime import UTC, datetime
 from itertools import islice
 from typing import Final, NamedTuple
@@ -30,6 +30,7 @@ from souverix.internal.v1.event_pb2 import Event
 from souverix.tpm.endorsement import MakerAuthorities
 from souverix.v1 import tpm_pb2
 from souverix.v1.endorsement_pb2 import EndorsementKeySpec
+from souverix.v1.node_pb2 import NodeSpec
 
 #: The collections of entries and of makers.
 ENTRIES: Final = "endorsement-keys"
@@ -43,11 +44,11 @@ CACHED_MAKERS: Final = 256
 
 
 class Listed(NamedTuple):
-    """The name and the place that a list gives to a TPM."""
+    """The name, domain and node spec that a list gives to a TPM."""
 
     domain: str
     node: str
-    labels: Mapping[str, str]
+    node_spec: NodeSpec
 
 
 class Maker(NamedTuple):
@@ -68,13 +69,18 @@ def entry_at(facts: Facts, domain: str, subject: str) -> EndorsementKeySpec | No
     return ENDORSEMENT_KEY.read(facts, domain, subject) if exists(facts, domain, subject) else None
 
 
+def node_spec_of(entry: EndorsementKeySpec) -> NodeSpec:
+    """Returns the spec of the node that a list entry creates."""
+    return NodeSpec(tags=entry.tags, labels=entry.labels)
+
+
 def listings(facts: Facts, fingerprint: str) -> Iterator[Listed]:
     """Yields the entries of an endorsement key in all domains that are known here."""
     subject = subject_of(fingerprint)
     for domain in domains_of(facts, subject):
         entry = entry_at(facts, domain, subject)
         if entry is not None and entry.fingerprint == fingerprint and is_known(facts, domain):
-            yield Listed(domain, entry.node, entry.labels)
+            yield Listed(domain, entry.node, node_spec_of(entry))
 
 
 def listed(facts: Facts, own_domain: str, fingerprint: str) -> Listed | None:

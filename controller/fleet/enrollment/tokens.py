@@ -18,7 +18,7 @@ from controller.fleet.trust import was_exposed
 from federation.events.aspects import JOIN_TOKEN
 from souverix.formatting import enum_field_name
 from souverix.internal.v1 import facts_pb2
-from souverix.v1 import enrollment_pb2
+from souverix.v1 import enrollment_pb2, node_pb2
 
 #: The kind of subject, and its part of the resource name.
 COLLECTION = "join-tokens"
@@ -97,6 +97,11 @@ def used(record: Record, name: str, now_ms: int) -> Record:
     changed.used_by, changed.use_count = name, use_count(record) + 1
     changed.use_time.CopyFrom(timestamp(now_ms))
     return changed
+
+
+def node_spec_of(record: Record) -> node_pb2.NodeSpec | None:
+    """Returns the spec that a token gives to new nodes, or None if it has none."""
+    return record.spec.node_spec if record.spec.HasField("node_spec") else None
 
 
 def state_at(record: Record, now_ms: int) -> enrollment_pb2.JoinTokenState:

@@ -35,11 +35,12 @@ from federation.events.aspects import (
     AGENT_KEY,
     ATTESTATION,
     ENROLLMENT,
+    JOIN_TOKEN,
     LIFECYCLE,
     TPM_BINDING,
     TRUST_CHAIN,
 )
-from souverix.v1 import enrollment_pb2, lifecycle_pb2, tpm_pb2
+from souverix.v1 import enrollment_pb2, lifecycle_pb2, node_pb2, tpm_pb2
 
 _LEAVING = (lifecycle_pb2.LIFECYCLE_PHASE_DECOMMISSIONING, lifecycle_pb2.LIFECYCLE_PHASE_RETIRED)
 
@@ -80,7 +81,7 @@ class Site:
 
     domain: str
     revocations: Revocations
-    #: Whether machines may declare themselves as nodes (`agents.enrollment`).
+    #: Whether a token without a node name admits machines without approval (`agents.enrollment`).
     is_open: bool
     #: Tells whether a list names a node.
     lists_node: Callable[[str], bool]
@@ -95,7 +96,8 @@ class Verdict(NamedTuple):
     record: Record
     #: Where the node lives, or is created.
     domain: str
-    labels: Mapping[str, str]
+    #: The node's spec, if the node is created.
+    node_spec: node_pb2.NodeSpec
     #: None: the TPM waits, or these keys are bound already.
     binding: tpm_pb2.TpmBinding | None
     #: The token's new record. None: unchanged.
@@ -147,6 +149,7 @@ class TpmAdmission:
         """Returns what to write."""
         self._check_in_service()
         self._check_not_revoked()
+        self._check_name_still_free()
         listing = self._listings.get(self._key)
         token = self._token and tokens.used(self._token, self._node, self._now_ms)
         binding = None
@@ -164,7 +167,9 @@ class TpmAdmission:
             wait_reason = self._wait_reason()
             record = self._waiting(wait_reason) if wait_reason else self._record("")
             binding = None if wait_reason else self._binding("")
-        return Verdict(record, self._domain, listing.labels if listing else {}, binding, token)
+        # The two specs are not merged: together, their tags could select a policy that neither author may read.
+        node_spec = listing.node_spec if listing else record.node_spec
+        return Verdict(record, self._domain, node_spec, binding, token)
 
     def _new_token(self) -> tokens.Record | None:
         """Returns the presented token. None also if this TPM has used it: a token admits a TPM once."""
@@ -319,6 +324,16 @@ class TpmAdmission:
                 subject=self._subject,
             )
 
+    def _check_name_still_free(self) -> None:
+        """Rejects a waiting TPM that chose its own name, if an operator has since declared or listed that name."""
+        facts, site, node = self._facts, self._site, self._node
+        if self._open is None or self._case != tpm_pb2.TPM_CASE_NEW or self._key in self._listings:
+            return
+        token = JOIN_TOKEN.read(facts, site.domain, f"{tokens.COLLECTION}/{self._open.token}")
+        is_named = token is not None and token.spec.node == node
+        if not is_named and (self._home is not None or site.lists_node(node)):
+            raise name_taken(node)
+
     def _check_not_rejected(self) -> None:
         """A rejection holds until the request would have expired, unless a new token overrules it."""
         for record in self._records.values() if self._token is None else ():
@@ -428,6 +443,7 @@ class TpmAdmission:
         return Record(
             kind=enrollment_pb2.ENROLLMENT_KIND_NODE,
             token=applicant.token.id if applicant.token is not None else earlier_token,
+            node_spec=tokens.node_spec_of(self._token) if self._token else None,
             source=applicant.source,
             request_time=timestamp(self._now_ms),
             expire_time=timestamp(self._now_ms + ENROLLMENT_TTL_MS),

@@ -31,6 +31,11 @@ def keep_first_hardware(
             setattr(inventory.first_hardware, field, value[:MAX_CHARACTERS])
 
 
+def model_of(spec: node_pb2.NodeSpec, inventory: observation_pb2.Inventory) -> str:
+    """Returns the registered hardware model, or else the first one that the node reported."""
+    return spec.hardware.model or inventory.first_hardware.model
+
+
 def check_hardware(
     spec: node_pb2.NodeSpec, inventory: observation_pb2.Inventory
 ) -> supply_chain_pb2.HardwareCheck:

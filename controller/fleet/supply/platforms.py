@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from controller.fleet.facts import Facts
+from controller.fleet.supply.hardware import model_of
 from federation.events.aspects import INVENTORY, NODE_SPEC
 from souverix.payloads.platforms import oci_architecture, platform_list, platform_name
 from souverix.v1 import artifact_pb2, observation_pb2, release_pb2
@@ -12,10 +13,11 @@ from souverix.v1 import artifact_pb2, observation_pb2, release_pb2
 
 def platform_of(facts: Facts, domain: str, subject: str) -> release_pb2.Platform:
     """Returns the platform of a node. Its architecture is empty until the node has reported its inventory."""
-    inventory, spec = INVENTORY.read(facts, domain, subject), NODE_SPEC.read(facts, domain, subject)
+    inventory = INVENTORY.read(facts, domain, subject) or INVENTORY.message()
+    spec = NODE_SPEC.read(facts, domain, subject) or NODE_SPEC.message()
     return release_pb2.Platform(
-        architecture=oci_architecture(inventory.architecture) if inventory is not None else "",
-        hardware_model=spec.hardware.model if spec is not None else "",
+        architecture=oci_architecture(inventory.architecture),
+        hardware_model=model_of(spec, inventory),
     )
 
 

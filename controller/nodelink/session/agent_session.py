@@ -170,7 +170,7 @@ class AgentSession:
         facts = link_manager.replica.state
         if not identification.is_known:
             await link_manager.enrollment.enroll(
-                journal, hello, self._peer, encryption_key, certificate_owner
+                journal, hello, self._peer, identification.relay, encryption_key, certificate_owner
             )
         elif (
             not pinned_key(facts, home.domain, hello.node)

@@ -62,7 +62,7 @@ class Identification:
         self.journal = journal
         self.hello = hello
         self._peer = peer
-        self._relay = relay
+        self.relay = relay
         #: False if the node must still be enrolled.
         self.is_known = True
         #: Whether the caller has presented the named node's certificate or its pinned key. Without TLS, nobody has a
@@ -199,8 +199,8 @@ class Identification:
         """Tells whether it is a relay, or has been admitted with this certificate or one of its predecessors."""
         facts, node = self._link_manager.replica.state, self.hello.node
         if certificate_owner.identity.kind is Kind.RELAY:
-            spec = NODE_SPEC.read(facts, home.domain, f"nodes/{node}") or self.hello.spec
-            return spec.kind == node_pb2.NODE_KIND_RELAY
+            spec = NODE_SPEC.read(facts, home.domain, f"nodes/{node}")
+            return spec is None or spec.kind == node_pb2.NODE_KIND_RELAY
         admitted = {hashlib.sha256(certificate_of(facts, certificate_owner.domain, node)).digest()}
         if chain := TRUST_CHAIN.read(facts, home.domain, f"nodes/{node}"):
             admitted |= {bytes.fromhex(chain.fingerprint), *chain.renewed_from}
@@ -328,7 +328,7 @@ class Identification:
             source=self._peer,
             reason=reason,
             offered_key_id=key_id,
-            relay=self._relay,
+            relay=self.relay,
             linked_source=linked,
             certificate=certificate_owner.fingerprint if certificate_owner is not None else "",
         )

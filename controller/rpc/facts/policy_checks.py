@@ -11,12 +11,14 @@ that a request names, and samples of the others.
 from __future__ import annotations
 
 import copy
+import secrets
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
 from google.protobuf.struct_pb2 import Struct
 
 from controller.auth.roles import Role
+from controller.fleet.enrollment.hardware import node_spec_of
 from controller.fleet.facts import Facts
 from controller.fleet.layers.documents import merge
 from controller.fleet.layers.sources import deciding
@@ -39,10 +41,19 @@ from controller.fleet.twin.effective import (
 )
 from controller.readmodel.node_samples import samples_for
 from controller.rpc.facts.change import FactChange
+from federation.events.aspects import NODE_SPEC
+from federation.events.identifiers import Key
 from federation.state.scan import Scan
 from souverix.internal.v1 import facts_pb2
 from souverix.settings.applications import REMOVALS
-from souverix.v1 import artifact_pb2, command_pb2, node_pb2, policy_pb2, rollout_pb2
+from souverix.v1 import (
+    artifact_pb2,
+    command_pb2,
+    endorsement_pb2,
+    node_pb2,
+    policy_pb2,
+    rollout_pb2,
+)
 
 #: A node: its domain and its subject.
 _Node = tuple[str, str]
@@ -73,6 +84,30 @@ def check_node_spec(change: FactChange[node_pb2.NodeSpec]) -> None:
         _check_node(change, domain, None)
     elif (old.tags, old.component_type) != (new.tags, new.component_type):
         _check_node(change, domain, domain)
+
+
+def check_join_token(change: FactChange[facts_pb2.JoinTokenRecord]) -> None:
+    """Creating a token requires the same permissions as creating its nodes. Revoking a token does not."""
+    if change.old is None and change.written.spec.HasField("node_spec"):
+        _check_future_node(change, change.written.spec.node_spec)
+
+
+def check_endorsement_key(change: FactChange[endorsement_pb2.EndorsementKeySpec]) -> None:
+    """Listing a TPM requires the same permissions as creating its node."""
+    if change.new is not None and change.new.tags:
+        _check_future_node(change, node_spec_of(change.new))
+
+
+def _check_future_node(change: FactChange, spec: node_pb2.NodeSpec) -> None:
+    """Checks the spec of a node that an enrollment will create, by drafting the spec and reverting the draft."""
+    # The id is random so that the caller cannot prepare a node whose desired state would hide policies from the check.
+    key = Key(change.key.domain, f"nodes/{secrets.token_hex(16)}", NODE_SPEC)
+    mark = change.after.mark()
+    try:
+        change.context.write(key.domain, key.subject, NODE_SPEC, spec)
+        _check_node(change._replace(key=key, old=None, new=spec), None, key.domain)
+    finally:
+        change.after.revert(mark)
 
 
 def check_desired_state(change: FactChange[node_pb2.DesiredState]) -> None:

@@ -45,7 +45,9 @@ from federation.events.aspects import (
     DECLARED,
     DESIRED_STATE,
     DOMAIN_SPEC,
+    ENDORSEMENT_KEY,
     EXISTENCE,
+    JOIN_TOKEN,
     LIFECYCLE,
     NODE_SPEC,
     PLACEMENT,
@@ -95,6 +97,8 @@ CHECKS: Final[dict[Aspect, tuple[Check, ...]]] = {
         approval_checks.check_move,
         purge_checks.check_node,
     ),
+    JOIN_TOKEN: (policy_checks.check_join_token,),
+    ENDORSEMENT_KEY: (policy_checks.check_endorsement_key,),
     LIFECYCLE: (fact_checks.check_lifecycle,),
     COMMAND: (
         supply_checks.check_command,

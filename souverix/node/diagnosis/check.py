@@ -57,7 +57,7 @@ class Installation:
     def settings(self) -> Settings:
         """Raises SettingsInvalid."""
         if self.is_relay:
-            return load_settings(self.file, self.options, *RELAY_REQUIRES, kind="relay")
+            return load_settings(self.file, self.options, *RELAY_REQUIRES)
         return load_settings(self.file, self.options, *AGENT_REQUIRES)
 
 

@@ -30,7 +30,6 @@ from souverix.join.listener import (
 )
 from souverix.join.pending_key import TPM_KEYS_FILE
 from souverix.node.errors import SettingsInvalid
-from souverix.node.host.linux_host import LinuxHost
 from souverix.node.link.addresses import AddressBook
 from souverix.node.link.joining import PendingApproval, Sign, ask_own_controller
 from souverix.node.link.signing import KEYS_LOST
@@ -47,7 +46,6 @@ from souverix.trust.identity import Kind
 from souverix.trust.keys import MAX_KEY_BYTES, sign_with_tls_key
 from souverix.trust.renewal import tpm_claim_digest, tpm_claim_message
 from souverix.trust.succession import write_credentials
-from souverix.v1.node_pb2 import NodeSpec
 
 T = TypeVar("T")
 
@@ -114,8 +112,6 @@ class TpmEnrollment:
         old = None if isinstance(self.trust, Pinned) else self.trust
         in_file = old if old and not old.tpm_keys else None
         node = old.identity.name if old else self.settings.node
-        spec = NodeSpec(hardware=LinuxHost().hardware())
-        spec.MergeFrom(self.settings.spec)
         offered = await self._in_tpm(self.tpm.endorsement_keys)
         claim = join_pb2.TpmClaim(
             endorsement_keys=[
@@ -127,7 +123,6 @@ class TpmEnrollment:
             node=node,
             token=self.token,
             certificate=to_der(in_file.leaf) if in_file else b"",
-            spec=spec,
             run=self.run,
         ).SerializeToString()
         beginning = join_pb2.BeginTpmEnrollmentRequest(claim=claim)

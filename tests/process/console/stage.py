@@ -21,6 +21,7 @@ import httpx
 
 from souverix.client import Client, Context
 from souverix.client.rollouts import nodes_in
+from souverix.fleetsim.fleet import node_names
 from souverix.trust.identity import Kind
 from souverix.v1 import (
     artifact_pb2,
@@ -210,12 +211,19 @@ def _start(stage: Stage) -> None:
     federation.start_all()
     federation.start_relay(HARBOUR, RELAY)
     for domain, (count, site, component) in SIMULATED.items():
-        options = ("--label", f"site={site}", "--component-type", component)
-        federation.start_simulated_agents(domain, count, 1, *options)
-    quay = ("--label", "site=quay", "--tag", "outdoor", "--software-version", "1.4.5")
-    federation.start_agent(HARBOUR, GATEWAY, *quay, "--kind", "gateway", "--component-type", "ibcf")
-    federation.start_agent(HARBOUR, BUOY, *quay)
-    federation.start_agent(HARBOUR, CRANE, *quay, server=federation.relay_address(RELAY))
+        spec = node_pb2.NodeSpec(
+            kind=node_pb2.NODE_KIND_EDGE, component_type=component, labels={"site": site}
+        )
+        federation.create_nodes(domain, node_names(f"{domain}-n", count), spec)
+        federation.start_simulated_agents(domain, count)
+    quay = "--label site=quay --tag outdoor"
+    stage.run(f"create node {GATEWAY} {quay} --kind gateway --component-type ibcf", HARBOUR)
+    for node in (BUOY, CRANE):
+        stage.run(f"create node {node} {quay} --kind edge", HARBOUR)
+    version = ("--software-version", "1.4.5")
+    federation.start_agent(HARBOUR, GATEWAY, *version)
+    federation.start_agent(HARBOUR, BUOY, *version)
+    federation.start_agent(HARBOUR, CRANE, *version, server=federation.relay_address(RELAY))
     for user, (role, domain) in ROLES.items():
         stage.run(f"create role-binding {domain}/{user} --role {role} --member user:{user}", domain)
     nodes = sum(count for count, *_ in SIMULATED.values()) + len((GATEWAY, RELAY, CRANE, BUOY))

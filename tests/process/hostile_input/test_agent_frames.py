@@ -9,7 +9,6 @@ import grpc
 import pytest
 
 from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc
-from souverix.v1 import node_pb2
 from tests.process.hostile_input.conftest import Attacked
 from tools.lab.waiting import DEADLINE_S
 
@@ -32,7 +31,7 @@ def _hello(node: str, **fields: Any) -> nodelink_pb2.ConnectRequest:
 
 @pytest.mark.parametrize("node", ["", "../../etc", "a\x00b", "x" * 100_000, "UPPER", "nodes/n1"])
 def test_an_agent_with_an_impossible_name_is_sent_away(attacked: Attacked, node: str) -> None:
-    goodbye = _link(attacked, _hello(node, spec=node_pb2.NodeSpec()))
+    goodbye = _link(attacked, _hello(node))
     assert goodbye.reason in (
         nodelink_pb2.LINK_END_PROTOCOL_ERROR,
         nodelink_pb2.LINK_END_UNKNOWN_NODE,

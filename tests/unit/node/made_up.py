@@ -47,7 +47,6 @@ def settings(*addresses: str) -> Settings:
     return Settings(
         node=NODE,
         controllers=addresses,
-        tags=("lab",),
         heartbeat_s=0.2,
         report_interval_s=3600.0,
         software_version="souverix-rempart-1.4.7",

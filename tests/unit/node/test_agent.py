@@ -44,8 +44,7 @@ async def test_says_who_it_is_reports_and_says_goodbye(tmp_path: Path) -> None:
             await until(lambda: len(controller.reports) >= 2 and len(controller.heartbeats) >= 2)
         await until(lambda: controller.goodbyes)
     hello = controller.hellos[0]
-    assert (hello.node, list(hello.spec.tags), len(hello.source)) == (NODE, ["lab"], 12)
-    assert hello.spec.hardware.serial.startswith("SX")
+    assert (hello.node, len(hello.source)) == (NODE, 12)
     assert not hello.HasField("highest_fence")
     assert [report.sequence for report in controller.reports] == [1, 2]
     assert controller.reports[0].inventory.hostname == NODE

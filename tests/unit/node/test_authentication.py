@@ -36,7 +36,7 @@ class Stream:
     def __init__(self, tree: CertificateTree, signer: Credentials | None = None) -> None:
         self.signer = signer or tree.controller(ZONE).read()
         self.node = Authenticator(tree.leaf(ZONE, Kind.NODE, NODE).read())
-        self.hello = nodelink_pb2.AgentHello(node=NODE, spec={"labels": {"a": "1", "b": "2"}})
+        self.hello = nodelink_pb2.AgentHello(node=NODE, agent_version="1.0")
         self.node.complete(self.hello)
         self.controller = Sealer(self.signer, self.hello, CHALLENGE)
 
@@ -147,7 +147,7 @@ def test_a_controller_under_another_root_is_refused(
 
 def test_a_challenge_is_valid_for_one_unchanged_hello(certificate_tree: CertificateTree) -> None:
     stream, other = Stream(certificate_tree), Stream(certificate_tree)
-    stream.hello.spec.labels["a"] = "changed"
+    stream.hello.agent_version = "changed"
     for challenge in (other.controller, Sealer(stream.signer, stream.hello, CHALLENGE)):
         with pytest.raises(NotAuthentic, match="another hello"):
             stream.node.open(challenge.challenge)

@@ -115,7 +115,6 @@ def test_wrong_settings_end_with_a_cause_and_code_2(tmp_path: Path) -> None:
         "give it a certificate": ["--node", "a", "--controller", "10.0.0.1:1"],
         "Add --node ID": ["--controller", "127.0.0.1:1"],
         "add --controller, or controllers in the file": ["--node", "a"],
-        "write NAME=VALUE": ["--node", "a", "--controller", "127.0.0.1:1", "--label", "x"],
     }
     for cause, arguments in runs.items():
         result = CliRunner().invoke(main, ["run", "--state-dir", state_dir, *arguments])

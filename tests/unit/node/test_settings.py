@@ -9,7 +9,6 @@ import pytest
 
 from souverix.node.errors import SettingsInvalid
 from souverix.node.settings import Settings, checked, load_settings
-from souverix.v1 import node_pb2
 
 
 def loaded(file: Path | None = None, **command_line: Any) -> Settings:
@@ -46,31 +45,30 @@ def test_a_node_id_is_checked(node: str) -> None:
 def test_the_command_line_goes_before_the_file(tmp_path: Path) -> None:
     file = tmp_path / "node.toml"
     file.write_text(
-        'node = "edge-7"\ncontrollers = ["127.0.0.1:1"]\nkind = "gateway"\ntags = ["a"]\n'
-        'heartbeat_s = 2\n[labels]\nrack = "12"\n[telemetry]\nsampling_ratio = 0.5\n'
+        'node = "edge-7"\ncontrollers = ["127.0.0.1:1"]\ncomponent_type = "gateway"\nmeasured_files = ["/a"]\n'
+        "heartbeat_s = 2\n[telemetry]\nsampling_ratio = 0.5\n"
     )
     settings = loaded(
         file,
         controllers=("127.0.0.1:2",),
-        tags=(),
-        kind=None,
-        zone="z",
+        measured_files=(),
+        component_type=None,
+        software_version="2",
         otlp_endpoint="http://localhost:4317",
     )
     assert (settings.node, settings.controllers) == ("edge-7", ("127.0.0.1:2",))
     assert settings.heartbeat_s == 2.0
     assert settings.telemetry.endpoint == "http://localhost:4317"
     assert settings.telemetry.sampling_ratio == 0.5
-    assert settings.spec == node_pb2.NodeSpec(
-        kind=node_pb2.NODE_KIND_GATEWAY, tags=["a"], labels={"rack": "12"}, zone="z"
-    )
+    assert (settings.component_type, settings.measured_files) == ("gateway", ("/a",))
+    assert settings.software_version == "2"
 
 
 @pytest.mark.parametrize(
     ("text", "cause"),
     [
         ("nodes = 1", "nodes is not a setting"),
-        ("tags = 1", "tags is 1, but must be a list"),
+        ("logs = 1", "logs is 1, but must be a list"),
         ("heartbeat_s = true", "heartbeat_s is True"),
         ("telemetry = 1", "telemetry is 1"),
         ("= 1", "is not TOML"),
@@ -90,11 +88,10 @@ def test_a_faulty_file_is_told_with_the_setting(tmp_path: Path, text: str, cause
         {"heartbeat_s": 0},
         {"heartbeat_s": float("nan")},
         {"report_interval_s": 1e9},
-        {"kind": "cloud"},
-        {"tags": ["x" * 129]},
-        {"tags": ["a\nb"]},
-        {"tags": ["t"] * 65},
-        {"labels": {"a": 1}},
+        {"component_type": "x" * 129},
+        {"component_type": "a\nb"},
+        {"measured_files": ["/a"] * 65},
+        {"scripts": {"a": 1}},
         {"measured_files": ["bin/agent"]},
         {"measured_files": ["/" + "x" * 256]},
     ],

@@ -79,7 +79,7 @@ def import_keys(
     """Import a maker's list of TPMs. Each can then enroll without a token, as the node that its line names.
 
     A key is its SHA-256 fingerprint, or the public key or its certificate in PEM or base64. The optional columns
-    "domain" and "label.NAME" give a node another place than DOMAIN, and labels. Other columns are ignored.
+    "domain", "tags" and "label.NAME" set the domain, tags and labels of a new node. Other columns are ignored.
 
     All lines are checked before one is written. You can repeat the command: what is listed already stays.
 

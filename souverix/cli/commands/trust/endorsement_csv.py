@@ -83,6 +83,7 @@ class KeyList:
                 self._node_column,
                 *self._key_columns,
                 "domain",
+                "tags",
             ) and not name.startswith(_LABEL):
                 self.ignored.append(name)
             elif columns.count(name) > 1:
@@ -110,8 +111,11 @@ class KeyList:
         labels = {n.removeprefix(_LABEL): v for n, v in cells.items() if v and n.startswith(_LABEL)}
         if any("\N{REPLACEMENT CHARACTER}" in name + value for name, value in labels.items()):
             raise ValueError("a label is not UTF-8 text")
+        tags = cells.get("tags", "").replace(",", " ").split()
+        if any("\N{REPLACEMENT CHARACTER}" in tag for tag in tags):
+            raise ValueError("a tag is not UTF-8 text")
         return EndorsementKeySpec(
-            fingerprint=keys.pop(), node=cells[self._node_column].lower(), labels=labels
+            fingerprint=keys.pop(), node=cells[self._node_column].lower(), labels=labels, tags=tags
         )
 
 

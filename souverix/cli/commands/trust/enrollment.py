@@ -11,9 +11,10 @@ from typing import Any
 import click
 
 from souverix.cli import options, verbs
+from souverix.cli.commands.fleet.nodes import NODES
 from souverix.cli.commands.trust.authority_files import require_new
 from souverix.cli.options import plain
-from souverix.cli.output.table import Minor
+from souverix.cli.output.table import Minor, Wide
 from souverix.cli.output.times import time_in
 from souverix.cli.requests import fill, send
 from souverix.cli.resources import Resource
@@ -22,7 +23,7 @@ from souverix.cli.session import Session, Verbs
 from souverix.cli.waiting import add_wait
 from souverix.client.errors import BadInput
 from souverix.formatting import enum_field_name
-from souverix.settings.options import option
+from souverix.settings.options import combined, option
 from souverix.trust.files import write_file
 from souverix.v1 import enrollment_pb2
 
@@ -50,6 +51,7 @@ TOKENS = Resource(
         "USED BY": lambda token: (
             f"{token.use_count} so far" if token.use_count > 1 else token.used_by
         ),
+        Wide("TAGS"): lambda token: ",".join(token.spec.node_spec.tags),
         "REASON": "spec.reason",
     },
     filters=(option("--open", "Only tokens that can still be used.", "states", flag_value="OPEN"),),
@@ -108,7 +110,7 @@ def _holder(spec: enrollment_pb2.JoinTokenSpec) -> str:
 )
 @click.argument("domain", default="")
 @option("--node NODE", "The only node that may use the token. Default: any new node.")
-@option("--relay", "The token is for a relay. Default: for a node.", "kind", flag_value="RELAY")
+@option("--relay", "The token is for a relay. Default: for a node.")
 @option(
     "--uses N",
     "How many new nodes may use the token. Default: one.",
@@ -116,6 +118,7 @@ def _holder(spec: enrollment_pb2.JoinTokenSpec) -> str:
     type=click.IntRange(min=1),
 )
 @option("--needs-approval", "An operator must approve each machine.")
+@combined(*NODES.spec_options)
 @option("--child ID", "The token is for the controller of a new domain with this id, below DOMAIN.")
 @option(
     "--level",
@@ -141,17 +144,20 @@ def _holder(spec: enrollment_pb2.JoinTokenSpec) -> str:
 )
 @options.reason_option
 @options.write_options
-def create_token(session: Session, out: Path | None, **given: Any) -> None:
+def create_token(session: Session, out: Path | None, relay: bool, **given: Any) -> None:
     """Create a token with which a node, a controller or a person joins. It is shown only once.
 
     The token also has the addresses of DOMAIN's controller, and the fingerprint of the root. That controller must hold
     the domain's certificate authority. Without DOMAIN, it is the controller that you ask.
 
+    New nodes get their tags, labels and other attributes from the token; a machine cannot choose them. You need the
+    same permissions as for `souverixctl create node` with these options.
+
     Give the token to `souverix-node join`, `souverix-controller join` or `souverixctl auth join`.
 
     \b
     souverixctl create token zone-1 --node edge-7 --out edge-7.token
-    souverixctl create token zone-1 --uses 50 --valid-for 2h
+    souverixctl create token zone-1 --uses 50 --valid-for 2h --tag kiosk --label site=harbour
     souverixctl create token global --child region-a --level regional
     souverixctl create token zone-1 --replica r2
     souverixctl create token global --user bob
@@ -159,11 +165,12 @@ def create_token(session: Session, out: Path | None, **given: Any) -> None:
     if out is not None:
         require_new(out.parent, out.name)
     named = {kind: given[option] for option, kind in _NAMING_OPTIONS.items() if given[option]}
-    if len(named) + bool(given["kind"]) > 1:
+    if len(named) + bool(relay) > 1:
         raise BadInput("a token is for one kind of holder", "give only one of its options")
-    kind, name = named.popitem() if named else (given["kind"] or "NODE", None)
+    kind, name = named.popitem() if named else ("RELAY" if relay else "NODE", None)
     request = enrollment_pb2.CreateJoinTokenRequest()
     fill(request.spec, {**given, "kind": kind, "name": name})
+    fill(request.spec.node_spec, given)
     reply = send(session, request, given)
     if out is not None and reply.secret:
         # `souverix-node enroll` of earlier releases reads the first two lines.

@@ -14,10 +14,9 @@ from federation.events.aspects import GENESIS
 from federation.state.state import State
 from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.keys import Ed25519Verifier
-from souverix.v1 import node_pb2
 from tests.federation_fixture import ROOT, MemoryController, genesis_of
 
-HELLO = nodelink_pb2.AgentHello(node="n1", spec=node_pb2.NodeSpec())
+HELLO = nodelink_pb2.AgentHello(node="n1")
 
 
 def test_nodes_enroll_after_a_start_from_the_store() -> None:

@@ -11,7 +11,7 @@ from typing import Any, Literal
 import grpc.aio
 import pytest
 
-from federation.events.aspects import ACTUAL_STATE, AGENT_KEY, NODE_SPEC, RETURN_INCIDENT
+from federation.events.aspects import ACTUAL_STATE, AGENT_KEY, RETURN_INCIDENT
 from federation.writes.placement import move_node
 from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc
 from souverix.node.link import link
@@ -221,16 +221,19 @@ async def test_a_relay_cannot_get_a_node_quarantined_by_damaging_its_backlog(
     assert linked[0] == relay
 
 
-async def test_a_relay_cannot_change_the_description_with_which_a_node_enrolls(
-    served: Controller, tmp_path: Path
-) -> None:
-    def tagged(request: Request) -> list[Request]:
+async def test_a_relay_cannot_change_the_hello(served: Controller, tmp_path: Path) -> None:
+    def changed(request: Request) -> list[Request]:
         if request.HasField("hello"):
-            request.hello.spec.tags.append("from-the-relay")
+            request.hello.agent_version = "from-the-relay"
         return [request]
 
-    async with thief(served, carrying(served, tagged)) as relay, node(served, tmp_path, relay):
-        assert (await until(lambda: fact(served, NODE_SPEC))).tags == ["lab"]
+    linked = list[str]()
+    async with (
+        thief(served, carrying(served, changed)) as relay,
+        node(served, tmp_path, relay, linked=linked.append),
+    ):
+        await answers_its_controller(served)
+    assert linked == [served.address]
 
 
 @pytest.mark.parametrize("part", ["encryption_key", "voucher"])

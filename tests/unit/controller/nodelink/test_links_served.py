@@ -155,17 +155,17 @@ async def test_a_second_agent_of_a_node_is_refused_while_the_first_lives(
 
 
 async def test_an_unknown_node_is_sent_away_with_the_next_step(served: Controller) -> None:
-    refused = await ScriptedAgent(served, "stranger").greet(spec=node_pb2.NodeSpec())
+    refused = await ScriptedAgent(served, "stranger").greet()
     assert refused.goodbye.reason == nodelink_pb2.LINK_END_UNKNOWN_NODE
     assert "enrollment is not open" in refused.goodbye.message
     assert served.body(ROOT, "nodes/stranger", EXISTENCE) is None
 
 
-async def test_open_enrollment_creates_the_node_from_its_description(tmp_path: Path) -> None:
+async def test_open_enrollment_creates_a_node_without_attributes(tmp_path: Path) -> None:
     directory = Directory(tmp_path, enrollment="open")
     async with directory.served() as served:
-        spec = node_pb2.NodeSpec(kind=node_pb2.NODE_KIND_EDGE, tags=["lab"])
-        welcome = await ScriptedAgent(served, "newcomer").greet(spec=spec)
+        spec = node_pb2.NodeSpec(kind=node_pb2.NODE_KIND_EDGE)
+        welcome = await ScriptedAgent(served, "newcomer").greet()
         assert welcome.welcome.domain == ROOT
         assert served.body(ROOT, "nodes/newcomer", EXISTENCE).exists
         assert served.body(ROOT, "nodes/newcomer", PLACEMENT).epoch == 1
@@ -174,19 +174,6 @@ async def test_open_enrollment_creates_the_node_from_its_description(tmp_path: P
         assert (audit.action, audit.principal) == ("node.enrolled", "node:newcomer")
         pinning = served.replica.state.audits[-2].write.body()
         assert [each.field for each in pinning.changes] == ["agent_key.key_id"]
-
-
-async def test_open_enrollment_without_a_description_or_with_a_bad_one_creates_nothing(
-    tmp_path: Path,
-) -> None:
-    async with Directory(tmp_path, enrollment="open").served() as served:
-        bare = await ScriptedAgent(served, "bare").greet()
-        assert bare.goodbye.reason == nodelink_pb2.LINK_END_UNKNOWN_NODE
-        bad = await ScriptedAgent(served, "bad").greet(
-            spec=node_pb2.NodeSpec(display_name="x" * 100_000)
-        )
-        assert bad.goodbye.reason == nodelink_pb2.LINK_END_PROTOCOL_ERROR
-        assert list(served.replica.state.subjects_of(ROOT, "nodes")) == []
 
 
 async def test_a_node_of_another_controllers_domain_is_told_whose(served: Controller) -> None:

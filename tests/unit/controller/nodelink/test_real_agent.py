@@ -12,7 +12,7 @@ from controller.nodelink.command_dispatch import Dispatcher
 from controller.nodelink.link import Link
 from controller.nodelink.reports import chunks_of
 from souverix.agent.v1 import nodelink_pb2
-from souverix.v1 import command_pb2, connectivity_pb2
+from souverix.v1 import command_pb2, connectivity_pb2, node_pb2
 from tests.unit.controller.agent_controllers import Directory
 from tests.unit.controller.nodelink.command_steps import (
     AT_MOST_ONCE,
@@ -40,7 +40,7 @@ async def test_an_agent_enrolls_reports_itself_and_carries_out_commands(tmp_path
         running_agent(tmp_path / "agent", served.address),
     ):
         await until(lambda: fact(served, "actual_state") is not None)
-        assert fact(served, "node_spec").tags == ["lab"]
+        assert fact(served, "node_spec").kind == node_pb2.NODE_KIND_EDGE
         assert fact(served, "inventory").hostname == NODE
         chunks = chunks_of(fact(served, "inventory"))
         assert chunks

@@ -16,7 +16,7 @@ from controller.features.attention.checks.enrollments import TPM_CLEARED
 from controller.features.enrollment import join, tpms
 from controller.features.rotation.stragglers import Demand, StragglerSearch
 from controller.fleet.trust import trust_of
-from federation.events.aspects import ATTESTATION, LINK_STATE, TRUST_CHAIN
+from federation.events.aspects import ATTESTATION, LINK_STATE, NODE_SPEC, TRUST_CHAIN
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
 from souverix.trust.certificates import key_hash_of
 from souverix.trust.identity import Kind
@@ -72,8 +72,7 @@ async def test_a_known_name_or_a_relay_token_does_not_pass_the_demand(site: Site
 
     reply = await site.zone.enroll(await site.zone.token(RELAY, node="n2"), "n2", key)
     new.node, new.own = "n2", site.credentials(key, reply.issued)
-    assert "demands hardware keys" in await new.link()
-    new.spec.kind = node_pb2.NODE_KIND_RELAY
+    assert NODE_SPEC.require(site.state, DOMAIN, "nodes/n2").kind == node_pb2.NODE_KIND_RELAY
     assert not await new.link()
 
 

@@ -31,7 +31,14 @@ from souverix.trust.certificates import to_der
 from souverix.trust.files import Credentials
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key, sign_with_tls_key
-from souverix.v1 import domain_pb2, enrollment_pb2, node_pb2, revocation_pb2, tpm_pb2
+from souverix.v1 import (
+    domain_pb2,
+    endorsement_pb2,
+    enrollment_pb2,
+    node_pb2,
+    revocation_pb2,
+    tpm_pb2,
+)
 from tests.federation_fixture import controller_below, root_controller
 from tests.unit.controller.enrolling import DOMAIN, RELAY, laid_out
 from tests.unit.controller.features.enrollment.tpm_machines import Site, refused, site_of
@@ -54,6 +61,34 @@ async def next_second() -> None:
     """Lets what follows be later for the controller. Certificates have whole seconds."""
     second = wall_clock_ms() // 1000
     await until(lambda: wall_clock_ms() // 1000 > second)
+
+
+async def test_a_token_sets_the_attributes_of_an_approved_tpm(site: Site) -> None:
+    machine = await site.machine("n1")
+    token = await site.zone.token(needs_approval=True, node_spec={"tags": ["kiosk"]})
+    assert "waits for approval" in await machine.enroll(token)
+    await machine.approve()
+    assert not await machine.enroll()
+    assert NODE_SPEC.require(site.state, DOMAIN, "nodes/n1").tags == ["kiosk"]
+
+
+async def test_a_listed_tpm_gets_the_tags_of_its_entry_and_not_of_its_token(site: Site) -> None:
+    machine = await site.machine()
+    request = endorsement_pb2.ImportEndorsementKeysRequest(domain=DOMAIN)
+    request.entries.add(fingerprint=machine.swtpm.fingerprints[0], node="n1", tags=["kiosk"])
+    await site.stub.ImportEndorsementKeys(request)
+    assert not await machine.enroll(await site.zone.token(node_spec={"tags": ["payments"]}))
+    assert NODE_SPEC.require(site.state, DOMAIN, "nodes/n1").tags == ["kiosk"]
+
+
+async def test_a_waiting_tpm_cannot_become_a_node_that_is_declared_later(site: Site) -> None:
+    machine = await site.machine("till")
+    assert await machine.enroll(await site.zone.token(needs_approval=True))
+    await machine.approve()
+    await site.stub.CreateNode(
+        node_pb2.CreateNodeRequest(node_id="till", spec={"tags": ["payments"]})
+    )
+    await refused(machine.enroll(), "the name till is taken")
 
 
 async def test_a_list_gives_name_and_place_by_any_endorsement_key(site: Site) -> None:

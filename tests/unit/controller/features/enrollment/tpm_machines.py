@@ -162,7 +162,7 @@ class Machine:
         self.in_files: Credentials | None = None
         self.subject = subject_of_tpm(swtpm.fingerprints[0])
         self.enrollment = f"domains/{DOMAIN}/{self.subject}"
-        self.stream, self.spec = 0, node_pb2.NodeSpec()
+        self.stream = 0
 
     async def make_keys(self) -> None:
         self.keys = await asyncio.to_thread(NodeKeys.create, self.swtpm.tpm)
@@ -239,7 +239,6 @@ class Machine:
             public_key=self.agent_key.public_key,
             source="s1",
             run=self.run,
-            spec=self.spec,
         )
         await relay.request(self.stream, hello=hello)
         answer = await self.hear("challenge", "goodbye")

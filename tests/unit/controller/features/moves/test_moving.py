@@ -280,7 +280,7 @@ async def test_a_node_is_not_live_and_is_awaited_until_it_connects_to_the_succes
     root, zone = tree["global"], tree["zone"]
     live = connectivity_pb2.LinkState(mode=connectivity_pb2.CONNECTIVITY_MODE_LIVE)
     await zone.write(Key("zone", "nodes/n1", LINK_STATE), live)
-    for node, certificate in (("n1", b"der"), ("no-node-yet", b"der"), ("not-approved", b"")):
+    for node, certificate in (("n1", b"der"), ("not-approved", b"")):
         record = EnrollmentRecord(kind=enrollment_pb2.ENROLLMENT_KIND_NODE, certificate=certificate)
         await zone.write(Key("zone", f"enrollments/{node}", ENROLLMENT), record)
     successor = await moved(tree)
@@ -289,7 +289,7 @@ async def test_a_node_is_not_live_and_is_awaited_until_it_connects_to_the_succes
         connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS,
         "domain_moved",
     )
-    assert (await move_when(root, "DONE")).absent_nodes == ["n1", "no-node-yet"]
+    assert (await move_when(root, "DONE")).absent_nodes == ["n1"]
     await successor.write(Key("zone-b", "nodes/n1", TRUST_CHAIN), TRUST_CHAIN.message())
     await successor.create_policy("zone-b", "after", durable_at="global")
-    assert (await move_when(root, "DONE")).absent_nodes == ["no-node-yet"]
+    assert (await move_when(root, "DONE")).absent_nodes == []

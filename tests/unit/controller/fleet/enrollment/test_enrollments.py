@@ -75,7 +75,7 @@ class Zone:
             self.issued.append((kind, node))
             return f"certificate {len(self.issued)}".encode()
 
-        outcome = admit(self.state, newcomer, ROOT, self.now_ms, pending, certificate)
+        outcome = admit(self.state, newcomer, ROOT, self.now_ms, pending, certificate, is_open=True)
         if outcome.token is not None:
             self.write(token.subject, JOIN_TOKEN, outcome.token)
         self.write(newcomer.subject, ENROLLMENT, outcome.record)
