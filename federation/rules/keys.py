@@ -61,7 +61,8 @@ class KeyRing:
         #: Verifies the genesis.
         self.roots = RootChain(verifier, root_key, root_chain)
         self._keys: dict[_Key, bytes] = {}
-        self._granted: dict[_Key, set[tuple[str, int]]] = {}
+        #: Grants by key, then by domain and first incarnation.
+        self._granted: dict[_Key, dict[tuple[str, int], facts_pb2.KeyGrant]] = {}
         self._domains: dict[str, frozenset[str]] = {}
         #: Successions by their new key.
         self._successions: dict[_Key, dict[bytes, facts_pb2.KeySuccession]] = {}
@@ -82,7 +83,11 @@ class KeyRing:
         controller = grant.controller
         key = (controller, grant.key_id)
         self._keys[key] = grant.public_key
-        self._granted.setdefault(key, set()).add((grant.domain, grant.first_incarnation))
+        granted, scope = self._granted.setdefault(key, {}), (grant.domain, grant.first_incarnation)
+        # Repeated grants differ only in their endorsements. Keep the same one, whichever arrives first.
+        granted[scope] = max(
+            grant, granted.get(scope, grant), key=lambda g: g.endorsement.signature
+        )
         self._domains[controller] = self.domains_of(controller) | {grant.domain}
         if grant.first_incarnation:
             self._bounded.add(controller)
@@ -117,15 +122,8 @@ class KeyRing:
 
     def grants(self) -> Iterator[facts_pb2.KeyGrant]:
         """Returns all granted keys, once per domain and incarnation for which they were granted."""
-        for (controller, key_id), granted in self._granted.items():
-            for domain, incarnation in sorted(granted):
-                yield facts_pb2.KeyGrant(
-                    controller=controller,
-                    domain=domain,
-                    key_id=key_id,
-                    public_key=self._keys[controller, key_id],
-                    first_incarnation=incarnation,
-                )
+        for granted in self._granted.values():
+            yield from (granted[scope] for scope in sorted(granted))
 
     def successions(self) -> Iterator[facts_pb2.KeySuccession]:
         """Returns all successions in effect."""
@@ -157,6 +155,27 @@ class KeyRing:
     def has_ended(self, controller: str, key_id: str) -> bool:
         """Tells whether a controller changed from this key to another one."""
         return (controller, key_id) in self._ended
+
+    def is_revoked(self, controller: str, domain: str, key_id: str, table: AuthorityTable) -> bool:
+        """Tells whether the controller of `domain` was revoked, and this key was not introduced after that."""
+        entitlements = self.entitlements(controller, key_id)
+        since = max((e.first_incarnation for e in entitlements if e.domain == domain), default=0)
+        return any(
+            since <= incarnation and table.is_within(domain, within)
+            for within, incarnation in self._sealed.get(controller, ())
+        )
+
+    def endorsement(
+        self, controller: str, domain: str, key_id: str
+    ) -> facts_pb2.KeyEndorsement | None:
+        """Returns the endorsement of a key of the controller of `domain`. A controller's first key has none."""
+        key = (controller, key_id)
+        facts: list[facts_pb2.KeyGrant | facts_pb2.KeySuccession]
+        facts = [*self._granted.get(key, {}).values(), *self._successions.get(key, {}).values()]
+        for fact in facts:
+            if fact.domain == domain and fact.HasField("endorsement"):
+                return fact.endorsement
+        return None
 
     def public_key(self, controller: str, key_id: str) -> bytes | None:
         """Returns a controller's public key, or None if it is unknown."""

@@ -28,6 +28,7 @@ from federation.events.codec import (
 )
 from federation.events.identifiers import Aspect, B, Dot, Identity, Key, Lane, StreamId, as_key
 from federation.events.merge import Siblings, concurrent_writes, context_of, merge, winner_of
+from federation.rules.key_proofs import sign_endorsement
 from federation.rules.streams import ReceivedRun, own_stream
 from federation.state.deletions import seen_values
 from federation.state.state import State
@@ -301,6 +302,18 @@ class Proposal:
         elif aspect == GENESIS:
             self._terms[domain] = (body.authority.term,)
 
+    def endorse(self, controller: str, domain: str, public_key: bytes) -> facts_pb2.KeyEndorsement:
+        """Returns this controller's signature over a new key for the `controller` that serves `domain`."""
+        endorsement = facts_pb2.KeyEndorsement(
+            controller=controller,
+            domain=domain,
+            public_key=public_key,
+            signer=self.identity.controller,
+            signer_domain=self.identity.domain,
+        )
+        sign_endorsement(endorsement, self._signer)
+        return endorsement
+
     def succeed(self, public_key: bytes, *, principal: str) -> Write:
         """Drafts the change to another signing key, which is the last event of its commit, and returns the write. The
         new key signs from the next commit on, once the caller has replaced the signer.
@@ -314,6 +327,7 @@ class Proposal:
             old_key_id=self._signer.key_id,
             key_id=key_id_of(public_key),
             public_key=public_key,
+            endorsement=self.endorse(origin.controller, domain, public_key),
         )
         last = {
             s: stream_state.received

@@ -98,7 +98,8 @@ class BundleMethods(Part):
             await asyncio.to_thread(self._directory.mkdir, parents=True, exist_ok=True)
             await asyncio.to_thread(_check_disk_space, self._directory, options.payloads.size_bytes)
             replica, stores = self._replica, (self._blobs, self._payloads)
-            export = exporting(replica, *stores, replica.signer, options, self._directory)
+            # The key must match the endorsements in the manifest, even if it is rotated during the export.
+            export = exporting(replica, *stores, replica.signer.current, options, self._directory)
             async with export as exporter:
 
                 def exporting_now() -> controller_pb2.ExportBundleResponse:

@@ -34,6 +34,7 @@ from federation.writes.stream_revocation import (
     seal_of,
     streams_below,
 )
+from souverix.internal.v1 import facts_pb2
 from souverix.trust.errors import TrustError
 from souverix.v1 import signing_key_pb2
 
@@ -91,7 +92,7 @@ class SigningKeyService(Part):
             if request.public_key:
                 first = sealed.incarnation + 1
                 grant = new_key(state, controller, domain, request.public_key, first)
-                context.write(domain, subject, KEY_GRANT, grant)
+                _write_grant(context, grant)
 
         received = sum(state.streams[stream].received for stream in positions)
         voided = received - sum(last for last, _ in positions.values())
@@ -112,7 +113,7 @@ class SigningKeyService(Part):
 
         def decide(context: WriteContext) -> None:
             grant = new_key(self._state, request.controller, domain, request.public_key)
-            context.write(domain, subject, KEY_GRANT, grant)
+            _write_grant(context, grant)
 
         def show(_: Facts, reply: signing_key_pb2.GrantSigningKeyResponse) -> None:
             reply.key_id = key_id_of(request.public_key)
@@ -220,3 +221,10 @@ class SigningKeyService(Part):
             if run.seal.sequence == last and stream_from_message(run.stream) == stream:
                 return run.seal.chain_hash
         raise LogError(f"event {last} of {stream} is not where the index says")
+
+
+def _write_grant(context: WriteContext, grant: facts_pb2.KeyGrant) -> None:
+    """Drafts a grant with an endorsement, which proves the key to the controller's air-gapped children."""
+    endorsement = context.proposal.endorse(grant.controller, grant.domain, grant.public_key)
+    grant.endorsement.CopyFrom(endorsement)
+    context.write(grant.domain, f"controllers/{grant.controller}", KEY_GRANT, grant)

@@ -24,6 +24,7 @@ from controller.sync.bundle.sboms import SbomChoice
 from federation.events.chain import Signer
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Lane, StreamId
+from federation.rules.key_proofs import KeyName, endorsements_of
 from federation.state.data_policy import BLOBS, restricting_domain
 from federation.sync.bundles import Selection, positions
 from souverix.formats.bundle.writer import BundleWriter
@@ -75,7 +76,7 @@ class Exporter:
         self._payloads = payloads
         self._options = options
         self._directory = directory
-        self.manifest = _new_manifest(replica, options)
+        self.manifest = _new_manifest(replica, options, signer.key_id)
         self._writer = BundleWriter(
             directory, self.manifest, signer, options.volume_bytes, options.recipient_public_key
         )
@@ -193,7 +194,7 @@ async def exporting(
         await asyncio.to_thread(shutil.rmtree, export_directory, ignore_errors=True)
 
 
-def _new_manifest(replica: Replica, options: ExportOptions) -> bundle_pb2.Manifest:
+def _new_manifest(replica: Replica, options: ExportOptions, key_id: str) -> bundle_pb2.Manifest:
     state, scope = replica.state, options.peer.scope
     controller = replica.config.controller
     manifest = bundle_pb2.Manifest(
@@ -205,6 +206,9 @@ def _new_manifest(replica: Replica, options: ExportOptions) -> bundle_pb2.Manife
         counter=state.next_offset,
         incarnation=replica.incarnation,
         held=positions(state, scope.may_bring),
+        key_endorsements=endorsements_of(
+            state.keys, KeyName(controller.id, controller.domain, key_id)
+        ),
         root_chain=state.keys.roots.successions,
         payload_owners=[bundle_pb2.PayloadOwner(**o._asdict()) for o in options.payloads.owners],
         images=options.payloads.images,

@@ -25,9 +25,10 @@ from controller.replica.journal import Committed
 from controller.replica.owners import Owned
 from controller.replica.replica import Replica
 from controller.scheduling.tasks import run_uninterrupted
+from controller.sync.bundle.authentication import open_bundle
 from controller.sync.bundle.ledger import Ledger
 from controller.sync.bundle.own_streams import OwnStreams
-from controller.sync.bundle.peers import BundlePeer, RingKeys, link_with, peer_of
+from controller.sync.bundle.peers import BundlePeer, link_with, peer_of
 from controller.sync.stored_sboms import lacking_chunks, store_chunk
 from federation.errors import InvalidWrite
 from federation.events.clock import wall_ms_of
@@ -143,8 +144,7 @@ class Importer:
         """
         self.total = (await asyncio.to_thread(path.stat)).st_size
         with await asyncio.to_thread(path.open, "rb") as file:
-            keys = RingKeys(self._replica.state.keys, self._replica.config.parent)
-            reader = await asyncio.to_thread(BundleReader, file, keys)
+            reader = await open_bundle(file, self._replica.state, self._replica.config.parent)
             manifest = reader.manifest
             peer = self._check_manifest(manifest)
             scope = link_with(self._replica.config, self._replica.state, peer.controller)

@@ -7,12 +7,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Protocol
 
-from controller.config.sections import ControllerConfig, ParentSection
+from controller.config.sections import ControllerConfig
 from controller.replica.children import children_of, refused_children
 from federation.errors import NotFound, WrongState
-from federation.events.chain import key_id_of
 from federation.events.identifiers import Lane, StreamId
-from federation.rules.keys import KeyRing
 from federation.state.retirement import why_retired
 from federation.state.state import State
 from federation.sync.link_scope import LinkScope
@@ -86,23 +84,3 @@ def link_with(config: ControllerConfig, state: State, controller: str) -> LinkSc
             )
         role, domain = PeerRole.CHILD, children[controller]
     return LinkScope(state, own_domain, config.controller.id, role, controller, domain)
-
-
-class RingKeys:
-    """The keys of controllers, as granted by control facts, and the parent's key from the configuration
-    (`souverix.formats.bundle.reader.ExporterKeys`).
-    """
-
-    def __init__(self, ring: KeyRing, parent: ParentSection | None) -> None:
-        self._ring = ring
-        self._pinned: dict[tuple[str, str], bytes] = {}
-        if parent is not None and parent.public_key:
-            key = bytes.fromhex(parent.public_key)
-            self._pinned[parent.controller, key_id_of(key)] = key
-
-    def verify_signature(
-        self, controller: str, key_id: str, message: bytes, signature: bytes
-    ) -> bool | None:
-        """Returns whether that key of the controller made the signature; None if no such key is known."""
-        key = self._ring.public_key(controller, key_id) or self._pinned.get((controller, key_id))
-        return None if key is None else self._ring.verifier.verify(key, message, signature)

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import hashlib
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import BinaryIO, Protocol
 
@@ -21,9 +21,10 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from google.protobuf.message import DecodeError
 
 from federation.errors import InvalidWrite
-from federation.events.chain import matches_seal
+from federation.events.chain import key_id_of, matches_seal
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import StreamId
+from federation.rules.key_proofs import KeyName, KeyProof, find_proof
 from federation.rules.root_succession import RootChainRefused, check_chain
 from souverix.formats.bundle.encryption import decrypt, recipient_key_id
 from souverix.formats.bundle.errors import BundleRefused, Reason
@@ -132,6 +133,60 @@ class BundleReader:
             raise BundleRefused(Reason.TRAILING_BYTES, "bytes follow the last segment")
 
 
+class UnverifiedBundle:
+    """A bundle whose signing key has yet to be proven. Raises `BundleRefused`, `OSError`."""
+
+    def __init__(self, file: BinaryIO) -> None:
+        self._file = file
+        self._signed, self._manifest = _parse_manifest(_read_head(file))
+
+    def key_proof(self, is_known: Callable[[KeyName], bool]) -> KeyProof:
+        """Returns the path from the nearest key that `is_known` to the signing key. Raises `BundleRefused`."""
+        manifest = self._manifest
+        key = KeyName(manifest.exporter, manifest.exporter_domain, self._signed.key_id)
+        proof = find_proof(key, manifest.key_endorsements, is_known)
+        if proof is None:
+            raise BundleRefused(
+                Reason.KEY_UNKNOWN,
+                f"key {key.key_id[:16]!r} of controller {key.controller[:63]!r} is unknown, and no known key "
+                "endorses it",
+            )
+        return proof
+
+    def open(self, proof: KeyProof, anchor_key: bytes) -> BundleReader:
+        """Verifies `proof` with its anchor's public key, and opens the bundle. Raises `BundleRefused`, `OSError`."""
+        key = proof.verify(Ed25519Verifier(), anchor_key)
+        if key is None:
+            raise BundleRefused(
+                Reason.SIGNATURE_INVALID, "an endorsement of the signing key is forged"
+            )
+        self._file.seek(0)
+        return BundleReader(self._file, _ProvenKey(key, signed_form(self._signed.manifest)))
+
+
+def open_with_key(file: BinaryIO, public_key: bytes) -> BundleReader:
+    """Opens a bundle that is signed by `public_key` or by a key that follows from it. Raises like `BundleReader`."""
+    bundle = UnverifiedBundle(file)
+    return bundle.open(
+        bundle.key_proof(lambda key: key.key_id == key_id_of(public_key)), public_key
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class _ProvenKey:
+    """`ExporterKeys` that accept only the manifest for which a key was proven, in case the file changes."""
+
+    public_key: bytes
+    message: bytes
+
+    def verify_signature(
+        self, controller: str, key_id: str, message: bytes, signature: bytes
+    ) -> bool:
+        return message == self.message and Ed25519Verifier().verify(
+            self.public_key, message, signature
+        )
+
+
 def _read_head(file: BinaryIO) -> bytes:
     """Returns the bytes of the signed manifest."""
     head = file.read(HEADER_BYTES)
@@ -154,14 +209,17 @@ def _read_head(file: BinaryIO) -> bytes:
     return signed
 
 
-def _signed_manifest(raw: bytes, keys: ExporterKeys) -> bundle_pb2.Manifest:
-    manifest = bundle_pb2.Manifest()
+def _parse_manifest(raw: bytes) -> tuple[bundle_pb2.SignedManifest, bundle_pb2.Manifest]:
+    """Parses a manifest. Until its signature is verified, it may only be used to find the signing key."""
     try:
         signed = bundle_pb2.SignedManifest.FromString(raw)
-        # The exporter's name is needed to check the signature. Nothing else of the manifest is used before that.
-        manifest.MergeFromString(signed.manifest)
+        return signed, bundle_pb2.Manifest.FromString(signed.manifest)
     except DecodeError as error:
         raise BundleRefused(Reason.MALFORMED, "the manifest cannot be parsed") from error
+
+
+def _signed_manifest(raw: bytes, keys: ExporterKeys) -> bundle_pb2.Manifest:
+    signed, manifest = _parse_manifest(raw)
     is_valid = keys.verify_signature(
         manifest.exporter, signed.key_id, signed_form(signed.manifest), signed.signature
     )

@@ -6,7 +6,6 @@ Only a controller can check whether a bundle fits its log.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 from pathlib import Path
 
 import click
@@ -20,7 +19,7 @@ from souverix.cli.session import Session
 from souverix.client.errors import BadInput
 from souverix.formats.bundle.encryption import recipient_key_id
 from souverix.formats.bundle.errors import BundleRefused
-from souverix.formats.bundle.reader import BundleReader
+from souverix.formats.bundle.reader import BundleReader, open_with_key
 from souverix.formats.bundle.root_chain import root_keys
 from souverix.formatting import counted
 from souverix.internal.v1 import bundle_pb2
@@ -29,7 +28,6 @@ from souverix.trust.bounded_files import read_bounded
 from souverix.trust.files import write_file
 from souverix.trust.keys import (
     MAX_KEY_BYTES,
-    Ed25519Verifier,
     EncryptionKey,
     read_encryption_key,
     to_pem,
@@ -37,18 +35,14 @@ from souverix.trust.keys import (
 from souverix.v1 import signing_key_pb2
 
 
-@dataclass(frozen=True)
-class _ExporterKey:
-    """Accepts signatures of one key. Without a key, accepts all, to read a manifest without verification."""
-
-    public_key: bytes = b""
+class _AnyKey:
+    """Accepts all signatures, to read a manifest without verification."""
 
     def verify_signature(
         self, controller: str, key_id: str, message: bytes, signature: bytes
     ) -> bool:
-        """Returns True if the signature is accepted."""
-        verify = Ed25519Verifier().verify
-        return not self.public_key or verify(self.public_key, message, signature)
+        """Returns True."""
+        return True
 
 
 @group.command("inspect", short_help="Show what bundles say about themselves. Works offline.")
@@ -73,7 +67,7 @@ def inspect(session: Session, files: Sequence[Path], chain_file: Path | None) ->
     for path in files:
         with path.open("rb") as file:
             try:
-                manifest = BundleReader(file, _ExporterKey()).manifest
+                manifest = BundleReader(file, _AnyKey()).manifest
             except BundleRefused as error:
                 raise not_intact(path, error) from error
         if session.output.is_table:
@@ -141,7 +135,7 @@ def format_chain(manifest: bundle_pb2.Manifest) -> str:
 @FILES
 @option(
     "--exporter-key KEY",
-    "Public signing key of the exporter, 64 hexadecimal digits.",
+    "Public signing key of the exporter, 64 hexadecimal digits. A key from before a rotation also works.",
     type=read_public_key,
     required=True,
 )
@@ -155,18 +149,17 @@ def verify(
 ) -> None:
     """Verify whole bundles: signature, hashes, declared ranges, the hash chains in the file, and the chain of roots.
 
-    Only a controller can check whether a bundle fits its log: `bundle import --dry-run`.
+    Only a controller can check whether a bundle fits its log, or its key is revoked: `bundle import --dry-run`.
 
     \b
     souverixctl bundle verify stick/region-b-control-to-edge-zone-b1-control-812.svxb --exporter-key 9f…
     """
-    keys = _ExporterKey(exporter_key)
     private = read_encryption_key(read_bounded(key_file, MAX_KEY_BYTES)) if key_file else None
     for path in files:
         events = 0
         with path.open("rb") as file:
             try:
-                reader = BundleReader(file, keys)
+                reader = open_with_key(file, exporter_key)
                 for content in reader.contents(private):
                     events += sum(len(run.events) for run in content.runs)
             except BundleRefused as error:

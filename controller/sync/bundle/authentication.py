@@ -1,0 +1,61 @@
+"""Decides whether the key that signed a bundle is trusted. `federation.rules.key_proofs` explains the design."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import BinaryIO
+
+from controller.config.sections import ParentSection
+from federation.events.chain import key_id_of
+from federation.rules.key_proofs import KeyName, KeyProof
+from federation.state.state import State
+from souverix.formats.bundle.errors import BundleRefused, Reason
+from souverix.formats.bundle.reader import BundleReader, UnverifiedBundle
+
+
+async def open_bundle(file: BinaryIO, state: State, parent: ParentSection | None) -> BundleReader:
+    """Opens a bundle whose key follows from a key in `state`, or from the configured key of the `parent`.
+
+    Raises `BundleRefused`, `OSError`.
+    """
+    bundle = await asyncio.to_thread(UnverifiedBundle, file)
+    known_key = partial(_known_key, state, parent)
+    proof = bundle.key_proof(lambda key: bool(known_key(key)))
+    _check_trusted(state, proof)
+    return await asyncio.to_thread(bundle.open, proof, known_key(proof.anchor))
+
+
+def _known_key(state: State, parent: ParentSection | None, key: KeyName) -> bytes:
+    """Returns the public key with this name, or b"" if it is unknown."""
+    # The domain matters: any controller can grant a key under another controller's id within its own subtree.
+    if key.domain in state.keys.domains_of_key(key.controller, key.key_id):
+        return state.keys.public_key(key.controller, key.key_id) or b""
+    if parent is None or key.controller != parent.controller:
+        return b""
+    # The configured key has no domain. It must not pass as the key of an ancestor of the parent.
+    if (domains := state.keys.domains_of(key.controller)) and key.domain not in domains:
+        return b""
+    configured = bytes.fromhex(parent.public_key)
+    return configured if key_id_of(configured) == key.key_id else b""
+
+
+def _check_trusted(state: State, proof: KeyProof) -> None:
+    """Raises `BundleRefused` unless the proof's anchor is still trusted, and all its endorsers were authorized."""
+    controller, domain, key_id = proof.anchor
+    if state.keys.is_revoked(controller, domain, key_id, state.authority):
+        raise BundleRefused(
+            Reason.KEY_REVOKED,
+            f"the bundle relies on key {key_id} of {controller}, which is revoked",
+        )
+    # A replaced key can still be the signer itself, because bundles may arrive out of order.
+    if proof.endorsements and state.keys.has_ended(controller, key_id):
+        raise BundleRefused(
+            Reason.KEY_REVOKED,
+            f"the bundle's key is endorsed by key {key_id} of {controller}, which was replaced by a different key",
+        )
+    if not proof.is_authorized(state.authority):
+        raise BundleRefused(
+            Reason.KEY_UNKNOWN,
+            "the bundle's key is endorsed by a controller that is not known to be upstream of the exporter",
+        )

@@ -1,0 +1,106 @@
+"""Proves a controller's signing key to a peer that has missed the events that introduced the key.
+
+A bundle must be authenticated before its events are read, but the event that introduces the exporter's key may be in
+that very bundle. So every key change also records an *endorsement*: a self-contained signature over the new key. A
+rotated key is endorsed by its predecessor, and a granted key by the upstream controller that granted it.
+
+The exporter lists the endorsements that lead to its key, newest first. The importer follows them back to the first key
+that it knows, the *anchor*. Suppose a zone rotates from K1 to K2 to K3, and sends "K2 endorses K3, K1 endorses K2":
+
+- If the parent knows only K1, the anchor is K1, and the bundle is accepted.
+- If the parent has revoked K1, the bundle is rejected.
+- If the parent knows that K1 was replaced by K4, the bundle is rejected: K2 may belong to a thief of K1.
+
+The search never continues past a known key, so replaying the endorsement of a revoked key does not revive the key.
+A proof only authenticates a bundle. Keys become valid for events through the log alone (`federation.rules.keys`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from federation.events.chain import Signer, Verifier, key_id_of
+from federation.rules.authority import AuthorityTable
+from federation.rules.keys import KeyRing
+from souverix.internal.v1.facts_pb2 import KeyEndorsement
+
+ENDORSEMENT_TAG = b"souverix.key-endorsement.v1\0"
+
+#: Maximum length of a proof: about 200 KiB, and enough for an importer that missed 19 years of weekly rotations.
+MAX_ENDORSEMENTS = 1024
+
+
+class KeyName(NamedTuple):
+    """A key of the controller that serves a domain."""
+
+    controller: str
+    domain: str
+    key_id: str
+
+
+class KeyProof(NamedTuple):
+    """A known key, and the endorsements that lead from it to another key, oldest first."""
+
+    anchor: KeyName
+    endorsements: Sequence[KeyEndorsement]
+
+    def is_authorized(self, table: AuthorityTable) -> bool:
+        """Tells whether every key was endorsed by its own controller, or by the controller of an ancestor domain."""
+        return all(
+            link.signer == link.controller
+            if link.signer_domain == link.domain
+            else table.is_within(link.domain, link.signer_domain)
+            for link in self.endorsements
+        )
+
+    def verify(self, verifier: Verifier, anchor_key: bytes) -> bytes | None:
+        """Returns the proven public key, given the anchor's public key. Returns None if a signature is invalid."""
+        key = anchor_key
+        for link in self.endorsements:
+            if not verifier.verify(key, _signed_form(link), link.signature):
+                return None
+            key = link.public_key
+        return key
+
+
+def sign_endorsement(endorsement: KeyEndorsement, signer: Signer) -> None:
+    """Sets the `signer_key_id` and `signature` of an otherwise complete endorsement."""
+    endorsement.signer_key_id = signer.key_id
+    endorsement.signature = signer.sign(_signed_form(endorsement))
+
+
+def endorsements_of(ring: KeyRing, key: KeyName) -> list[KeyEndorsement]:
+    """Returns the endorsements that lead to a key, newest first, up to `MAX_ENDORSEMENTS`."""
+    links: dict[KeyName, KeyEndorsement] = {}
+    while len(links) < MAX_ENDORSEMENTS and key not in links and (link := ring.endorsement(*key)):
+        links[key] = link
+        key = _signer_of(link)
+    return list(links.values())
+
+
+def find_proof(
+    key: KeyName, endorsements: Sequence[KeyEndorsement], is_known: Callable[[KeyName], bool]
+) -> KeyProof | None:
+    """Follows untrusted `endorsements`, newest first, from `key` back to the first key that `is_known`.
+
+    Returns None if the first `MAX_ENDORSEMENTS` do not lead to a known key. Does not verify signatures.
+    """
+    remaining, followed = iter(endorsements[:MAX_ENDORSEMENTS]), list[KeyEndorsement]()
+    while not is_known(key):
+        link = next(remaining, None)
+        if link is None or key != (link.controller, link.domain, key_id_of(link.public_key)):
+            return None
+        followed.append(link)
+        key = _signer_of(link)
+    return KeyProof(key, followed[::-1])
+
+
+def _signer_of(link: KeyEndorsement) -> KeyName:
+    return KeyName(link.signer, link.signer_domain, link.signer_key_id)
+
+
+def _signed_form(link: KeyEndorsement) -> bytes:
+    names = (*_signer_of(link), link.controller, link.domain)
+    fields = (*(name.encode() for name in names), link.public_key)
+    return ENDORSEMENT_TAG + b"".join(len(field).to_bytes(4, "big") + field for field in fields)
