@@ -77,7 +77,7 @@ async def _serve_agent(settings_file: Path) -> None:
 
 
 async def _serve_relay(settings_file: Path) -> None:
-    await run_relay(load_settings(settings_file, {}, *RELAY_REQUIRES, kind="relay"))
+    await run_relay(load_settings(settings_file, {}, *RELAY_REQUIRES))
 
 
 class Controller(Host):

@@ -24,6 +24,7 @@ from souverix.tpm.endorsement import fingerprint
 from souverix.trust.certificates import to_der
 from souverix.trust.keys import new_tls_key
 from souverix.v1 import endorsement_pb2, enrollment_pb2, supply_chain_pb2, tpm_pb2
+from souverix.v1.node_pb2 import NodeSpec
 from tests.unit.cli.scripted import ctl
 from tests.unit.controller.features.moves.moving_zone import call, in_sync, moved, refusal
 from tests.unit.controller.features.rotation import rotating
@@ -67,9 +68,9 @@ async def test_a_makers_file_is_imported_as_it_comes(root: Controller) -> None:
     first, second = (new_tls_key().public_key() for _ in range(2))
     pem = first.public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
     padded = base64.b64encode(Maker().certify(second) + b"\xff" * 9).decode()
-    lines = [f'SN-A;"{pem}";;7;red', "", f"SN-B;{padded};south;;"]
-    lines += [f"n{n};{key(n).upper()};;;" for n in range(BATCH_ENTRIES)]
-    command = importing(root, "north", *lines, header="Serial No;EK;Domain;label.rack;Colour")
+    lines = [f'SN-A;"{pem}";;7;red;till, eu', "", f"SN-B;{padded};south;;;"]
+    lines += [f"n{n};{key(n).upper()};;;;" for n in range(BATCH_ENTRIES)]
+    command = importing(root, "north", *lines, header="Serial No;EK;Domain;label.rack;Colour;Tags")
     assert "--node-column" in await run(root, command, fails=True)
     command += " --node-column 'Serial No' --key-column ek"
     assert "202 endorsement keys would be listed" in await run(root, f"{command} --dry-run")
@@ -79,9 +80,13 @@ async def test_a_makers_file_is_imported_as_it_comes(root: Controller) -> None:
     assert hardware.listed(root.state, "global", fingerprint(first)) == (
         "north",
         "sn-a",
-        {"rack": "7"},
+        NodeSpec(labels={"rack": "7"}, tags=["till", "eu"]),
     )
-    assert hardware.listed(root.state, "global", fingerprint(second)) == ("south", "sn-b", {})
+    assert hardware.listed(root.state, "global", fingerprint(second)) == (
+        "south",
+        "sn-b",
+        NodeSpec(),
+    )
 
 
 async def test_all_bad_lines_are_named_and_nothing_is_written(root: Controller) -> None:

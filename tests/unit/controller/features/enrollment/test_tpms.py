@@ -12,7 +12,7 @@ import grpc
 import pytest
 
 from controller.features.attention.checks import enrollments as kinds
-from controller.features.enrollment import join, tpms
+from controller.features.enrollment import join, postponing
 from controller.features.moves.progress import absent_nodes
 from controller.fleet.attestation.bindings import binding_of, recorded_binding
 from controller.fleet.enrollment import enrollments
@@ -386,7 +386,7 @@ async def test_a_controller_that_may_not_create_nodes_alone_still_repairs_them(
 ) -> None:
     node, new = await site.bound(), await site.machine()
     await site.list(new, "n2")
-    monkeypatch.setattr(tpms, "is_bound", lambda *_: True)
+    monkeypatch.setattr(postponing, "is_bound", lambda *_: True)
     assert await refused(new.enroll(), "no autonomy") == grpc.StatusCode.UNAVAILABLE
     await node.clear()
     assert not await node.enroll()

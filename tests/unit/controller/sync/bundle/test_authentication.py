@@ -1,0 +1,169 @@
+"""Forged and stale key proofs in bundle manifests."""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Sequence
+
+import pytest
+
+from controller.pki.signing import Ed25519Signer
+from controller.sync.bundle.authentication import open_bundle
+from federation.events.aspects import KEY_GRANT
+from federation.rules import key_proofs
+from federation.rules.key_proofs import KeyName, endorsements_of
+from federation.state.state import State
+from federation.writes.stream_revocation import new_key
+from souverix.formats.bundle.errors import BundleRefused, Reason
+from souverix.formats.bundle.layout import header, signed_form
+from souverix.internal.v1 import bundle_pb2
+from souverix.internal.v1.facts_pb2 import KeyEndorsement
+from souverix.trust.keys import Ed25519Verifier
+from tests.federation_fixture import MemoryController, controller_below, root_controller
+from tests.federation_store import MemoryStore
+
+CONTROLLER, DOMAIN = "zone-control", "zone"
+
+
+@pytest.fixture
+def root() -> MemoryController:
+    return root_controller()
+
+
+@pytest.fixture
+def zone(root: MemoryController) -> MemoryController:
+    return controller_below(root, CONTROLLER, DOMAIN)
+
+
+@pytest.fixture
+def thief() -> Ed25519Signer:
+    return Ed25519Signer.generate()
+
+
+def endorse(by: MemoryController, key: Ed25519Signer) -> KeyEndorsement:
+    return by.submit(lambda proposal: proposal.endorse(CONTROLLER, DOMAIN, key.public_key))
+
+
+def proof_in(state: State, key: Ed25519Signer) -> list[KeyEndorsement]:
+    return endorsements_of(state.keys, KeyName(CONTROLLER, DOMAIN, key.key_id))
+
+
+async def rejection(
+    importer: MemoryController, key: Ed25519Signer, proof: Sequence[KeyEndorsement]
+) -> Reason | None:
+    """Returns why an empty bundle of the zone that is signed with `key` is rejected, or None if it is accepted."""
+    manifest = bundle_pb2.Manifest(
+        exporter=CONTROLLER,
+        exporter_domain=DOMAIN,
+        volume=1,
+        volumes=1,
+        create_time={},
+        expire_time={},
+        key_endorsements=proof,
+    ).SerializeToString()
+    signed = bundle_pb2.SignedManifest(
+        manifest=manifest, key_id=key.key_id, signature=key.sign(signed_form(manifest))
+    ).SerializeToString()
+    try:
+        await open_bundle(io.BytesIO(header(len(signed)) + signed), importer.state, None)
+    except BundleRefused as error:
+        return error.reason
+    return None
+
+
+async def test_every_link_must_be_present_and_authentic(
+    root: MemoryController, zone: MemoryController, thief: Ed25519Signer
+) -> None:
+    for _ in range(3):
+        zone.rotate_key()
+    proof = proof_in(zone.state, zone.signer)
+    assert await rejection(root, zone.signer, proof) is None
+    assert await rejection(root, zone.signer, proof[::2]) is Reason.KEY_UNKNOWN
+    assert await rejection(root, thief, proof) is Reason.KEY_UNKNOWN
+    proof[0].public_key = thief.public_key
+    assert await rejection(root, thief, proof) is Reason.SIGNATURE_INVALID
+
+
+async def test_a_replaced_key_cannot_endorse_a_second_successor(
+    root: MemoryController, zone: MemoryController, thief: Ed25519Signer
+) -> None:
+    forged = endorse(zone, thief)
+    zone.rotate_key()
+    root.receive_from(zone)
+    assert await rejection(root, thief, [forged]) is Reason.KEY_REVOKED
+
+
+@pytest.mark.parametrize("is_voided", [False, True])
+async def test_an_old_endorsement_does_not_revive_a_revoked_key(
+    root: MemoryController, zone: MemoryController, is_voided: bool
+) -> None:
+    granted = endorse(root, zone.signer)
+    zone.rotate_key()
+    root.receive_from(zone)
+    root.expel(CONTROLLER, {} if is_voided else None)
+    proof = [*proof_in(zone.state, zone.signer), granted]
+    assert await rejection(root, zone.signer, proof) is Reason.KEY_REVOKED
+
+
+async def test_siblings_and_children_cannot_endorse_a_key(
+    root: MemoryController, zone: MemoryController, thief: Ed25519Signer
+) -> None:
+    sibling = controller_below(root, "sibling-control", "sibling")
+    child = controller_below(zone, "child-control", "child")
+    root.receive_from(zone)
+    assert await rejection(root, thief, [endorse(root, thief)]) is None
+    for endorser in (sibling, child):
+        assert await rejection(root, thief, [endorse(endorser, thief)]) is Reason.KEY_UNKNOWN
+
+
+@pytest.mark.usefixtures("zone")
+async def test_a_grant_in_another_subtree_does_not_authenticate_a_bundle(
+    root: MemoryController,
+) -> None:
+    sibling = controller_below(root, "sibling-control", "sibling")
+    impostor = MemoryController(CONTROLLER, "annex", root.root_signer)
+    sibling.declare("annex", "sibling", impostor)
+    root.receive_from(sibling)
+    assert root.state.keys.knows(CONTROLLER, impostor.signer.key_id)
+    assert await rejection(root, impostor.signer, []) is Reason.KEY_UNKNOWN
+
+
+async def test_a_proof_is_limited_to_the_newest_endorsements(
+    root: MemoryController, zone: MemoryController, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for _ in range(3):
+        zone.rotate_key()
+    complete = proof_in(zone.state, zone.signer)
+    monkeypatch.setattr(key_proofs, "MAX_ENDORSEMENTS", 3)
+    assert await rejection(root, zone.signer, complete) is None
+    monkeypatch.setattr(key_proofs, "MAX_ENDORSEMENTS", 2)
+    assert await rejection(root, zone.signer, complete) is Reason.KEY_UNKNOWN
+    assert proof_in(zone.state, zone.signer) == complete[:2]
+
+
+def test_a_proof_is_built_from_a_checkpoint_without_the_log(
+    root: MemoryController, zone: MemoryController
+) -> None:
+    zone.signer = Ed25519Signer.generate()
+    grant = new_key(root.state, CONTROLLER, DOMAIN, zone.signer.public_key)
+    grant.endorsement.CopyFrom(endorse(root, zone.signer))
+    root.submit(
+        lambda p: p.write(
+            DOMAIN, f"controllers/{CONTROLLER}", KEY_GRANT, grant, principal="user:alice"
+        )
+    )
+    zone.receive_from(root)
+    zone.rotate_key()
+
+    original, empty = (
+        State(CONTROLLER, Ed25519Verifier(), root.root_signer.public_key) for _ in range(2)
+    )
+    store = MemoryStore()
+    store.follow(original)
+    for commit in zone.commits:
+        store.record_commit(original.apply(commit.offset, commit))
+    store.store()
+
+    proof = proof_in(store.restored(empty), zone.signer)
+    assert [link.signer for link in proof] == [CONTROLLER, root.name]
+    assert proof == proof_in(zone.state, zone.signer)
