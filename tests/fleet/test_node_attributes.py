@@ -148,9 +148,10 @@ def test_a_disconnected_zone_without_autonomy_postpones_new_nodes(
 ) -> None:
     fleet.root.ctl("set authority zone --autonomy none --reason test")
     fleet.advance(seconds=JOIN_TIME_S)
-    token = zone.create_token()
     fleet.partition(zone)
     fleet.advance(seconds=RECONNECT_TIME_S)
+    assert "has no autonomy" in zone.ctl("create token --tag kiosk", code=None).err
+    token = zone.create_token()
     assert "has no autonomy" in enroll(fleet, zone, "till", token, code=1).err
 
     fleet.heal(zone)

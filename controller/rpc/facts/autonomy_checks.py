@@ -124,6 +124,11 @@ def _of_binding(change: FactChange[access_pb2.RoleBindingSpec]) -> Permissions:
     return () if only_revokes else POLICIES
 
 
+def _of_join_token(change: FactChange[facts_pb2.JoinTokenRecord]) -> Permissions:
+    """Choosing the attributes of new nodes needs autonomy. Other tokens, and revocations, do not."""
+    return OPERATE if change.old is None and change.written.spec.HasField("node_spec") else ()
+
+
 def _of_action(action: command_pb2.Action) -> Permissions:
     """Applying the desired state needs no flag: it carries out what was decided."""
     apply = action.apply_config
@@ -175,6 +180,7 @@ _BINDING: Final[dict[Aspect, Needs]] = {
     aspects.ROLE_BINDING: _of_binding,
     aspects.ENDORSEMENT_KEY: lambda change: () if change.new is None else POLICIES,
     aspects.TPM_MAKER: lambda change: () if change.new is None else POLICIES,
+    aspects.JOIN_TOKEN: _of_join_token,
     aspects.COMMAND: lambda change: _of_action(change.written.action),
     aspects.ROLLOUT: _of_rollout_edit,
     aspects.ROLLOUT_ORDER: _of_order,
